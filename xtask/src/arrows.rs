@@ -7,6 +7,7 @@ use super::repository::{report, root};
 /// Each crate of the workspace and the crates of the workspace that it may use.
 const ARROWS: &[(&str, &[&str])] = &[
     ("model", &[]),
+    ("budget", &[]),
     ("journal", &["model"]),
     ("queue", &["model"]),
     ("quorum", &["model", "journal"]),
@@ -16,12 +17,13 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("replication", &["model", "activation"]),
     ("wire", &["model"]),
     ("peer", &["model"]),
-    ("amqp", &["model", "wire"]),
-    ("management", &["model", "metadata", "activation"]),
+    ("amqp", &["model", "budget", "wire"]),
+    ("management", &["model", "budget", "metadata", "activation"]),
     (
         "broker",
         &[
             "model",
+            "budget",
             "journal",
             "queue",
             "quorum",

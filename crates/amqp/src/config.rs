@@ -1,6 +1,7 @@
 //! What a session is told at its birth.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use budget::MemoryBudget;
 
 /// The smallest `frame_max` that a client may ask for.
 pub const FRAME_MAX_MIN: u32 = 4096;
@@ -30,6 +31,8 @@ pub struct SessionConfig {
     pub mechanisms: Vec<Offer>,
     /// `server_properties` of `connection.start`, see [`server_properties`].
     pub server_properties: FieldTable,
+    /// The memory budget of the node. Used by the server; sessions do not reserve from it.
+    pub memory: MemoryBudget,
 }
 
 /// A SASL mechanism.
@@ -69,6 +72,7 @@ impl Default for SessionConfig {
             handshake_timeout_ms: 10_000,
             mechanisms: vec![Offer::Plain, Offer::Amqplain],
             server_properties: server_properties("0", "4.3.0", "leveret"),
+            memory: MemoryBudget::default(),
         }
     }
 }

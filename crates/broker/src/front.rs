@@ -11,7 +11,7 @@ use amqp::server::{Connection, Ended};
 use management::version;
 use parking_lot::Mutex;
 
-use crate::config::{Config, LoginFrom, Mechanism};
+use crate::config::{LoginFrom, Mechanism};
 use crate::gateway::{Gateway, Peer};
 use crate::node::Node;
 use crate::origin::{InFlight, Origin};
@@ -29,7 +29,7 @@ pub(crate) struct Front {
 impl Front {
     pub(crate) fn new(node: Arc<Node>, tls: bool) -> Self {
         let name = node.cluster_name();
-        let session = Arc::new(session_config(&node.config, &name, tls));
+        let session = Arc::new(session_config(&node, &name, tls));
         Self { node, tls, session: Mutex::new((name, session)) }
     }
 
@@ -38,14 +38,15 @@ impl Front {
         let name = self.node.cluster_name();
         let mut made = self.session.lock();
         if made.0 != name {
-            let session = Arc::new(session_config(&self.node.config, &name, self.tls));
+            let session = Arc::new(session_config(&self.node, &name, self.tls));
             *made = (name, session);
         }
         Arc::clone(&made.1)
     }
 }
 
-fn session_config(config: &Config, cluster_name: &str, tls: bool) -> SessionConfig {
+fn session_config(node: &Node, cluster_name: &str, tls: bool) -> SessionConfig {
+    let config = &node.config;
     let mechanisms = config
         .auth
         .mechanisms
@@ -73,6 +74,7 @@ fn session_config(config: &Config, cluster_name: &str, tls: bool) -> SessionConf
             .unwrap_or(u64::MAX),
         mechanisms,
         server_properties: server_properties(version::OWN, version::COMPATIBLE, cluster_name),
+        memory: node.memory.clone(),
     }
 }
 

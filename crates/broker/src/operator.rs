@@ -107,6 +107,10 @@ impl ManagedNode for Operator {
         self.node.router.state()
     }
 
+    fn memory(&self) -> &budget::MemoryBudget {
+        &self.node.memory
+    }
+
     async fn submit(&self, command: Command, _by: &str) -> Result<bool, Refusal> {
         let outcome = self.node.topology.submit(command).await?;
         Ok(outcome.created)

@@ -20,6 +20,7 @@ pub(crate) mod bodies;
 pub(crate) mod confirms;
 pub(crate) mod desk;
 pub(crate) mod ground;
+pub(crate) mod memory;
 pub(crate) mod outboxes;
 pub(crate) mod spilled;
 pub(crate) mod visitors;
@@ -164,6 +165,7 @@ impl Shard {
             self.perform(batch);
         }
         self.tick();
+        self.resume_waiting();
         self.hand_over_cluster();
         self.hand_over();
         for (queue, from, most, then) in std::mem::take(&mut self.surveys) {

@@ -56,6 +56,7 @@ use crate::shard::bodies::Weight;
 use crate::shard::command::{Batch, Command as ShardCommand};
 use crate::shard::desk::Desk;
 use crate::shard::ground::Ground;
+use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
 use crate::shard::slot::Slot;
 use crate::shard::{self, Shard};
@@ -433,6 +434,7 @@ impl Opened {
             limits,
             config_file,
             budget: budget.clone(),
+            memory: budget::MemoryBudget::new(budget.memory_limit),
             started_at_ms: shard::now().0,
             shards: Arc::clone(&shards),
             router,
@@ -480,6 +482,7 @@ impl Opened {
                 budget: bodies,
                 attached: std::collections::VecDeque::new(),
                 consumer_window: node.config.limits.consumer_window,
+                memory: ShardMemory::new(node.memory.clone()),
                 journal: Arc::clone(&journal) as Arc<dyn Ground>,
                 inbox: Arc::clone(shards.inbox(index)),
                 shards: Arc::clone(&shards),
@@ -508,6 +511,7 @@ impl Opened {
             pressure: Arc::clone(&pressure),
             bodies,
             consumer_window: node.config.limits.consumer_window,
+            memory: node.memory.clone(),
             publish_timeout: millis(node.config.quorum_queues.publish_timeout),
             settings: node.config.journal,
         };

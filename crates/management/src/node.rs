@@ -40,6 +40,9 @@ pub trait Node: Send + Sync + 'static {
     /// The topology as it is now.
     fn state(&self) -> Arc<State>;
 
+    /// The memory budget of this node.
+    fn memory(&self) -> &budget::MemoryBudget;
+
     /// Applies a metadata command without asking for anybody's permissions; true if it made
     /// something new. It is durable and in force when the answer comes, and what follows from it
     /// (machines of new queues, queues of a deleted virtual host, connections of a deleted user)

@@ -39,6 +39,7 @@ use crate::router::Router;
 use crate::shard::bodies::Weight;
 use crate::shard::command::{Batch, Command};
 use crate::shard::desk::{Chore, Desk};
+use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
 use crate::shard::slot::Slot;
 use crate::shard::{self, Shard};
@@ -72,6 +73,7 @@ pub(crate) struct Yard {
     pub(crate) pressure: Arc<Pressure>,
     pub(crate) bodies: Weight,
     pub(crate) consumer_window: u32,
+    pub(crate) memory: budget::MemoryBudget,
     pub(crate) publish_timeout: Millis,
     pub(crate) settings: config::Journal,
 }
@@ -224,6 +226,7 @@ impl Stage {
             budget: yard.bodies,
             attached: std::collections::VecDeque::new(),
             consumer_window: yard.consumer_window,
+            memory: ShardMemory::new(yard.memory.clone()),
             journal: Arc::clone(&self.ground) as _,
             inbox: Arc::clone(&self.inbox),
             shards: Arc::clone(&yard.shards),

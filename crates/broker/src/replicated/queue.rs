@@ -518,6 +518,13 @@ impl ClusterQueue {
         }
     }
 
+    /// Continues work that waited for memory.
+    pub(crate) fn resume(&mut self, desk: &mut Desk) {
+        if let Some(replica) = &mut self.replica {
+            replica.resume(desk, &self.profile);
+        }
+    }
+
     /// The leader wants bodies of this node's member.
     pub(crate) fn lend(&mut self, desk: &mut Desk, to: NodeId, seqs: Vec<Seq>) {
         // One that has not started may do so yet: no answer is no denial.

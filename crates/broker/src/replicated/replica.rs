@@ -746,6 +746,11 @@ impl Replica {
             return;
         }
         self.want(desk, profile, unreadable);
+        self.resume(desk, profile);
+    }
+
+    /// Continues deliveries and dead-lettering that waited for bodies or for memory.
+    pub(crate) fn resume(&mut self, desk: &mut Desk, profile: &Profile) {
         self.pump(desk, profile);
         self.pump_dead(desk, profile);
     }

@@ -24,6 +24,7 @@ use crate::router::Router;
 use crate::shard::bodies::{self, Weight};
 use crate::shard::command::{Arrival, Batch, Command, Content, Done, OnlyIf};
 use crate::shard::ground::Ground;
+use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
 use crate::shard::profile::Profile;
 use crate::shards::Shards;
@@ -59,6 +60,7 @@ pub(crate) struct Desk {
     pub(crate) attached: VecDeque<QueueId>,
     /// How far deliveries to one consumer may be ahead of its socket, in bytes.
     pub(crate) consumer_window: u32,
+    pub(crate) memory: ShardMemory,
     pub(crate) journal: Arc<dyn Ground>,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) shards: Arc<Shards>,

@@ -52,6 +52,7 @@ pub(crate) const OWN: NodeId = NodeId(100);
 #[derive(Default)]
 pub(crate) struct Fake {
     inner: Mutex<Inner>,
+    memory: budget::MemoryBudget,
     restricted: AtomicBool,
     no_majority: AtomicBool,
     rebalanced: AtomicBool,
@@ -93,6 +94,7 @@ impl Fake {
     pub(crate) fn new() -> Self {
         let fake = Self {
             inner: Mutex::new(Inner { state: State::new(), ..Inner::default() }),
+            memory: budget::MemoryBudget::default(),
             restricted: AtomicBool::new(false),
             no_majority: AtomicBool::new(false),
             rebalanced: AtomicBool::new(false),
@@ -396,6 +398,10 @@ pub(crate) fn connection(node: &str, port: u16) -> ConnectionInfo {
 impl Node for Fake {
     fn state(&self) -> Arc<State> {
         Arc::new(self.inner.lock().state.clone())
+    }
+
+    fn memory(&self) -> &budget::MemoryBudget {
+        &self.memory
     }
 
     async fn submit(&self, command: Command, _by: &str) -> Result<bool, Refusal> {

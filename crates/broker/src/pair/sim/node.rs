@@ -49,6 +49,7 @@ use crate::shard::bodies::Weight;
 use crate::shard::command::{Batch, Command};
 use crate::shard::desk::Desk;
 use crate::shard::ground::Ground;
+use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
 use crate::shards::Shards;
 use crate::topology::{Fate, Parts, Place, Topology};
@@ -139,6 +140,7 @@ pub(crate) fn bare_yard(me: Sender, works: Arc<dyn Works>, line: Arc<dyn Line>) 
         pressure: Arc::default(),
         bodies: Weight { cached: 1 << 20, only: 1 << 20 },
         consumer_window: 1 << 20,
+        memory: budget::MemoryBudget::default(),
         publish_timeout: PUBLISH_TIMEOUT,
         settings: super::plan::Plan::quiet().settings,
     }
@@ -218,6 +220,7 @@ impl Node {
             budget: bodies,
             attached: VecDeque::new(),
             consumer_window: plan.window,
+            memory: ShardMemory::default(),
             journal: Arc::new(Bare),
             inbox: Arc::clone(self.shards.inbox(0)),
             shards: Arc::clone(&self.shards),
@@ -243,6 +246,7 @@ impl Node {
             pressure: Arc::clone(&self.pressure),
             bodies,
             consumer_window: plan.window,
+            memory: budget::MemoryBudget::default(),
             publish_timeout: PUBLISH_TIMEOUT,
             settings: plan.settings,
         };

@@ -37,6 +37,7 @@ use crate::shard::bodies::Weight;
 use crate::shard::command::{Batch, Command};
 use crate::shard::desk::Desk;
 use crate::shard::ground::Ground;
+use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
 use crate::shard::profile::{DeadLetterTarget, Profile};
 use crate::shards::Shards;
@@ -130,6 +131,7 @@ impl Node {
             budget: Weight { cached: plan.cache, only: 1 << 20 },
             attached: std::collections::VecDeque::new(),
             consumer_window: plan.window,
+            memory: ShardMemory::default(),
             journal: ground,
             inbox: Arc::clone(shards.inbox(0)),
             shards,

@@ -43,6 +43,7 @@ use crate::shard::command::{
 };
 use crate::shard::desk::Desk;
 use crate::shard::ground::Ground;
+use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
 use crate::shard::profile::Profile;
 use crate::shards::Shards;
@@ -498,6 +499,7 @@ impl Node {
             budget: Weight { cached: 1 << 20, only: 1 << 20 },
             attached: std::collections::VecDeque::new(),
             consumer_window: 1 << 20,
+            memory: ShardMemory::default(),
             journal: Arc::clone(&journal) as Arc<dyn Ground>,
             inbox: Arc::clone(shards.inbox(0)),
             shards: Arc::clone(&shards),

@@ -191,6 +191,11 @@ impl Slot {
         if !unreadable.is_empty() {
             self.lose(desk, &unreadable);
         }
+        self.resume(desk);
+    }
+
+    /// Continues deliveries and dead-lettering that waited for bodies or for memory.
+    pub(crate) fn resume(&mut self, desk: &mut Desk) {
         self.pump_outgoing(desk);
         self.pump_dead(desk);
     }

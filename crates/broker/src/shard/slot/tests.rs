@@ -29,6 +29,7 @@ use crate::shard::bodies::Weight;
 use crate::shard::command::{Arrival, Command, Content, Done};
 use crate::shard::desk::Desk;
 use crate::shard::ground::Ground;
+use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
 use crate::shard::profile::{DeadLetterTarget, Profile};
 use crate::shards::Shards;
@@ -127,6 +128,7 @@ fn desk() -> (Desk, Arc<Inbox>) {
         budget: Weight { cached: 1 << 20, only: 1 << 20 },
         attached: VecDeque::new(),
         consumer_window: 0,
+        memory: ShardMemory::default(),
         journal: Arc::new(Nowhere),
         inbox: Arc::clone(&inbox),
         shards,

@@ -1,0 +1,62 @@
+//! The node-wide memory budget for data in transit.
+//!
+//! The memory alarm only stops publishers. Everything else that buffers data reserves its bytes
+//! from a [`Pool`] first. Each use has a pool of its own, so no use can starve another.
+
+mod pool;
+
+pub use pool::{Pool, Reservation};
+
+/// Pools are sized for at least this limit: `memory.limit = 0` must stop publishers only.
+const LIMIT_MIN: u64 = 64 << 20;
+
+/// The pools of one node. Clones share the pools.
+#[derive(Debug, Clone)]
+pub struct MemoryBudget {
+    /// Connections that have not authenticated yet: 1/16 of the limit.
+    pub handshakes: Pool,
+    /// Bodies of HTTP requests and responses: 1/8.
+    pub http: Pool,
+    /// Partly received messages and uncommitted transactions: 1/4.
+    pub incoming: Pool,
+    /// Deliveries and direct replies that have not been written to a socket: 1/4.
+    pub deliveries: Pool,
+    /// Message bodies being read from the journal: 1/16.
+    pub reads: Pool,
+    /// Dead letters in flight to their target queues: 1/16.
+    pub dead_letters: Pool,
+}
+
+impl MemoryBudget {
+    /// Derives the pools from `memory.limit`, in bytes.
+    pub fn new(memory_limit: u64) -> Self {
+        let share = |divisor: u64| Pool::new(memory_limit.max(LIMIT_MIN) / divisor);
+        Self {
+            handshakes: share(16),
+            http: share(8),
+            incoming: share(4),
+            deliveries: share(4),
+            reads: share(16),
+            dead_letters: share(16),
+        }
+    }
+
+    /// Every pool with its metric label.
+    pub fn pools(&self) -> [(&'static str, &Pool); 6] {
+        [
+            ("handshakes", &self.handshakes),
+            ("http", &self.http),
+            ("incoming", &self.incoming),
+            ("deliveries", &self.deliveries),
+            ("reads", &self.reads),
+            ("dead_letters", &self.dead_letters),
+        ]
+    }
+}
+
+impl Default for MemoryBudget {
+    /// The budget for a limit of 1 GiB.
+    fn default() -> Self {
+        Self::new(1 << 30)
+    }
+}
