@@ -89,6 +89,9 @@ struct LastRoute {
     targets: Vec<Target>,
 }
 
+/// Routing work after which a connection yields its worker thread; about a millisecond.
+const ROUTING_STEPS_PER_TURN: usize = 100_000;
+
 /// See the module head.
 #[derive(Debug)]
 pub(crate) struct Gateway {
@@ -101,6 +104,8 @@ pub(crate) struct Gateway {
     staged: Vec<Staged>,
     /// The bytes of all that is staged.
     staged_bytes: usize,
+    /// Routing work since the end of the last batch.
+    routing_steps: usize,
     ended: Ended,
     /// For this connection itself: returns, confirms of what no queue takes.
     events: Vec<Event>,
@@ -147,6 +152,7 @@ impl Gateway {
             place: None,
             staged,
             staged_bytes: 0,
+            routing_steps: 0,
             ended: Ended::default(),
             events: Vec::new(),
             routes: RouteSet::new(),
@@ -302,6 +308,7 @@ impl Gateway {
     /// session's, which tells the client when it stops reading.
     fn has_room(&self) -> bool {
         self.origin.in_flight.bytes() + self.staged_bytes < self.node.limits.in_flight
+            && self.routing_steps < ROUTING_STEPS_PER_TURN
     }
 
     /// Resolves when there may be room. Safe to drop and call again.
@@ -424,6 +431,7 @@ impl amqp::broker::Broker for Gateway {
     }
 
     fn end_of_batch(&mut self) {
+        self.routing_steps = 0;
         self.hand_on();
     }
 

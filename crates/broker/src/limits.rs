@@ -47,6 +47,13 @@ impl Budget {
         Self::new(config, memory::detect(Path::new("/")), usage::raise_open_files(), processors)
     }
 
+    /// Bytes for declared objects: a quarter of the memory limit. A limit of 0 only blocks
+    /// publishers, so it is replaced by the available memory.
+    pub fn topology_capacity(&self) -> usize {
+        let memory = if self.memory_limit == 0 { self.available.bytes } else { self.memory_limit };
+        usize::try_from(memory / 4).unwrap_or(usize::MAX)
+    }
+
     fn new(config: &Config, available: Available, open_files: u64, processors: usize) -> Self {
         let memory_limit = match config.memory.limit {
             MemoryLimit::Bytes(bytes) => bytes,

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal::journal::Journal;
 use journal::op::{Class, Head, Lsn, Op, Payload};
-use metadata::command::Command;
+use metadata::command::{Command, NotACommand};
 use metadata::leases::Leases;
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
@@ -78,6 +78,8 @@ pub(crate) struct Place {
     pub(crate) me: Sender,
     /// Members of a quorum queue that does not say how many it wants.
     pub(crate) group_size: u64,
+    /// Bytes for declared objects; see [`State::check_capacity`].
+    pub(crate) capacity: usize,
     /// The way into the group's log; `None`: the node is on its own.
     pub(crate) proposer: Option<Arc<Proposer>>,
     /// Where it is told whose connections have to be closed, in a cluster.
@@ -266,17 +268,20 @@ impl Topology {
     /// Those of [`Topology::submit`].
     pub(crate) async fn change(&self, command: Command) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let command = self.placed(command);
-        let Some(proposer) = &self.place.proposer else { return self.apply(command) };
-        let outcome = proposer.submit(command.encode(), is_lasting(&command)).await?;
+        let encoded = command.encode_checked()?;
+        self.router.state().check_capacity(&command, self.place.capacity)?;
+        let Some(proposer) = &self.place.proposer else { return self.apply(command, encoded) };
+        let outcome = proposer.submit(encoded, is_lasting(&command)).await?;
         Ok((outcome, None))
     }
 
     /// Makes a change that nobody waits for.
     pub(crate) fn order(&self, command: Command) {
+        let encoded = command.encode();
         match &self.place.proposer {
-            Some(proposer) => proposer.order(command.encode()),
+            Some(proposer) => proposer.order(encoded),
             None => {
-                if let Err(refusal) = self.apply(command) {
+                if let Err(refusal) = self.apply(command, encoded) {
                     tracing::error!(%refusal, "cannot change the topology");
                 }
             }
@@ -308,8 +313,7 @@ impl Topology {
     }
 
     /// Applies a command of a node on its own.
-    fn apply(&self, command: Command) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        let encoded = command.encode();
+    fn apply(&self, command: Command, encoded: Bytes) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let mut inner = self.inner.lock();
         let durable = needs_sync(&inner.state, &command);
         // A panic in the machine ends one connection; what others go on with must be whole.
@@ -343,10 +347,11 @@ impl Topology {
         Ok((outcome, durable.then_some(lsn)))
     }
 
-    /// Applies entries of the group's log.
+    /// Applies entries of the group's log. Malformed entries and commands are rejected, identically
+    /// on every replica and in every replay.
     ///
     /// # Errors
-    /// An entry is not what this version writes: to go on without it would make this node differ
+    /// An entry has an unknown version: to go on without it would make this node differ
     /// from the others.
     pub(crate) fn commit(&self, entries: &[Committed]) -> Result<Vec<Fate>, String> {
         let mut fates = Vec::new();
@@ -359,9 +364,19 @@ impl Topology {
             let unreadable = |error: &dyn std::fmt::Display| {
                 format!("entry {} of the metadata group cannot be applied: {error}", entry.index)
             };
-            let proposal =
-                Proposal::decode(entry.payload.clone()).map_err(|error| unreadable(&error))?;
-            let Proposal { sender, first, commands } = proposal;
+            let reject = |error: &dyn std::fmt::Display| {
+                tracing::error!(index = entry.index, %error, "rejected a malformed metadata command");
+                Refusal::invalid(format!("malformed metadata command: {error}"))
+            };
+            let Proposal { sender, first, commands } = match Proposal::decode(entry.payload.clone())
+            {
+                Ok(proposal) => proposal,
+                Err(error @ Proposal::UNKNOWN_VERSION) => return Err(unreadable(&error)),
+                Err(error) => {
+                    reject(&error);
+                    continue;
+                }
+            };
             for (number, bytes) in (first..).zip(commands) {
                 match inner.ledger.take(sender, number) {
                     Verdict::Repeat => continue,
@@ -374,9 +389,13 @@ impl Topology {
                 let answer = if bytes.is_empty() {
                     Ok(Outcome::default())
                 } else {
-                    let command =
-                        Command::decode(&bytes).map_err(|error| unreadable(&error.reason))?;
-                    self.perform(&mut inner, command)
+                    match Command::decode(&bytes) {
+                        Ok(command) => self.perform(&mut inner, command),
+                        Err(NotACommand::Malformed(reason)) => Err(reject(&reason)),
+                        Err(error @ NotACommand::UnknownVersion(_)) => {
+                            return Err(unreadable(&error));
+                        }
+                    }
                 };
                 let answer = Box::new(answer);
                 fates.push(Fate::Done { sender, number, index: entry.index, answer });

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use metadata::pattern::Matcher;
 use model::id::NodeId;
 use prometheus::TEXT_FORMAT;
-use regex::RegexBuilder;
 
 use crate::clock::now_ms;
 use crate::http::uri::Query;
@@ -74,10 +74,7 @@ fn selection(query: &Query) -> Result<Selection, String> {
     let queue = match query.get("queue") {
         None | Some("") => None,
         Some(pattern) => Some(
-            RegexBuilder::new(pattern)
-                .size_limit(1 << 20)
-                .build()
-                .map_err(|error| format!("invalid queue pattern: {error}"))?,
+            Matcher::pattern(pattern).map_err(|error| format!("invalid queue pattern: {error}"))?,
         ),
     };
     Ok(Selection {

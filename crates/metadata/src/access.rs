@@ -8,7 +8,6 @@ use crate::objects::user::User;
 use crate::refusal::Refusal;
 use crate::state::{CompiledPermission, State};
 
-pub(crate) mod matcher;
 pub mod password;
 pub(crate) mod topic;
 

@@ -119,7 +119,7 @@ fn float_of(value: &AMQPValue) -> Option<f64> {
     }
 }
 
-fn bytes_of(value: &AMQPValue) -> Option<&[u8]> {
+pub(crate) fn bytes_of(value: &AMQPValue) -> Option<&[u8]> {
     match value {
         AMQPValue::ShortString(text) => Some(text.as_str().as_bytes()),
         AMQPValue::LongString(text) => Some(text.as_bytes()),

@@ -402,13 +402,27 @@ pub struct SerialQueueId(#[serde(with = "queue_id")] pub QueueId);
 
 /// Why bytes are not a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NotACommand {
-    /// What is wrong with them.
-    pub reason: String,
+pub enum NotACommand {
+    /// Written by another release. Other replicas may have applied it, so it must not be skipped.
+    UnknownVersion(u8),
+    /// Invalid in a known version. Every replica rejects it.
+    Malformed(String),
+}
+
+impl std::fmt::Display for NotACommand {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::UnknownVersion(version) => {
+                write!(f, "version {version}, and this node knows {}", Command::VERSION)
+            }
+            Self::Malformed(reason) => f.write_str(reason),
+        }
+    }
 }
 
 impl Command {
-    /// The version that [`Command::encode`] writes.
+    /// The version that [`Command::encode`] writes. A release that adds a command or changes a
+    /// limit must raise it, or older replicas would reject what newer ones apply.
     pub const VERSION: u8 = 1;
 
     /// The bytes of the command, for the journal.
@@ -425,11 +439,9 @@ impl Command {
     pub fn decode(bytes: &[u8]) -> Result<Self, NotACommand> {
         match bytes.split_first() {
             Some((&Self::VERSION, json)) => serde_json::from_slice(json)
-                .map_err(|error| NotACommand { reason: error.to_string() }),
-            Some((version, _)) => Err(NotACommand {
-                reason: format!("version {version}, and this node knows {}", Self::VERSION),
-            }),
-            None => Err(NotACommand { reason: "no bytes".into() }),
+                .map_err(|error| NotACommand::Malformed(error.to_string())),
+            Some((version, _)) => Err(NotACommand::UnknownVersion(*version)),
+            None => Err(NotACommand::Malformed("no bytes".into())),
         }
     }
 }

@@ -24,7 +24,9 @@ pub mod access;
 pub mod arguments;
 pub mod checks;
 pub mod effective;
+pub mod limits;
 pub mod machine;
+pub mod pattern;
 pub mod state;
 
 pub mod routes;

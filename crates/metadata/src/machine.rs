@@ -31,6 +31,7 @@ impl State {
     /// # Errors
     /// Why it is refused, as the client that asked for it is to be told.
     pub fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        command.check_limits()?;
         let mut out = Outcome::default();
         match command {
             Command::PutVhost(vhost) => self.put_vhost(vhost, &mut out)?,

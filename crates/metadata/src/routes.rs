@@ -73,6 +73,18 @@ pub struct Routed {
     /// Only the keys decided: the answer is the same for every message with these keys as long as
     /// the snapshot is the same.
     pub by_keys_alone: bool,
+    /// The work done: keys looked up, and exchanges, trie nodes and bindings visited.
+    pub steps: usize,
+}
+
+impl Routed {
+    /// Maximum work for one message; some tens of milliseconds.
+    pub const STEPS_MAX: usize = 1_000_000;
+
+    /// Whether routing was abandoned at [`Routed::STEPS_MAX`]. The message then has no targets.
+    pub fn is_too_expensive(&self) -> bool {
+        self.steps > Self::STEPS_MAX
+    }
 }
 
 impl Routes {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use model::id::{ConnectionId, NodeId, QueueId};
 
-use crate::access::matcher::Matcher;
 use crate::access::topic::CompiledTopicPermission;
 use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
@@ -24,6 +23,7 @@ use crate::objects::queue::Queue;
 use crate::objects::register::Register;
 use crate::objects::user::User;
 use crate::objects::vhost::Vhost;
+use crate::pattern::Matcher;
 use crate::routes::Routes;
 
 mod link;
@@ -73,6 +73,8 @@ pub(crate) struct VhostState {
     pub(crate) limits: OrdMap<VhostLimit, i64>,
     /// By component and name.
     pub(crate) parameters: OrdMap<(Name, Name), Arc<Parameter>>,
+    /// Estimated memory of these objects in bytes; see [`crate::limits`].
+    pub(crate) footprint: usize,
 }
 
 /// A permission with its expressions compiled.
@@ -380,6 +382,7 @@ impl VhostState {
             policies: OrdMap::new(),
             operator_policies: OrdMap::new(),
             limits: OrdMap::new(),
+            footprint: 0,
             parameters: OrdMap::new(),
         }
     }

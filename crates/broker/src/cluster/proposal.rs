@@ -27,6 +27,9 @@ pub(crate) struct Proposal {
 pub(crate) struct Malformed(&'static str);
 
 impl Proposal {
+    /// The only decoding error that another release might not have.
+    pub(crate) const UNKNOWN_VERSION: Malformed = Malformed("an unknown version");
+
     pub(crate) fn encode(&self) -> Bytes {
         let weight: usize = self.commands.iter().map(|command| command.len() + 4).sum();
         let mut out = BytesMut::with_capacity(25 + weight);
@@ -47,7 +50,7 @@ impl Proposal {
     /// If it is something else.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         if bytes.try_get_u8() != Ok(VERSION) {
-            return Err(Malformed("an unknown version"));
+            return Err(Self::UNKNOWN_VERSION);
         }
         let mut number = || bytes.try_get_u64_le().map_err(|_| Malformed("its head is cut off"));
         let sender = Sender { node: NodeId(number()?), boot: number()? };
@@ -61,6 +64,7 @@ impl Proposal {
             }
             commands.push(bytes.split_to(length));
         }
+        first.checked_add(commands.len() as u64 + 1).ok_or(Malformed("its numbers overflow"))?;
         Ok(Self { sender, first, commands })
     }
 }

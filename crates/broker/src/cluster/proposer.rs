@@ -28,6 +28,8 @@ use crate::replicated::numbered::{Courier, Sender};
 
 /// Commands in one proposal.
 const BATCH: usize = 256;
+/// Bytes of commands in one proposal; a single command may exceed it.
+const BATCH_BYTES: usize = 1 << 20;
 /// How long a command waits for a majority, and how often those that wait look whether it is there.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long a command waits for a majority to elect a leader.
@@ -392,7 +394,8 @@ impl Proposer {
         if state.courier.in_flight() == 0 {
             state.sent_at = Instant::now();
         }
-        let (first, items) = state.courier.send(BATCH)?;
+        let (first, items) =
+            state.courier.send_within(BATCH, BATCH_BYTES, |item| item.command.len())?;
         let commands = items.map(|item| item.command.clone()).collect();
         Some((leader, first, Proposal { sender: self.me, first, commands }.encode()))
     }

@@ -128,6 +128,7 @@ impl Gateway {
         }
         let id = self.readable(&consume.queue)?;
         let place = self.place()?;
+        metadata::limits::check_arguments(&consume.arguments).map_err(error)?;
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,
             Some(value) => arguments::integer_of(value).ok_or_else(|| Error {

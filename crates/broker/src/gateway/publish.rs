@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use wire::properties::Properties;
 
 use crate::copies;
-use crate::gateway::{Gateway, Staged, error};
+use crate::gateway::{Gateway, ROUTING_STEPS_PER_TURN, Staged, error};
 use crate::origin::{Group, Then};
 use crate::reply_to;
 use crate::router::{MessageContent, parse_expiration};
@@ -127,6 +127,14 @@ impl Gateway {
                 .collect();
             routes.route_keys(&exchange, &keys, &content, &mut self.routes)
         };
+        self.routing_steps += routed.steps;
+        if routed.is_too_expensive() {
+            let text = format!(
+                "routing the message takes too many steps in exchange '{name}'; use fewer CC and \
+                 BCC keys or fewer wildcard bindings"
+            );
+            return Err(Error { code: 406, text });
+        }
         let targets: Vec<Target> = self.routes.targets().to_vec();
         if routed.by_keys_alone
             && more_keys.is_empty()
@@ -366,6 +374,10 @@ impl Gateway {
     ) -> Result<(), Error> {
         let mut audience = Audience::Transaction(Vec::new());
         for publish in publishes {
+            if self.routing_steps >= ROUTING_STEPS_PER_TURN {
+                self.routing_steps = 0;
+                tokio::task::yield_now().await;
+            }
             if let Err(error) = self.publish_for(publish, &mut audience) {
                 // The channel ends with nothing done: no queue has been given any of it, and what
                 // it settled comes back with what it holds.

@@ -28,7 +28,7 @@ use queue::settings::{Settings, Style};
 
 use crate::replicated::notice::Reply;
 use crate::replicated::numbered::{Ledger, Sender, Verdict};
-use crate::replicated::order::{self, Acks, OWN, Order, Published, Run, Subscribed};
+use crate::replicated::order::{self, Acks, Malformed, OWN, Order, Published, Run, Subscribed};
 use crate::replicated::refusals::Refusals;
 #[cfg(test)]
 use crate::replicated::sim::rules::{self, Rule};
@@ -62,6 +62,8 @@ pub(crate) enum Output {
     Done { sender: Sender, first: u64, last: u64 },
     /// A number is missing.
     Gap { sender: Sender, expected: u64 },
+    /// An entry or an order was rejected as malformed.
+    Malformed(Malformed),
 }
 
 /// A message that was taken by `basic.get`.
@@ -184,23 +186,29 @@ impl Machine {
         self.holders().map(|(at, _)| at.node).collect()
     }
 
-    /// Applies an entry. Returns the number of publishes in it.
+    /// Applies an entry. Returns the number of publishes in it. Malformed entries and orders are
+    /// rejected, identically on every member and in every replay.
     ///
     /// # Errors
-    /// If it cannot be read: the member must stop. Nothing has changed.
+    /// If it needs a newer version: the member must stop. Nothing has changed.
     pub(crate) fn apply(
         &mut self,
         entry: Bytes,
         outputs: &mut Vec<Output>,
     ) -> Result<u32, Unreadable> {
-        let (stamp, batches) = order::read_entry(entry, self.known)?;
+        let (stamp, batches) = match order::read_entry(entry, self.known) {
+            Err(Unreadable::Malformed(error)) => {
+                outputs.push(Output::Malformed(error));
+                return Ok(0);
+            }
+            read => read?,
+        };
         let mut decoded = Vec::with_capacity(batches.len());
         for mut batch in batches {
             let mut orders = Vec::with_capacity(batch.count as usize);
             let (sender, first) = (batch.sender, batch.first);
             while let Some(order) = batch.take() {
-                let order = order?;
-                if let Order::Version(next) = order {
+                if let Order::Version(next @ 1..) = order {
                     version::check(next, self.known)?;
                 }
                 orders.push(order);
@@ -266,7 +274,7 @@ impl Machine {
         self.pass_over(&order, outputs);
         let was_refused = self.refusals.has(sender, number);
         let reply = match order {
-            Order::Publish(_) if was_refused => {
+            Order::Publish(_) | Order::Invalid { is_publish: true, .. } if was_refused => {
                 outputs.push(Output::Refused { sender, number });
                 return;
             }
@@ -282,6 +290,7 @@ impl Machine {
                 let stands = self.subscribed.contains_key(&subscribed.consumer);
                 Reply::Consumed(if stands { Consumed::Done } else { Consumed::ExclusiveUse })
             }
+            Order::Invalid { is_publish: false, .. } => Reply::Lost,
             Order::Cancel { .. } => Reply::Cancelled(false),
             Order::Count => self.counted(),
             Order::Purge => Reply::Purged(0),
@@ -363,6 +372,16 @@ impl Machine {
             Order::Hello => self.hello(sender, outputs),
             Order::Attach { consumers, reached } => {
                 self.attach(sender, number, consumers, &reached, outputs);
+            }
+            Order::Invalid { is_publish, error } => {
+                outputs.push(Output::Malformed(error));
+                self.pass_over(&order, outputs);
+                if is_publish {
+                    outputs.push(Output::Refused { sender, number });
+                    self.refuse(sender, number);
+                } else if sender != OWN {
+                    reply(outputs, Reply::Lost);
+                }
             }
             Order::Nothing => {}
             Order::Configure(settings) => {

@@ -78,6 +78,8 @@ pub(crate) enum Order {
     Bury { seqs: Vec<Seq> },
     /// The leader's own: another version is in force from the next entry on.
     Version(u8),
+    /// Stands for an order that could not be decoded. It uses up its number and is rejected.
+    Invalid { is_publish: bool, error: Malformed },
 }
 
 /// Messages with consecutive names that one holder settles.
@@ -176,18 +178,14 @@ impl Orders {
         first.is_ok_and(|body| matches!(body.first(), Some(&kind::HELLO | &kind::ATTACH_BEHIND)))
     }
 
-    /// The next order.
-    ///
-    /// # Errors
-    /// If it is malformed; nothing behind it can be read either.
-    pub(crate) fn take(&mut self) -> Option<Result<Order, Malformed>> {
-        if self.count == 0 {
-            return None;
-        }
-        self.count -= 1;
-        let order = frame(&mut self.rest).and_then(Order::decode);
+    /// The next order; [`Order::Invalid`] if its fields are malformed.
+    pub(crate) fn take(&mut self) -> Option<Order> {
+        self.count = self.count.checked_sub(1)?;
         self.first += 1;
-        Some(order)
+        // `read_batches` has checked the framing.
+        let body = frame(&mut self.rest).ok()?;
+        let is_publish = body.first() == Some(&kind::PUBLISH);
+        Some(Order::decode(body).unwrap_or_else(|error| Order::Invalid { is_publish, error }))
     }
 }
 
@@ -225,6 +223,7 @@ pub(crate) fn read_batches(mut bytes: Bytes) -> Result<Vec<Orders>, Malformed> {
         }
         let sender = Sender { node: NodeId(bytes.get_u64_le()), boot: bytes.get_u64_le() };
         let (first, count) = (bytes.get_u64_le(), bytes.get_u32_le());
+        first.checked_add(u64::from(count) + 1).ok_or(Malformed("its numbers overflow"))?;
         let mut behind = bytes.clone();
         for _ in 0..count {
             frame(&mut behind)?;
@@ -252,7 +251,7 @@ pub(crate) fn write_batch<'a>(
 }
 
 /// Whether batches of a node can stand in an entry: every order is of a kind that is known, and none
-/// is for the leader alone to give. An entry that nobody can read would end the queue on all members.
+/// is for the leader alone to give. Broken framing would invalidate the other batches of the entry.
 /// The fields are not looked at.
 ///
 /// # Errors
@@ -361,7 +360,7 @@ impl Order {
 
     /// Whether it is a message.
     pub(crate) fn is_publish(&self) -> bool {
-        matches!(self, Self::Publish(_))
+        matches!(self, Self::Publish(_) | Self::Invalid { is_publish: true, .. })
     }
 
     /// About what it weighs when it is encoded, in bytes.
@@ -456,6 +455,9 @@ impl Order {
                 }
                 put_runs(out, reached);
             }
+            // A kind without its fields is invalid again.
+            Self::Invalid { is_publish: true, .. } => out.put_u8(kind::PUBLISH),
+            Self::Invalid { is_publish: false, .. } => out.put_u8(kind::CONSUME),
             Self::Nothing => out.put_u8(kind::NOTHING),
             Self::Configure(settings) => {
                 out.put_u8(kind::CONFIGURE);

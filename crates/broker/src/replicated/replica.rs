@@ -416,6 +416,9 @@ impl Replica {
         }));
         for output in outputs.drain(..) {
             match output {
+                Output::Malformed(error) => {
+                    tracing::error!(queue = %profile.name, %error, "rejected a malformed command");
+                }
                 Output::Stored { seq, published: Published { message, .. } } => {
                     self.counters.enqueued += 1;
                     if self.leading.is_some() {

@@ -155,18 +155,22 @@ impl Shard {
                 }
                 match order {
                     None => break,
-                    Some(Ok(Order::Publish(published))) => {
+                    Some(Order::Publish(published)) => {
                         let (accepted, durable) = self.take_in(queue, published);
                         needs_disk |= durable;
                         if !accepted {
                             visit.items.push(Item::Refused { number });
                         }
                     }
-                    Some(Ok(order)) => self.perform_for(&visit.way, number, order),
-                    Some(Err(error)) => {
-                        tracing::error!(%queue, %error, "orders of another node");
-                        break;
+                    Some(Order::Invalid { is_publish, error }) => {
+                        tracing::error!(%queue, %error, "rejected a malformed command");
+                        visit.items.push(if is_publish {
+                            Item::Refused { number }
+                        } else {
+                            Item::Reply { number, reply: Reply::Lost }
+                        });
                     }
+                    Some(order) => self.perform_for(&visit.way, number, order),
                 }
                 visit.upto = number;
                 self.visitors.performed(batch.sender, queue, number);
@@ -254,6 +258,7 @@ impl Shard {
             | Order::Restarted { .. }
             | Order::Lost { .. }
             | Order::Bury { .. }
+            | Order::Invalid { .. }
             | Order::Version(_) => {}
         }
     }

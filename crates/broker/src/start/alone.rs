@@ -56,7 +56,7 @@ impl<'a> Metadata<'a> {
                 ))
             })?;
             let command = Command::decode(&bytes)
-                .map_err(|error| StartError(format!("metadata command {seq}: {}", error.reason)))?;
+                .map_err(|error| StartError(format!("metadata command {seq}: {error}")))?;
             // It was accepted when it was written: without it, or with less before it than there
             // was then, what follows would mean something else.
             let outcome = metadata.state.apply(command).map_err(|refusal| {

@@ -96,3 +96,20 @@ async fn an_entry_of_another_version_is_not_skipped() {
     let refused = bench.started.node.topology.commit(&[newer]).expect_err("it is unknown");
     assert!(refused.contains("entry 1"), "{refused}");
 }
+
+#[tokio::test]
+async fn malformed_commands_and_entries_of_a_known_version_are_rejected() {
+    let bench = Bench::start();
+    let commands = vec![vec![Command::VERSION, b'{'].into(), vhost("a").encode()];
+    let payload = Proposal { sender: SENDER, first: 1, commands }.encode();
+    let truncated = Committed { payload: payload.slice(..27), ..entry(1, SENDER, 1, &[]) };
+    assert!(fates(&bench, truncated).is_empty());
+    assert!(fates(&bench, entry(2, SENDER, u64::MAX, &[vhost("b")])).is_empty());
+    let whole = Committed { payload, ..entry(3, SENDER, 1, &[]) };
+    assert_eq!(fates(&bench, whole), ["1 406", "2 created"]);
+
+    let commands = vec![vec![Command::VERSION + 1].into()];
+    let payload = Proposal { sender: SENDER, first: 3, commands }.encode();
+    let newer = Committed { payload, ..entry(4, SENDER, 3, &[]) };
+    assert!(bench.started.node.topology.commit(&[newer]).is_err());
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use metadata::objects::member::Stage;
 use metadata::objects::queue::{Queue, QueueKind};
-use regex::RegexBuilder;
+use metadata::pattern::Matcher;
 use serde_json::{Value, json};
 
 use super::call::Call;
@@ -246,15 +246,13 @@ async fn leaderless<N: Node>(call: &Call<'_, N>, path: &[&str]) -> Outcome<Answe
     if let Some(vhost) = vhost {
         call.exists(vhost)?;
     }
-    let pattern = RegexBuilder::new(pattern)
-        .size_limit(1 << 20)
-        .build()
+    let pattern = Matcher::pattern(pattern)
         .map_err(|error| Failure::bad_request(format!("invalid pattern: {error}")))?;
     let wanted = |queue: &&Arc<Queue>| {
         queue.kind == QueueKind::Quorum
             && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
             && call.sees(&queue.vhost)
-            && pattern.is_match(&queue.name)
+            && pattern.matches(&queue.name)
     };
     if !call.state.all_queues().any(|queue| wanted(&queue)) {
         return Ok(ok(json!({})));

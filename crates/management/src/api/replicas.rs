@@ -6,8 +6,8 @@ use axum::http::StatusCode;
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use metadata::objects::queue::{Queue, QueueKind};
+use metadata::pattern::Matcher;
 use model::id::NodeId;
-use regex::Regex;
 use serde_json::{Value, json};
 
 use super::call::Call;
@@ -264,10 +264,10 @@ fn quorum_queues<'a, N: Node>(call: &'a Call<'_, N>) -> impl Iterator<Item = &'a
 pub(super) fn matching<'a, N: Node>(call: &'a Call<'_, N>) -> Outcome<Vec<&'a Queue>> {
     let pattern = |key: &str| {
         let text = call.body.text_or(key, Some(".*"))?;
-        Regex::new(&text).map_err(|error| Failure::bad_request(format!("{key}: {error}")))
+        Matcher::pattern(&text).map_err(|error| Failure::bad_request(format!("{key}: {error}")))
     };
     let (vhosts, queues) = (pattern("vhost_pattern")?, pattern("queue_pattern")?);
-    let is_meant = |queue: &&Queue| vhosts.is_match(&queue.vhost) && queues.is_match(&queue.name);
+    let is_meant = |queue: &&Queue| vhosts.matches(&queue.vhost) && queues.matches(&queue.name);
     Ok(quorum_queues(call).filter(is_meant).collect())
 }
 

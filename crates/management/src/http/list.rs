@@ -7,7 +7,7 @@
 use std::cmp::Ordering;
 
 use axum::http::StatusCode;
-use regex::{Regex, RegexBuilder};
+use metadata::pattern::{Matcher, escape};
 use serde_json::{Map, Value};
 
 use super::answer::Answer;
@@ -181,24 +181,21 @@ impl Page {
 }
 
 /// What names have to match.
-fn pattern(query: &Query) -> Outcome<Option<Regex>> {
+fn pattern(query: &Query) -> Outcome<Option<Matcher>> {
     let Some(pattern) = query.get("name").filter(|pattern| !pattern.is_empty()) else {
         return Ok(None);
     };
     if pattern.len() > FILTER_MAX {
         return Err(Failure::bad_request(format!("name is longer than {FILTER_MAX} bytes")));
     }
-    let source =
-        if query.is_true("use_regex") { pattern.to_owned() } else { regex::escape(pattern) };
-    let expression =
-        RegexBuilder::new(&source).case_insensitive(true).size_limit(1 << 20).build().map_err(
-            |error| Failure::bad_request(format!("invalid regular expression: {error}")),
-        )?;
+    let source = if query.is_true("use_regex") { pattern.to_owned() } else { escape(pattern) };
+    let expression = Matcher::pattern(&format!("(?i){source}"))
+        .map_err(|error| Failure::bad_request(format!("invalid regular expression: {error}")))?;
     Ok(Some(expression))
 }
 
-fn is_named(item: &Value, pattern: &Regex) -> bool {
-    item.get("name").and_then(Value::as_str).is_some_and(|name| pattern.is_match(name))
+fn is_named(item: &Value, pattern: &Matcher) -> bool {
+    item.get("name").and_then(Value::as_str).is_some_and(|name| pattern.matches(name))
 }
 
 /// The value at a dotted path; null if there is none.
@@ -306,6 +303,7 @@ mod tests {
         assert_eq!(none["items"], json!([]));
         assert_eq!(none["filtered_count"], 0);
         assert_eq!(none["total_count"], 5);
+        assert_eq!(check("page=1&name=^(?!q1)Q[12]&use_regex=true")["filtered_count"], 1);
         let some = check("page=1&name=Q[12]&use_regex=true");
         assert_eq!(some["item_count"], 2);
         assert_eq!(check("pagination=true")["page"], 1);

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metadata::pattern::Matcher;
 use metadata::state::State;
 use model::id::QueueId;
-use regex::Regex;
 
 use super::family::{Families, float};
 use crate::view::queue::QueueStats;
@@ -20,14 +20,14 @@ pub struct Selection {
     /// Only queues of these virtual hosts; all if empty.
     pub vhosts: Vec<String>,
     /// Only queues whose name matches.
-    pub queue: Option<Regex>,
+    pub queue: Option<Matcher>,
 }
 
 impl Selection {
     /// Whether a queue is chosen.
     pub fn has(&self, vhost: &str, queue: &str) -> bool {
         (self.vhosts.is_empty() || self.vhosts.iter().any(|one| one == vhost))
-            && self.queue.as_ref().is_none_or(|pattern| pattern.is_match(queue))
+            && self.queue.as_ref().is_none_or(|pattern| pattern.matches(queue))
     }
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::access::Right;
-use crate::access::matcher::Matcher;
 use crate::objects::permission::TopicPermission;
+use crate::pattern::{Matcher, escape};
 
 /// A topic permission with its expressions compiled.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ impl CompiledTopicPermission {
         let matcher = |expression: &str| {
             // What was valid with the placeholders may not be with the values; then nobody may.
             Matcher::permission(&expand(expression, &permission.user, &permission.vhost))
-                .unwrap_or(Matcher::Nothing)
+                .unwrap_or(Matcher::NOTHING)
         };
         let (write, read) = (matcher(&permission.write), matcher(&permission.read));
         Self { permission, write, read }
@@ -37,5 +37,5 @@ impl CompiledTopicPermission {
 /// Replaces `{username}` and `{vhost}` by the values, escaped: a user named `a.*` must not match
 /// the keys of a user named `abc`.
 fn expand(expression: &str, user: &str, vhost: &str) -> String {
-    expression.replace("{username}", &regex::escape(user)).replace("{vhost}", &regex::escape(vhost))
+    expression.replace("{username}", &escape(user)).replace("{vhost}", &escape(vhost))
 }

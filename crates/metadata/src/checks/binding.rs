@@ -116,14 +116,24 @@ fn missing_exchange(binding: &Binding, name: &str) -> Refusal {
 /// Some exchange types cannot take every binding.
 fn check_suits(source: &Exchange, binding: &Binding) -> Result<(), Refusal> {
     match source.kind {
+        ExchangeKind::Topic => check_wildcards(&binding.routing_key),
         ExchangeKind::Headers => check_match(binding),
         ExchangeKind::ConsistentHash => check_weight(binding),
         ExchangeKind::Direct
         | ExchangeKind::Fanout
-        | ExchangeKind::Topic
         | ExchangeKind::ModulusHash
         | ExchangeKind::Random => Ok(()),
         ExchangeKind::LocalRandom => check_keyless(binding),
+    }
+}
+
+/// Every `#` stays active for the rest of a routing key, so it multiplies the work of matching.
+fn check_wildcards(key: &str) -> Result<(), Refusal> {
+    match key.split('.').filter(|word| *word == "#").count() {
+        0..=2 => Ok(()),
+        count => Err(Refusal::precondition(format!(
+            "Topic binding key '{key}' uses {count} '#' wildcards, at most 2 are allowed"
+        ))),
     }
 }
 

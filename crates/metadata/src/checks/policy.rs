@@ -2,9 +2,10 @@
 
 use serde_json::{Map, Value};
 
-use crate::access::matcher::Matcher;
+use crate::limits::NAME_MAX;
 use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
+use crate::pattern::Matcher;
 use crate::refusal::Refusal;
 
 /// What the value of a key may be.
@@ -179,7 +180,8 @@ fn fits(shape: Shape, value: &Value) -> bool {
         Shape::AtLeast(least) => value.as_i64().is_some_and(|value| value >= least),
         Shape::Positive => value.as_i64().is_some_and(|value| value > 0),
         Shape::Integer => value.is_i64() || value.is_u64(),
-        Shape::Text => value.is_string(),
+        // Every matching queue keeps a copy.
+        Shape::Text => value.as_str().is_some_and(|text| text.len() <= NAME_MAX),
         Shape::OneOf(words) => value.as_str().is_some_and(|value| words.contains(&value)),
         Shape::Age => value.as_str().is_some_and(is_age),
     }

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
-
+use crate::limits::Footprint as _;
 use crate::machine::parts::not_found;
 use crate::objects::Name;
 use crate::objects::parameter::{GlobalParameter, Parameter};
@@ -12,9 +11,6 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use crate::store::record::{self, Record};
 
-/// How deep the values of parameters may be nested.
-const DEPTH_MAX: usize = 64;
-
 impl State {
     pub(super) fn put_parameter(
         &mut self,
@@ -22,7 +18,6 @@ impl State {
         out: &mut Outcome,
     ) -> Result<(), Refusal> {
         self.vhost_to_change(&parameter.vhost)?;
-        check_depth(&parameter.value)?;
         let parameter = Arc::new(parameter);
         out.records.push(record::put(&Record::Parameter(&parameter)));
         out.created = self.insert_parameter(parameter);
@@ -33,7 +28,12 @@ impl State {
     pub(crate) fn insert_parameter(&mut self, parameter: Arc<Parameter>) -> bool {
         let key = (Arc::clone(&parameter.component), Arc::clone(&parameter.name));
         let vhost = self.vhost_mut(&parameter.vhost).expect("the vhost was checked");
-        vhost.parameters.insert(key, parameter).is_none()
+        vhost.footprint += parameter.footprint();
+        vhost
+            .parameters
+            .insert(key, parameter)
+            .inspect(|old| vhost.footprint -= old.footprint())
+            .is_none()
     }
 
     pub(super) fn delete_parameter(
@@ -46,6 +46,7 @@ impl State {
         let inside = self.vhost_to_change(vhost)?;
         let key = (Arc::clone(component), Arc::clone(name));
         let old = inside.parameters.remove(&key).ok_or_else(|| not_found("parameter", name))?;
+        inside.footprint -= old.footprint();
         out.deleted = true;
         out.records.push(record::delete(&Record::Parameter(&old)));
         Ok(())
@@ -56,7 +57,6 @@ impl State {
         parameter: GlobalParameter,
         out: &mut Outcome,
     ) -> Result<(), Refusal> {
-        check_depth(&parameter.value)?;
         let parameter = Arc::new(parameter);
         out.records.push(record::put(&Record::GlobalParameter(&parameter)));
         let name = Arc::clone(&parameter.name);
@@ -77,20 +77,4 @@ impl State {
         out.records.push(record::delete(&Record::GlobalParameter(&old)));
         Ok(())
     }
-}
-
-/// What is accepted must be readable again, and who reads JSON goes down 127 levels only.
-fn check_depth(value: &Value) -> Result<(), Refusal> {
-    fn fits(value: &Value, levels: usize) -> bool {
-        let Some(below) = levels.checked_sub(1) else { return false };
-        match value {
-            Value::Array(values) => values.iter().all(|value| fits(value, below)),
-            Value::Object(fields) => fields.values().all(|value| fits(value, below)),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
-        }
-    }
-    if fits(value, DEPTH_MAX) {
-        return Ok(());
-    }
-    Err(Refusal::invalid(format!("the value is nested deeper than {DEPTH_MAX}")))
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::Exchange;
@@ -27,6 +28,7 @@ impl State {
     pub(crate) fn insert_exchange(&mut self, exchange: &Arc<Exchange>) {
         let vhost = self.vhost_mut(&exchange.vhost).expect("the vhost was checked");
         let alternate = vhost.alternate_exchange(exchange);
+        vhost.footprint += exchange.footprint();
         vhost.exchanges.insert(Arc::clone(&exchange.name), Arc::clone(exchange));
         self.routes.vhost_mut(&exchange.vhost).add_exchange(exchange, alternate);
     }
@@ -41,6 +43,7 @@ impl State {
         self.queues_by_id.insert(queue.id.0, Arc::clone(&queue));
         self.routes.vhost_mut(&queue.vhost).add_queue(&queue);
         let vhost = self.vhost_mut(&queue.vhost).expect("the vhost was checked");
+        vhost.footprint += queue.footprint();
         vhost.queues.insert(Arc::clone(&queue.name), queue);
     }
 
@@ -59,6 +62,7 @@ impl State {
     pub(crate) fn insert_binding(&mut self, binding: Arc<Binding>) {
         self.routes.vhost_mut(&binding.vhost).bind(&binding);
         let vhost = self.vhost_mut(&binding.vhost).expect("the vhost was checked");
+        vhost.footprint += binding.footprint();
         vhost.by_source.insert(BySource(Arc::clone(&binding)));
         vhost.by_destination.insert(ByDestination(binding));
     }
@@ -71,6 +75,7 @@ impl State {
             if vhost.by_source.remove(&BySource(Arc::clone(&binding))).is_none() {
                 continue;
             }
+            vhost.footprint -= binding.footprint();
             vhost.by_destination.remove(&ByDestination(Arc::clone(&binding)));
             let last = vhost.from(&binding.source).next().is_none();
             let source = vhost.exchanges.get(&binding.source).map(Arc::clone);
@@ -91,7 +96,7 @@ impl State {
         out: &mut Outcome,
     ) -> Vec<Arc<Binding>> {
         let vhost = self.vhost_mut(&exchange.vhost).expect("an exchange has a vhost");
-        vhost.exchanges.remove(&exchange.name);
+        vhost.footprint -= vhost.exchanges.remove(&exchange.name).map_or(0, |old| old.footprint());
         let incoming =
             vhost.to(&Destination::Exchange(Arc::clone(&exchange.name))).map(Arc::clone).collect();
         self.routes.vhost_mut(&exchange.vhost).remove_exchange(&exchange.name);
@@ -126,7 +131,7 @@ impl State {
         self.queues_by_id.remove(&queue.id.0);
         self.routes.vhost_mut(&queue.vhost).remove_queue(&queue.name);
         let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
-        vhost.queues.remove(&queue.name);
+        vhost.footprint -= vhost.queues.remove(&queue.name).map_or(0, |old| old.footprint());
         out.routes_changed = true;
         out.records.push(record::delete(&Record::Queue(queue)));
         out.queues_deleted.push(Arc::clone(queue));

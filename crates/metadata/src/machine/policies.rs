@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::checks::policy as check;
+use crate::limits::Footprint as _;
 use crate::machine::parts::{no_vhost, not_found};
 use crate::objects::Name;
 use crate::objects::policy::Policy;
@@ -39,7 +40,10 @@ impl State {
     ) -> Option<Arc<CompiledPolicy>> {
         let vhost = self.vhost_mut(&policy.policy.vhost).expect("the vhost was checked");
         let policies = if operator { &mut vhost.operator_policies } else { &mut vhost.policies };
-        policies.insert(Arc::clone(&policy.policy.name), policy)
+        vhost.footprint += policy.footprint();
+        policies
+            .insert(Arc::clone(&policy.policy.name), policy)
+            .inspect(|old| vhost.footprint -= old.footprint())
     }
 
     pub(super) fn delete_policy(
@@ -52,6 +56,7 @@ impl State {
         let inside = self.vhost_to_change(vhost)?;
         let policies = if operator { &mut inside.operator_policies } else { &mut inside.policies };
         let old = policies.remove(name).ok_or_else(|| not_found("policy", name))?;
+        inside.footprint -= old.footprint();
         out.deleted = true;
         out.records.push(record::delete(&Record::Policy(&old.policy, operator)));
         self.touch(vhost, &[Some(old)], out);

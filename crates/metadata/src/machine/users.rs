@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::access::matcher::Matcher;
 use crate::access::topic::CompiledTopicPermission;
 use crate::machine::parts::{no_vhost, not_found};
 use crate::objects::Name;
@@ -10,6 +9,7 @@ use crate::objects::limit::UserLimit;
 use crate::objects::permission::{Permission, TopicPermission};
 use crate::objects::user::User;
 use crate::outcome::Outcome;
+use crate::pattern::Matcher;
 use crate::refusal::Refusal;
 use crate::state::{CompiledPermission, State};
 use crate::store::record::{self, Record};
@@ -85,11 +85,7 @@ impl State {
         out: &mut Outcome,
     ) -> Result<(), Refusal> {
         self.check_owner(&permission.vhost, &permission.user)?;
-        for expression in [&permission.write, &permission.read] {
-            // The placeholders are no expressions; any text in their place will do.
-            let expression = expression.replace("{username}", "u").replace("{vhost}", "v");
-            matcher(&expression.replace("{client_id}", "c"))?;
-        }
+        check_topic_permission(&permission)?;
         let permission = Arc::new(permission);
         out.records.push(record::put(&Record::TopicPermission(&permission)));
         out.created = self.insert_topic_permission(permission);
@@ -202,6 +198,16 @@ pub(crate) fn compile(permission: Permission) -> Result<CompiledPermission, Refu
         read: matcher(&permission.read)?,
         permission,
     })
+}
+
+/// Checks that both expressions compile.
+pub(crate) fn check_topic_permission(permission: &TopicPermission) -> Result<(), Refusal> {
+    for expression in [&permission.write, &permission.read] {
+        // The placeholders are no expressions; any text in their place will do.
+        let expression = expression.replace("{username}", "u").replace("{vhost}", "v");
+        matcher(&expression.replace("{client_id}", "c"))?;
+    }
+    Ok(())
 }
 
 fn matcher(expression: &str) -> Result<Matcher, Refusal> {

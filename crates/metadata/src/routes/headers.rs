@@ -9,6 +9,7 @@ use crate::arguments;
 use crate::objects::Name;
 use crate::routes::content::Content;
 use crate::routes::hop::{Hop, Hops};
+use crate::routes::walk::Sink;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Headers {
@@ -49,15 +50,18 @@ impl Headers {
         }
     }
 
-    pub(crate) fn matching<'r>(&'r self, content: &dyn Content, visit: &mut impl FnMut(&'r Hops)) {
+    pub(crate) fn matching<'r>(&'r self, content: &dyn Content, sink: &mut Sink<'r, '_>) {
         if self.rules.is_empty() {
             return;
         }
         let none = FieldTable::default();
         let headers = content.headers().unwrap_or(&none);
         for rule in self.rules.values() {
+            if !sink.spend(rule.criteria.wanted.len().max(1)) {
+                return;
+            }
             if rule.criteria.hold(headers) {
-                visit(&rule.hops);
+                sink.hops(&rule.hops);
             }
         }
     }

@@ -10,6 +10,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 
 use crate::arguments;
 use crate::compact::Compact;
+use crate::limits::field_size;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::routes::content::Content;
@@ -80,6 +81,15 @@ impl Rendezvous {
 
     pub(crate) fn unbind(&mut self, hop: &Hop, binding: &Binding) {
         self.contestants.remove(&Entry::new(hop.clone(), binding));
+    }
+
+    /// The work of [`Rendezvous::choose`]: hashing the header, if any, and one draw per binding.
+    pub(crate) fn steps(&self, content: &dyn Content) -> usize {
+        let header = match &self.subject {
+            Subject::Header(name) => content.headers().and_then(|all| all.inner().get(&**name)),
+            _ => None,
+        };
+        self.contestants.len() + header.map_or(0, |value| field_size(value).bytes / 16)
     }
 
     /// The binding that wins the message. A message that lacks the header or property goes where

@@ -88,23 +88,21 @@ impl Table {
         sink: &mut Sink<'r, '_>,
     ) {
         match self {
-            Self::Default => routing_keys.iter().for_each(|key| sink.queue_named(key)),
-            Self::Direct(direct) => {
-                for key in routing_keys {
-                    if let Some(hops) = direct.get(key) {
-                        sink.hops(hops);
-                    }
+            Self::Default => sink.each_key(routing_keys, Sink::queue_named),
+            Self::Direct(direct) => sink.each_key(routing_keys, |sink, key| {
+                if let Some(hops) = direct.get(key) {
+                    sink.hops(hops);
                 }
-            }
+            }),
             Self::Fanout(hops) => sink.hops(hops),
             Self::Topic(topic) => {
-                for key in routing_keys {
-                    topic.matching(key, &mut |hops| sink.hops(hops));
-                }
+                sink.each_key(routing_keys, |sink, key| topic.matching(key, sink))
             }
-            Self::Headers(headers) => headers.matching(content, &mut |hops| sink.hops(hops)),
+            Self::Headers(headers) => headers.matching(content, sink),
             Self::ConsistentHash(rendezvous) => {
-                sink.hop(rendezvous.choose(routing_keys, content));
+                if sink.spend(rendezvous.steps(content)) {
+                    sink.hop(rendezvous.choose(routing_keys, content));
+                }
             }
             Self::ModulusHash(lottery) => sink.hop(lottery.of_key(routing_keys)),
             Self::Random(lottery) => {

@@ -48,6 +48,8 @@ impl RouteSet {
         if self.targets.len() > 1 {
             self.targets.sort_unstable();
             self.targets.dedup();
+            // A connection keeps its set, and should not keep the room that duplicates took.
+            self.targets.shrink_to(1024.max(4 * self.targets.len()));
         }
     }
 }

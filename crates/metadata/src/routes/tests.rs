@@ -111,7 +111,7 @@ fn case_024_hash_may_stand_for_nothing() {
         ("a.#", "b", false),
         ("#.a", "a", true),
         ("#.a.#", "x.a.y", true),
-        ("#.a.#.a.#", "a", false),
+        ("#.a.#.a", "a", false),
         ("#.*", "", false),
         ("#.*.#", "x", true),
         ("*.#.*", "x", false),
@@ -121,14 +121,45 @@ fn case_024_hash_may_stand_for_nothing() {
 }
 
 #[test]
-fn many_hashes_cost_no_power_of_the_words() {
+fn a_topic_binding_has_at_most_two_hashes() {
     let mut state = state();
-    state.add_exchange("t", "topic");
     state.add_queue("q");
-    state.add_binding(to_queue("t", &["#.a"; 40].join("."), "q"));
-    let key = ["a"; 100].join(".");
-    assert_eq!(state.routed("t", &key, &NoContent), ["q"]);
-    assert!(state.routed("t", &format!("{key}.b"), &NoContent).is_empty());
+    assert_eq!(state.refused(Command::Bind(to_queue("amq.topic", "#.a.#.#", "q"))).code, 406);
+    state.add_binding(to_queue("amq.topic", "#.a#.##.#", "q"));
+    state.add_binding(to_queue("amq.direct", "#.#.#", "q"));
+}
+
+fn route_topic(state: &State, keys: &[&str]) -> (super::Routed, usize) {
+    let (vhost, mut out) = (state.routes().vhost("/").unwrap(), RouteSet::new());
+    let routed = vhost.route_keys(vhost.exchange("amq.topic").unwrap(), keys, &NoContent, &mut out);
+    (routed, out.targets().len())
+}
+
+#[test]
+fn topic_matching_is_linear_and_stops_at_the_work_limit() {
+    let mut state = state();
+    state.add_queue("q");
+    for number in 0..200 {
+        let words: Vec<_> = (0..8).map(|bit| ["a", "*"][(number >> bit) & 1]).collect();
+        state.add_binding(to_queue("amq.topic", &format!("{}.#.a.#", words.join(".")), "q"));
+    }
+    let key = ["a"; 127].join(".");
+    let (routed, targets) = route_topic(&state, &[&key]);
+    assert!(targets == 1 && routed.steps <= 200 * 3 * 127, "{routed:?}");
+    let (routed, targets) = route_topic(&state, &[key.as_str(); 400]);
+    assert!(routed.is_too_expensive() && !routed.matched && targets == 0);
+    assert!(routed.steps < super::Routed::STEPS_MAX + 1000, "{routed:?}");
+}
+
+#[test]
+fn bindings_matched_by_many_keys_are_collected_once() {
+    let mut state = state();
+    for number in 0..100 {
+        let queue = state.add_queue(&number.to_string());
+        state.add_binding(to_queue("amq.topic", "#", &queue.name));
+    }
+    let (routed, targets) = route_topic(&state, &[""; 1000]);
+    assert!(targets == 100 && routed.steps < 2000, "{routed:?}");
 }
 
 #[test]

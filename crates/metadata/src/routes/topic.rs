@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 use crate::compact::Compact;
 use crate::objects::Name;
 use crate::routes::hop::{Hop, Hops};
+use crate::routes::walk::{Seen, Sink};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Topic {
@@ -59,20 +60,24 @@ impl Topic {
 
     /// Visits the hops of every binding whose key matches. A place in the trie is visited once,
     /// but two of them may name the same hop.
-    pub(crate) fn matching<'r>(&'r self, key: &str, visit: &mut impl FnMut(&'r Hops)) {
+    pub(crate) fn matching<'r>(&'r self, key: &str, sink: &mut Sink<'r, '_>) {
         let mut places = Places::new();
         let mut next = Places::new();
-        enter(&mut places, &self.root, false);
+        let mut hashes = Seen::default();
+        enter(&mut places, &mut hashes, &self.root);
         for word in words(key) {
+            if !sink.spend(places.len()) {
+                return;
+            }
             for &(node, stays) in &places {
                 if stays {
-                    enter(&mut next, node, true);
+                    next.push((node, true));
                 }
                 if let Some(child) = node.words.get(word) {
-                    enter(&mut next, child, false);
+                    enter(&mut next, &mut hashes, child);
                 }
                 if let Some(child) = &node.star {
-                    enter(&mut next, child, false);
+                    enter(&mut next, &mut hashes, child);
                 }
             }
             std::mem::swap(&mut places, &mut next);
@@ -83,21 +88,21 @@ impl Topic {
         }
         for (node, _) in places {
             if !node.hops.is_empty() {
-                visit(&node.hops);
+                sink.hops(&node.hops);
             }
         }
     }
 }
 
-/// Adds a node, and what `#` reaches from it without taking a word. Only nodes behind a `#` can be
-/// reached in two ways, by staying and from their parent.
-fn enter<'r>(places: &mut Places<'r>, node: &'r Node, stays: bool) {
-    if stays && places.iter().any(|&(other, _)| std::ptr::eq(other, node)) {
-        return;
-    }
-    places.push((node, stays));
-    if let Some(child) = &node.hash {
-        enter(places, child, true);
+/// Adds a node, and what `#` reaches from it without taking a word. A node behind a `#` stays until
+/// the end of the key, so it is added only once; `hashes` holds the addresses of these nodes.
+fn enter<'r>(places: &mut Places<'r>, hashes: &mut Seen<usize>, mut node: &'r Node) {
+    places.push((node, false));
+    while let Some(child) = &node.hash
+        && hashes.insert(Arc::as_ptr(child).addr())
+    {
+        node = child;
+        places.push((node, true));
     }
 }
 

@@ -11,6 +11,9 @@ use crate::routes::hop::{Hop, Hops};
 use crate::routes::targets::RouteSet;
 use crate::routes::{Routed, VhostRoutes};
 
+/// The cost of entering an exchange, relative to visiting a binding.
+const EXCHANGE_STEPS: usize = 8;
+
 /// Visits every exchange that the message reaches, each once, so that cycles end. An exchange in
 /// which nothing matches hands on to its alternate exchange, wherever in the walk it stands.
 pub(super) fn walk(
@@ -21,13 +24,15 @@ pub(super) fn walk(
     out: &mut RouteSet,
 ) -> Routed {
     let lists = usize::from(!out.is_empty());
-    let mut sink = Sink { vhost, out, lists, queues: 0, exchanges: SmallVec::new() };
+    let added = (routing_keys.len() > 1).then(BTreeSet::new);
+    let mut sink =
+        Sink { vhost, out, lists, added, steps: 0, queues: 0, exchanges: SmallVec::new() };
     let mut seen = Seen::default();
     let mut via_alternate = false;
     let mut by_keys_alone = true;
     let mut exchange = first;
-    loop {
-        seen.insert(&exchange.name);
+    seen.insert(&*first.name);
+    while sink.spend(EXCHANGE_STEPS) {
         let before = (sink.queues, sink.exchanges.len());
         by_keys_alone &= exchange.table.reads_keys_alone();
         exchange.table.route(routing_keys, content, &mut sink);
@@ -39,18 +44,23 @@ pub(super) fn walk(
             sink.exchanges.push(alternate);
         }
         let next = std::iter::from_fn(|| sink.exchanges.pop())
-            .filter(|name| !seen.contains(name))
+            .filter(|name| seen.insert(*name))
             .find_map(|name| vhost.exchanges.get(name).map(Arc::as_ref));
         match next {
             Some(next) => exchange = next,
             None => break,
         }
     }
-    let (matched, lists) = (sink.queues > 0, sink.lists);
-    if lists > 1 {
-        out.dedup();
+    let routed =
+        Routed { matched: sink.queues > 0, via_alternate, by_keys_alone, steps: sink.steps };
+    if routed.is_too_expensive() {
+        *sink.out = RouteSet::new();
+        return Routed { matched: false, ..routed };
     }
-    Routed { matched, via_alternate, by_keys_alone }
+    if sink.lists > 1 {
+        sink.out.dedup();
+    }
+    routed
 }
 
 /// Where tables put the hops that match.
@@ -59,6 +69,10 @@ pub(crate) struct Sink<'r, 'o> {
     out: &'o mut RouteSet,
     /// How many lists went to `out`: only several can repeat a queue.
     lists: usize,
+    /// Lists already added, if the message has several keys that could match the same one.
+    added: Option<BTreeSet<*const Hops>>,
+    /// See [`Routed::steps`].
+    steps: usize,
     /// How many queues matched, with repetitions.
     queues: usize,
     /// Exchanges that the message goes on to.
@@ -66,6 +80,22 @@ pub(crate) struct Sink<'r, 'o> {
 }
 
 impl<'r> Sink<'r, '_> {
+    /// Counts work. Returns `false` once the limit is exceeded and the caller should stop.
+    pub(crate) fn spend(&mut self, steps: usize) -> bool {
+        self.steps += steps;
+        self.steps <= Routed::STEPS_MAX
+    }
+
+    /// Looks up each key, within the limit. Keys from `CC` headers can be of any length.
+    pub(crate) fn each_key(&mut self, keys: &[&str], mut look_up: impl FnMut(&mut Self, &str)) {
+        for key in keys {
+            if !self.spend(1 + key.len() / 64) {
+                return;
+            }
+            look_up(self, key);
+        }
+    }
+
     pub(crate) fn queue_named(&mut self, name: &str) {
         if let Some(queue) = self.vhost.queues.get(name) {
             self.lists += 1;
@@ -75,6 +105,9 @@ impl<'r> Sink<'r, '_> {
     }
 
     pub(crate) fn hops(&mut self, hops: &'r Hops) {
+        if self.added.as_mut().is_some_and(|added| !added.insert(hops)) {
+            return;
+        }
         self.lists += 1;
         hops.for_each(|hop| self.push(hop));
     }
@@ -87,6 +120,7 @@ impl<'r> Sink<'r, '_> {
     }
 
     fn push(&mut self, hop: &'r Hop) {
+        self.steps += 1;
         match hop {
             Hop::Queue(target) => {
                 self.queues += 1;
@@ -97,23 +131,23 @@ impl<'r> Sink<'r, '_> {
     }
 }
 
-/// Exchanges that were visited: a list as long as it is short.
+/// A set that does not allocate while it is small.
 #[derive(Default)]
-struct Seen<'r> {
-    few: SmallVec<[&'r str; 8]>,
-    many: BTreeSet<&'r str>,
+pub(super) struct Seen<T> {
+    few: SmallVec<[T; 8]>,
+    many: BTreeSet<T>,
 }
 
-impl<'r> Seen<'r> {
-    fn insert(&mut self, name: &'r str) {
-        if self.few.len() < 8 {
-            self.few.push(name);
+impl<T: Ord> Seen<T> {
+    /// Returns whether the item is new.
+    pub(super) fn insert(&mut self, item: T) -> bool {
+        if self.few.contains(&item) {
+            false
+        } else if self.few.len() < 8 {
+            self.few.push(item);
+            true
         } else {
-            self.many.insert(name);
+            self.many.insert(item)
         }
-    }
-
-    fn contains(&self, name: &str) -> bool {
-        self.few.contains(&name) || self.many.contains(name)
     }
 }

@@ -323,9 +323,36 @@ fn what_is_of_a_newer_version_changes_nothing() {
     for bytes in [entry(next, &Order::Tick), entry(NEWEST, &Order::Version(next))] {
         assert_eq!(rig.machine.apply(bytes, &mut Vec::new()), Err(newer));
     }
-    let none = rig.machine.apply(entry(0, &Order::Tick), &mut Vec::new());
-    assert!(matches!(none, Err(Unreadable::Malformed(_))), "{none:?}");
     assert_eq!(rig.machine.encode(), before);
+}
+
+#[test]
+fn malformed_entries_change_nothing() {
+    let mut rig = Rig::new();
+    let before = rig.machine.encode();
+    let whole = entry(NEWEST, &publish());
+    for bytes in [entry(0, &Order::Tick), whole.slice(..3), whole.slice(..whole.len() - 1)] {
+        let mut outputs = Vec::new();
+        assert_eq!(rig.machine.apply(bytes, &mut outputs), Ok(0));
+        assert!(matches!(outputs[..], [Output::Malformed(_)]), "{outputs:?}");
+    }
+    assert_eq!(rig.machine.encode(), before);
+}
+
+#[test]
+fn malformed_orders_are_rejected_and_the_rest_of_the_entry_is_applied() {
+    let mut rig = Rig::new();
+    let invalid = |is_publish| Order::Invalid { is_publish, error: Malformed("") };
+    let orders = [invalid(true), invalid(false), publish()];
+    let first = rig.apply(A, 1, &orders);
+    // Bodies are found by their position among the publishes, so the rejected one counts.
+    assert!(first.iter().any(|it| matches!(it, Output::Stored { seq: Seq(2), .. })));
+    rig.machine = Machine::decode(rig.machine.encode().into(), NEWEST).unwrap();
+    for outputs in [first, rig.apply(A, 1, &orders)] {
+        assert!(outputs.iter().any(|it| matches!(it, Output::Refused { number: 1, .. })));
+        assert!(outputs.iter().any(|it| matches!(it, Output::Reply { number: 2, .. })));
+        assert!(matches!(outputs.last(), Some(Output::Done { last: 3, .. })));
+    }
 }
 
 /// It says whether the queue may go, and what goes with it, as of its place in the log. What a publisher

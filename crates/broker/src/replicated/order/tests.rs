@@ -92,7 +92,7 @@ fn what_is_written_is_read() {
     );
     let mut first = batches[0].clone();
     for expected in orders() {
-        let read = first.take().expect("as many as written").expect("well-formed");
+        let read = first.take().expect("as many as written");
         let (mut again, mut once) = (BytesMut::new(), BytesMut::new());
         read.encode(&mut again);
         expected.encode(&mut once);
@@ -164,7 +164,7 @@ proptest! {
         changed[at] = byte;
         if let Ok((_, batches)) = read_entry(changed.into(), NEWEST) {
             for mut batch in batches {
-                while let Some(Ok(_)) = batch.take() {}
+                while batch.take().is_some() {}
             }
         }
     }

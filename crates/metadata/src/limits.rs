@@ -1,0 +1,258 @@
+//! Limits on what clients can put into the replicated state.
+//!
+//! [`Command::encode_checked`] validates one command before it is proposed. [`State::check_capacity`]
+//! bounds the memory that all of them occupy together. Sizes are estimates of parsed values, because
+//! a one-byte field on the wire takes dozens of bytes in memory.
+
+use amq_protocol_types::{AMQPValue, FieldTable};
+use bytes::Bytes;
+use serde_json::Value;
+
+use crate::checks::policy;
+use crate::command::{Command, JournalChange};
+use crate::machine::users;
+use crate::objects::binding::Binding;
+use crate::objects::exchange::Exchange;
+use crate::objects::parameter::Parameter;
+use crate::objects::queue::Queue;
+use crate::refusal::Refusal;
+use crate::state::{CompiledPolicy, State};
+
+/// Maximum nesting of a value. The JSON parser stops at 128 levels, envelopes included.
+const DEPTH_MAX: usize = 64;
+/// Maximum parsed size of an argument table, a policy definition or a parameter, in bytes.
+const VALUE_MAX: usize = 256 << 10;
+/// Maximum length of a name that AMQP does not limit to a short string, in bytes.
+pub(crate) const NAME_MAX: usize = 1024;
+/// Maximum size of an encoded command from a client, in bytes.
+const COMMAND_MAX: usize = 512 << 10;
+
+/// Estimated bytes of a parsed value or key, without its text.
+pub const VALUE_BYTES: usize = 64;
+/// Estimated bytes of a non-empty map, without its entries: one B-tree node.
+pub const MAP_BYTES: usize = 640;
+/// Estimated bytes of an object with its index entries.
+const OBJECT_BYTES: usize = 512;
+/// Estimated bytes of an empty queue with ordinary arguments.
+const QUEUE_BYTES: usize = 4096;
+/// Bytes that a virtual host may use even if others have exhausted the capacity.
+const VHOST_GUARANTEE: usize = 1 << 20;
+
+impl Command {
+    /// Encodes a command after checking everything that does not depend on the state: size, depth,
+    /// patterns, policy keys, and that the bytes decode to the same command.
+    ///
+    /// # Errors
+    /// 406 (HTTP 400) with the reason. The command must not be proposed or stored.
+    pub fn encode_checked(&self) -> Result<Bytes, Refusal> {
+        self.check_limits()?;
+        let bytes = self.encode();
+        // These list objects that were accepted one by one.
+        let is_bulk = matches!(
+            self,
+            Self::MembersStarted(_) | Self::ChangeJournal(JournalChange::Adopt { .. })
+        );
+        if bytes.len() > COMMAND_MAX && !is_bulk {
+            return Err(Refusal::invalid(format!("the change is larger than {COMMAND_MAX} bytes")));
+        }
+        match self {
+            Self::PutPolicy(put) => drop(policy::compile(put, false)?),
+            Self::PutOperatorPolicy(put) => drop(policy::compile(put, true)?),
+            Self::PutPermission(put) => drop(users::compile(put.clone())?),
+            Self::PutTopicPermission(put) => users::check_topic_permission(put)?,
+            _ => {}
+        }
+        match Self::decode(&bytes) {
+            Ok(decoded) if decoded.encode() == bytes => Ok(bytes),
+            Ok(_) => Err(Refusal::invalid("the change cannot be stored without altering it")),
+            Err(error) => Err(Refusal::invalid(format!("the change cannot be stored: {error}"))),
+        }
+    }
+
+    /// Checks the size and depth of names and values.
+    pub(crate) fn check_limits(&self) -> Result<(), Refusal> {
+        match self {
+            Self::DeclareExchange(declare) => check_arguments(&declare.arguments),
+            Self::DeclareQueue(declare) => check_arguments(&declare.arguments),
+            Self::Bind(binding) | Self::Unbind(binding) => check_arguments(&binding.arguments),
+            Self::PutVhost(vhost) => check_name(&vhost.name),
+            Self::PutUser(user) => check_name(&user.name),
+            Self::PutTopicPermission(put) => check_name(&put.exchange),
+            Self::PutPolicy(put) | Self::PutOperatorPolicy(put) => {
+                check_name(&put.name).and(check_json(put.definition.values()))
+            }
+            Self::PutParameter(put) => {
+                check_name(&put.component).and(check_name(&put.name)).and(check_json([&put.value]))
+            }
+            Self::PutGlobalParameter(put) => check_name(&put.name).and(check_json([&put.value])),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl State {
+    /// Checks that the topology has room for a command. Queues may occupy `capacity` bytes, and
+    /// exchanges, bindings, policies and parameters together as much again.
+    ///
+    /// The proposing node decides this, not [`State::apply`]: capacities differ between nodes.
+    ///
+    /// # Errors
+    /// 406 (HTTP 400) if the capacity is exhausted and the command would use more.
+    pub fn check_capacity(&self, command: &Command, capacity: usize) -> Result<(), Refusal> {
+        let name = match command {
+            Command::DeclareExchange(declare) => &declare.vhost,
+            Command::DeclareQueue(declare) => &declare.vhost,
+            Command::Bind(binding) => &binding.vhost,
+            Command::PutPolicy(put) => &put.vhost,
+            Command::PutParameter(put) => &put.vhost,
+            _ => return Ok(()),
+        };
+        let Some(vhost) = self.vhosts.get(name) else { return Ok(()) };
+        let queues_full = vhost.queues.len() * QUEUE_BYTES >= VHOST_GUARANTEE
+            && self.queues_by_id.len() * QUEUE_BYTES >= capacity;
+        let objects_full = vhost.footprint >= VHOST_GUARANTEE && self.footprint() >= capacity;
+        if !queues_full && !objects_full {
+            return Ok(());
+        }
+        let mut after = self.clone();
+        after.apply(command.clone())?;
+        let what = if queues_full && after.queues_by_id.len() > self.queues_by_id.len() {
+            "queues"
+        } else if objects_full && after.footprint() > self.footprint() {
+            "exchanges, bindings, arguments and policies"
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::precondition(format!(
+            "the memory for {what} ({capacity} bytes) is exhausted in vhost '{name}'; \
+             delete some or raise memory.limit"
+        )))
+    }
+
+    fn footprint(&self) -> usize {
+        self.vhosts.values().map(|vhost| vhost.footprint).sum()
+    }
+}
+
+/// An object that counts towards the capacity of the topology.
+pub(crate) trait Footprint {
+    /// Estimated memory in bytes; constant over the life of the object.
+    fn footprint(&self) -> usize;
+}
+
+impl Footprint for Exchange {
+    fn footprint(&self) -> usize {
+        // A direct exchange allocates a hash map node with its first bindings.
+        8 * OBJECT_BYTES + table_size(&self.arguments).bytes
+    }
+}
+
+impl Footprint for Queue {
+    /// Only unusually large arguments: queues themselves are limited by their number.
+    fn footprint(&self) -> usize {
+        (2 * table_size(&self.arguments).bytes).saturating_sub(2 * QUEUE_BYTES)
+    }
+}
+
+impl Footprint for Binding {
+    fn footprint(&self) -> usize {
+        let names = self.source.len() + self.destination.name().len() + self.routing_key.len();
+        // A topic exchange keeps a node per word, a headers exchange two copies of the arguments.
+        let words = self.routing_key.split('.').count();
+        OBJECT_BYTES + 2 * names + 192 * words + 3 * table_size(&self.arguments).bytes
+    }
+}
+
+impl Footprint for CompiledPolicy {
+    fn footprint(&self) -> usize {
+        let definition = Size::of(self.policy.definition.values().map(json_size)).bytes;
+        OBJECT_BYTES + NAME_MAX + 2 * definition + self.pattern.footprint()
+    }
+}
+
+impl Footprint for Parameter {
+    fn footprint(&self) -> usize {
+        OBJECT_BYTES + NAME_MAX + 2 * json_size(&self.value).bytes
+    }
+}
+
+/// Checks the arguments of a queue, an exchange, a binding or a consumer.
+///
+/// # Errors
+/// 406 if they are too large or nested too deeply.
+pub fn check_arguments(arguments: &FieldTable) -> Result<(), Refusal> {
+    table_size(arguments).check("the argument table").map_err(Refusal::precondition)
+}
+
+fn check_json<'a>(values: impl IntoIterator<Item = &'a Value>) -> Result<(), Refusal> {
+    Size::of(values.into_iter().map(json_size)).check("the value").map_err(Refusal::invalid)
+}
+
+fn check_name(name: &str) -> Result<(), Refusal> {
+    if name.len() > NAME_MAX {
+        return Err(Refusal::invalid(format!("the name is longer than {NAME_MAX} bytes")));
+    }
+    Ok(())
+}
+
+/// Estimated memory and nesting of a parsed value.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Size {
+    pub(crate) bytes: usize,
+    depth: usize,
+}
+
+impl Size {
+    fn text(bytes: usize) -> Self {
+        Self { bytes, depth: 0 }
+    }
+
+    /// The size of a sequence of values.
+    fn of(items: impl Iterator<Item = Self>) -> Self {
+        items.fold(Self::default(), |sum, item| Self {
+            bytes: sum.bytes + VALUE_BYTES + item.bytes,
+            depth: sum.depth.max(item.depth + 1),
+        })
+    }
+
+    fn of_map<'a>(entries: impl Iterator<Item = (&'a str, Self)>) -> Self {
+        let size = Self::of(entries.flat_map(|(key, value)| [Self::text(key.len()), value]));
+        if size.depth == 0 { size } else { Self { bytes: size.bytes + MAP_BYTES, ..size } }
+    }
+
+    fn check(self, what: &str) -> Result<(), String> {
+        let Self { bytes, depth } = self;
+        if depth > DEPTH_MAX {
+            Err(format!("{what} is nested deeper than {DEPTH_MAX}"))
+        } else if bytes > VALUE_MAX {
+            Err(format!("{what} takes {bytes} bytes when parsed, at most {VALUE_MAX} are allowed"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn table_size(table: &FieldTable) -> Size {
+    Size::of_map(table.inner().iter().map(|(key, value)| (key.as_str(), field_size(value))))
+}
+
+pub(crate) fn field_size(value: &AMQPValue) -> Size {
+    match value {
+        AMQPValue::FieldTable(table) => table_size(table),
+        AMQPValue::FieldArray(items) => Size::of(items.as_slice().iter().map(field_size)),
+        _ => Size::text(crate::arguments::bytes_of(value).map_or(0, <[u8]>::len)),
+    }
+}
+
+fn json_size(value: &Value) -> Size {
+    match value {
+        Value::Object(map) => {
+            Size::of_map(map.iter().map(|(key, value)| (key.as_str(), json_size(value))))
+        }
+        Value::Array(items) => Size::of(items.iter().map(json_size)),
+        _ => Size::text(value.as_str().map_or(0, str::len)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

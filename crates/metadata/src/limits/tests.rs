@@ -1,0 +1,184 @@
+use amq_protocol_types::DecimalValue;
+use bytes::BytesMut;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use serde_json::json;
+
+use super::*;
+use crate::command::{DeclareExchange, DeclareQueue};
+use crate::objects::parameter::GlobalParameter;
+use crate::objects::permission::{Permission, TopicPermission};
+use crate::objects::user::{HashingAlgorithm, User};
+use crate::objects::vhost::Vhost;
+use crate::scene::{Act, exchange, policy, queue, records, state, table, text, to_queue};
+use crate::store::{self, Memory, dump};
+
+fn string() -> impl Strategy<Value = String> {
+    // The JSON parser treats the last one specially as the first key of an object.
+    let special = select(vec!["", "1", "q", "\0\"\\", "(?!a)", "$serde_json::private::RawValue"]);
+    prop_oneof![special.prop_map(str::to_owned), ".{0,8}"]
+}
+
+/// Shallow, around our limit, and around the limit of the JSON parser.
+fn depth() -> impl Strategy<Value = usize> {
+    prop_oneof![3 => 0..2usize, 1 => 58..68usize, 1 => 120..130usize]
+}
+
+fn json() -> impl Strategy<Value = Value> {
+    let leaf = prop_oneof![
+        any::<f64>().prop_map(Value::from),
+        any::<i64>().prop_map(Value::from),
+        any::<u64>().prop_map(Value::from),
+        string().prop_map(Value::from),
+    ];
+    let tree = leaf.prop_recursive(2, 8, 3, |inner| {
+        vec((string(), inner), 0..3).prop_map(|fields| Value::Object(fields.into_iter().collect()))
+    });
+    (tree, depth()).prop_map(|(tree, depth)| nested(tree, depth))
+}
+
+fn nested(value: Value, depth: usize) -> Value {
+    (0..depth).fold(value, |inner, _| Value::Array(vec![inner]))
+}
+
+fn arguments() -> impl Strategy<Value = FieldTable> {
+    let leaf = prop_oneof![
+        Just(AMQPValue::Void),
+        proptest::num::f64::ANY.prop_map(AMQPValue::Double),
+        any::<i16>().prop_map(AMQPValue::ShortInt),
+        any::<u64>().prop_map(AMQPValue::Timestamp),
+        any::<(u8, u32)>()
+            .prop_map(|(scale, value)| AMQPValue::DecimalValue(DecimalValue { scale, value })),
+        vec(any::<u8>(), 0..8).prop_map(|bytes| AMQPValue::LongString(bytes.into())),
+        string().prop_map(|text| AMQPValue::ShortString(text.into())),
+    ];
+    (string(), leaf, depth()).prop_map(|(key, leaf, depth)| {
+        let value = (0..depth).fold(leaf, |inner, _| AMQPValue::FieldArray(vec![inner].into()));
+        table([(&key, value)])
+    })
+}
+
+/// Every kind of command that stores text or values chosen by a client, and their deletions.
+fn command() -> impl Strategy<Value = Command> {
+    (0..15, string(), string(), json(), arguments()).prop_map(
+        |(kind, id, text, value, arguments)| {
+            let (vhost, user, name) = ("/".into(), "guest".into(), id.as_str().into());
+            let (write, read) = (text.clone(), id.clone());
+            match kind {
+                0 => Command::PutPolicy(policy(
+                    &id,
+                    &text,
+                    0,
+                    json!({"dead-letter-exchange": value}),
+                )),
+                1 => Command::PutOperatorPolicy(policy(
+                    &id,
+                    &text,
+                    0,
+                    json!({"delivery-limit": value}),
+                )),
+                2 => Command::PutParameter(Parameter { component: "c".into(), vhost, name, value }),
+                3 => Command::PutGlobalParameter(GlobalParameter { name, value }),
+                4 => Command::DeclareQueue(DeclareQueue { arguments, ..queue(&id) }),
+                5 => Command::DeclareExchange(DeclareExchange {
+                    arguments,
+                    ..exchange(&id, "topic")
+                }),
+                6 => Command::Bind(Binding { arguments, ..to_queue("amq.match", &text, "q") }),
+                7 => Command::PutVhost(Vhost { description: text, ..Vhost::named(id) }),
+                8 => {
+                    Command::PutPermission(Permission { vhost, user, configure: text, write, read })
+                }
+                9 => Command::PutTopicPermission(TopicPermission {
+                    vhost,
+                    user,
+                    exchange: name,
+                    write,
+                    read,
+                }),
+                10 => Command::PutUser(User {
+                    name,
+                    password_hash: text,
+                    hashing_algorithm: HashingAlgorithm::Md5,
+                    tags: vec![id],
+                }),
+                11 => Command::DeleteQueue { vhost, name, id: None },
+                12 => Command::DeleteExchange { vhost, name, if_unused: false },
+                13 => Command::DeletePolicy { vhost, name },
+                _ => Command::DeleteParameter { component: "c".into(), vhost, name },
+            }
+        },
+    )
+}
+
+proptest! {
+    #[test]
+    fn accepted_commands_decode_from_log_store_and_snapshot(commands in vec(command(), 1..16)) {
+        let mut leader = state();
+        leader.add_queue("q");
+        let (mut follower, kv) = (leader.clone(), Memory::new());
+        store::save_all(&kv, &leader, 1).unwrap();
+        for command in commands {
+            let Ok(bytes) = command.encode_checked() else { continue };
+            let replayed = follower.apply(Command::decode(&bytes).unwrap());
+            prop_assert_eq!(leader.apply(command).err(), replayed.as_ref().err().cloned());
+            if let Ok(outcome) = replayed {
+                store::save(&kv, &outcome, 1).unwrap();
+            }
+        }
+        let mut snapshot = BytesMut::new();
+        dump::write(&leader, &mut snapshot);
+        let expected = records(&leader);
+        for copy in [follower, dump::read(&snapshot).unwrap(), store::load(&kv).unwrap().unwrap().0] {
+            prop_assert_eq!(&records(&copy), &expected);
+            prop_assert_eq!(copy.footprint(), leader.footprint());
+        }
+    }
+}
+
+#[test]
+fn size_depth_and_meaning_are_checked_before_proposing() {
+    let put = |pattern, definition| Command::PutPolicy(policy("p", pattern, 0, definition));
+    let arguments = table([("k", AMQPValue::FieldArray(vec![AMQPValue::Void; 5000].into()))]);
+    let described = Vhost { description: "x".repeat(COMMAND_MAX), ..Vhost::named("v") };
+    for (command, reason) in [
+        (put("x", json!({"k": nested(json!(1), 125)})), "nested deeper"),
+        (put("x", json!({"k": 1})), "not recognised"),
+        (put("a{99999}", json!({"expires": 1})), "too complex"),
+        (Command::DeclareQueue(DeclareQueue { arguments, ..queue("q") }), "when parsed"),
+        (Command::PutVhost(Vhost::named("v".repeat(NAME_MAX + 1))), "name is longer"),
+        (Command::PutVhost(described), "change is larger"),
+    ] {
+        let refusal = command.encode_checked().unwrap_err();
+        assert!(refusal.text.contains(reason), "{refusal}");
+    }
+}
+
+#[test]
+fn a_full_topology_rejects_only_growth_of_large_virtual_hosts() {
+    let mut state = state();
+    state.add_queue("q");
+    state.apply(Command::PutVhost(Vhost::named("other"))).unwrap();
+    let large = |key: u32| Binding {
+        arguments: table([("k", text(&"x".repeat(100_000)))]),
+        ..to_queue("amq.direct", &key.to_string(), "q")
+    };
+    let fits = |state: &State, command| state.check_capacity(&command, 1 << 20).is_ok();
+    for key in 0..4 {
+        assert!(fits(&state, Command::Bind(large(key))));
+        state.add_binding(large(key));
+    }
+    assert!(!fits(&state, Command::Bind(large(4))));
+    assert!(!fits(&state, Command::DeclareExchange(exchange("x", "direct"))));
+    assert!(fits(&state, Command::Bind(large(0))), "it exists already");
+    let elsewhere = DeclareExchange { vhost: "other".into(), ..exchange("x", "direct") };
+    assert!(fits(&state, Command::DeclareExchange(elsewhere)));
+    for number in 1..256 {
+        assert!(fits(&state, Command::DeclareQueue(queue("next"))));
+        state.add_queue(&number.to_string());
+    }
+    assert!(!fits(&state, Command::DeclareQueue(queue("next"))));
+    state.drop_binding(large(0));
+    assert!(fits(&state, Command::Bind(large(4))));
+}

@@ -1,0 +1,192 @@
+//! Regular expressions supplied by users: permissions, policies and the filters of the HTTP API.
+//!
+//! Every such expression is compiled here. The engine's own size limit covers neither its parser nor
+//! the parts of an expression with look-around, so the cost is estimated from the syntax tree first.
+//! Expressions match in linear time unless they need backtracking, which has a step limit.
+
+use fancy_regex::{Expr, Regex, RegexBuilder};
+
+/// Maximum length of an expression, in bytes.
+const LENGTH_MAX: usize = 4096;
+/// Maximum cost of an expression. One unit is about one state of the compiled automaton.
+const COST_MAX: usize = 8192;
+/// Backtracking steps after which a name counts as not matching.
+const STEPS_MAX: usize = 10_000;
+
+/// A compiled expression. It matches anywhere in a name, as Erlang's `re:run` does.
+#[derive(Debug, Clone)]
+pub struct Matcher(Kind);
+
+#[derive(Debug, Clone)]
+enum Kind {
+    Constant(bool),
+    Regex { regex: Box<Regex>, cost: usize },
+}
+
+impl Matcher {
+    /// Matches no name.
+    pub(crate) const NOTHING: Self = Self(Kind::Constant(false));
+
+    /// Compiles a permission: the empty expression matches nothing.
+    pub(crate) fn permission(expression: &str) -> Result<Self, String> {
+        if expression.is_empty() || expression == "^$" {
+            return Ok(Self::NOTHING);
+        }
+        Self::pattern(expression)
+    }
+
+    /// Compiles a policy pattern or a filter: the empty expression matches everything.
+    ///
+    /// # Errors
+    /// A message for the user if the expression is invalid, too long or too complex.
+    pub fn pattern(expression: &str) -> Result<Self, String> {
+        if matches!(expression, "" | ".*" | "^.*" | "^.*$" | ".*$" | "^") {
+            return Ok(Self(Kind::Constant(true)));
+        }
+        if expression.len() > LENGTH_MAX {
+            return Err(format!("the expression is longer than {LENGTH_MAX} bytes"));
+        }
+        let expression = with_ascii_classes(expression);
+        let cost = cost(&Expr::parse_tree(&expression).map_err(|error| error.to_string())?.expr);
+        if cost > COST_MAX {
+            return Err("the expression is too complex; use fewer repetitions and classes".into());
+        }
+        let regex = RegexBuilder::new(&expression).backtrack_limit(STEPS_MAX).build();
+        Ok(Self(Kind::Regex { regex: Box::new(regex.map_err(|error| error.to_string())?), cost }))
+    }
+
+    /// Whether the expression matches anywhere in `name`.
+    pub fn matches(&self, name: &str) -> bool {
+        match &self.0 {
+            Kind::Constant(answer) => *answer,
+            Kind::Regex { regex, .. } => regex.is_match(name).unwrap_or(false),
+        }
+    }
+
+    /// Estimated memory of the compiled expression and its search caches, in bytes.
+    pub(crate) fn footprint(&self) -> usize {
+        match self.0 {
+            Kind::Constant(_) => 0,
+            Kind::Regex { cost, .. } => (16 << 10) + cost * 512,
+        }
+    }
+}
+
+/// Returns an expression that matches `text` literally.
+pub fn escape(text: &str) -> String {
+    regex::escape(text)
+}
+
+/// Restricts `\w`, `\d` and `\s` to ASCII, as in PCRE. A Unicode `\w` compiles to 50 kB.
+fn with_ascii_classes(expression: &str) -> String {
+    let mut out = String::with_capacity(expression.len());
+    let mut chars = expression.chars();
+    while let Some(next) = chars.next() {
+        match (next == '\\').then(|| chars.next()).flatten() {
+            Some('w') => out.push_str("[[:word:]]"),
+            Some('W') => out.push_str("[^[:word:]]"),
+            Some('d') => out.push_str("[[:digit:]]"),
+            Some('D') => out.push_str("[^[:digit:]]"),
+            Some('s') => out.push_str("[[:space:]]"),
+            Some('S') => out.push_str("[^[:space:]]"),
+            Some(escaped) => out.extend([next, escaped]),
+            None => out.push(next),
+        }
+    }
+    out
+}
+
+/// The cost of an expression with its repetitions expanded; saturates just above [`COST_MAX`].
+fn cost(expr: &Expr) -> usize {
+    /// A construct that needs backtracking splits the expression into separate automata.
+    const SPLIT: usize = 64;
+    let cost = match expr {
+        Expr::Empty => 1,
+        Expr::Literal { val, casei } => val.len().max(1) << u8::from(*casei),
+        Expr::Any { .. } | Expr::Assertion(_) => 8,
+        Expr::Delegate { inner, casei, .. } => class_cost(inner, *casei),
+        Expr::Concat(children) | Expr::Alt(children) => children.iter().map(cost).sum(),
+        // Search caches grow with the product of states and capture groups.
+        Expr::Group(child) => 32 + cost(child),
+        Expr::Repeat { child, lo, hi, .. } => {
+            let copies = if *hi == usize::MAX { *lo } else { *hi.max(lo) };
+            (1 + cost(child)).saturating_mul(copies.max(1))
+        }
+        Expr::LookAround(child, _) | Expr::AtomicGroup(child) => SPLIT + cost(child),
+        Expr::Conditional { condition, true_branch, false_branch } => {
+            SPLIT + cost(condition) + cost(true_branch) + cost(false_branch)
+        }
+        _ => SPLIT,
+    };
+    cost.min(COST_MAX + 1)
+}
+
+fn class_cost(class: &str, ignore_case: bool) -> usize {
+    let count =
+        |marks: &[&str]| marks.iter().map(|mark| class.matches(mark).count()).sum::<usize>();
+    let properties = count(&[r"\p", r"\P"]);
+    let negates_part = class.bytes().skip(2).any(|byte| byte == b'^');
+    // Case folding visits every code point of a set, once for each nested set and operator.
+    let folds = if ignore_case && (properties > 0 || negates_part || !class.is_ascii()) {
+        properties + count(&["[", "&&", "~~", "--"])
+    } else {
+        0
+    };
+    8 + class.len() / 4 + 512 * properties + 1024 * folds
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Matcher;
+
+    fn check(expression: &str, name: &str) -> bool {
+        Matcher::pattern(expression).unwrap().matches(name)
+    }
+
+    #[test]
+    fn expressions_match_anywhere() {
+        assert!(check("b", "abc") && !check("^b", "abc") && check("c$", "abc"));
+        assert!(check("", "abc") && check(".*", "abc") && check("^a.c$", "abc"));
+        assert!(!Matcher::permission("").unwrap().matches("") && check("^$", ""));
+    }
+
+    #[test]
+    fn look_around() {
+        assert!(check(r"^(?!amq\.).*", "queue") && !check(r"^(?!amq\.).*", "amq.gen-1"));
+        assert!(check(r"^(?=.*x)(?=.*y)", "yx") && !check(r"^(?=.*x)(?=.*y)", "x"));
+    }
+
+    #[test]
+    fn what_takes_too_long_does_not_match() {
+        assert!(!check(r"^(?=a)(a|aa)+\1$b", &"a".repeat(200)));
+    }
+
+    #[test]
+    fn bad_expressions_are_named() {
+        assert!(Matcher::pattern("(").unwrap_err().contains("parenthesis"));
+    }
+
+    #[test]
+    fn ordinary_expressions_are_within_the_limits() {
+        assert!(check(r"^(?!amq\.)[\w.-]{1,255}$", "a-b.c_1") && !check(r"^[\w-]+$", "é"));
+        assert!(check(r"(?i)^\D\d\s\S\W[\s\S]\p{L}$", "a1 b.\né") && check(r"^\\w$", r"\w"));
+        let names: Vec<_> = (0..300).map(|number| format!("queue-{number}")).collect();
+        assert!(check(&format!("^({})$", names.join("|")), "queue-299"));
+    }
+
+    #[test]
+    fn expensive_expressions_are_rejected_before_they_are_compiled() {
+        assert!(Matcher::pattern(&r"\W".repeat(80_000)).unwrap_err().contains("longer than"));
+        for expression in [
+            format!("(?i){}", r"[\s\S]".repeat(100)),
+            format!("(?i){}", r"[\x00-\x{10ffff}]".repeat(100)),
+            r"(?=\p{L}{100})".repeat(100),
+            "((a{100}){100}){100}".into(),
+            "(?:(?=a)()){4000000000}".into(),
+            "(a?)".repeat(1000),
+        ] {
+            let error = Matcher::pattern(&expression).unwrap_err();
+            assert!(error.contains("too complex"), "{expression}: {error}");
+        }
+    }
+}
