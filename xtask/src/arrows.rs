@@ -16,9 +16,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("activation", &["model"]),
     ("replication", &["model", "activation"]),
     ("wire", &["model"]),
-    ("peer", &["model"]),
-    ("amqp", &["model", "budget", "wire"]),
-    ("management", &["model", "budget", "metadata", "activation"]),
+    ("sockets", &["budget"]),
+    ("peer", &["model", "sockets"]),
+    ("amqp", &["model", "budget", "sockets", "wire"]),
+    ("management", &["model", "budget", "sockets", "metadata", "activation"]),
     (
         "broker",
         &[
@@ -31,6 +32,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "metadata",
             "activation",
             "replication",
+            "sockets",
             "wire",
             "peer",
             "amqp",

@@ -3,6 +3,7 @@
 use crate::broker::Broker;
 use crate::server::{Connection, Ended, serve};
 use crate::tls::{Tls, TlsPeer};
+use sockets::{Permit, Protocol, SocketBudget};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,6 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// How long a TLS handshake may take.
 const TLS_HANDSHAKE: Duration = Duration::from_secs(5);
-/// How long to wait after the system refused to give a socket (out of file descriptors).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The two ends of a connection.
 #[derive(Debug, Clone)]
@@ -37,17 +36,22 @@ pub trait Node: Send + Sync + 'static {
 }
 
 /// Accepts connections on `listener` until the future is dropped; connections outlive it.
-pub async fn listen<N: Node>(listener: TcpListener, tls: Option<Arc<Tls>>, node: Arc<N>) {
+pub async fn listen<N: Node>(
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    node: Arc<N>,
+    sockets: SocketBudget,
+) {
     loop {
-        match listener.accept().await {
-            Ok((stream, address)) => {
-                tokio::spawn(connection(stream, address, tls.clone(), Arc::clone(&node)));
+        let (stream, address, permit) = sockets.accept(&listener, Protocol::Amqp).await;
+        let (tls, node) = (tls.clone(), Arc::clone(&node));
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = permit.evicted() => {}
+                () = connection(stream, address, tls, node, permit.clone()) => {}
             }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
+        });
     }
 }
 
@@ -56,6 +60,7 @@ async fn connection<N: Node>(
     address: SocketAddr,
     tls: Option<Arc<Tls>>,
     node: Arc<N>,
+    permit: Permit,
 ) {
     // replies and confirms are small and must not wait for each other
     if stream.set_nodelay(true).is_err() {
@@ -65,7 +70,7 @@ async fn connection<N: Node>(
     let Some(tls) = tls else {
         let peer = Peer { address, local, tls: None };
         let Some(connection) = node.connected(&peer) else { return };
-        let ended = serve(stream, connection).await;
+        let ended = serve(stream, connection, Some(permit)).await;
         node.ended(&peer, &ended);
         return;
     };
@@ -73,7 +78,7 @@ async fn connection<N: Node>(
         Ok(Ok((stream, seen))) => {
             let peer = Peer { address, local, tls: Some(seen) };
             let Some(connection) = node.connected(&peer) else { return };
-            let ended = serve(stream, connection).await;
+            let ended = serve(stream, connection, Some(permit)).await;
             node.ended(&peer, &ended);
         }
         Ok(Err(error)) => tracing::warn!(%address, %error, "TLS handshake failed"),

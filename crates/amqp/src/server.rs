@@ -18,6 +18,7 @@ use crate::outbox::Written;
 use crate::request::{Event, Request};
 use crate::session::{Session, SessionStatus};
 use bytes::{Buf, BytesMut};
+use sockets::Permit;
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -80,10 +81,10 @@ pub struct Ended {
     pub vhost: String,
 }
 
-/// Serves a connection until its end.
+/// Serves a connection until its end. `permit` is told when the client has logged in.
 ///
 /// If the future is dropped, the broker hears nothing of the end.
-pub async fn serve<S, B>(stream: S, connection: Connection<B>) -> Ended
+pub async fn serve<S, B>(stream: S, connection: Connection<B>, permit: Option<Permit>) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
     B: Broker,
@@ -103,6 +104,7 @@ where
         began: Instant::now(),
         trim_at: TRIM_MS,
         was_open: false,
+        permit,
     };
     let reason = driver.run().await;
     driver.end(reason).await
@@ -122,6 +124,8 @@ struct Driver<S, B> {
     questions: Vec<oneshot::Sender<ConnectionStatus>>,
     began: Instant,
     trim_at: u64,
+    /// Present until the client has logged in.
+    permit: Option<Permit>,
     was_open: bool,
 }
 
@@ -193,6 +197,9 @@ where
                         self.take_events();
                     }
                     self.session.on_reply(reply);
+                    if let Some(permit) = self.permit.take_if(|_| !self.session.user().is_empty()) {
+                        permit.authenticated();
+                    }
                 }
                 request => self.broker.cast(request),
             }

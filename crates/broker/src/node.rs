@@ -62,6 +62,7 @@ pub(crate) struct Node {
     pub(crate) config_file: Option<PathBuf>,
     pub(crate) budget: Budget,
     pub(crate) memory: budget::MemoryBudget,
+    pub(crate) sockets: sockets::SocketBudget,
     pub(crate) limits: Limits,
     pub(crate) started_at_ms: u64,
     pub(crate) shards: Arc<Shards>,

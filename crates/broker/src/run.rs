@@ -206,13 +206,19 @@ async fn open_clients_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>,
             listener,
             None,
             Arc::new(Front::new(Arc::clone(node), false)),
+            node.sockets.clone(),
         )));
     }
     if let Some(address) = &listeners.amqps {
         let tls = Tls::load(tls_files(&node.config)?).map_err(|error| format!("tls: {error}"))?;
         let listener = bind(node, "listeners.amqps", "amqp/ssl", address).await?;
         let front = Arc::new(Front::new(Arc::clone(node), true));
-        tasks.push(tokio::spawn(listen(listener, Some(Arc::new(tls)), front)));
+        tasks.push(tokio::spawn(listen(
+            listener,
+            Some(Arc::new(tls)),
+            front,
+            node.sockets.clone(),
+        )));
     }
     Ok(tasks)
 }
@@ -227,13 +233,22 @@ async fn open_operators_listeners(
     let operator = Arc::new(Operator::new(Arc::clone(node)));
     if let Some(address) = &listeners.http {
         let listener = bind(node, "listeners.http", "http", address).await?;
-        let serve =
-            management::server::serve(Arc::clone(&operator), listener, stopped_signal(stopped));
+        let serve = management::server::serve(
+            Arc::clone(&operator),
+            listener,
+            node.sockets.clone(),
+            stopped_signal(stopped),
+        );
         tasks.push(tokio::spawn(async move { report("listeners.http", serve.await) }));
     }
     if let Some(address) = &listeners.metrics {
         let listener = bind(node, "listeners.metrics", "http/prometheus", address).await?;
-        let serve = management::server::serve_metrics(operator, listener, stopped_signal(stopped));
+        let serve = management::server::serve_metrics(
+            operator,
+            listener,
+            node.sockets.clone(),
+            stopped_signal(stopped),
+        );
         tasks.push(tokio::spawn(async move { report("listeners.metrics", serve.await) }));
     }
     Ok(tasks)

@@ -429,13 +429,15 @@ impl Opened {
             Arc::clone(&members),
             config.quorum_queues.reconciliation,
         ));
+        let memory = budget::MemoryBudget::new(budget.memory_limit);
         let node = Arc::new(Node {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
             limits,
             config_file,
+            sockets: sockets::SocketBudget::new(budget.open_files, memory.handshakes.clone()),
             budget: budget.clone(),
-            memory: budget::MemoryBudget::new(budget.memory_limit),
+            memory,
             started_at_ms: shard::now().0,
             shards: Arc::clone(&shards),
             router,

@@ -74,3 +74,11 @@ pub trait File: Send + Sync + fmt::Debug {
     /// fdatasync: what was written is on the disk when it returns.
     fn sync(&self) -> io::Result<()>;
 }
+
+/// Whether a file could not be opened because the process or the system has no descriptor left.
+/// Nothing was written, so the operation can be retried.
+pub fn is_out_of_descriptors(error: &io::Error) -> bool {
+    /// `ENFILE` and `EMFILE`, which have no [`io::ErrorKind`].
+    const CODES: [i32; 2] = [23, 24];
+    error.raw_os_error().is_some_and(|code| CODES.contains(&code))
+}

@@ -6,7 +6,7 @@
 //! A write or sync that fails is final here too: a later job may count on an earlier one, as the
 //! freeing of a segment does on the freeing of those that it guarded.
 
-use crate::disk::{Access, Disk, File};
+use crate::disk::{Access, Disk, File, is_out_of_descriptors};
 use crate::format::{
     self, PUT_PREFIX, REF_PREFIX, SECOND_HEADER_AT, SegmentHeader, What, is_intact, seed,
 };
@@ -54,7 +54,7 @@ pub(crate) enum Done {
         bytes: u64,
         file: Arc<dyn File>,
     },
-    /// The disk is full.
+    /// The disk is full, or no file can be opened.
     Refused {
         slot: Slot,
     },
@@ -243,11 +243,14 @@ impl Keeper {
         // Even a name may need room.
         let named = |file| self.disk.rename(&draft, &self.path(slot)).map(|()| file);
         match self.fill(&draft, bytes).and_then(named) {
-            Ok(file) => {
-                self.disk.sync_dir(&self.dir)?;
-                Ok(Done::Prepared { slot, bytes, file })
-            }
-            Err(error) if is_full(&error) => {
+            Ok(file) => match self.disk.sync_dir(&self.dir) {
+                Err(error) if is_out_of_descriptors(&error) => {
+                    self.disk.remove(&self.path(slot))?;
+                    Ok(Done::Refused { slot })
+                }
+                synced => synced.map(|()| Done::Prepared { slot, bytes, file }),
+            },
+            Err(error) if is_full(&error) || is_out_of_descriptors(&error) => {
                 // What was written so far must not use up the room of others.
                 match self.disk.remove(&draft) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

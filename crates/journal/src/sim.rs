@@ -127,6 +127,8 @@ struct State {
     steps: u64,
     fault: Option<(u64, Fault)>,
     full_left: u32,
+    /// How many more files can be created and directories synced.
+    descriptors: u64,
     gone: bool,
     /// Files that were opened in an earlier life are dead.
     life: u64,
@@ -148,6 +150,7 @@ impl SimDisk {
             steps: 0,
             fault: None,
             full_left: 0,
+            descriptors: u64::MAX,
             gone: false,
             life: 0,
             read_only: false,
@@ -183,6 +186,11 @@ impl SimDisk {
     /// How many bytes all files may have together.
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity = bytes;
+    }
+
+    /// Creating a file or syncing a directory fails with EMFILE after `count` more such calls.
+    pub fn set_descriptors(&self, count: u64) {
+        self.state.lock().descriptors = count;
     }
 
     /// Whether writing is forbidden.
@@ -286,6 +294,11 @@ impl SimDisk {
 }
 
 impl State {
+    fn take_descriptor(&mut self) -> io::Result<()> {
+        self.descriptors = self.descriptors.checked_sub(1).ok_or(rustix::io::Errno::MFILE)?;
+        Ok(())
+    }
+
     fn reborn(&mut self) {
         self.gone = false;
         self.fault = None;
@@ -358,6 +371,7 @@ impl Disk for SimDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let mut state = self.state.lock();
         state.step(None, true)?;
+        state.take_descriptor()?;
         let node = state.next_node;
         state.next_node += 1;
         state.nodes.insert(node, Node::default());
@@ -393,6 +407,7 @@ impl Disk for SimDisk {
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.step(None, false)?;
+        state.take_descriptor()?;
         state.durable_names = state.names.clone();
         Ok(())
     }

@@ -10,4 +10,5 @@ pub mod object;
 pub mod pieces;
 pub mod properties;
 pub mod table;
+pub(crate) mod upload;
 pub mod uri;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, HttpBody as _, to_bytes};
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request};
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse};
@@ -19,7 +19,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
+use sockets::{Protocol, SocketBudget};
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tower::ServiceExt as _;
@@ -27,6 +29,7 @@ use tower::ServiceExt as _;
 use crate::api::call::Api;
 use crate::clock::now_ms;
 use crate::http::failure::Failure;
+use crate::http::upload::Upload;
 use crate::inquiry::Wanted;
 use crate::node::Node;
 use crate::sampler::{self, Board, Sample};
@@ -35,32 +38,38 @@ use crate::scrape;
 #[cfg(test)]
 mod tests;
 
-/// Connections that one listener serves at once. More wait until one ends.
-const CONNECTIONS_MAX: usize = 1024;
+/// Maximum size of a request line with its headers, in bytes; more is answered with 431.
+const HEAD_MAX: usize = 16 << 10;
+/// Maximum length of a path with its query, in bytes; more is answered with 414.
+const URI_MAX: usize = 8000;
+/// Scrapes that are computed at once; each holds the statistics of all objects.
+const SCRAPES_MAX: usize = 2;
 /// A body up to this size is read before the request is looked at: one that is answered without it
 /// (401, 404, 405) would end the connection, on which the client sends its next request.
 const SMALL_BODY: u64 = 64 << 10;
 /// How long the head of a request may take to come, counted from the accept or the last answer; and
 /// then a small body.
 const HEAD_PATIENCE: Duration = Duration::from_secs(30);
-/// How long to wait after the system refused to give a socket (out of file descriptors).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves the HTTP API until `shutdown` is ready, and takes samples for its rates.
 ///
 /// All of it runs on a thread of its own, so that a list of ten thousand queues delays no message.
+/// Call it on the runtime that serves clients: readiness probes check that runtime.
 ///
 /// # Errors
 /// If the thread cannot be made or the listener fails.
 pub async fn serve<N: Node>(
     node: Arc<N>,
     listener: TcpListener,
+    sockets: SocketBudget,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
+    let clients = Handle::current();
     on_own_thread("http", listener, move |listener| async move {
         let rates = Arc::new(Board::default());
         let sampler = tokio::spawn(sample_for_ever(Arc::clone(&node), Arc::clone(&rates)));
-        answer(listener, router(Api { node, rates }), CONNECTIONS_MAX, shutdown).await;
+        answer(listener, router(Api { node, rates, clients }), sockets, Protocol::Http, shutdown)
+            .await;
         sampler.abort();
     })
     .await
@@ -73,10 +82,11 @@ pub async fn serve<N: Node>(
 pub async fn serve_metrics<N: Node>(
     node: Arc<N>,
     listener: TcpListener,
+    sockets: SocketBudget,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     on_own_thread("metrics", listener, move |listener| async move {
-        answer(listener, metrics_router(node), CONNECTIONS_MAX, shutdown).await;
+        answer(listener, metrics_router(node), sockets, Protocol::Metrics, shutdown).await;
     })
     .await
 }
@@ -107,48 +117,39 @@ where
     ended.await.unwrap_or_else(|_| Err(io::Error::other("the server's thread panicked")))
 }
 
-/// Answers the requests of at most `connections_max` connections at once until `shutdown` is ready,
+/// Answers the requests of the connections that `sockets` admits until `shutdown` is ready,
 /// then ends those that are under way.
 async fn answer(
     listener: TcpListener,
     router: Router,
-    connections_max: usize,
+    sockets: SocketBudget,
+    protocol: Protocol,
     shutdown: impl Future<Output = ()>,
 ) {
-    let places = Arc::new(Semaphore::new(connections_max));
     let connections = GracefulShutdown::new();
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE);
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(HEAD_MAX);
     let mut shutdown = pin!(shutdown);
     loop {
-        let next = async {
-            let place = Arc::clone(&places).acquire_owned().await.expect("it is never closed");
-            (place, listener.accept().await)
-        };
-        let (place, accepted) = tokio::select! {
-            next = next => next,
+        let (stream, peer, permit) = tokio::select! {
+            accepted = sockets.accept(&listener, protocol) => accepted,
             () = &mut shutdown => break,
-        };
-        let (stream, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
         };
         // An answer is written in one go and must not wait for the one before to be acknowledged.
         if stream.set_nodelay(true).is_err() {
             continue;
         }
-        let router = router.clone();
+        let (router, socket) = (router.clone(), permit.clone());
         let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(ConnectInfo(peer));
-            let router = router.clone();
+            request.extensions_mut().insert(socket.clone());
+            let (router, socket) = (router.clone(), socket.clone());
             async move {
                 match with_small_body(request).await {
-                    Ok(request) => router.oneshot(request).await,
+                    Ok(request) => router.oneshot(request).await.inspect(|response| {
+                        socket.responding(response.body().size_hint().lower());
+                    }),
                     Err(status) => Ok(status.into_response()),
                 }
             }
@@ -156,23 +157,28 @@ async fn answer(
         let connection = connections.watch(http.serve_connection(TokioIo::new(stream), service));
         tokio::spawn(async move {
             // A client that sends nonsense or hangs up is its own affair.
-            drop(connection.await);
-            drop(place);
+            tokio::select! {
+                _ = connection => {}
+                () = permit.evicted() => {}
+            }
         });
     }
     drop(listener);
     connections.shutdown().await;
 }
 
-/// See [`SMALL_BODY`].
+/// Applies [`URI_MAX`] and [`SMALL_BODY`].
 async fn with_small_body(request: Request) -> Result<Request, StatusCode> {
     let (head, body) = request.into_parts();
+    if head.uri.path_and_query().is_some_and(|target| target.as_str().len() > URI_MAX) {
+        return Err(StatusCode::URI_TOO_LONG);
+    }
     let is_small = body.size_hint().upper().is_some_and(|size| size <= SMALL_BODY);
     if !is_small {
         return Ok(Request::from_parts(head, body));
     }
-    match tokio::time::timeout(HEAD_PATIENCE, to_bytes(body, usize::MAX)).await {
-        Ok(Ok(bytes)) => Ok(Request::from_parts(head, Body::from(bytes))),
+    match tokio::time::timeout(HEAD_PATIENCE, Upload::read(body, usize::MAX, None)).await {
+        Ok(Ok(upload)) => Ok(Request::from_parts(head, Body::from(upload.bytes))),
         Ok(Err(_)) => Err(StatusCode::BAD_REQUEST),
         Err(_) => Err(StatusCode::REQUEST_TIMEOUT),
     }
@@ -196,7 +202,11 @@ pub fn router<N: Node>(api: Api<N>) -> Router {
 
 /// The paths of the metrics listener.
 pub fn metrics_router<N: Node>(node: Arc<N>) -> Router {
-    Router::new().fallback(move |request: Request| scrape::handle(Arc::clone(&node), request))
+    let scrapes = Arc::new(Semaphore::new(SCRAPES_MAX));
+    Router::new().fallback(move |request: Request| async move {
+        let _running = scrapes.acquire().await;
+        scrape::handle(node, request).await
+    })
 }
 
 /// The page, which reads the API itself.

@@ -9,22 +9,17 @@ use crate::refusal::Refusal;
 use crate::shared::Shared;
 use bytes::BytesMut;
 use ring::rand::{SecureRandom, SystemRandom};
+use sockets::{Protocol, SocketBudget};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// How long one that has connected may take to say who it is.
 const INTRODUCTION: Duration = Duration::from_secs(5);
-/// How many may be about to do so. With the longest word of a handshake this bounds what strangers
-/// can cost; who comes while so many are there is sent away and comes again.
-const STRANGERS_MAX: usize = 64;
-/// How long to wait after the system refused to give a socket (out of file descriptors).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A connection whose other end is known.
 pub(crate) struct Met {
@@ -159,34 +154,23 @@ pub(crate) async fn bind(address: SocketAddr) -> io::Result<(Threshold, SocketAd
 
 /// Accepts connections until the future is dropped, and the handshakes under way with it.
 pub(crate) async fn listen(listener: Threshold, shared: Arc<Shared>) {
-    let strangers = Arc::new(Semaphore::new(STRANGERS_MAX));
+    let sockets = SocketBudget::for_peers();
     let mut meetings = JoinSet::new();
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            Some(_) = meetings.join_next() => continue,
-        };
-        match accepted {
-            Ok((stream, address)) => {
-                let Ok(place) = Arc::clone(&strangers).try_acquire_owned() else {
-                    tracing::warn!(%address, "too many connections that have not said who they are");
-                    continue;
-                };
-                let shared = Arc::clone(&shared);
-                meetings.spawn(async move {
-                    match tokio::time::timeout(INTRODUCTION, meet(stream, address, shared)).await {
-                        Ok(Ok(())) => {}
-                        Ok(Err(error)) => tracing::warn!(%address, "a connection: {error}"),
-                        Err(_) => tracing::warn!(%address, "did not say in time who it is"),
-                    }
-                    drop(place);
-                });
+        let (stream, address, permit) = sockets.accept(&listener, Protocol::Peer).await;
+        while meetings.try_join_next().is_some() {}
+        let shared = Arc::clone(&shared);
+        meetings.spawn(async move {
+            let met = tokio::select! {
+                met = tokio::time::timeout(INTRODUCTION, meet(stream, address, shared)) => met,
+                () = permit.evicted() => return,
+            };
+            match met {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%address, "a connection: {error}"),
+                Err(_) => tracing::warn!(%address, "did not say in time who it is"),
             }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
+        });
     }
 }
 

@@ -239,9 +239,6 @@ impl Settings {
         let numbers = reader.byte()?;
         let flag = |bit: u8| flags >> bit & 1 != 0;
         let has = |bit: u8| numbers >> bit & 1 != 0;
-        if has(7) && !flag(3) {
-            return Err(Malformed::Flags(numbers));
-        }
         let settings = Self {
             style: if flag(0) { Style::Quorum } else { Style::Classic },
             overflow: match (flag(1), flag(2)) {
@@ -356,7 +353,7 @@ mod tests {
         assert_eq!(Settings::decode(&[]), Err(Malformed::Ended));
         assert_eq!(Settings::decode(&[2, 0, 0]), Err(Malformed::Version(2)));
         assert_eq!(Settings::decode(&[1, 0b110, 0]), Err(Malformed::Flags(0b110)));
-        assert_eq!(Settings::decode(&[1, 0, 0x80]), Err(Malformed::Flags(0x80)));
+        assert!(Settings::decode(&[1, 0, 0x80]).is_ok(), "a strategy needs no exchange");
         assert_eq!(Settings::decode(&[1, 0, 0, 0]), Err(Malformed::Length(1)));
         let too_large = Settings::decode(&[1, 0, 0b10_0000, 0x80, 2]);
         assert_eq!(too_large, Err(Malformed::Value("a number is too large")));

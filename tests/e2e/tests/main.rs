@@ -21,6 +21,7 @@ mod failover;
 mod formation;
 mod http;
 mod identity;
+mod input_limits;
 mod journal_operations;
 mod member_operations;
 mod member_refusals;

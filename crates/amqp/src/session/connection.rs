@@ -7,15 +7,15 @@ use crate::config::{CHANNEL_MAX_MIN, FRAME_MAX_MIN, Offer};
 use crate::error::code;
 use crate::request::{Error, Mechanism, Request};
 use amq_protocol::protocol::{AMQPClass, connection};
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::AMQPValue;
 use wire::frame::Kind;
 use wire::{method, table};
 
 /// What the client said about itself.
 #[derive(Debug, Default)]
 pub(super) struct Client {
-    /// `client_properties` of `start-ok`.
-    pub(super) properties: FieldTable,
+    /// `client_properties` of `start-ok`, encoded: parsed they can take a hundred times as much.
+    pub(super) properties: Vec<u8>,
     /// It understands `basic.cancel` from the server.
     pub(super) takes_cancel: bool,
     /// It understands `connection.blocked`.
@@ -162,7 +162,7 @@ impl Session {
         self.client.takes_blocked = capable("connection.blocked");
         self.client.takes_refusal = capable("authentication_failure_close");
         self.client.mechanism = Some(offer);
-        self.client.properties = start_ok.client_properties.clone();
+        self.client.properties = table::encode(&start_ok.client_properties).split_off(4);
         let response = start_ok.response.as_bytes();
         let mechanism = match offer {
             Offer::Plain => plain(response),

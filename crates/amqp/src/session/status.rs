@@ -110,7 +110,7 @@ impl Session {
             user: self.client.user.clone(),
             vhost: self.client.vhost.clone(),
             mechanism: self.client.mechanism.map_or("", Offer::name),
-            client_properties: self.client.properties.clone(),
+            client_properties: wire::table::parse(&self.client.properties).unwrap_or_default(),
             frame_max: self.frame_max_in,
             channel_max: self.channel_max,
             heartbeat: self.clock.heartbeat_s(),

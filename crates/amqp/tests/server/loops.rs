@@ -30,7 +30,7 @@ fn start(room: usize) -> (DuplexStream, Running) {
         config: Arc::new(SessionConfig::default()),
         seed: 1,
     };
-    let task = tokio::spawn(serve(far, connection));
+    let task = tokio::spawn(serve(far, connection, None));
     (near, Running { shared, mailbox, task })
 }
 

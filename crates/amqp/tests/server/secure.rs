@@ -49,7 +49,12 @@ async fn start(tls: Tls) -> (SocketAddr, Arc<Shared>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shared = Arc::new(Shared::default());
-    tokio::spawn(listen(listener, Some(Arc::new(tls)), Arc::new(Echoes(Arc::clone(&shared)))));
+    tokio::spawn(listen(
+        listener,
+        Some(Arc::new(tls)),
+        Arc::new(Echoes(Arc::clone(&shared))),
+        sockets::SocketBudget::default(),
+    ));
     (address, shared)
 }
 
@@ -148,7 +153,7 @@ async fn files_that_change_are_read_again() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let node = Arc::new(Echoes(Arc::default()));
-    tokio::spawn(listen(listener, Some(Arc::clone(&tls)), node));
+    tokio::spawn(listen(listener, Some(Arc::clone(&tls)), node, sockets::SocketBudget::default()));
     let shown = async || {
         let stream = connect(address, None).await.unwrap();
         stream.get_ref().1.peer_certificates().unwrap()[0].clone()

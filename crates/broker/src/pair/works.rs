@@ -109,6 +109,7 @@ pub(crate) trait Shelf: fmt::Debug + Send + Sync + 'static {
 /// some later.
 pub(crate) fn wants_room(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        || journal::disk::is_out_of_descriptors(error)
 }
 
 /// Why a journal is not open.

@@ -243,3 +243,22 @@ fn a_release_that_waits_does_not_reach_what_follows() {
     assert_eq!(read(&journal, 2, 1001).unwrap(), "bulk");
     assert_eq!(read(&journal, 2, 1002).unwrap(), "vital");
 }
+
+#[test]
+fn puts_wait_while_no_file_can_be_opened() {
+    // With one descriptor a segment is created, but its directory cannot be synced.
+    for descriptors in [0, 1] {
+        let sim = SimDisk::new(1);
+        let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+        let mut journal = open(&disk, Path::new(DIR)).0;
+        sim.set_descriptors(descriptors);
+        for seq in 1..=600 {
+            journal.submit(vec![put(1, seq, &PAYLOAD)]);
+        }
+        let now = journal.settle(Duration::ZERO, 100).unwrap();
+        assert!(journal.is_full());
+        sim.set_descriptors(u64::MAX);
+        journal.settle(now, 150).unwrap();
+        assert_eq!(journal.durable(), journal.handed());
+    }
+}

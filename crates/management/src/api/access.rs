@@ -13,10 +13,28 @@ use axum::http::StatusCode;
 use metadata::objects::vhost::Vhost;
 
 use super::call::Call;
+use super::resource::{PolicyList, Resource};
 use crate::http::failure::{Failure, Outcome};
 use crate::node::Node;
 
 impl<N: Node> Call<'_, N> {
+    /// Checks that the user may send a body to a resource, before any of it is read. Handlers check
+    /// again, and more precisely.
+    pub(super) fn may_upload(&self, resource: &Resource) -> Outcome<()> {
+        match resource {
+            Resource::Exchange(vhost, _)
+            | Resource::Publish(vhost, _)
+            | Resource::Queue(vhost, _)
+            | Resource::QueueGet(vhost, _)
+            | Resource::QueueActions(vhost, _) => self.inside(vhost),
+            Resource::BindingsBetween(ends) => self.inside(&ends.vhost),
+            Resource::Parameter(_, vhost, _) | Resource::Policy(PolicyList::Users, vhost, _) => {
+                self.policymaker_in(vhost)
+            }
+            _ => self.administrator(),
+        }
+    }
+
     /// Lets administrators pass.
     pub(super) fn administrator(&self) -> Outcome<()> {
         if self.user.is_administrator() {

@@ -2,32 +2,31 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::to_bytes;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use budget::Reservation;
 use metadata::access::LoginRefusal;
 use metadata::objects::user::User;
 use metadata::state::State;
-use tokio::time::timeout;
+use sockets::Permit;
+use tokio::runtime::Handle;
 
 use super::resource::Resource;
 use crate::http::answer::Answer;
 use crate::http::body::Body;
 use crate::http::credentials::Credentials;
 use crate::http::failure::{Failure, Outcome};
+use crate::http::upload::{BODY_MAX, STRUCTURE_MAX, Upload, discard};
 use crate::http::uri::{Query, Segment, segments};
 use crate::node::Node;
 use crate::sampler::{Board, Rates};
 
-/// The largest request body.
-const BODY_MAX: usize = 20_000_000;
+/// The largest request body other than definitions and published messages.
+const OBJECT_MAX: usize = 1 << 20;
 /// The largest body of a login, which anybody may send.
 const LOGIN_MAX: usize = 16_384;
-/// How long a request's body may take to come.
-const BODY_PATIENCE: Duration = Duration::from_mins(2);
 
 /// The API of one node.
 #[derive(Debug)]
@@ -36,11 +35,17 @@ pub struct Api<N> {
     pub node: Arc<N>,
     /// Its rates.
     pub rates: Arc<Board>,
+    /// The runtime that serves AMQP clients.
+    pub clients: Handle,
 }
 
 impl<N> Clone for Api<N> {
     fn clone(&self) -> Self {
-        Self { node: Arc::clone(&self.node), rates: Arc::clone(&self.rates) }
+        Self {
+            node: Arc::clone(&self.node),
+            rates: Arc::clone(&self.rates),
+            clients: self.clients.clone(),
+        }
     }
 }
 
@@ -67,6 +72,40 @@ impl<N> Call<'_, N> {
     /// The name of who asks.
     pub fn by(&self) -> &str {
         &self.user.name
+    }
+}
+
+impl<N: Node> Call<'_, N> {
+    /// Authorises the request, then reads and parses its body. Returns the memory reserved for it.
+    async fn read_body(
+        &mut self,
+        resource: &Resource,
+        method: &Method,
+        body: axum::body::Body,
+    ) -> Outcome<Option<Reservation>> {
+        let allowed = self.may_upload(resource);
+        // Tools send all kinds of bodies with a deletion; few of them mean anything.
+        let is_required = matches!(*method, Method::PUT | Method::POST);
+        if allowed.is_err() || method.is_safe() {
+            discard(body).await;
+            return if is_required { allowed.map(|()| None) } else { Ok(None) };
+        }
+        let pool = &self.node.memory().http;
+        let (max, structure_max) = match resource {
+            Resource::Definitions(_) => {
+                (BODY_MAX, usize::try_from(pool.capacity()).unwrap_or(usize::MAX))
+            }
+            Resource::Publish(..) => (BODY_MAX, STRUCTURE_MAX),
+            _ => (OBJECT_MAX, STRUCTURE_MAX),
+        };
+        let mut upload = Upload::read(body, max, Some(pool)).await?;
+        if let Resource::Definitions(_) = resource {
+            upload.bytes = super::definitions::body(&self.headers, upload.bytes)?;
+        }
+        let parsed = upload.parse(structure_max, pool).await;
+        let (body, memory) = if is_required { parsed? } else { parsed.unwrap_or_default() };
+        self.body = body;
+        Ok(memory)
     }
 }
 
@@ -106,22 +145,20 @@ impl<N: Node> Api<N> {
         let (parts, body) = request.into_parts();
         let query = Query::parse(parts.uri.query().unwrap_or_default());
         if let Resource::Login = resource {
-            let bytes = read(body, LOGIN_MAX).await?;
+            let bytes = Upload::read(body, LOGIN_MAX, None).await?.bytes;
             return Ok(self.login(&bytes, peer)?.into_response());
+        }
+        if let Some(stalled) = super::health::stalled(&self.clients, &resource).await {
+            return Ok(stalled.into_response());
         }
         if resource.is_open() {
             return Ok(super::health::open(self.node.as_ref(), &resource)?.into_response());
         }
         let user = self.authenticate(&parts.headers, peer)?;
-        let bytes = read(body, BODY_MAX).await?;
-        let body = match (&resource, method.as_str()) {
-            (_, "GET" | "HEAD") => Body::default(),
-            (Resource::Definitions(_), "POST") => super::definitions::body(&parts.headers, &bytes)?,
-            // Tools send all kinds of bodies with a deletion; none means anything.
-            (_, "DELETE") => Body::parse(&bytes).unwrap_or_default(),
-            _ => Body::parse(&bytes)?,
-        };
-        let call = Call {
+        if let Some(permit) = parts.extensions.get::<Permit>() {
+            permit.authenticated();
+        }
+        let mut call = Call {
             node: self.node.as_ref(),
             // Probes do not look at rates.
             rates: match resource {
@@ -132,8 +169,9 @@ impl<N: Node> Api<N> {
             user,
             query,
             headers: parts.headers,
-            body,
+            body: Body::default(),
         };
+        let _memory = call.read_body(&resource, &method, body).await?;
         let answer = super::dispatch::dispatch(&call, &resource, &method).await?;
         Ok(answer.into_response())
     }
@@ -186,19 +224,6 @@ fn vhost_name(state: &State, segment: &Segment) -> String {
         }
     }
     segment.text.clone()
-}
-
-/// The whole body of a request.
-async fn read(body: axum::body::Body, bytes_max: usize) -> Outcome<axum::body::Bytes> {
-    match timeout(BODY_PATIENCE, to_bytes(body, bytes_max)).await {
-        Ok(Ok(bytes)) => Ok(bytes),
-        Ok(Err(_)) => Err(Failure::bad_request("Exceeded HTTP request body size limit")),
-        Err(_) => Err(Failure::new(
-            StatusCode::REQUEST_TIMEOUT,
-            "request_timeout",
-            "the request's body did not come in time",
-        )),
-    }
 }
 
 fn options(methods: &[&str]) -> Response {

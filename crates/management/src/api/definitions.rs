@@ -143,21 +143,21 @@ fn show_binding(binding: &Binding) -> Value {
 }
 
 /// The definitions in a request: JSON, or a form with a part `file`.
-pub(super) fn body(headers: &HeaderMap, bytes: &[u8]) -> Outcome<Body> {
+pub(super) fn body(headers: &HeaderMap, bytes: Vec<u8>) -> Outcome<Vec<u8>> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let boundary = kind
         .filter(|kind| kind.starts_with("multipart/form-data"))
         .and_then(|kind| kind.split_once("boundary="))
         .map(|(_, boundary)| boundary.trim_matches('"').to_owned());
-    let Some(boundary) = boundary else { return Body::parse(bytes) };
-    let text = String::from_utf8_lossy(bytes);
+    let Some(boundary) = boundary else { return Ok(bytes) };
+    let text = String::from_utf8_lossy(&bytes);
     let file = text
         .split(&format!("--{boundary}"))
         .filter_map(|part| part.split_once("\r\n\r\n"))
         .find(|(head, _)| head.contains("name=\"file\""))
         .map(|(_, content)| content.trim_end_matches("\r\n").to_owned());
     let file = file.ok_or_else(|| Failure::bad_request("the form has no part named file"))?;
-    Body::parse(file.as_bytes())
+    Ok(file.into_bytes())
 }
 
 /// `POST /definitions`, `/definitions/VHOST`.

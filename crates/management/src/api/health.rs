@@ -1,12 +1,14 @@
 //! Health checks: 200 `{"status":"ok"}`, or 503 `{"status":"failed","reason":...}`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use metadata::objects::member::Stage;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::pattern::Matcher;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 
 use super::call::Call;
 use super::resource::Resource;
@@ -19,6 +21,25 @@ use crate::node::Node;
 use crate::version;
 use crate::view::node::{NodeStats, OtherNode};
 use crate::view::raft::RaftRole;
+
+/// How long the runtime that serves clients may take to run a task before probes fail.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The failure of a readiness or liveness probe if the runtime that serves clients is stalled. The
+/// API has its own thread, so it would otherwise report success.
+pub(super) async fn stalled(clients: &Handle, resource: &Resource) -> Option<Answer> {
+    let is_probe = match resource {
+        Resource::Health(path) => *path == ["is-in-service"] || *path == ["ready-to-serve-clients"],
+        other => matches!(other, Resource::Aliveness(_) | Resource::OldHealth),
+    };
+    if !is_probe {
+        return None;
+    }
+    match tokio::time::timeout(STALL_TIMEOUT, clients.spawn(async {})).await {
+        Ok(Ok(())) => None,
+        _ => Some(failed("the threads that serve clients are not responding", json!({}))),
+    }
+}
 
 /// Checks for everybody: probes carry no credentials.
 pub(super) fn open<N: Node>(node: &N, resource: &Resource) -> Outcome<Answer> {

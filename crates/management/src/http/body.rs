@@ -3,6 +3,10 @@
 use serde_json::{Map, Value};
 
 use super::failure::{Failure, Outcome};
+use super::upload::measure;
+
+/// Maximum parsed size of an object that is sent as a string, in bytes.
+const EMBEDDED_MAX: usize = 16 << 10;
 
 /// The object in a request's body.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -27,11 +31,7 @@ impl Body {
     /// # Errors
     /// 400 if it is not a JSON object.
     pub fn parse(bytes: &[u8]) -> Outcome<Self> {
-        let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
-        if bytes.iter().all(u8::is_ascii_whitespace) {
-            return Ok(Self::default());
-        }
-        match serde_json::from_slice(bytes) {
+        match serde_json::from_slice(json_text(bytes)) {
             Ok(Value::Object(fields)) => Ok(Self { fields }),
             _ => Err(Failure::bad_request("not_json")),
         }
@@ -107,10 +107,12 @@ impl Body {
             Some(Value::Object(object)) => Ok(object.clone()),
             Some(Value::Array(items)) if items.is_empty() => Ok(Map::new()),
             Some(Value::String(text)) if text.is_empty() => Ok(Map::new()),
-            Some(Value::String(text)) => match serde_json::from_str(text) {
-                Ok(Value::Object(object)) => Ok(object),
-                _ => Err(Failure::bad_request(format!("{key} must be an object"))),
-            },
+            Some(Value::String(text)) => {
+                match measure(text.as_bytes(), EMBEDDED_MAX).map(|_| serde_json::from_str(text)) {
+                    Ok(Ok(Value::Object(object))) => Ok(object),
+                    _ => Err(Failure::bad_request(format!("{key} must be an object"))),
+                }
+            }
             Some(_) => Err(Failure::bad_request(format!("{key} must be an object"))),
         }
     }
@@ -133,6 +135,12 @@ impl Body {
         let words = words.iter().map(|word| word.trim().to_owned());
         Ok(Some(words.filter(|word| !word.is_empty()).collect()))
     }
+}
+
+/// A body without its byte order mark; an empty object if it is blank.
+pub(super) fn json_text(bytes: &[u8]) -> &[u8] {
+    let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
+    if bytes.iter().all(u8::is_ascii_whitespace) { b"{}" } else { bytes }
 }
 
 /// The failure of a field that must be there.

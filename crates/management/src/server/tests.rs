@@ -9,11 +9,12 @@ use tokio::time::Instant;
 use super::*;
 
 /// Runs a listener with room for this many connections.
-async fn listening(connections_max: usize) -> SocketAddr {
+async fn listening(connections_max: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new().route("/", get(async || "hello"));
-    tokio::spawn(answer(listener, router, connections_max, std::future::pending()));
+    let sockets = SocketBudget::new(8 * connections_max, budget::Pool::new(1 << 30));
+    tokio::spawn(answer(listener, router, sockets, Protocol::Http, std::future::pending()));
     address
 }
 
@@ -36,16 +37,30 @@ async fn who_sends_no_request_is_disconnected() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn one_connection_too_many_waits_for_a_place() {
+#[tokio::test]
+async fn a_silent_connection_is_evicted_for_a_new_one() {
     let address = listening(1).await;
     let holder = TcpStream::connect(address).await.unwrap();
     let mut next = TcpStream::connect(address).await.unwrap();
     next.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
     let (answer, waited) = ended(next).await;
     assert!(answer.ends_with("hello"), "{answer}");
-    assert!(waited >= HEAD_PATIENCE, "served beside another after {waited:?}");
-    drop(holder);
+    assert!(waited + ended(holder).await.1 < HEAD_PATIENCE / 2);
+}
+
+#[tokio::test]
+async fn oversized_targets_and_heads_are_rejected() {
+    let address = listening(10).await;
+    for (request, status) in [
+        (format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(URI_MAX)), b"HTTP/1.1 414"),
+        (format!("{:a<HEAD_MAX$}", "GET / HTTP/1.1\r\nx: "), b"HTTP/1.1 431"),
+    ] {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = [0; 12];
+        stream.read_exact(&mut answer).await.unwrap();
+        assert_eq!(&answer, status);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -109,7 +109,11 @@ impl Asker {
         headers: &[(&str, &str)],
         body: Body,
     ) -> Got {
-        let api = Api { node: Arc::clone(&self.node), rates: Arc::clone(&self.rates) };
+        let api = Api {
+            node: Arc::clone(&self.node),
+            rates: Arc::clone(&self.rates),
+            clients: tokio::runtime::Handle::current(),
+        };
         let mut request = Request::builder().method(method).uri(format!("/api/{path}"));
         if let Some((user, password)) = &self.credentials {
             let pair = STANDARD.encode(format!("{user}:{password}"));

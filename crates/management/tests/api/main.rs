@@ -8,6 +8,7 @@ mod check;
 mod cluster;
 mod definitions;
 mod fake;
+mod input_limits;
 mod lists;
 mod messages;
 mod metrics;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use management::server::{serve, serve_metrics};
+use sockets::SocketBudget;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -28,7 +29,8 @@ async fn listeners_serve_until_they_are_stopped() {
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
-    let serving = tokio::spawn(serve(Arc::clone(&node), listener, stopped));
+    let serving =
+        tokio::spawn(serve(Arc::clone(&node), listener, SocketBudget::default(), stopped));
     assert!(ask(address, "/api/whoami").await.contains("\"name\":\"guest\""));
     assert!(ask(address, "/").await.contains("<title>Leveret</title>"));
     assert!(ask(address, "/api").await.starts_with("HTTP/1.1 404"));
@@ -39,7 +41,7 @@ async fn listeners_serve_until_they_are_stopped() {
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
-    let serving = tokio::spawn(serve_metrics(node, listener, stopped));
+    let serving = tokio::spawn(serve_metrics(node, listener, SocketBudget::default(), stopped));
     assert!(ask(address, "/metrics").await.contains("rabbitmq_identity_info"));
     drop(stop);
     serving.await.unwrap().unwrap();

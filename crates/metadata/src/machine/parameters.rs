@@ -52,16 +52,11 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn put_global_parameter(
-        &mut self,
-        parameter: GlobalParameter,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn put_global_parameter(&mut self, parameter: GlobalParameter, out: &mut Outcome) {
         let parameter = Arc::new(parameter);
         out.records.push(record::put(&Record::GlobalParameter(&parameter)));
         let name = Arc::clone(&parameter.name);
         out.created = self.global_parameters.insert(name, parameter).is_none();
-        Ok(())
     }
 
     pub(super) fn delete_global_parameter(

@@ -96,7 +96,7 @@ impl Table {
             }),
             Self::Fanout(hops) => sink.hops(hops),
             Self::Topic(topic) => {
-                sink.each_key(routing_keys, |sink, key| topic.matching(key, sink))
+                sink.each_key(routing_keys, |sink, key| topic.matching(key, sink));
             }
             Self::Headers(headers) => headers.matching(content, sink),
             Self::ConsistentHash(rendezvous) => {

@@ -230,6 +230,12 @@ async fn strangers_are_closed_and_do_not_disturb() {
     for _ in 0..70 {
         strangers.push(TcpStream::connect(a.local_addr()).await.unwrap());
     }
+    // The oldest ones make room, so the newest is still open when they have been closed.
+    assert_eq!(strangers[0].read(&mut [0]).await.unwrap(), 0);
+    assert_eq!(
+        strangers[69].try_read(&mut [0]).unwrap_err().kind(),
+        std::io::ErrorKind::WouldBlock
+    );
     for mut stranger in strangers {
         let mut said = Vec::new();
         stranger.read_to_end(&mut said).await.unwrap();

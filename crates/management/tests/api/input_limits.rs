@@ -1,0 +1,62 @@
+//! Limits on request bodies, and probes of a stalled node.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::Request;
+use management::api::call::Api;
+use management::node::Node as _;
+use serde_json::json;
+
+use crate::check::asker;
+
+#[tokio::test]
+async fn requests_are_authorised_before_their_body_is_parsed() {
+    let viewer = asker().user("viewer", "management", false).await;
+    for (method, path, status) in [
+        ("PUT", "users/x", 401),
+        ("PUT", "policies/%2F/p", 401),
+        ("POST", "definitions", 401),
+        ("POST", "exchanges/%2F/amq.direct/publish", 404),
+    ] {
+        assert_eq!(viewer.send(method, path, &[], "{".into()).await.status, status, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn bodies_are_limited_on_the_wire_and_when_parsed() {
+    let objects = json!({"k": vec![json!({"": 0}); 5000]});
+    for (body, reason) in [
+        (json!({"k": "x".repeat(1 << 20)}), "size limit"),
+        (json!({"arguments": objects.to_string()}), "must be an object"),
+        (json!({"$serde_json::private::RawValue": objects.to_string()}), "not_json"),
+        (objects, "when parsed"),
+    ] {
+        let got = asker().put("queues/%2F/q", body).await;
+        assert!(got.status == 400 && got.text.contains(reason), "{}", got.text);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_large_bodies_wait_for_memory() {
+    let asker = asker();
+    let pool = &asker.node.memory().http;
+    let (all, large) = (pool.charge(pool.capacity()), json!({"k": "x".repeat(100_000)}));
+    assert_eq!(asker.put("queues/%2F/small", json!({})).await.status, 201);
+    assert_eq!(asker.put("queues/%2F/large", large.clone()).await.status, 408);
+    drop(all);
+    assert_eq!(asker.put("queues/%2F/large", large).await.status, 201);
+    assert_eq!(pool.used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_fail_while_the_client_runtime_is_stalled() {
+    // No thread drives this runtime.
+    let stalled = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let api = Api { node: asker().node, rates: Arc::default(), clients: stalled.handle().clone() };
+    for check in ["is-in-service", "ready-to-serve-clients"] {
+        let request = Request::get(format!("/api/health/checks/{check}")).body(Body::empty());
+        assert_eq!(api.clone().handle(request.unwrap()).await.status(), 503);
+    }
+    stalled.shutdown_background();
+}
