@@ -25,6 +25,8 @@ pub struct Target {
     pub operator_policy: Option<u64>,
     /// `x-quorum-target-group-size`.
     pub argument: Option<u64>,
+    /// The group size requested at declaration. Applies only if no other source sets a target.
+    pub declared: u64,
 }
 
 /// When a member may be added.
@@ -37,10 +39,13 @@ pub struct Caution {
 }
 
 impl Target {
-    /// The largest of all; 0: no member is added for the size's sake. A queue with more members
-    /// keeps them.
+    /// Returns the largest explicit target, or the declared size if there is none. A queue with
+    /// more members keeps them.
     pub fn effective(&self) -> u64 {
-        let Self { configured, policy, operator_policy, argument } = *self;
-        [policy, operator_policy, argument].into_iter().flatten().fold(configured, u64::max)
+        let Self { configured, policy, operator_policy, argument, declared } = *self;
+        match [policy, operator_policy, argument].into_iter().flatten().fold(configured, u64::max) {
+            0 => declared,
+            explicit => explicit,
+        }
     }
 }

@@ -38,6 +38,12 @@ impl Plan {
         self.step.is_none() && !self.refusals.iter().any(Refusal::passes)
     }
 
+    /// Whether growth is waiting for a follower's replication progress. A hibernating leader does
+    /// not track progress, so the driver must wake the group.
+    pub fn awaits_progress(&self) -> bool {
+        self.refusals.iter().any(|refusal| matches!(refusal, Refusal::MemberLags { .. }))
+    }
+
     /// Whether fewer members than wanted have a vote.
     pub fn is_below_target(&self) -> bool {
         self.voters < self.target
@@ -254,7 +260,11 @@ impl Planner<'_> {
         if let (Some(first), true) = (candidates.first(), usable.is_empty()) {
             refusals.push(Refusal::Avoided { node: observed.label(first.id) });
         }
-        let is_stuck = self.is_calm().err();
+        // Lag is retried on a short timer, which is pointless while no node can take a member.
+        let is_stuck = self
+            .is_calm()
+            .err()
+            .filter(|stuck| refusals.is_empty() || !matches!(stuck, Refusal::MemberLags { .. }));
         // Of a dangling member it was said already.
         let is_repeated = is_stuck.as_ref().is_some_and(|stuck| match stuck {
             Refusal::MemberDown { node } => {

@@ -40,10 +40,16 @@ pub fn members(
     nodes.sort_by_key(|node| {
         (!is_up(node.id), balanced || node.id != declarer, weight(vhost, queue, node.id))
     });
-    let asked = arguments::integer(table, "x-quorum-initial-group-size");
-    let size = asked.and_then(|size| u64::try_from(size).ok()).unwrap_or(size).max(1);
-    let size = usize::try_from(size).unwrap_or(usize::MAX).min(nodes.len());
+    let size = usize::try_from(declared_size(table, size)).unwrap_or(usize::MAX).min(nodes.len());
     spread(nodes, size - usize::from(size % 2 == 0), is_up)
+}
+
+/// Returns the group size that a quorum queue's arguments request: `x-quorum-initial-group-size`,
+/// or else `default`, rounded down to an odd number of at least 1.
+pub fn declared_size(table: &amq_protocol_types::FieldTable, default: u64) -> u64 {
+    let asked = arguments::integer(table, "x-quorum-initial-group-size");
+    let size = asked.and_then(|size| u64::try_from(size).ok()).unwrap_or(default);
+    size.saturating_sub(1) | 1
 }
 
 /// Whether leaders are spread: the argument says so, or without one the policy.

@@ -132,7 +132,7 @@ fn a_policy_that_is_set_makes_queues_grow_and_one_that_is_cleared_leaves_them() 
     assert_eq!(voters(&cluster, 0, "other").unwrap().len(), 1);
     let gone = cluster.api(1).request("DELETE", "/api/policies/%2F/p", None).unwrap();
     assert_eq!(gone.status, 204);
-    until("the policy is gone from the plan", || plan(&cluster, 0, "small")["target"] == 0);
+    until("the policy is gone from the plan", || plan(&cluster, 0, "small")["target"] == 1);
     assert_eq!(await_size(&cluster, 0, "small", 3).len(), 3);
     assert_eq!(cluster.api(0).json("reconciliation").as_array().unwrap().len(), 3);
     // A step is counted when it is over, and its vote is seen a moment before.
@@ -425,4 +425,35 @@ fn leaders_that_move_during_a_pass_leave_no_queue_behind() {
         cluster.await_depth(1, queue, 5);
         drain(&cluster, 1, queue, 5);
     }
+}
+
+#[test]
+fn unused_and_hibernating_queues_grow_to_their_target() {
+    let cluster = setup(5).set("quorum_queue.hibernate_after", "1s").start();
+    for queue in ["unused", "used"] {
+        cluster.channel(0).queue(1, queue, DURABLE, &quorum()).unwrap();
+    }
+    publish(&cluster, 0, "used", 1);
+    until("both queues hibernate", || Sleepers::of(&cluster).are_all(6));
+    let policy = json!({"pattern": "", "definition": {"target-group-size": 5}});
+    assert!(cluster.api(0).put("policies/%2F/p", &policy).status < 300);
+    for queue in ["unused", "used"] {
+        await_size(&cluster, 0, queue, 5);
+    }
+}
+
+#[test]
+fn without_a_target_a_queue_returns_to_its_declared_size() {
+    let mut cluster = setup(3).start();
+    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
+    publish(&cluster, 0, "q", 5);
+    cluster.kill(2);
+    until("the node is forgotten", || {
+        cluster.api(0).call("DELETE", "nodes/leveret%40n2", Some("{}")).status == 200
+    });
+    await_size(&cluster, 0, "q", 2);
+    cluster.node(2).wipe();
+    cluster.start(2);
+    await_size(&cluster, 0, "q", 3);
+    drain(&cluster, 2, "q", 5);
 }

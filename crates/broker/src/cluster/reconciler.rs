@@ -202,7 +202,7 @@ impl Reconciler {
             let order = self.scheduler.lock().order(shard::now());
             match order {
                 None => return,
-                Some(Order::Examine(queue)) => match self.examine(queue) {
+                Some(Order::Examine(queue)) => match self.examine(queue).await {
                     Some(plan) => self.on(Event::Examined(queue, Box::new(plan))),
                     None => self.not_led(queue),
                 },
@@ -229,7 +229,7 @@ impl Reconciler {
     }
 
     /// The plan for a queue; `None` if it is not led here, or is gone.
-    fn examine(&self, queue: QueueId) -> Option<Plan> {
+    async fn examine(&self, queue: QueueId) -> Option<Plan> {
         match self.cluster.host.role(GroupId::from(queue))? {
             Role::Leader { .. } => {}
             Role::Follower { .. } => return None,
@@ -237,6 +237,10 @@ impl Reconciler {
         let (desired, observed) = self.observe(queue)?;
         let plan = plan(&desired, &observed);
         self.log(&observed, &plan);
+        if plan.awaits_progress() {
+            // A group that fails to wake logs the error itself.
+            drop(self.cluster.host.rouse(GroupId::from(queue)).await);
+        }
         Some(plan)
     }
 

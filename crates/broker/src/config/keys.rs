@@ -242,7 +242,7 @@ pub const KEYS: &[Key] = &[
         "quorum_queue.continuous_membership_reconciliation.target_group_size",
         Kind::Count { min: 0, max: 255, unlimited: false },
         "0",
-        "Members that every quorum queue should have at least; 0 says nothing.\n\
+        "Minimum number of members of every quorum queue; 0 means the queue's declared size.\n\
          Policies (target-group-size) and arguments (x-quorum-target-group-size) may ask for more.",
     ),
     key(

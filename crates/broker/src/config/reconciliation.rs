@@ -25,8 +25,10 @@ pub struct Reconciliation {
     pub interval: Duration,
     /// Between a reason and a pass, from 100 ms, at most `interval`.
     pub trigger_interval: Duration,
-    /// Members wanted at least; 0: no matter.
+    /// Minimum number of members; 0 means each queue's declared size.
     pub target_group_size: u64,
+    /// `quorum_queue.initial_group_size`: the declared size of queues that do not specify one.
+    pub initial_group_size: u64,
     /// Entries that a member may be behind when another one is added.
     pub max_lag: u64,
     /// Bytes that are copied to a new member at most, of messages and log; 0: any.
@@ -78,6 +80,7 @@ impl Effective {
             interval: self.time(INTERVAL),
             trigger_interval: self.time(TRIGGER_INTERVAL),
             target_group_size: self.count(&name("target_group_size")),
+            initial_group_size: self.count("quorum_queue.initial_group_size"),
             max_lag: self.count(&name("max_lag")),
             max_log_size: self.size(&name("max_log_size")),
             concurrency: usize::try_from(concurrency).expect("its bound is small"),

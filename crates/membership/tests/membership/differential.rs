@@ -66,6 +66,7 @@ fn as_desired(world: &Cluster, dice: &mut Dice) -> Desired {
         policy: Some(less()),
         operator_policy: Some(less()),
         argument: Some(less()),
+        declared: 0,
     };
     match dice.below(4) {
         0 => target.configured = world.target,

@@ -74,8 +74,13 @@ fn bm_1_the_argument_is_a_number_among_others() {
             let desired = Desired { target, ..desired(0) };
             assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 2, 3]);
         }
-        let all =
-            Target { configured: 1, policy: Some(3), operator_policy: Some(2), argument: Some(0) };
+        let all = Target {
+            configured: 1,
+            policy: Some(3),
+            operator_policy: Some(2),
+            argument: Some(0),
+            declared: 0,
+        };
         let desired = Desired { target: all, ..desired(0) };
         assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 2, 3]);
     }
@@ -280,4 +285,24 @@ fn a_partition_changes_nothing() {
         ..down(world, &[1, 2, 5])
     };
     assert_eq!(refused(&removing(5), &minority), ["nobody leads the queue"]);
+}
+
+#[test]
+fn the_declared_size_is_the_target_unless_one_is_set() {
+    let declared = Target { declared: 3, policy: Some(0), ..Target::default() };
+    assert_eq!(sizes(&Desired { target: declared, ..desired(0) }, observed(5, &[1])).0, [1, 2, 3]);
+    assert_eq!(Target { policy: Some(1), ..declared }.effective(), 1);
+    assert_eq!(Target { configured: 5, ..declared }.effective(), 5);
+}
+
+#[test]
+fn unknown_progress_wakes_a_group_only_if_it_can_grow() {
+    for (nodes, can_grow) in [(5, true), (4, false), (3, false)] {
+        let mut unused = observed(nodes, &[1, 2, 3]);
+        for member in &mut unused.members {
+            member.matched = None;
+        }
+        let found = plan(&desired(5), &unused);
+        assert_eq!((found.awaits_progress(), found.is_settled()), (can_grow, !can_grow));
+    }
 }

@@ -418,6 +418,7 @@ fn world(seed: u64, broken: Option<Rule>) -> World {
         interval: Duration::from_hours(1),
         trigger_interval: Duration::from_millis(700),
         target_group_size: [0, 3, 5][rng.below(3) as usize],
+        initial_group_size: 3,
         max_lag: 1000,
         max_log_size: 0,
         concurrency: 2,

@@ -7,6 +7,7 @@ use membership::desired::{Desired, Target};
 use membership::observed::{Data, Leadership, Member, Node, Observed};
 use metadata::objects::member::Stage;
 use metadata::objects::node::NodeRole;
+use metadata::placement;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::time::{Millis, Timestamp};
@@ -139,6 +140,7 @@ impl Observer {
             policy: said.policy,
             operator_policy: said.operator_policy,
             argument: said.argument,
+            declared: placement::declared_size(&queue.arguments, known.settings.initial_group_size),
         });
         self.count(known.now, &state);
         let nodes = match site.alone() {
