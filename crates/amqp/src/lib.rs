@@ -11,6 +11,7 @@ mod confirms;
 mod consumers;
 pub mod error;
 mod limiter;
+mod linger;
 pub mod listener;
 pub mod mailbox;
 pub mod outbox;

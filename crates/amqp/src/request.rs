@@ -409,6 +409,14 @@ pub enum Event {
         /// `false`: `basic.nack`.
         accepted: bool,
     },
+    /// Confirms a publish that reached no queue. As in RabbitMQ, it gets a `basic.ack` of its own,
+    /// in order with any `basic.return`.
+    ConfirmedUnrouted {
+        /// The channel that published it.
+        channel: ChannelId,
+        /// The confirm number.
+        number: u64,
+    },
     /// The queue ended this consumer (deleted, timed out, no longer permitted).
     ConsumerCancelled {
         /// The channel.

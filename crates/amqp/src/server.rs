@@ -13,6 +13,7 @@
 
 use crate::broker::Broker;
 use crate::config::SessionConfig;
+use crate::linger;
 use crate::mailbox::Mailbox;
 use crate::outbox::Written;
 use crate::request::{Event, Request};
@@ -25,7 +26,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
@@ -365,8 +366,7 @@ where
         let in_order = self.session.wants_close();
         self.mailbox.close();
         self.session.on_disconnected();
-        self.input.clear();
-        while let Some(request) = self.session.next_request(&mut self.input) {
+        while let Some(request) = self.session.next_request(&mut BytesMut::new()) {
             // what needed an answer has nobody to hear it
             if !request.is_answered() {
                 self.broker.cast(request);
@@ -374,23 +374,21 @@ where
         }
         self.broker.end_of_batch();
         self.broker.disconnected().await;
-        if in_order {
-            // what the client still sends is read, else its last bytes from us could be lost
-            let stream = &mut self.socket.stream;
-            let closing = async {
-                stream.shutdown().await?;
-                let mut scrap = [0; 1024];
-                while stream.read(&mut scrap).await? > 0 {}
-                io::Result::Ok(())
-            };
-            drop(tokio::time::timeout(FAREWELL, closing).await);
-        }
-        Ended {
+        let ended = Ended {
             reason: self.session.end_reason().map(str::to_owned).or(reason),
             was_open: self.was_open,
             user: self.session.user().to_owned(),
             vhost: self.session.vhost().to_owned(),
+        };
+        let client_closes = self.was_open && self.session.sent_close_ok();
+        // The connection must not count against limits or appear in listings while it lingers.
+        drop((self.broker, self.session));
+        if client_closes {
+            linger::await_client_close(&mut self.socket.stream, self.input).await;
+        } else if in_order {
+            linger::shut_down(&mut self.socket.stream).await;
         }
+        ended
     }
 }
 

@@ -50,6 +50,7 @@ const UNREAD_MAX: u64 = 4 * 1024 * 1024;
 pub struct Session {
     config: Arc<SessionConfig>,
     phase: Phase,
+    sent_close_ok: bool,
     /// Limit for received frames: grows with trust.
     frame_max_in: u32,
     channel_max: u16,
@@ -117,6 +118,7 @@ impl Session {
         outbox.frame_max = config.initial_frame_max;
         Self {
             phase: Phase::Greeting,
+            sent_close_ok: false,
             frame_max_in: config.initial_frame_max,
             channel_max: config.channel_max,
             client: connection::Client::default(),

@@ -169,6 +169,13 @@ impl Session {
         let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
         self.outbox.method(0, &AMQPClass::Connection(ok));
         self.phase = Phase::Closed;
+        self.sent_close_ok = true;
+    }
+
+    /// Whether the session ended by answering the client's `connection.close`. Closing the socket
+    /// is then up to the client.
+    pub fn sent_close_ok(&self) -> bool {
+        self.sent_close_ok
     }
 }
 

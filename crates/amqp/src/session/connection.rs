@@ -78,7 +78,8 @@ impl Session {
                 if matches!(self.phase, Phase::Closing) {
                     // all but the end is ignored, readable or not
                     match method::ids(payload) {
-                        Some((10, 50)) => self.confirm_close_at_once(),
+                        // A client that closes at the same time does not answer our `close`.
+                        Some((10, 50)) => self.confirm_close(),
                         Some((10, 51)) => self.phase = Phase::Closed,
                         _ => {}
                     }
@@ -98,12 +99,6 @@ impl Session {
             Kind::Header | Kind::Body if self.phase == Phase::Closing => Ok(()),
             Kind::Header | Kind::Body => Err(unexpected_frame(kind, 0, payload)),
         }
-    }
-
-    fn confirm_close_at_once(&mut self) {
-        self.send(connection::AMQPMethod::CloseOk(connection::CloseOk {}));
-        // a client that sent `close` at the same time does not answer ours
-        self.phase = Phase::Closed;
     }
 
     fn unexpected_method(&self) -> Error {

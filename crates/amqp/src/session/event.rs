@@ -16,6 +16,11 @@ impl Session {
             Event::Confirmed { channel, number, accepted } => {
                 self.on_confirmed(channel, number, accepted);
             }
+            Event::ConfirmedUnrouted { channel, number } => {
+                self.write_answers();
+                self.on_confirmed(channel, number, true);
+                self.write_answers();
+            }
             Event::Returned { channel, reply_code, reply_text, message } => {
                 if let Some(running) = self.channels.get(channel) {
                     running.counts.returned += 1;

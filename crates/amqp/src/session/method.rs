@@ -33,11 +33,16 @@ impl Session {
             0 => ChannelId::MAX,
             max => max,
         };
-        if number > max || self.channels.used() >= usize::from(max) {
+        if self.channels.used() >= usize::from(max) {
             let count = self.channels.used();
             let text = format!(
                 "number of channels opened ({count}) has reached the negotiated channel_max ({max})"
             );
+            return failure(ids, Error::not_allowed(text));
+        }
+        if number > max {
+            let text =
+                format!("channel number {number} exceeds the negotiated channel_max ({max})");
             return failure(ids, Error::not_allowed(text));
         }
         if ids != (20, 10) {

@@ -73,12 +73,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.stream.write_all(&bytes).await.unwrap();
     }
 
-    pub(crate) async fn close(&mut self) {
+    /// Sends `connection.close` and waits for `close-ok`, leaving the socket open.
+    pub(crate) async fn close_session(&mut self) {
         self.send(0, connection::AMQPMethod::Close(connection::Close::default())).await;
         assert!(matches!(
             self.method().await,
             AMQPClass::Connection(connection::AMQPMethod::CloseOk(_))
         ));
+    }
+
+    pub(crate) async fn close(&mut self) {
+        self.close_session().await;
+        self.stream.shutdown().await.unwrap();
         assert_eq!(self.frame().await, None);
     }
 

@@ -62,6 +62,19 @@ async fn the_main_road() {
     assert_eq!(running.shared.written(), 4);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_socket_stays_open_after_close_ok_but_resources_are_released() {
+    let (stream, running) = start(4096);
+    let mut client = Client::open(stream, "PLAIN").await;
+    let closed_at = tokio::time::Instant::now();
+    client.close_session().await;
+    client.close_session().await;
+    assert_eq!(Arc::strong_count(&running.shared), 1, "the broker handle is dropped");
+    assert_eq!(client.frame().await, None);
+    assert_eq!(closed_at.elapsed().as_secs(), 30);
+    assert_eq!(running.task.await.unwrap().reason, None);
+}
+
 #[tokio::test]
 async fn a_client_that_does_not_read_can_still_acknowledge() {
     let (stream, running) = start(4096);

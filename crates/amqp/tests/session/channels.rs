@@ -56,6 +56,21 @@ fn channels_are_limited() {
 }
 
 #[test]
+fn a_channel_number_above_channel_max_is_named_in_the_error() {
+    let mut bench = Bench::fresh(SessionConfig::default());
+    bench.bytes(b"AMQP\x00\x00\x09\x01");
+    bench.method(0, crate::harness::start_ok(&capabilities()));
+    bench.method(0, crate::harness::tune_ok(100, 131_072, 0));
+    bench.method(0, crate::harness::open("/"));
+    bench.open_channel(1);
+    bench.method(101, open());
+    bench.expect_close(
+        530,
+        "NOT_ALLOWED - channel number 101 exceeds the negotiated channel_max (100)",
+    );
+}
+
+#[test]
 fn a_refused_channel_closes_the_connection() {
     let mut bench = Bench::open();
     let text = "number of channels opened for user 'guest' has reached the maximum allowed user limit of (1)";

@@ -63,6 +63,16 @@ fn case_016_a_group_never_covers_a_refused_number() {
 }
 
 #[test]
+fn unroutable_messages_are_confirmed_one_by_one() {
+    let mut bench = confirming(4);
+    bench.session.on_event(Event::Confirmed { channel: 1, number: 1, accepted: true });
+    bench.session.on_event(Event::ConfirmedUnrouted { channel: 1, number: 2 });
+    bench.session.on_event(Event::ConfirmedUnrouted { channel: 1, number: 3 });
+    bench.event(Event::Confirmed { channel: 1, number: 4, accepted: true });
+    assert_eq!(bench.take(), [1, 2, 3, 4].map(|number| Got::Method(1, ack(number, false))));
+}
+
+#[test]
 fn a_batch_of_confirms_is_one_frame() {
     let mut bench = confirming(1000);
     for number in 1..=1000 {

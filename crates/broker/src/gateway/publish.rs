@@ -345,7 +345,7 @@ impl Gateway {
     fn answer_now(&mut self, audience: &mut Audience) {
         if let Audience::Confirm { channel, number } = *audience {
             self.counted.confirmed += 1;
-            self.events.push(Event::Confirmed { channel, number, accepted: true });
+            self.events.push(Event::ConfirmedUnrouted { channel, number });
         }
     }
 
