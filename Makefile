@@ -8,6 +8,9 @@ cargo := xtask/cargo.sh
 package := $(if $(CRATE),-p $(CRATE),--workspace)
 # The end-to-end tests need the broker's binary and a python3 with pika.
 e2e := $(if $(filter-out e2e,$(CRATE)),,yes)
+target = $(shell $(cargo) target)
+# They run a copy, because building the tests replaces debug/leveret with a binary that has simulation features.
+e2e_bin = $(target)/e2e
 ARGS ?=
 
 help: ## print this list
@@ -32,7 +35,8 @@ fix: deps ## rewrite what may be rewritten: lints, format, config/leveret.toml
 
 test: deps ## all tests, or those of one crate: make test CRATE=queue
 	$(if $(e2e),$(cargo) build --locked --bins)
-	$(if $(e2e),export E2E_PYTHON=$$(xtask/python.sh);) $(cargo) nextest run --locked $(package) $(ARGS)
+	$(if $(e2e),install -D -t $(e2e_bin) $(target)/debug/leveret $(target)/debug/leveretctl)
+	$(if $(e2e),LEVERET_BIN=$(e2e_bin)/leveret E2E_PYTHON=$$(xtask/python.sh)) $(cargo) nextest run --locked $(package) $(ARGS)
 
 sim: compiler ## a few seeds of the simulated cluster, or one: make sim (SIM_SEED=17 SIM_TRACE=1 in front)
 	$(cargo) test --locked -p broker --lib replicated::sim -- --nocapture

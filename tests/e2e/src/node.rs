@@ -15,17 +15,18 @@ use crate::client::connect::Options;
 use crate::http::Api;
 use crate::wait;
 
-/// Where the broker's binary is: `LEVERET_BIN`, else beside the test's own target directory.
+/// Returns the broker binary named by `LEVERET_BIN`.
+///
+/// There is no fallback to the target directory: `cargo test` replaces the binary there with one
+/// that has the simulation features enabled.
 pub fn binary() -> PathBuf {
-    if let Some(path) = std::env::var_os("LEVERET_BIN") {
-        return path.into();
-    }
-    let own = std::env::current_exe().expect("a process knows its executable");
-    own.ancestors()
-        .skip(1)
-        .map(|folder| folder.join("leveret"))
-        .find(|path| path.is_file())
-        .expect("the broker must be built first (make build), or LEVERET_BIN must name it")
+    let path = std::env::var_os("LEVERET_BIN");
+    path.expect("LEVERET_BIN is not set; run the tests with `make test`").into()
+}
+
+/// Returns the Python interpreter named by `E2E_PYTHON`, which must have pika installed.
+pub fn python() -> std::ffi::OsString {
+    std::env::var_os("E2E_PYTHON").expect("E2E_PYTHON is not set; run the tests with `make test`")
 }
 
 /// A port on loopback that nobody listens on now.

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use e2e::broker::Broker;
@@ -453,14 +452,8 @@ fn a_read_only_data_directory_stops_the_start() {
     node.quiet = true;
     assert!(!node.await_exit().success());
     assert!(node.log().contains(&file.display().to_string()), "{}", node.log());
-    // A directory without the right to write.
-    let directory = scratch.path().join("read-only");
-    fs::create_dir(&directory).unwrap();
-    fs::set_permissions(&directory, fs::Permissions::from_mode(0o555)).unwrap();
-    if File::create(directory.join("probe")).is_ok() {
-        eprintln!("skipped: this user may write everywhere");
-        return;
-    }
+    // Not even root can create files here.
+    let directory = std::path::PathBuf::from("/proc/sys");
     let mut node = Setup::new().directory(&directory).spawn();
     node.quiet = true;
     assert!(!node.await_exit().success());

@@ -9,16 +9,13 @@ use e2e::cluster::{self, Cluster, quorum};
 use e2e::node::{Setup, free_port};
 use e2e::wait::until;
 
-/// Runs openssl; false if it is not there.
-fn openssl(directory: &Path, arguments: &str) -> bool {
-    let Ok(output) =
-        Command::new("openssl").args(arguments.split(' ')).current_dir(directory).output()
-    else {
-        eprintln!("skipped: no openssl to make certificates with");
-        return false;
-    };
+fn openssl(directory: &Path, arguments: &str) {
+    let output = Command::new("openssl")
+        .args(arguments.split(' '))
+        .current_dir(directory)
+        .output()
+        .expect("openssl must be installed; run `make deps`");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    true
 }
 
 /// A key and a certificate of that name, signed by the authority in the same folder.
@@ -56,18 +53,13 @@ fn script(python: &std::ffi::OsStr, directory: &Path, port: u16, step: &str) -> 
 
 #[test]
 fn tls_with_client_certificates_and_reload() {
-    let Some(python) = std::env::var_os("E2E_PYTHON") else {
-        eprintln!("skipped: E2E_PYTHON names no python3 with pika");
-        return;
-    };
+    let python = e2e::node::python();
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path();
-    if !openssl(
+    openssl(
         directory,
         "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority",
-    ) {
-        return;
-    }
+    );
     certificate(directory, "server", "localhost");
     certificate(directory, "client", "somebody");
     let port = free_port();
@@ -109,12 +101,10 @@ fn tls_with_client_certificates_and_reload() {
 fn nodes_talk_over_tls_and_only_to_nodes_with_a_certificate() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path();
-    if !openssl(
+    openssl(
         directory,
         "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority",
-    ) {
-        return;
-    }
+    );
     certificate(directory, "node", "node");
     let path = |name: &str| directory.join(name).display().to_string();
     let exchange = |from: &str| {

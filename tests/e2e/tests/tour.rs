@@ -276,10 +276,7 @@ fn lapin_consumer_extensions() {
 
 #[test]
 fn pika_tour() {
-    let Some(python) = std::env::var_os("E2E_PYTHON") else {
-        eprintln!("skipped: E2E_PYTHON names no python3 with pika");
-        return;
-    };
+    let python = e2e::node::python();
     let broker = Broker::start();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/tour.py");
     let output = Command::new(python)

@@ -287,11 +287,16 @@ mod tests {
     fn harm_at_every_point() {
         let rounds = number("SIM_ROUNDS").unwrap_or(1);
         for (at, point) in trap::Point::ALL.into_iter().enumerate() {
-            let seeds = 100_000 + at as u64 * 1_000;
-            let plan = |seed| Plan { trap: Some(point), calm: 1_500, ..Plan::new(seed) };
-            println!("{point:?}:");
-            let failed = sweep(seeds..seeds + rounds, plan);
-            assert!(failed.is_empty(), "{point:?}: {} seeds failed", failed.len());
+            let first = 100_000 + at as u64 * 1_000;
+            // Not every run reaches its crash point, so seeds are tried until enough have.
+            let reached = (first..first + rounds * 30).filter(|&seed| {
+                let outcome = run(Plan { trap: Some(point), calm: 1_500, ..Plan::new(seed) });
+                assert_eq!(report(seed, &outcome), None, "{point:?}");
+                println!("{point:?}, seed {seed}: fired {} times", outcome.tally.trapped);
+                outcome.tally.trapped > 0
+            });
+            let wanted = usize::try_from(rounds).unwrap();
+            assert_eq!(reached.take(wanted).count(), wanted, "runs in which {point:?} fired");
         }
     }
 

@@ -169,7 +169,9 @@ impl World {
             if !world.is_alive(me) {
                 return;
             }
-            world.book.lock().tally.trapped += 1;
+            // Traps that only prepare the planned one, by leaving a claim open, do not count.
+            let is_planned = world.plan.trap.is_none_or(|point| point == trap.at);
+            world.book.lock().tally.trapped += u64::from(is_planned);
             harm(&world, rng, me);
         });
     }

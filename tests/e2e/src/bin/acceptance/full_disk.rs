@@ -44,7 +44,7 @@ impl Drop for Small {
 
 pub(crate) fn measure() -> Verdict {
     let Some(small) = Small::mount() else {
-        return Verdict { figures: "full disk: cannot mount a tmpfs here".into(), holds: true };
+        return Verdict { figures: "full disk: cannot mount a tmpfs here".into(), holds: false };
     };
     let mut figures = Vec::new();
     let mut holds = true;

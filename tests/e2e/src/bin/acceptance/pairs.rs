@@ -126,7 +126,7 @@ fn hung(active: bool, rounds: usize) -> Verdict {
     let disks = match (HangingDisk::new(), HangingDisk::new()) {
         (Ok(first), Ok(second)) => [first, second],
         (Err(reason), _) | (_, Err(reason)) => {
-            return Verdict { figures: format!("{blow:?}: skipped, {reason}"), holds: true };
+            return Verdict { figures: format!("{blow:?}: not run, {reason}"), holds: false };
         }
     };
     let folder = |node: usize| disks[node].folder().display().to_string();
