@@ -214,9 +214,14 @@ async fn resign(group: Arc<Group>) {
 async fn see_to(shared: &Arc<Shared>, groups: &[Arc<Group>]) {
     let links = shared.links.changes();
     let voters: Vec<Vec<NodeId>> = groups.iter().map(|group| group.voters()).collect();
+    let votes: Vec<_> = groups.iter().map(|group| group.log.vote()).collect();
     let heard = ask(shared, groups, &voters).await;
     let mut elections = Vec::new();
-    for ((group, voters), words) in groups.iter().zip(&voters).zip(heard) {
+    for (((group, voters), words), vote) in groups.iter().zip(&voters).zip(heard).zip(votes) {
+        if group.log.vote() != vote {
+            // The replies may predate an election, and acting on them could depose its winner.
+            continue;
+        }
         if let Some(above) = act(shared, group, voters, &words) {
             elections.push((Arc::clone(group), above));
         }
@@ -394,10 +399,10 @@ impl Shared {
         let mut behind = Vec::new();
         let mut word = |(id, applied): &(GroupId, Option<LogId>)| {
             let Some(group) = self.at(*id) else { return Word::Unknown };
-            if self.heard_leader(&group) == Some(from) {
-                // A leader does not ask who leads.
-                *group.heard.lock() = None;
-            }
+            // A leader does not probe for one, so the sender is no longer believed to lead. An open
+            // append stream is better evidence: it can overtake a probe sent before the election,
+            // and its end is reported separately.
+            group.heard.lock().take_if(|heard| heard.leader == from && heard.session == 0);
             let word = self.word(&group);
             if matches!(word, Word::Leads { .. }) && group.lacks(from, *applied) {
                 behind.push(Arc::clone(&group));

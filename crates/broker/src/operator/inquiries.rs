@@ -357,5 +357,11 @@ async fn transfer(node: &Node, queue: QueueId, to: NodeId) -> Done {
     let transferred = node.cluster.host.transfer(GroupId::from(queue), to).await;
     // Groups know nodes by their numbers.
     let named = |text: String| text.replace(&to.to_string(), parts::names(node).of(to));
-    transferred.map_err(|error| named(error.to_string()))
+    transferred.map_err(|error| named(error.to_string()))?;
+    match node.cluster.host.status(GroupId::from(queue)).and_then(|status| status.leader) {
+        Some(leader) if leader != to => {
+            Err(format!("{} was elected instead", parts::names(node).of(leader)))
+        }
+        _ => Ok(()),
+    }
 }

@@ -6,6 +6,7 @@ use crate::host::{Care, Host, Options};
 use crate::log::Log;
 use crate::member::{Boxed, Member, NotConnected, RequestError, Role, Transport};
 use crate::rpc::Message;
+use crate::supervisor::plan::Word;
 use crate::tests::support::{Cluster, GROUP, MemoryLog, PATIENCE, Recorder, node};
 use bytes::Bytes;
 use model::id::NodeId;
@@ -153,6 +154,19 @@ async fn one_that_nobody_has_used_can_be_changed_asked_and_given_away() {
     cluster.leader(node(2)).await;
     let cluster = begun(3).await;
     cluster.host(node(1)).checkpoint(GROUP).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_overtaken_by_its_senders_election_does_not_depose_it() {
+    let cluster = begun(3).await;
+    cluster.host(node(1)).transfer(GROUP, node(2)).await.unwrap();
+    let term = cluster.leader(node(2)).await;
+    cluster.propose(node(2), "one");
+    cluster.all_have(&cluster.ids(), 1).await;
+    for follower in [node(1), node(3)] {
+        let replies = cluster.host(follower).shared.words(node(2), &[(GROUP, None)]);
+        assert_eq!(replies, [Word::Hears { leader: node(2), term }]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
