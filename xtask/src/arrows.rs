@@ -19,7 +19,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("sockets", &["budget"]),
     ("peer", &["model", "sockets"]),
     ("amqp", &["model", "budget", "sockets", "wire"]),
-    ("management", &["model", "budget", "sockets", "metadata", "activation"]),
+    ("management", &["model", "budget", "sockets", "metadata", "activation", "wire"]),
     (
         "broker",
         &[

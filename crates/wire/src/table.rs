@@ -24,7 +24,7 @@ pub const DEPTH_MAX: usize = 64;
 /// Why bytes are not a field table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TableError {
-    /// It ends in the middle of a value, or a name is not UTF-8.
+    /// It ends in the middle of a value.
     Truncated,
     /// A value of a type that AMQP 0.9.1 does not have.
     UnknownTag {
@@ -68,7 +68,7 @@ fn check_entries(entries: &[u8], depth: usize) -> Result<(), TableError> {
     let depth = depth.checked_sub(1).ok_or(TableError::TooDeep)?;
     let mut reader = Reader::new(entries);
     while !reader.is_empty() {
-        reader.short_string()?;
+        reader.short_bytes()?;
         check_value(read_value(&mut reader)?, depth)?;
     }
     Ok(())
@@ -169,10 +169,10 @@ fn read_value<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, TableError> {
 }
 
 /// The entries of a table, in order, up to the first malformed one; nothing is allocated.
-pub fn entries(entries: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
+pub fn entries(entries: &[u8]) -> impl Iterator<Item = (&[u8], Value<'_>)> {
     let mut reader = Reader::new(entries);
     std::iter::from_fn(move || {
-        let name = reader.short_string().ok()?;
+        let name = reader.short_bytes().ok()?;
         let value = read_value(&mut reader).ok()?;
         Some((name, value))
     })
@@ -180,7 +180,7 @@ pub fn entries(entries: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
 
 /// The value of the first entry of this name.
 pub fn get<'a>(table: &'a [u8], name: &str) -> Option<Value<'a>> {
-    entries(table).find(|(other, _)| *other == name).map(|(_, value)| value)
+    entries(table).find(|(other, _)| *other == name.as_bytes()).map(|(_, value)| value)
 }
 
 /// The same entries without those of this name, byte for byte.
@@ -188,13 +188,13 @@ pub fn without(table: &[u8], name: &str) -> Vec<u8> {
     let mut kept = Vec::with_capacity(table.len());
     let mut reader = Reader::new(table);
     let mut start = table.len();
-    while let Ok(other) = reader.short_string() {
+    while let Ok(other) = reader.short_bytes() {
         if read_value(&mut reader).is_err() {
             break;
         }
         let end = table.len() - reader.remaining();
         let begin = table.len() - start;
-        if other != name {
+        if other != name.as_bytes() {
             kept.extend_from_slice(&table[begin..end]);
         }
         start = reader.remaining();
@@ -203,7 +203,8 @@ pub fn without(table: &[u8], name: &str) -> Vec<u8> {
 }
 
 /// Reads a table, given without the length before it. Of entries with the same name the last one
-/// wins.
+/// wins. In a name that is not UTF-8, each non-ASCII byte becomes the ASCII substitute character,
+/// so a message must never be rebuilt from its parsed headers.
 ///
 /// # Errors
 /// [`TableError`].
@@ -213,10 +214,35 @@ pub fn parse(entries: &[u8]) -> Result<FieldTable, TableError> {
     let mut whole = Vec::with_capacity(4 + entries.len());
     whole.extend_from_slice(&length.to_be_bytes());
     whole.extend_from_slice(entries);
+    substitute_invalid_names(&mut whole[4..], true)?;
     match parse_field_table(&whole[..]) {
         Ok(([], table)) => Ok(table),
         _ => Err(TableError::Truncated),
     }
+}
+
+/// Makes all names in a checked table (`is_table`) or array valid UTF-8, keeping their lengths.
+fn substitute_invalid_names(mut rest: &mut [u8], is_table: bool) -> Result<(), TableError> {
+    const SUBSTITUTE: u8 = 0x1a;
+    while !rest.is_empty() {
+        let mut reader = Reader::new(rest);
+        let name = if is_table { reader.short_bytes()? } else { &[] };
+        let invalid_name = std::str::from_utf8(name).is_err().then_some(1..=name.len());
+        let Value { tag, bytes } = read_value(&mut reader)?;
+        let end = rest.len() - reader.remaining();
+        let value = end - bytes.len()..end;
+        if let Some(name) = invalid_name {
+            rest[name]
+                .iter_mut()
+                .filter(|byte| !byte.is_ascii())
+                .for_each(|byte| *byte = SUBSTITUTE);
+        }
+        if matches!(tag, b'F' | b'A') {
+            substitute_invalid_names(&mut rest[value], tag == b'F')?;
+        }
+        rest = &mut rest[end..];
+    }
+    Ok(())
 }
 
 /// Writes a table with the length before it.

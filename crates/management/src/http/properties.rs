@@ -2,9 +2,10 @@
 
 use amq_protocol::frame::WriteContext;
 use amq_protocol::protocol::BasicProperties;
-use amq_protocol::protocol::basic::{gen_properties, parse_properties};
+use amq_protocol::protocol::basic::gen_properties;
 use amq_protocol::types::ShortString;
 use serde_json::{Map, Value};
+use wire::properties::Properties;
 
 use super::body::Body;
 use super::failure::{Failure, Outcome};
@@ -13,35 +14,35 @@ use super::table;
 /// The properties that are present, under their AMQP names with underscores.
 pub fn to_json(encoded: &[u8]) -> Value {
     let mut object = Map::new();
-    let Ok((_, properties)) = parse_properties(encoded) else { return Value::Object(object) };
+    let Ok(properties) = Properties::scan(encoded) else { return Value::Object(object) };
     let texts = [
-        ("content_type", properties.content_type()),
-        ("content_encoding", properties.content_encoding()),
-        ("correlation_id", properties.correlation_id()),
-        ("reply_to", properties.reply_to()),
-        ("expiration", properties.expiration()),
-        ("message_id", properties.message_id()),
-        ("type", properties.kind()),
-        ("user_id", properties.user_id()),
-        ("app_id", properties.app_id()),
-        ("cluster_id", properties.cluster_id()),
+        ("content_type", properties.content_type),
+        ("content_encoding", properties.content_encoding),
+        ("correlation_id", properties.correlation_id),
+        ("reply_to", properties.reply_to),
+        ("expiration", properties.expiration),
+        ("message_id", properties.message_id),
+        ("type", properties.kind),
+        ("user_id", properties.user_id),
+        ("app_id", properties.app_id),
+        ("cluster_id", properties.cluster_id),
     ];
     for (key, text) in texts {
         if let Some(text) = text {
-            object.insert(key.to_owned(), Value::from(text.as_str()));
+            object.insert(key.to_owned(), Value::from(String::from_utf8_lossy(text)));
         }
     }
-    if let Some(headers) = properties.headers() {
-        object.insert("headers".to_owned(), table::to_json(headers));
+    if let Some(Ok(headers)) = properties.headers.map(wire::table::parse) {
+        object.insert("headers".to_owned(), table::to_json(&headers));
     }
-    if let Some(mode) = properties.delivery_mode() {
-        object.insert("delivery_mode".to_owned(), Value::from(*mode));
+    if let Some(mode) = properties.delivery_mode {
+        object.insert("delivery_mode".to_owned(), Value::from(mode));
     }
-    if let Some(priority) = properties.priority() {
-        object.insert("priority".to_owned(), Value::from(*priority));
+    if let Some(priority) = properties.priority {
+        object.insert("priority".to_owned(), Value::from(priority));
     }
-    if let Some(timestamp) = properties.timestamp() {
-        object.insert("timestamp".to_owned(), Value::from(*timestamp));
+    if let Some(timestamp) = properties.timestamp {
+        object.insert("timestamp".to_owned(), Value::from(timestamp));
     }
     Value::Object(object)
 }

@@ -88,6 +88,15 @@ fn entries_are_found_and_removed() {
     assert_eq!(without(&kept, "CC"), b"\x01ni\x00\x00\x00\x07");
 }
 
+#[test]
+fn names_that_are_not_utf8_are_preserved_and_do_not_hide_other_fields() {
+    let table = b"\x04caf\xe9A\0\0\0\x08F\0\0\0\x03\x01\xffV\x01nb\x07";
+    assert_eq!(get(table, "n").unwrap().integer(), Some(7));
+    assert_eq!(without(table, "n"), table[..table.len() - 4]);
+    let parsed = parse(table).unwrap();
+    assert!(parsed.contains_key("n") && parsed.contains_key("caf\u{1a}"));
+}
+
 proptest! {
     #[test]
     fn round_trip(table in field_table()) {
@@ -111,7 +120,8 @@ proptest! {
         let mut whole = u32::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
         whole.extend_from_slice(&bytes);
         let parsed = parse_field_table(&whole[..]).is_ok();
-        prop_assert_eq!(checked.is_ok(), parsed, "{:?}", checked);
+        prop_assert!(checked.is_ok() || !parsed, "{:?}", checked);
+        prop_assert_eq!(checked.is_ok(), parse(&bytes).is_ok());
         for (_, value) in entries(&bytes) {
             if let Some(items) = value.items() {
                 items.for_each(drop);
