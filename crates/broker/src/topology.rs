@@ -293,11 +293,12 @@ impl Topology {
         if let Command::DeclareQueue(declare) = &mut command {
             let Place { me: Sender { node: me, .. }, group_size, proposer, .. } = &self.place;
             let state = self.router.state();
-            if state.kind_of_new_queue(declare) == QueueKind::Quorum {
+            let here = |node: NodeId| {
+                node == *me || proposer.as_ref().is_some_and(|it| it.is_connected(node))
+            };
+            let kind = state.kind_of_new_queue(declare);
+            if kind == QueueKind::Quorum {
                 let (vhost, name) = (&declare.vhost, &declare.name);
-                let here = |node: NodeId| {
-                    node == *me || proposer.as_ref().is_some_and(|it| it.is_connected(node))
-                };
                 let arguments = &declare.arguments;
                 let members =
                     placement::members(&state, *me, vhost, name, arguments, *group_size, here);
@@ -306,7 +307,10 @@ impl Topology {
                     declare.members.iter().copied().filter(|node| !here(*node)).collect();
             }
             if proposer.is_some() {
-                declare.home = *me;
+                declare.home = match kind {
+                    QueueKind::Classic => placement::home(&state, *me, declare, here),
+                    QueueKind::Quorum => *me,
+                };
             }
         }
         command

@@ -1,4 +1,4 @@
-//! Which nodes a new quorum queue is put on.
+//! Chooses the nodes of a new queue.
 //!
 //! Decided once, where it is declared, and told to all in the command: what it depends on may have
 //! changed by the time at which the command is applied.
@@ -6,12 +6,43 @@
 use model::id::NodeId;
 
 use crate::arguments;
+use crate::command::DeclareQueue;
 use crate::objects::node::{Node, NodeRole};
 use crate::objects::queue::QueueKind;
 use crate::state::State;
 
 /// The members that a quorum queue gets unless something else is asked for.
 pub const GROUP_SIZE: u64 = 3;
+
+/// With more queues than this, balanced placement uses a hash instead of counting queues per node.
+const COUNTED_QUEUES_MAX: usize = 1000;
+
+/// Returns the home node of a new classic queue.
+///
+/// This is the declaring node, unless the queue is not exclusive and its locator is `balanced`.
+/// Such a queue goes to the running node with the fewest classic queues.
+pub fn home(
+    state: &State,
+    declarer: NodeId,
+    declare: &DeclareQueue,
+    is_up: impl Fn(NodeId) -> bool,
+) -> NodeId {
+    let DeclareQueue { vhost, name, arguments, exclusive_owner, .. } = declare;
+    if exclusive_owner.is_some() || !is_balanced(state, QueueKind::Classic, vhost, name, arguments)
+    {
+        return declarer;
+    }
+    let load = |node: NodeId| {
+        let classic = state.all_queues().filter(|queue| queue.kind == QueueKind::Classic);
+        (state.queues_by_id.len() <= COUNTED_QUEUES_MAX)
+            .then(|| classic.filter(|queue| queue.home == node).count())
+    };
+    state
+        .nodes()
+        .filter(|node| node.takes_queues() && is_up(node.id))
+        .min_by_key(|node| (load(node.id), weight(vhost, name, node.id)))
+        .map_or(declarer, |node| node.id)
+}
 
 /// The members of a new quorum queue, the first of which is to lead it: the declaring node, unless
 /// the queue's arguments or its policy want leaders spread or the node keeps no queues; then others in an order
@@ -36,7 +67,7 @@ pub fn members(
     if nodes.is_empty() {
         return vec![declarer];
     }
-    let balanced = is_balanced(state, vhost, queue, table);
+    let balanced = is_balanced(state, QueueKind::Quorum, vhost, queue, table);
     nodes.sort_by_key(|node| {
         (!is_up(node.id), balanced || node.id != declarer, weight(vhost, queue, node.id))
     });
@@ -55,6 +86,7 @@ pub fn declared_size(table: &amq_protocol_types::FieldTable, default: u64) -> u6
 /// Whether leaders are spread: the argument says so, or without one the policy.
 fn is_balanced(
     state: &State,
+    kind: QueueKind,
     vhost: &str,
     queue: &str,
     table: &amq_protocol_types::FieldTable,
@@ -62,8 +94,11 @@ fn is_balanced(
     if let Some(locator) = arguments::string(table, "x-queue-leader-locator") {
         return locator == "balanced";
     }
+    if let Some(locator) = arguments::string(table, "x-queue-master-locator") {
+        return ["balanced", "min-masters", "random"].iter().any(|name| locator == *name);
+    }
     let vhost = state.vhosts.get(vhost);
-    let policy = vhost.and_then(|vhost| vhost.policy_of_new_queue(QueueKind::Quorum, queue));
+    let policy = vhost.and_then(|vhost| vhost.policy_of_new_queue(kind, queue));
     let locator = policy.and_then(|policy| policy.definition.get("queue-leader-locator"));
     locator.is_some_and(|locator| locator == "balanced")
 }

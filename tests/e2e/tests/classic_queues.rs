@@ -180,3 +180,23 @@ fn a_publisher_through_another_node_gets_each_confirm_once_while_the_home_dies()
         );
     }
 }
+
+#[test]
+fn the_balanced_locator_spreads_all_but_exclusive_queues() {
+    let cluster = Setup::new().start();
+    let balanced = table! { "x-queue-leader-locator" => "balanced" };
+    let mut client = cluster.channel(0);
+    let mut homes = |prefix: &str, flags| {
+        let mut homes = [0, 1, 2].map(|number| {
+            let queue = format!("{prefix}{number}");
+            client.queue(1, &queue, flags, &balanced).unwrap();
+            fill(&cluster, 0, &queue, 0..1);
+            assert_eq!(client.get_soon(1, &queue).text(), "0");
+            cluster.view(0, &queue)["node"].as_str().unwrap().to_owned()
+        });
+        homes.sort();
+        homes
+    };
+    assert_eq!(homes("shared", DURABLE), ["leveret@n0", "leveret@n1", "leveret@n2"]);
+    assert_eq!(homes("exclusive", EXCLUSIVE), ["leveret@n0"; 3]);
+}
