@@ -102,6 +102,9 @@ fn show(found: &Inspection, out: &mut dyn Write) -> Result<(), Failed> {
     writeln!(out, "records\t{}", report.records)?;
     writeln!(out, "bytes on disk\t{}", found.disk_bytes)?;
     writeln!(out, "live bytes\t{}", found.live_bytes)?;
+    for loss in &found.losses {
+        writeln!(out, "loss\t{loss}")?;
+    }
     for damage in &report.quarantined {
         writeln!(out, "damage\t{} at byte {}, {} bytes", damage.file, damage.offset, damage.bytes)?;
     }
@@ -134,6 +137,9 @@ fn show_verification(found: &Verification, out: &mut dyn Write) -> Result<(), Fa
     writeln!(out, "intact records\t{}", found.intact)?;
     writeln!(out, "live records\t{}", found.live)?;
     writeln!(out, "live records damaged\t{}", found.live_damaged)?;
+    for loss in &found.losses {
+        writeln!(out, "loss\t{loss}")?;
+    }
     for damage in &found.damage {
         let stream = damage.stream.map_or(String::new(), |stream| format!(", stream {stream}"));
         let (file, offset, bytes) = (&damage.file, damage.offset, damage.bytes);

@@ -1,5 +1,6 @@
 //! What can go wrong, where somebody branches on it.
 
+use crate::loss::{self, Loss};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,14 +45,22 @@ pub enum OpenError {
         /// Why not.
         reason: String,
     },
-    /// It was written by a later version.
-    #[error("journal {} has format version {found}; this program reads up to {known}", dir.display())]
+    /// Segments are missing or truncated; see [`crate::loss`].
+    #[error("journal {} is incomplete: {}", dir.display(), loss::describe(losses))]
+    Incomplete {
+        /// The directory.
+        dir: PathBuf,
+        /// The affected segments.
+        losses: Vec<Loss>,
+    },
+    /// It was written in another format version.
+    #[error("journal {} has format version {found}; this program reads only version {known}", dir.display())]
     Version {
         /// The directory.
         dir: PathBuf,
         /// Its version.
         found: u32,
-        /// The newest readable.
+        /// The supported version.
         known: u32,
     },
     /// The file system failed.

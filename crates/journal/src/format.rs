@@ -20,7 +20,7 @@ use crate::op::Head;
 use model::id::{Seq, StreamId};
 
 /// The version that this program writes; it reads no other yet.
-pub(crate) const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 2;
 /// Where the first record of a segment stands.
 pub(crate) const RECORDS_AT: u32 = 4096;
 /// Where the second copy of the header stands: a sector of its own.
@@ -460,7 +460,7 @@ impl SegmentHeader {
     pub(crate) fn newest(first: &[u8], second: &[u8]) -> Result<Self, BadBlock> {
         for copy in [first, second] {
             if let Some(version) = block_version(SEGMENT_MAGIC, copy)
-                && version > VERSION
+                && version != VERSION
             {
                 return Err(BadBlock::Version(version));
             }

@@ -53,6 +53,9 @@ fn run(bytes: &[u8], header: Option<SegmentHeader>) {
     {
         file.write_at(&header.encode(), 0).expect("the simulated disk has room");
     }
+    if crate::loss::accept(&disk, dir).is_err() {
+        return;
+    }
     let options = Options { segment_bytes: Options::SEGMENT_BYTES_MIN, ..Options::new(dir) };
     let Ok((journal, recovery)) = InlineJournal::open(options, Arc::new(disk.clone())) else {
         return;

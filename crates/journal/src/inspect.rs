@@ -5,6 +5,7 @@ use crate::error::OpenError;
 use crate::format::{VERSION, What};
 use crate::index::State;
 use crate::keeper::file_name;
+use crate::loss::Loss;
 use crate::recovery::replay::{At, Replayed};
 use crate::recovery::{LOCK_FILE, Quarantined, Report};
 use crate::scan::check_segment;
@@ -23,6 +24,8 @@ pub struct Inspection {
     pub holder: Option<u32>,
     /// What a recovery would report.
     pub report: Report,
+    /// Missing and truncated segments.
+    pub losses: Vec<Loss>,
     /// Bytes of all segment files.
     pub disk_bytes: u64,
     /// Bytes of records that are still needed.
@@ -74,6 +77,8 @@ pub struct Verification {
     pub live: u64,
     /// Needed records that are damaged: their payload is lost.
     pub live_damaged: u64,
+    /// Missing and truncated segments.
+    pub losses: Vec<Loss>,
     /// Bytes that are not what was written.
     pub damage: Vec<Quarantined>,
     /// Segments whose index is damaged; their records are read one by one instead.
@@ -83,7 +88,10 @@ pub struct Verification {
 impl Verification {
     /// Whether nothing is wrong.
     pub fn is_intact(&self) -> bool {
-        self.damage.is_empty() && self.indexes_damaged.is_empty() && self.live_damaged == 0
+        self.losses.is_empty()
+            && self.damage.is_empty()
+            && self.indexes_damaged.is_empty()
+            && self.live_damaged == 0
     }
 }
 
@@ -126,6 +134,7 @@ pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Insp
         version: VERSION,
         uid: format!("{uid:016x}"),
         holder,
+        losses: At { disk, dir }.losses()?,
         disk_bytes: segments.iter().map(|segment| segment.bytes).sum(),
         live_bytes: index.live_bytes(),
         streams: index.sorted().iter().map(stream).collect(),
@@ -145,7 +154,8 @@ pub fn verify(
 ) -> Result<Verification, OpenError> {
     let (_, _, replayed) = look(disk, dir, even_if_locked)?;
     let index = &replayed.index;
-    let mut result = Verification { live: index.live_records, ..Verification::default() };
+    let losses = At { disk, dir }.losses()?;
+    let mut result = Verification { live: index.live_records, losses, ..Verification::default() };
     let mut live_intact = 0;
     // What has no readable header is in the report only.
     let is_whole = |found: &&Quarantined| found.offset == 0;

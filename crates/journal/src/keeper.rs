@@ -1,7 +1,7 @@
 //! Work beside the writer: preparing, freeing and removing segment files, and gathering what
 //! compaction needs. One job at a time, in the order in which they were asked for.
 //!
-//! A job touches no file that the writer writes to, so both may run at the same time.
+//! A job touches no segment that the writer writes to, so both may run at the same time.
 //!
 //! A write or sync that fails is final here too: a later job may count on an earlier one, as the
 //! freeing of a segment does on the freeing of those that it guarded.
@@ -11,6 +11,7 @@ use crate::format::{
     self, PUT_PREFIX, REF_PREFIX, SECOND_HEADER_AT, SegmentHeader, What, is_intact, seed,
 };
 use crate::index::{Index, Place, Slot};
+use crate::manifest::Manifest;
 use crate::op::Head;
 use crate::scan::read_segment;
 use model::id::{Seq, StreamId};
@@ -181,6 +182,7 @@ pub(crate) struct Keeper {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     pub(crate) uid: u64,
+    pub(crate) manifest: Manifest,
     /// Free bytes that a new segment must leave.
     pub(crate) disk_free_min: u64,
     pub(crate) index: Arc<Mutex<Index>>,
@@ -204,6 +206,7 @@ impl Keeper {
         match job {
             Job::Prepare { slot, bytes } => self.prepare(slot, bytes),
             Job::Retire { slot, file, header, remove } => {
+                self.manifest.set(slot, None)?;
                 write_header(&*file, &SegmentHeader { free: true, ..header })?;
                 file.sync()?;
                 if remove {
@@ -242,7 +245,7 @@ impl Keeper {
         let draft = self.dir.join(format!("{slot:08}.new"));
         // Even a name may need room.
         let named = |file| self.disk.rename(&draft, &self.path(slot)).map(|()| file);
-        match self.fill(&draft, bytes).and_then(named) {
+        match self.manifest.reserve(slot).and_then(|()| self.fill(&draft, bytes)).and_then(named) {
             Ok(file) => match self.disk.sync_dir(&self.dir) {
                 Err(error) if is_out_of_descriptors(&error) => {
                     self.disk.remove(&self.path(slot))?;

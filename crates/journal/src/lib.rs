@@ -50,7 +50,11 @@ mod scan;
 
 pub mod recovery;
 
+pub mod loss;
+
 // The files.
+mod manifest;
+
 mod keeper;
 
 pub mod disk;

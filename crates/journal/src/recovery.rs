@@ -1,13 +1,13 @@
 //! Opening: what is on disk becomes an index again.
 //!
-//! 1. Take the lock; see whose directory it is.
+//! 1. Take the lock; see whose directory it is; refuse it if segments are missing or truncated.
 //! 2. Read each segment's header; sort those in use by generation, which is log order.
 //! 3. Replay their records (names and heads, not payloads) into the index.
 //! 4. Seal the last segment if the process died: cut the torn tail, sync, write its index. If
 //!    free segments are scarce, go on in it instead.
 //! 5. Let the owner visit what is there.
 
-use crate::disk::{Disk, Held};
+use crate::disk::{Access, Disk, Held};
 use crate::error::OpenError;
 use crate::format::Entry;
 use crate::index::{Index, Slot};
@@ -204,6 +204,10 @@ pub(crate) fn open(
     options.check()?;
     let at = At { disk: &*disk, dir: &options.dir };
     let (lock, uid) = at.enter()?;
+    let losses = at.losses()?;
+    if !losses.is_empty() {
+        return Err(OpenError::Incomplete { dir: options.dir.clone(), losses });
+    }
     let mut replayed = at.replay(uid, Some(options.segment_bytes))?;
     let mut resumed = None;
     if let Some(tail) = replayed.tail.take() {
@@ -216,6 +220,13 @@ pub(crate) fn open(
             tail.seal().map_err(|source| at.io("sealing the last segment", source))?;
         }
     }
+    // Only now is the header of the last segment known to be durable.
+    let manifest = at.manifest(Access::Write)?;
+    let in_use = replayed.sources.iter().map(|source| (source.slot, source.header.generation));
+    manifest
+        .reserve(replayed.index.segments.len().saturating_sub(1) as Slot)
+        .and_then(|()| manifest.reconcile(&in_use.collect()))
+        .map_err(|source| at.io("updating the manifest", source))?;
     replayed.report.took = started.elapsed();
 
     let next_generation = replayed.generation.saturating_add(1);
@@ -243,12 +254,14 @@ pub(crate) fn open(
         disk,
         dir: options.dir.clone(),
         uid,
+        manifest: manifest.clone(),
         disk_free_min: options.disk_free_min,
         index: Arc::clone(&index),
     };
     let start = Start {
         options,
         uid,
+        manifest,
         instance,
         index: Arc::clone(&index),
         stats: Arc::clone(&stats),

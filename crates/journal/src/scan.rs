@@ -148,8 +148,8 @@ fn read(
     let mut scanned = Scanned::default();
     let tail = if last { Tail::Unknown } else { Tail::Synced };
     // Nothing is believed beyond what the file has, nor beyond what offsets can name.
-    let end = header.bytes.min(file.length()?).min(Options::SEGMENT_BYTES_MAX);
-    scan(file, end.saturating_sub(TRAILER_SPACE), seed, tail, &mut scanned, visit)?;
+    let end = header.bytes.min(Options::SEGMENT_BYTES_MAX).saturating_sub(TRAILER_SPACE);
+    scan(file, end.min(file.length()?), seed, tail, &mut scanned, visit)?;
     Ok(scanned)
 }
 

@@ -6,5 +6,6 @@ mod entry;
 mod faults;
 mod full;
 mod golden;
+mod losses;
 mod support;
 mod threads;

@@ -24,6 +24,7 @@ use crate::gather::Gather;
 use crate::held::{Held, HeldPut};
 use crate::index::{Index, Segment, Slot, State};
 use crate::keeper::{Done, Job};
+use crate::manifest::Manifest;
 use crate::op::{Class, Head, Lsn, Op, Payload, Place};
 use crate::options::Options;
 use crate::parked::Parked;
@@ -95,6 +96,7 @@ enum Claim {
 pub(crate) struct Writer {
     options: Options,
     uid: u64,
+    manifest: Manifest,
     /// Differs with each opening.
     instance: u64,
     index: Arc<Mutex<Index>>,
@@ -140,6 +142,7 @@ pub(crate) struct Writer {
 pub(crate) struct Start {
     pub(crate) options: Options,
     pub(crate) uid: u64,
+    pub(crate) manifest: Manifest,
     pub(crate) instance: u64,
     pub(crate) index: Arc<Mutex<Index>>,
     pub(crate) stats: Arc<Mutex<Stats>>,
@@ -168,6 +171,7 @@ impl Writer {
         Self {
             options: start.options,
             uid: start.uid,
+            manifest: start.manifest,
             instance: start.instance,
             index: start.index,
             stats: start.stats,
@@ -605,7 +609,7 @@ impl Writer {
         let mut mark = Vec::with_capacity(MARK);
         Encoder { out: &mut mark, seed: current.seed }.mark(current.synced, end);
         self.buffer[..MARK].copy_from_slice(&mark);
-        current.begin()?;
+        current.begin(&self.manifest)?;
         current.file.write_at(&self.buffer, current.end.into())?;
         current.end = end;
         self.written += 1;
@@ -679,7 +683,7 @@ impl Writer {
         // Everything in the segment must be on disk before its trailer says that it counts.
         self.sync()?;
         let Some(mut current) = self.current.take() else { return Ok(()) };
-        current.begin()?;
+        current.begin(&self.manifest)?;
         let trailer = current.seal(clean)?;
         if clean {
             current.file.sync()?;

@@ -9,6 +9,7 @@ use crate::format::{
 };
 use crate::index::{Index, Segment, Slot, State};
 use crate::keeper::{file_name, fill_with_zeros, open_segment, slot_of};
+use crate::manifest::{self, Manifest};
 use crate::recovery::{IDENTITY_FILE, LOCK_FILE, Quarantined, Report, Torn};
 use crate::scan::{Damage, Scanned, read_header, read_segment};
 use crate::writer::current::Resumed;
@@ -123,12 +124,12 @@ impl At<'_> {
         OpenError::NotAJournal { dir: self.dir.into(), reason: reason.into() }
     }
 
-    fn later(&self, found: u32) -> OpenError {
+    pub(crate) fn other_version(&self, found: u32) -> OpenError {
         OpenError::Version { dir: self.dir.into(), found, known: VERSION }
     }
 
     /// Takes the lock and finds or makes the identity.
-    pub(super) fn enter(&self) -> Result<(Box<dyn Held>, u64), OpenError> {
+    pub(crate) fn enter(&self) -> Result<(Box<dyn Held>, u64), OpenError> {
         if let Err(error) = self.disk.create_dir(self.dir) {
             return Err(match error.kind() {
                 io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
@@ -138,27 +139,16 @@ impl At<'_> {
             });
         }
         let names = self.list()?;
-        let is_ours = |name: &&String| {
-            name.as_str() == LOCK_FILE || has_extension(name, "new") || slot_of(name).is_some()
-        };
-        if !names.iter().any(|name| name == IDENTITY_FILE)
-            && let Some(other) = names.iter().find(|name| !is_ours(name))
-        {
-            return Err(self.not_a_journal(format!("it holds {other} but no {IDENTITY_FILE}")));
-        }
+        // Locking writes a file, and a directory that is refused must stay unchanged.
+        self.identity_among(&names)?;
         let lock = match self.disk.lock(&self.dir.join(LOCK_FILE)) {
             Ok(Lock::Held(lock)) => lock,
             Ok(Lock::Busy(pid)) => return Err(OpenError::Locked { dir: self.dir.into(), pid }),
             Err(error) => return Err(self.io("locking", error)),
         };
-        let uid = if let Some(uid) = self.identity()? {
-            uid
-        } else {
-            if let Some(other) = names.iter().find(|name| slot_of(name).is_some()) {
-                let reason = format!("it holds {other} but no {IDENTITY_FILE}");
-                return Err(self.not_a_journal(reason));
-            }
-            self.make_identity().map_err(|error| self.io("making the identity", error))?
+        let uid = match self.identity()? {
+            Some(uid) => uid,
+            None => self.make_identity().map_err(|error| self.io("making the identity", error))?,
         };
         for name in names.iter().filter(|name| has_extension(name, "new")) {
             // Left behind by a process that died; the name may still be there or not.
@@ -187,6 +177,22 @@ impl At<'_> {
         Ok(names)
     }
 
+    /// The uid, or `None` if a journal may be created in a directory that has these files.
+    pub(crate) fn identity_among(&self, names: &[String]) -> Result<Option<u64>, OpenError> {
+        let other = names.iter().find(|name| *name != LOCK_FILE && !has_extension(name, "new"));
+        match (self.identity()?, other) {
+            (None, Some(other)) => {
+                Err(self.not_a_journal(format!("it holds {other} but no {IDENTITY_FILE}")))
+            }
+            (uid, _) => Ok(uid),
+        }
+    }
+
+    pub(crate) fn manifest(&self, access: Access) -> Result<Manifest, OpenError> {
+        let file = self.disk.open(&self.dir.join(IDENTITY_FILE), access);
+        file.map(Manifest).map_err(|error| self.io(format!("opening {IDENTITY_FILE}"), error))
+    }
+
     /// The uid, if there is an identity.
     pub(crate) fn identity(&self) -> Result<Option<u64>, OpenError> {
         let reading = |error| self.io(format!("reading {IDENTITY_FILE}"), error);
@@ -202,7 +208,7 @@ impl At<'_> {
             Err(BadBlock::Damaged) => {
                 Err(self.not_a_journal(format!("{IDENTITY_FILE} is damaged")))
             }
-            Err(BadBlock::Version(found)) => Err(self.later(found)),
+            Err(BadBlock::Version(found)) => Err(self.other_version(found)),
         }
     }
 
@@ -210,6 +216,7 @@ impl At<'_> {
         let uid = self.disk.random();
         let draft = self.dir.join(format!("{IDENTITY_FILE}.new"));
         let file = self.disk.create(&draft)?;
+        fill_with_zeros(&*file, 0, manifest::INITIAL_BYTES)?;
         file.write_at(&Identity { uid }.encode(), 0)?;
         file.sync()?;
         self.disk.rename(&draft, &self.dir.join(IDENTITY_FILE))?;
@@ -245,7 +252,7 @@ impl At<'_> {
             let length = file.length().map_err(reading)?;
             let header = match read_header(&Salvaged::new(&*file)).map_err(reading)? {
                 Ok(header) => Some(header),
-                Err(BadBlock::Version(found)) => return Err(self.later(found)),
+                Err(BadBlock::Version(found)) => return Err(self.other_version(found)),
                 Err(BadBlock::Damaged) => None,
             };
             let Some(header) = header else {

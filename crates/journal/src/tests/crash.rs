@@ -7,6 +7,7 @@
 //! 200 seeds by default; `SEEDS=1000` for the full count, `SEED=N SEEDS=1` for one that failed.
 
 use crate::inline::InlineJournal;
+use crate::manifest::INITIAL_BYTES;
 use crate::op::{Class, Head, Op, Payload, Shared};
 use crate::options::Options;
 use crate::recovery::Recovery;
@@ -170,7 +171,7 @@ impl World {
         let next = (1..5).map(|stream| (stream, 1)).collect();
         let disk = SimDisk::new(seed);
         if let Some(segments) = segments {
-            disk.set_capacity(64 + segments * (64 << 10));
+            disk.set_capacity(INITIAL_BYTES + segments * (64 << 10));
         }
         Self {
             disk,

@@ -53,19 +53,19 @@ fn other_directories_are_left_alone() {
 }
 
 #[test]
-fn a_later_format_is_refused() {
+fn an_earlier_format_is_refused() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let dir = Path::new("/journal");
     drop(open_only(&disk, dir));
     let file = disk.open(&dir.join("JOURNAL"), crate::disk::Access::Write).unwrap();
     let mut block = [0; crate::format::BLOCK];
     file.read_at(&mut block, 0).unwrap();
-    block[8] = 2;
+    block[8] = 1;
     let crc = crc32fast::hash(&block[..60]);
     block[60..].copy_from_slice(&crc.to_le_bytes());
     file.write_at(&block, 0).unwrap();
     let error = refusal(&disk, options(dir));
-    let text = "journal /journal has format version 2; this program reads up to 1";
+    let text = "journal /journal has format version 1; this program reads only version 2";
     assert_eq!(error.to_string(), text);
     file.write_at(&[1], 20).unwrap();
     let error = refusal(&disk, options(dir));
@@ -140,7 +140,7 @@ fn inspection_says_what_is_there() {
         apply(&mut journal, &mut now, vec![release(3, 1, 30), put(4, 1, b"x")]);
         journal.close(now).unwrap();
         let found = inspect(&**disk, dir, false).unwrap();
-        assert_eq!((found.version, found.report.clean, found.report.records), (1, true, 71));
+        assert_eq!((found.version, found.report.clean, found.report.records), (2, true, 71));
         let streams: Vec<_> =
             found.streams.iter().map(|s| (s.stream, s.records, s.highest)).collect();
         assert_eq!(streams, [(3, 70, 100), (4, 1, 1)]);

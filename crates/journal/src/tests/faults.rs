@@ -5,6 +5,8 @@ use crate::disk::Disk;
 use crate::error::{OpenError, ReadError};
 use crate::inline::InlineJournal;
 use crate::inspect::verify;
+use crate::loss;
+use crate::manifest::INITIAL_BYTES;
 use crate::op::Op;
 use crate::sim::{Dice, Fault, SimDisk};
 use model::id::{Seq, StreamId};
@@ -146,7 +148,7 @@ fn a_full_disk_at_every_step_only_delays() {
 fn puts_wait_on_a_full_disk_and_releases_do_not() {
     let disk = SimDisk::new(1);
     // The identity, and room for seven segments.
-    disk.set_capacity(64 + 7 * SEGMENT + 100);
+    disk.set_capacity(INITIAL_BYTES + 7 * SEGMENT + 100);
     let disk: Arc<dyn Disk> = Arc::new(disk);
     let mut journal = open(&disk, Path::new(DIR)).0;
     let mut now = Duration::ZERO;
@@ -186,7 +188,7 @@ fn puts_wait_on_a_full_disk_and_releases_do_not() {
 #[test]
 fn a_minimum_of_free_space_is_kept() {
     let disk = SimDisk::new(1);
-    disk.set_capacity(64 + 20 * SEGMENT);
+    disk.set_capacity(INITIAL_BYTES + 20 * SEGMENT);
     let options =
         crate::options::Options { disk_free_min: 10 * SEGMENT, ..options(Path::new(DIR)) };
     let (mut journal, recovery) = InlineJournal::open(options, Arc::new(disk.clone())).unwrap();
@@ -196,7 +198,7 @@ fn a_minimum_of_free_space_is_kept() {
     }
     let now = journal.settle(Duration::ZERO, 100).unwrap();
     assert!(journal.is_full());
-    assert!(disk.used() <= 64 + 10 * SEGMENT);
+    assert!(disk.used() <= INITIAL_BYTES + 10 * SEGMENT);
     // Space appears.
     disk.set_capacity(u64::MAX);
     journal.settle(now, 300).unwrap();
@@ -248,6 +250,8 @@ fn flipped_bits_never_give_wrong_bytes() {
                 assert!(reason.contains("damaged"), "{reason}");
                 continue;
             }
+            // Both copies of a header, or the manifest entry of an unused slot.
+            Err(OpenError::Incomplete { .. }) => continue,
             Err(error) => panic!("seed {seed}: {error}"),
         };
         let mut names = Vec::new();
@@ -432,12 +436,14 @@ fn an_unreadable_page_does_not_keep_a_journal_from_opening() {
                     sim.spoil(&path, 0);
                     sim.spoil(&path, 512);
                 }
+                let losses = loss::check(&sim, Path::new(DIR)).unwrap().unwrap().losses;
+                loss::accept(&sim, Path::new(DIR)).unwrap();
                 let disk: Arc<dyn Disk> = Arc::new(sim.clone());
                 let (mut journal, recovery) = open(&disk, Path::new(DIR));
                 let report = recovery.report().clone();
                 opened += 1;
                 if page == 0 {
-                    assert_ne!(report.quarantined, [], "{path:?}");
+                    assert_eq!(report.quarantined.len() + losses.len(), 1, "{path:?}");
                     set_aside += 1;
                 }
                 let found = super::support::visited(recovery);
@@ -523,13 +529,13 @@ fn a_segment_of_a_later_version_is_refused() {
     let file = disk.open(&path, crate::disk::Access::Write).unwrap();
     let mut block = [0; crate::format::BLOCK];
     file.read_at(&mut block, 0).unwrap();
-    block[8] = 2;
+    block[8] = 3;
     let crc = crc32fast::hash(&block[..60]);
     block[60..].copy_from_slice(&crc.to_le_bytes());
     file.write_at(&block, 512).unwrap();
     let before = sim.paths();
     let error = InlineJournal::open(options(Path::new(DIR)), Arc::clone(&disk)).err().unwrap();
-    let text = "journal /journal has format version 2; this program reads up to 1";
+    let text = "journal /journal has format version 3; this program reads only version 2";
     assert_eq!(error.to_string(), text);
     assert_eq!(sim.paths(), before);
 }

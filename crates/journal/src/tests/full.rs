@@ -4,6 +4,7 @@ use super::support::{SEGMENT, open, put, read, release, visited, vital};
 use crate::disk::Disk;
 use crate::error::ReadError;
 use crate::inline::InlineJournal;
+use crate::manifest::INITIAL_BYTES;
 use crate::op::Op;
 use crate::sim::SimDisk;
 use model::id::StreamId;
@@ -18,7 +19,7 @@ const PAYLOAD: [u8; 1500] = [7; 1500];
 /// sequence number that is durable.
 fn fill(sim: &SimDisk, now: &mut Duration) -> (InlineJournal, u64) {
     // The identity besides.
-    sim.set_capacity(64 + 7 * SEGMENT + 100);
+    sim.set_capacity(INITIAL_BYTES + 7 * SEGMENT + 100);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let mut journal = open(&disk, Path::new(DIR)).0;
     for seq in 1..=600 {

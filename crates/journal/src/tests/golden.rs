@@ -1,6 +1,6 @@
-//! Journals written by the first version of the format stay readable.
+//! Journals written by version 2 of the format stay readable.
 //!
-//! `testdata/v1-closed` was closed, `testdata/v1-killed` was not. They are never written again;
+//! `testdata/v2-closed` was closed, `testdata/v2-killed` was not. They are never written again;
 //! `write_golden` made them and shows what is in them.
 
 use super::support::{
@@ -55,15 +55,15 @@ fn write(dir: &Path, close: bool) {
 #[test]
 #[ignore = "writes the files that the other test reads; for a new version of the format only"]
 fn write_golden() {
-    for (name, close) in [("v1-closed", true), ("v1-killed", false)] {
+    for (name, close) in [("v2-closed", true), ("v2-killed", false)] {
         write(&testdata(name), close);
         RealDisk.remove(&testdata(name).join("LOCK")).unwrap();
     }
 }
 
 #[test]
-fn journals_of_version_1_are_readable() {
-    for (name, clean) in [("v1-closed", true), ("v1-killed", false)] {
+fn journals_of_version_2_are_readable() {
+    for (name, clean) in [("v2-closed", true), ("v2-killed", false)] {
         let scratch = tempfile::tempdir().unwrap();
         for entry in std::fs::read_dir(testdata(name)).unwrap() {
             let entry = entry.unwrap();

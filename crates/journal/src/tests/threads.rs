@@ -3,6 +3,7 @@
 use crate::disk::real::RealDisk;
 use crate::journal::Journal;
 use crate::listener::Listener;
+use crate::manifest::INITIAL_BYTES;
 use crate::op::{Class, Head, Lsn, Op, Payload};
 use crate::options::Options;
 use crate::sim::SimDisk;
@@ -95,7 +96,7 @@ impl Listener for Fullness {
 #[test]
 fn want_of_room_at_the_end_is_no_failure() {
     let disk = SimDisk::new(1);
-    disk.set_capacity(64 + 7 * (1 << 20) + 100);
+    disk.set_capacity(INITIAL_BYTES + 7 * (1 << 20) + 100);
     let options = Options { segment_bytes: 1 << 20, ..Options::new("/journal") };
     let (told, heard) = mpsc::channel();
     let ear = Arc::new(Fullness(told));

@@ -4,6 +4,7 @@ use crate::disk::File;
 use crate::format::{SegmentHeader, TRAILER_SPACE, Trailer, index_crc};
 use crate::index::{Index, Slot, State};
 use crate::keeper::write_header;
+use crate::manifest::Manifest;
 use std::io;
 use std::sync::Arc;
 
@@ -64,10 +65,11 @@ impl Current {
 
     /// Makes the header durable before anything of this generation is written. Were it lost, the
     /// next process would give the generation again, and what was written would count in it.
-    pub(super) fn begin(&mut self) -> io::Result<()> {
+    pub(super) fn begin(&mut self, manifest: &Manifest) -> io::Result<()> {
         if !self.header_written {
             write_header(&*self.file, &self.header)?;
             self.file.sync()?;
+            manifest.set(self.slot, Some(self.header.generation))?;
             self.header_written = true;
         }
         Ok(())

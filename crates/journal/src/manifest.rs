@@ -1,0 +1,86 @@
+//! The manifest: a table in the `JOURNAL` file that lists the segments in use.
+//!
+//! A segment is listed after its header is durable and before its first record is written. It is
+//! unlisted before its header is marked free. A crash can therefore leave a segment in use that is
+//! not listed, but never a listed segment that is not in use. Entries are overwritten in place, so
+//! that segments can be reused on a full disk.
+
+use crate::disk::File;
+use crate::disk::salvaged::Salvaged;
+use crate::index::{SLOT_MAX, Slot};
+use crate::keeper::fill_with_zeros;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+/// The table grows in pages. It starts in the second one, so the identity is never rewritten.
+const PAGE: u64 = 4096;
+/// Size of an entry. It divides the sector size, so an entry is never torn.
+const ENTRY: usize = 16;
+/// Size of a new `JOURNAL` file.
+pub(crate) const INITIAL_BYTES: u64 = 2 * PAGE;
+/// The generation that is reported for an entry with a wrong checksum. Real ones start at 1.
+pub(crate) const UNKNOWN_GENERATION: u64 = 0;
+
+/// A handle to the table. The writer and the keeper never update the same slot at the same time.
+#[derive(Debug, Clone)]
+pub(crate) struct Manifest(pub(crate) Arc<dyn File>);
+
+impl Manifest {
+    /// Returns the generation of each listed slot.
+    pub(crate) fn read(&self) -> io::Result<BTreeMap<Slot, u64>> {
+        let end = self.0.length()?.min(offset(SLOT_MAX) + ENTRY as u64);
+        let mut table = vec![0; end.saturating_sub(offset(1)) as usize];
+        Salvaged::new(&*self.0).read_at(&mut table, offset(1))?;
+        let mut listed = BTreeMap::new();
+        for (slot, entry) in (1..).zip(table.chunks_exact(ENTRY)) {
+            if entry != [0; ENTRY] {
+                let generation = u64::from_le_bytes(*entry.first_chunk().expect("16 bytes"));
+                let is_intact = entry == encode(Some(generation));
+                listed.insert(slot, if is_intact { generation } else { UNKNOWN_GENERATION });
+            }
+        }
+        Ok(listed)
+    }
+
+    /// Allocates disk space for the entry of `slot`.
+    pub(crate) fn reserve(&self, slot: Slot) -> io::Result<()> {
+        let (length, needed) = (self.0.length()?, offset(slot) + ENTRY as u64);
+        if length < needed {
+            fill_with_zeros(&*self.0, length, needed.next_multiple_of(PAGE))?;
+            self.0.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Durably lists `slot` with a generation, or unlists it.
+    pub(crate) fn set(&self, slot: Slot, generation: Option<u64>) -> io::Result<()> {
+        self.0.write_at(&encode(generation), offset(slot))?;
+        self.0.sync()
+    }
+
+    /// Durably lists exactly the segments `in_use`, whose headers must be durable.
+    pub(crate) fn reconcile(&self, in_use: &BTreeMap<Slot, u64>) -> io::Result<()> {
+        let listed = self.read()?;
+        for slot in listed.keys().chain(in_use.keys()) {
+            if listed.get(slot) != in_use.get(slot) {
+                self.0.write_at(&encode(in_use.get(slot).copied()), offset(*slot))?;
+            }
+        }
+        // Also without a change: the previous process may have died before its sync.
+        self.0.sync()
+    }
+}
+
+fn offset(slot: Slot) -> u64 {
+    PAGE + u64::from(slot) * ENTRY as u64
+}
+
+fn encode(generation: Option<u64>) -> [u8; ENTRY] {
+    let mut entry = [0; ENTRY];
+    if let Some(generation) = generation.map(u64::to_le_bytes) {
+        entry[..8].copy_from_slice(&generation);
+        entry[8..12].copy_from_slice(&crc32fast::hash(&generation).to_le_bytes());
+    }
+    entry
+}
