@@ -5,9 +5,9 @@
 //! ```text
 //!  register      state file    more                           class
 //!  ─────────────────────────────────────────────────────────────────────────
-//!  any           set aside                                    held: marked
+//!  any           set aside     not for lost data              held: marked
 //!  absent        any                                          held: quorum data lost
-//!  present       being copied                                 syncing
+//!  present       being copied, or has lost data               syncing
 //!  of another life than the file, and not adopted from it     held: quorum data lost
 //!  adopted at i  above i, of the life before                  held: local ahead
 //!  present       none          journal not vacant             held: needs adoption
@@ -44,7 +44,7 @@ pub enum Class {
     Stale,
     /// There is nothing here yet, or nothing that counts.
     Blank,
-    /// A copy was begun and not ended.
+    /// The copy is incomplete: its initial sync did not finish, or it has lost data since.
     Syncing,
     /// Nothing is done with it until an operator has decided, or it falls into another class.
     Held(Held),
@@ -81,7 +81,9 @@ pub enum Held {
 
 /// Classifies a copy.
 pub fn classify(own: &Own, view: &View) -> Class {
-    if let Standing::Marked(mark, _) = own.record.standing {
+    if let Standing::Marked(mark, _) = own.record.standing
+        && mark != Mark::Damaged
+    {
         return Class::Held(Held::Marked(mark));
     }
     let Some(register) = view.register else { return Class::Held(Held::QuorumDataLost) };
@@ -92,8 +94,8 @@ pub fn classify(own: &Own, view: &View) -> Class {
         return Class::Held(held);
     }
     match own.record.standing {
+        Standing::Syncing | Standing::Marked(Mark::Damaged, _) => Class::Syncing,
         Standing::Marked(mark, _) => Class::Held(Held::Marked(mark)),
-        Standing::Syncing => Class::Syncing,
         Standing::Empty if !own.vacant => Class::Held(Held::NeedsAdoption),
         Standing::Empty if own.founder && register == Register::Committed(Age::ZERO) => {
             Class::InSync

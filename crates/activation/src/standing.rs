@@ -14,7 +14,7 @@ pub enum Standing {
     Valid(Age),
     /// The copy is being overwritten; it is worth nothing until that has ended.
     Syncing,
-    /// The copy is set aside by a mark that only an operator removes.
+    /// The copy is set aside by a mark that, except for [`Mark::Damaged`], only an operator removes.
     Marked(Mark, Option<Age>),
 }
 
@@ -23,7 +23,7 @@ pub enum Standing {
 pub enum Mark {
     /// The data directory was restored or copied, and its node has got another identity since.
     Reincarnated,
-    /// The journal had damage before its tail.
+    /// Segments are missing or truncated. The copy is replaced from the active node.
     Damaged,
     /// An operator has set it aside.
     Operator,

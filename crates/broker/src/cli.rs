@@ -55,11 +55,12 @@ pub enum Command {
     /// Make a data directory that was copied, or put back from a backup, that of a new node.
     ///
     /// Under its old identity it would vote again on what it has voted on since. The node has nothing
-    /// then, and joins its cluster under its old name.
+    /// then, not even the topology, and joins its running cluster under its old name. Do not use it
+    /// after restoring all nodes from one backup: that would empty the cluster.
     Reincarnate {
         /// The data directory; no node may use it.
         directory: PathBuf,
-        /// Even if messages of classic queues are lost by it, or what is in it cannot be told.
+        /// Proceed even if the directory holds messages or quorum queue members, or cannot be read.
         #[arg(long)]
         force: bool,
     },

@@ -28,6 +28,7 @@ pub(crate) mod members;
 pub(crate) mod proposal;
 pub(crate) mod proposer;
 pub(crate) mod reconciler;
+pub(crate) mod resync;
 pub(crate) mod site;
 pub(crate) mod steward;
 pub(crate) mod transport;
@@ -98,6 +99,8 @@ pub(crate) struct Cluster {
     pub(crate) starts: Vec<u64>,
     /// The data set of the topology that this node has, if it has one of a cluster.
     data_set: Mutex<Option<u64>>,
+    /// A node of another cluster has refused this one since a peer last connected.
+    refused_as_foreign: AtomicBool,
     pub(crate) name: String,
     pub(crate) host: Host,
     pub(crate) road: Road,
@@ -228,6 +231,7 @@ impl Cluster {
             me,
             starts,
             data_set: Mutex::new(data_set),
+            refused_as_foreign: AtomicBool::new(false),
             name: name.to_owned(),
             host,
             lanes: Arc::new(Lanes::new(road.clone())),
@@ -344,10 +348,12 @@ impl Cluster {
     /// What this node says of itself to one that has no group.
     fn standing(&self) -> Standing {
         let Some(group) = &self.group else { return Standing::default() };
+        let formed = group.formed.load(Ordering::Acquire);
+        let data_set = self.data_set.lock().filter(|_| formed);
         Standing {
-            formed: group.formed.load(Ordering::Acquire),
+            data_set,
             members: self.members(),
-            leader: group.proposer.leader(),
+            leader: self.metadata_leader(),
             nodes: directory(&group.part.topology.state(), self.me.node).into_iter().collect(),
         }
     }
@@ -361,13 +367,18 @@ impl Cluster {
     fn answer_query(self: Arc<Self>, from: NodeId, query: Query, answer: Answer) {
         match query {
             Query::Standing => answer.send(self.standing().encode()),
-            Query::Found { names, members } => {
+            Query::Found { names, members, data_set } => {
                 tokio::spawn(async move {
-                    let done = self.be_founded(from, &names, &members).await;
+                    let done = self.be_founded(from, &names, &members, data_set).await;
                     if let Err(reason) = &done {
                         tracing::warn!(%from, %reason, "cannot take part in founding a cluster");
                     }
                     answer.send(formation::agreement(done));
+                });
+            }
+            Query::Leave => {
+                tokio::spawn(async move {
+                    answer.send(formation::agreement(self.remove_for_resync(from).await));
                 });
             }
             Query::Join { name } => {
@@ -479,6 +490,7 @@ impl Cluster {
     fn on_up(&self, peer: &Identity) {
         tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "connected with a node");
         self.up.lock().insert(peer.id, peer.clone());
+        self.refused_as_foreign.store(false, Ordering::Relaxed);
         self.host.on_up(peer.id);
         self.announce_all(peer.id);
         self.tell_alarms(peer.id);

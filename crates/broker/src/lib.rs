@@ -35,6 +35,7 @@ mod copies;
 mod death;
 mod exchange_counts;
 mod inbox;
+mod loss_log;
 mod maintenance;
 mod origin;
 mod outlet;

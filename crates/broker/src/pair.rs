@@ -27,6 +27,7 @@ pub(crate) mod fabric;
 pub(crate) mod folder;
 pub(crate) mod ground;
 pub(crate) mod hold;
+mod integrity;
 pub(crate) mod keeper;
 pub(crate) mod left;
 pub(crate) mod line;

@@ -254,6 +254,22 @@ async fn open_operators_listeners(
     Ok(tasks)
 }
 
+/// Lets the HTTP listener answer 503 with `reason` until the future is dropped. Returns only if the
+/// address cannot be bound, with the error.
+pub(crate) async fn report_unavailable(
+    config: &Config,
+    sockets: sockets::SocketBudget,
+    reason: &str,
+) -> String {
+    if let Some(address) = &config.listeners.http {
+        match TcpListener::bind(address.to_string()).await {
+            Ok(listener) => management::server::serve_unavailable(listener, sockets, reason).await,
+            Err(error) => return format!("listeners.http {address}: {error}"),
+        }
+    }
+    std::future::pending().await
+}
+
 fn report(key: &str, result: std::io::Result<()>) {
     if let Err(error) = result {
         tracing::error!(%error, "{key} ended");

@@ -7,6 +7,7 @@
 //! ```
 
 mod alone;
+mod integrity;
 pub(crate) mod joined;
 pub(crate) mod recover;
 pub(crate) mod reincarnate;
@@ -149,6 +150,8 @@ struct Opened {
     recovering: bool,
     /// Its cluster has refused it for good.
     overtaken: bool,
+    /// The journal has lost data; see [`crate::cluster::resync`].
+    resync: bool,
     shards: Arc<Shards>,
     pressure: Arc<Pressure>,
     durable: watch::Receiver<Lsn>,
@@ -198,7 +201,7 @@ pub(crate) async fn start_any(
 /// What is wrong with the data directory, the store or the journal.
 pub(crate) fn start(config: Config, config_file: Option<PathBuf>) -> Result<Started, StartError> {
     let opened = Opened::open(config, config_file)?.if_whole()?;
-    if opened.has_stream(GROUP.stream()) {
+    if opened.data_set.is_some() {
         return Err(StartError(format!(
             "data_dir {} belongs to a node of a cluster; cluster.peers must name the others",
             opened.config.data_dir.display()
@@ -235,12 +238,13 @@ impl Opened {
     fn open(config: Config, config_file: Option<PathBuf>) -> Result<Self, StartError> {
         let budget = Budget::detect(&config);
         tracing::info!("{budget}");
+        // An unsupported format is refused before anything is created.
+        let is_new = identity::read(&config.data_dir).map_err(StartError)?.is_none();
         std::fs::create_dir_all(&config.data_dir).map_err(|error| {
             StartError(format!("data_dir {}: {error}", config.data_dir.display()))
         })?;
-        let is_new = !identity::exists(&config.data_dir);
-        let Raised { me, starts, overtaken, formed, data_set, recovering, .. } =
-            identity::raise(&config.data_dir).map_err(StartError)?;
+        let journal_dir = config.data_dir.join("journal");
+        let journal_uid = integrity::prepare_journal(&config.data_dir, &journal_dir)?;
 
         let shard_count =
             if config.node.shards == 0 { budget.processors } else { config.node.shards };
@@ -257,7 +261,7 @@ impl Opened {
             failed: failed_sender.clone(),
         });
 
-        let mut options = journal::options::Options::new(config.data_dir.join("journal"));
+        let mut options = journal::options::Options::new(journal_dir);
         options.segment_bytes = config.journal.segment_size;
         options.reserve_segments = config.journal.reserve_segments;
         options.sync_delay = config.journal.sync_delay;
@@ -272,13 +276,30 @@ impl Opened {
         );
         // Taken out first: it is no object of the metadata.
         let handed_out = take_handed_out(&*kv);
-        let opened = Self {
+        let has_group = has_stream(&recovery, GROUP.stream());
+        if is_new && (has_group || has_quorum_queues(&*kv)?) {
+            // Raft members are tied to the node id. No new identity is written, so that the next
+            // start is refused too.
+            return Err(integrity::lost_identity(&config.data_dir));
+        }
+        let Raised { me, starts, overtaken, data_set, recovering, resync, .. } =
+            identity::raise(&config.data_dir, |identity| {
+                identity.journal = Some(journal_uid);
+                identity.resync |= identity.formed && !has_group;
+                if !has_group && !identity.resync {
+                    // An attempt to join a cluster, if any, ended before the first Raft record.
+                    identity.data_set = 0;
+                }
+            })
+            .map_err(StartError)?;
+        Ok(Self {
             config,
             config_file,
             budget,
             me,
             starts,
-            data_set: formed.then_some(data_set),
+            data_set: (has_group || resync).then_some(data_set),
+            resync,
             recovering,
             overtaken,
             shards,
@@ -294,23 +315,7 @@ impl Opened {
             totals: Arc::default(),
             exchange_counts: Arc::default(),
             pairs: Arc::default(),
-        };
-        if is_new && opened.has_stream(GROUP.stream()) {
-            // Under a new identity it would vote again on what it has voted on.
-            return Err(StartError(format!(
-                "data_dir {} has lost its identity file; restore it, or start with an empty \
-                 directory and let the node join again",
-                opened.config.data_dir.display()
-            )));
-        }
-        if formed && !opened.has_stream(GROUP.stream()) {
-            return Err(StartError(format!(
-                "data_dir {} has lost its journal, and what this node has agreed to is not known any \
-                 more; start with an empty directory and let the node join again",
-                opened.config.data_dir.display()
-            )));
-        }
-        Ok(opened)
+        })
     }
 
     /// Refuses what a recovery has left half done, and what is a copy.
@@ -330,10 +335,6 @@ impl Opened {
             )));
         }
         Ok(self)
-    }
-
-    fn has_stream(&self, stream: StreamId) -> bool {
-        self.recovery.streams().iter().any(|known| known.stream == stream && known.records > 0)
     }
 
     fn place(
@@ -401,6 +402,7 @@ impl Opened {
         } = self;
         let Ready { router, topology, cluster, number, gone, tasks: more_tasks } = ready;
         let state = topology.begin();
+        integrity::report_loss(&config.data_dir, &state, me.node);
         let Restored { shards: restored, groups, strays } =
             restore(&topology, &state, &journal, recovery, handed_out.as_ref(), &shards)?;
         cluster.berths.recovered(groups);
@@ -548,6 +550,16 @@ impl Opened {
     }
 }
 
+fn has_stream(recovery: &Recovery, stream: StreamId) -> bool {
+    recovery.streams().iter().any(|known| known.stream == stream && known.records > 0)
+}
+
+/// Whether the store of a standalone node has a quorum queue.
+fn has_quorum_queues(kv: &dyn Kv) -> Result<bool, StartError> {
+    let stored = metadata::store::load(kv).map_err(|error| StartError(error.to_string()))?;
+    Ok(stored.is_some_and(|(state, _)| state.all_queues().any(|it| it.kind == QueueKind::Quorum)))
+}
+
 /// Looks for leases of locks that are over, on whichever node leads the metadata group.
 async fn count_leases(topology: Arc<Topology>) {
     loop {
@@ -580,7 +592,7 @@ fn log_recovery(recovery: &Recovery) {
         "journal opened"
     );
     if let Some(torn) = &report.torn {
-        tracing::warn!(file = %torn.file, offset = torn.offset, "cut the torn tail of the journal; nothing in it was confirmed");
+        tracing::warn!(file = %torn.file, offset = torn.offset, "cut the torn tail of the journal: the last write was interrupted or is damaged");
     }
     for damage in &report.quarantined {
         tracing::error!(

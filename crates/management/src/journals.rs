@@ -131,6 +131,9 @@ impl<'s> Sight<'s> {
                 self.wanted()
             )),
             Some(Class::Blank) => Some("it has no copy yet".to_owned()),
+            Some(Class::Syncing) if copy.file == CopyFile::Incomplete => {
+                Some("its copy has lost data: segments are missing or truncated".to_owned())
+            }
             Some(Class::Syncing) => Some("its copy is not complete".to_owned()),
             Some(Class::Held(held)) => Some(held.to_string()),
             Some(Class::InSync | Class::SelfRepair | Class::MaybeInSync) => None,

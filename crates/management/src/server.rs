@@ -91,6 +91,22 @@ pub async fn serve_metrics<N: Node>(
     .await
 }
 
+/// Answers every request with 503 and `reason`, in the format of a failed health check, until the
+/// future is dropped. For a node that cannot run its API yet.
+pub async fn serve_unavailable(listener: TcpListener, sockets: SocketBudget, reason: &str) {
+    let body = serde_json::json!({"status": "failed", "reason": reason}).to_string();
+    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CONNECTION, "close")];
+    let respond = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, body));
+    answer(
+        listener,
+        Router::new().fallback(respond),
+        sockets,
+        Protocol::Http,
+        std::future::pending(),
+    )
+    .await;
+}
+
 /// Runs a server with a runtime of its own. If the caller stops waiting, the server goes on until
 /// its own end.
 async fn on_own_thread<F>(

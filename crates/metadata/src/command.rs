@@ -208,8 +208,7 @@ pub enum Command {
     },
     /// These have been told their groups' logs; nothing for those that are members no more.
     MembersStarted(Vec<MemberName>),
-    /// A member that had started has lost its data; it gets a successor on its node. Nothing if it is
-    /// none.
+    /// A member has lost its data; it gets a successor on its node. Nothing if it is none.
     MemberLost(MemberName),
     /// The majority of a quorum queue's members is gone for good: its group goes on with this one
     /// alone, under another number; the others delete what they have.

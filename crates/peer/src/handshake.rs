@@ -31,7 +31,7 @@ mod tests;
 
 const MAGIC: [u8; 8] = *b"LEVRPEER";
 /// The version of all that goes over a connection.
-pub(crate) const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 2;
 const PREAMBLE: usize = MAGIC.len() + 2;
 const NONCE: usize = 32;
 

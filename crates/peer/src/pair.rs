@@ -201,7 +201,11 @@ impl Pair {
                 self.failed += 1;
                 let before = self.seen.0.lock().error.replace(text.clone());
                 if before.as_ref() != Some(&text) {
-                    tracing::info!(peer = &*self.name, "{text}");
+                    if refusal.as_ref().is_some_and(|it| it.reason == Reason::OtherCluster) {
+                        tracing::warn!(peer = &*self.name, "{text}");
+                    } else {
+                        tracing::info!(peer = &*self.name, "{text}");
+                    }
                 }
                 if let Some(refusal) = refusal {
                     self.shared.handler().refused(&self.name, &refusal);

@@ -8,7 +8,7 @@ use std::fmt;
 pub enum Reason {
     /// The other speaks a version of the protocol that this node does not.
     WrongVersion = 1,
-    /// The other belongs to a cluster with another name.
+    /// The other belongs to another cluster, by name or by data.
     OtherCluster = 2,
     /// The other does not know the secret.
     WrongSecret = 3,

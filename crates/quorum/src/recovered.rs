@@ -6,7 +6,7 @@
 use crate::founding::Founding;
 use crate::group::GroupId;
 use crate::record::{EntryKind, Head};
-use crate::types::{LogId, Vote};
+use crate::types::{LogId, Vote, vote};
 use model::id::{Seq, StreamId};
 
 /// The records of one group.
@@ -67,6 +67,19 @@ impl Recovered {
     #[must_use]
     pub fn founded(self, founding: Founding) -> Self {
         Self { founding: Some(founding), ..self }
+    }
+
+    /// Raises the vote to the term of the last entry. A vote is stored before the entries of its
+    /// term, so this matters only to a sole member that continues after its journal lost records.
+    #[must_use]
+    pub fn with_vote_restored(mut self) -> Self {
+        let last = self.entries.last().map(|entry| entry.id).or(self.checkpoint.map(|(id, _)| id));
+        let term = last.map_or(0, |id| id.leader_id.term);
+        let (voted, at) = self.vote.map_or((0, Seq(0)), |(vote, at)| (vote.leader_id.term, at));
+        if voted < term {
+            self.vote = Some((vote(term, u64::MAX, false), at));
+        }
+        self
     }
 
     /// Whether there is no trace of the group.

@@ -1,7 +1,8 @@
 //! Which data a node may run on: copies, backups, and what is left of a lost majority.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Puts messages into a queue, confirmed.
-fn fill(cluster: &Cluster, node: usize, queue: &str, messages: u64) {
+pub(crate) fn fill(cluster: &Cluster, node: usize, queue: &str, messages: u64) {
     let mut client = cluster.channel(node);
     client.confirm_select(1).unwrap();
     for number in 0..messages {
@@ -211,4 +212,99 @@ fn one_node_goes_on_when_the_majority_is_lost_for_good() {
     }
     cluster.await_formed();
     cluster.await_depth(2, "q", 101);
+}
+
+#[test]
+fn a_cold_backup_of_all_nodes_restores_without_reincarnation() {
+    let mut cluster = Setup::new().start();
+    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
+    cluster.channel(2).queue(1, "here", DURABLE, &table! {}).unwrap();
+    fill(&cluster, 0, "q", 10);
+    fill(&cluster, 2, "here", 3);
+    for node in &mut cluster.nodes {
+        node.stop();
+        copy(&node.directory, &node.scratch().join("backup"));
+    }
+    (0..3).for_each(|node| cluster.run(node));
+    cluster.await_formed();
+    fill(&cluster, 0, "q", 10);
+    for node in &mut cluster.nodes {
+        node.kill();
+        node.wipe();
+        copy(&node.scratch().join("backup"), &node.directory);
+    }
+    // A quorum queue member alone is enough to require --force.
+    let asked = leveret(&["reincarnate", &cluster.node(0).directory.display().to_string()]);
+    assert_eq!(asked.status.code(), Some(64), "{}", told(&asked));
+    assert!(told(&asked).contains("its copy of the topology"), "{}", told(&asked));
+    (0..3).for_each(|node| cluster.run(node));
+    cluster.await_formed();
+    cluster.await_depth(1, "q", 10);
+    cluster.await_depth(1, "here", 3);
+}
+
+#[test]
+fn a_node_of_an_earlier_cluster_is_refused_under_the_name_of_a_member() {
+    let mut cluster = Setup::new().start();
+    (0..3).for_each(|node| cluster.kill(node));
+    let mut foreign = cluster.node(2).twin();
+    copy(&cluster.node(2).directory, &foreign.directory);
+    for node in 0..3 {
+        cluster.node(node).wipe();
+        cluster.run(node);
+    }
+    cluster.await_formed();
+    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
+    // Even with the member away, so that its name is free.
+    cluster.kill(2);
+    foreign.run();
+    for node in [&foreign, &cluster.nodes[0]] {
+        until("the refusal is logged", || node.log().contains("n2 belongs to another cluster"));
+    }
+    until("the foreign node is not ready", || {
+        let ready = "/api/health/checks/ready-to-serve-clients";
+        let answer = e2e::http::Api::new(foreign.http).request("GET", ready, None);
+        answer.is_ok_and(|answer| answer.text().contains("another cluster"))
+    });
+    cluster.start(2);
+    fill(&cluster, 2, "q", 10);
+}
+
+#[test]
+fn a_lost_identity_is_refused_on_every_start() {
+    let mut cluster = Setup::new().start();
+    let mut alone = node::Setup::new().start();
+    e2e::cluster::channel(alone.amqp).unwrap().queue(1, "q", DURABLE, &quorum()).unwrap();
+    for node in [cluster.node(2), &mut alone] {
+        node.kill();
+        let (identity, saved) = (node.directory.join("identity"), node.scratch().join("saved"));
+        fs::rename(&identity, &saved).unwrap();
+        for _ in 0..2 {
+            node.run();
+            refuses(node, "has lost its identity file");
+        }
+        fs::rename(&saved, &identity).unwrap();
+        node.start_again();
+    }
+}
+
+fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| contents(&entry.unwrap().path())).collect(),
+        Err(_) => BTreeMap::from([(path.to_owned(), fs::read(path).unwrap())]),
+    }
+}
+
+#[test]
+fn a_data_directory_of_an_older_format_is_refused_unchanged() {
+    let mut node = node::Setup::new().start();
+    node.kill();
+    let identity = "leveret identity 1\nnode 00000000000000aa\nboot 1\nchecksum 3b54accc\n";
+    fs::write(node.directory.join("identity"), identity).unwrap();
+    let before = contents(&node.directory);
+    node.run();
+    refuses(&mut node, "has format version 1");
+    let forced = leveret(&["reincarnate", &node.directory.display().to_string(), "--force"]);
+    assert!(told(&forced).contains("has format version 1"), "{}", told(&forced));
+    assert!(contents(&node.directory) == before);
 }

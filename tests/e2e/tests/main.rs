@@ -22,6 +22,7 @@ mod formation;
 mod http;
 mod identity;
 mod input_limits;
+mod journal_loss;
 mod journal_operations;
 mod member_operations;
 mod member_refusals;

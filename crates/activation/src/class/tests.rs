@@ -91,6 +91,15 @@ fn a_copy_that_was_begun_is_never_a_candidate() {
 }
 
 #[test]
+fn a_copy_that_lost_data_is_replaced_and_never_served() {
+    let damaged = Standing::Marked(Mark::Damaged, Age::new(5));
+    for register in [0, 5, -5, -6, 6] {
+        assert_eq!(class(Some(register), damaged, true, true), Class::Syncing);
+    }
+    assert_eq!(class(None, damaged, false, true), Class::Held(Held::QuorumDataLost));
+}
+
+#[test]
 fn a_mark_wins() {
     let marked = Standing::Marked(Mark::Operator, Age::new(5));
     for register in [None, Some(5), Some(-6)] {

@@ -7,13 +7,16 @@
 //! A *data set* is one life of the cluster's topology. It ends when a majority of the nodes is lost
 //! for good and the topology is recovered from one that is left: nodes that still have the former
 //! one would go on without what was decided since, so they are refused, and do not talk to the new
-//! one either. Data set 0 is the one that a cluster was founded with.
+//! one either. The first data set is a random number chosen by the founder, so it also tells
+//! apart clusters with the same name and secret. A node stores it before its first Raft message.
 //!
 //! A *start* of a node is known by its number, which the data directory counts, and by what it has
 //! drawn, which the directory remembers. If the last one that is known ran on this directory, all is well,
 //! even if it was long ago and who knows it has been away since; else it ran on a copy, or on the one of
 //! which this is a backup, and this one would vote again on what was voted on. The directory keeps in mind
 //! that it was refused for that, so that nobody lets it in later who has not heard of the other one.
+
+use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metadata::state::State;
@@ -81,10 +84,12 @@ fn admit(peer: &Identity, data_set: Option<u64>, state: &State) -> Result<(), Re
         && mine != theirs
     {
         return Err(Refusal::new(
-            Reason::NotAdmitted,
+            Reason::OtherCluster,
             format!(
-                "data set {mine:016x} here, {theirs:016x} there: the topology of one was recovered \
-                 without the other, whose data directory must be emptied before it can join"
+                "node {} belongs to another cluster (data set {theirs:016x}, expected {mine:016x}): \
+                 the cluster was rebuilt or recovered without one of the two nodes, whose data \
+                 directory must be emptied before it can join",
+                peer.name
             ),
         ));
     }
@@ -145,7 +150,8 @@ fn copied(what: &str) -> String {
 impl Group {
     /// The data directory is not the node's any more.
     fn overtaken(&self) {
-        if let Err(error) = identity::overtake(&self.directory) {
+        if let Err(error) = identity::update(&self.directory, |identity| identity.overtaken = true)
+        {
             tracing::error!(error, "cannot write the node's identity");
         }
     }
@@ -166,12 +172,37 @@ impl Cluster {
         self.starts.last().copied().unwrap_or_default()
     }
 
-    /// The topology is of this data set.
-    pub(crate) fn is_of(&self, data_set: u64) {
+    /// Durably binds this node to a cluster, and starts its member of the metadata group.
+    pub(super) async fn enter(&self, data_set: u64) -> Result<(), String> {
+        let (Some(group), Some(links)) = (&self.group, self.road.links()) else { return Ok(()) };
+        identity::update(&group.directory, |identity| identity.data_set = data_set)?;
         *self.data_set.lock() = Some(data_set);
-        if let Some(links) = self.road.links() {
-            links.set_facts(self.facts().encode()).expect("they are few");
+        links.set_facts(self.facts().encode()).expect("they are few");
+        self.disconnect_foreign_peers();
+        self.start_group().await
+    }
+
+    /// Disconnects nodes of other clusters that were admitted while this node belonged to none.
+    pub(super) fn disconnect_foreign_peers(&self) {
+        let Some(links) = self.road.links() else { return };
+        for peer in links.peers() {
+            if let Some(Err(refusal)) = peer.up.map(|identity| self.admit(&identity))
+                && refusal.reason == Reason::OtherCluster
+            {
+                tracing::warn!(peer = &*peer.name, %refusal, "disconnecting a peer");
+                links.remove_peer(&peer.name);
+                if let Some(address) = &peer.address {
+                    links.add_peer(&peer.name, address);
+                }
+            }
         }
+    }
+
+    /// Whether this node has reached only nodes of another cluster, and is no majority by itself.
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.refused_as_foreign.load(Ordering::Relaxed)
+            && self.up.lock().is_empty()
+            && self.metadata_leader().is_none()
     }
 
     /// Whether a node may be a peer.
@@ -188,6 +219,9 @@ impl Cluster {
         let is_known = state
             .node(me.node)
             .is_some_and(|known| (known.boot, known.start) == (me.boot, self.start()));
+        if refusal.reason == Reason::OtherCluster {
+            self.refused_as_foreign.store(true, Ordering::Relaxed);
+        }
         if refusal.reason == Reason::LaterStart {
             group.overtaken();
         }
@@ -288,8 +322,8 @@ mod tests {
             (None, Some(5), None),
             (Some(0), None, None),
             (Some(0), Some(0), None),
-            (Some(0), Some(5), Some(Reason::NotAdmitted)),
-            (Some(5), Some(0), Some(Reason::NotAdmitted)),
+            (Some(0), Some(5), Some(Reason::OtherCluster)),
+            (Some(5), Some(0), Some(Reason::OtherCluster)),
         ] {
             assert_eq!(
                 refused(&peer(1, &[1], theirs), mine, &state),

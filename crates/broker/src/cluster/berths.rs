@@ -86,12 +86,12 @@ impl Berths {
         let Berth { stream, stage, group: address, .. } = *berth;
         let this = self.clone();
         self.in_turn(queue, async move {
-            let recovered = this.take(stream).at(address).founded(founding);
+            let recovered = this.take(stream).at(address).founded(founding).with_vote_restored();
             if matches!(stage, Stage::Started | Stage::Sole) && recovered.is_empty() {
                 return this.lose(queue, "its data is gone".into());
             }
             if stage == Stage::Lost {
-                return this.lose(queue, "another one is about to take its place".into());
+                return this.lose(queue, "its leader replaces it automatically".into());
             }
             let group = GroupId::from(queue);
             match this.0.host.start(group, Care::Supervised, member, recovered).await {
@@ -159,8 +159,9 @@ impl Berths {
     fn lose(&self, queue: QueueId, reason: String) {
         tracing::error!(
             %queue, reason,
-            "this node's member of a quorum queue is lost and must be replaced: delete the member \
-             and add it again"
+            "this node's member of a quorum queue is lost and must be replaced; it neither votes nor \
+             serves. `leveretctl add_member` replaces it; a queue without other members has to be \
+             deleted"
         );
         self.0.lost.lock().insert(queue, reason);
     }

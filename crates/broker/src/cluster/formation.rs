@@ -26,19 +26,21 @@ pub(crate) enum Query {
     Standing,
     /// Will it be in the group that the asker founds with these? Its names are told so that nodes
     /// with other lists refuse. Answered by an [`agreement`].
-    Found { names: Vec<String>, members: Vec<NodeId> },
+    Found { names: Vec<String>, members: Vec<NodeId>, data_set: u64 },
     /// Lets the asker into the group; only the leader can. Answered by an [`agreement`].
     Join { name: String },
+    /// Removes the sender, whose log has lost data, from the group. Answered by an [`agreement`].
+    Leave,
 }
 
 /// What a node says of itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Standing {
-    /// It has a group.
-    pub(crate) formed: bool,
+    /// The data set of its group, if it has a group. Never 0.
+    pub(crate) data_set: Option<u64>,
     /// The group's members.
     pub(crate) members: Vec<NodeId>,
-    /// Who leads it.
+    /// Who leads it, if a majority is reachable.
     pub(crate) leader: Option<NodeId>,
     /// Names and addresses of the other nodes, so that who knows one of them finds them all.
     pub(crate) nodes: Vec<(Name, String)>,
@@ -47,14 +49,17 @@ pub(crate) struct Standing {
 const STANDING: u8 = 1;
 const FOUND: u8 = 2;
 const JOIN: u8 = 3;
+const LEAVE: u8 = 4;
 
 impl Query {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {
             Self::Standing => out.put_u8(STANDING),
-            Self::Found { names, members } => {
+            Self::Leave => out.put_u8(LEAVE),
+            Self::Found { names, members, data_set } => {
                 out.put_u8(FOUND);
+                out.put_u64_le(*data_set);
                 put_count(&mut out, names.len());
                 for name in names {
                     put_text(&mut out, name);
@@ -76,11 +81,13 @@ impl Query {
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         let query = match bytes.try_get_u8().map_err(cut)? {
             STANDING => Self::Standing,
+            LEAVE => Self::Leave,
             FOUND => {
+                let data_set = bytes.try_get_u64_le().map_err(cut)?;
                 let count = bytes.try_get_u32_le().map_err(cut)?;
                 let names =
                     (0..count).map(|_| text(&mut bytes)).collect::<Result<_, Malformed>>()?;
-                Self::Found { names, members: nodes(&mut bytes)? }
+                Self::Found { names, members: nodes(&mut bytes)?, data_set }
             }
             JOIN => Self::Join { name: text(&mut bytes)? },
             _ => return Err(Malformed("an unknown query")),
@@ -95,7 +102,7 @@ impl Query {
 impl Standing {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u8(self.formed.into());
+        out.put_u64_le(self.data_set.unwrap_or(0));
         out.put_u64_le(self.leader.map_or(0, |leader| leader.0));
         put_nodes(&mut out, &self.members);
         put_count(&mut out, self.nodes.len());
@@ -111,14 +118,14 @@ impl Standing {
     /// # Errors
     /// If it is something else.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let formed = bytes.try_get_u8().map_err(cut)? != 0;
+        let data_set = Some(bytes.try_get_u64_le().map_err(cut)?).filter(|it| *it != 0);
         let leader =
             Some(NodeId(bytes.try_get_u64_le().map_err(cut)?)).filter(|leader| leader.0 != 0);
         let members = nodes(&mut bytes)?;
         let count = bytes.try_get_u32_le().map_err(cut)?;
         let mut node = || Ok((text(&mut bytes)?.into(), text(&mut bytes)?));
         let nodes = (0..count).map(|_| node()).collect::<Result<_, Malformed>>()?;
-        Ok(Self { formed, members, leader, nodes })
+        Ok(Self { data_set, members, leader, nodes })
     }
 }
 
@@ -183,27 +190,46 @@ pub(crate) struct Neighbour {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     Wait,
+    /// A listed node has a group, but no leader that could add this node.
+    AwaitLeader,
     /// Found the group with these, oneself among them.
     Found(Vec<NodeId>),
     /// Start one's part of a group that knows this node already.
-    Start,
+    Start {
+        data_set: u64,
+    },
     /// Ask this node to be let in.
-    Join(NodeId),
+    Join {
+        leader: NodeId,
+        data_set: u64,
+    },
 }
 
 /// Decides that. `listed`: the names of all nodes that are configured, with or without this one.
 pub(crate) fn next(me: NodeId, name: &str, listed: &[String], up: &[Neighbour]) -> Step {
-    let standing = |neighbour: &Neighbour| neighbour.standing.clone();
-    for formed in up.iter().filter_map(standing).filter(|standing| standing.formed) {
-        if formed.members.contains(&me) {
-            return Step::Start;
+    let mut groups = Vec::new();
+    for peer in up {
+        if let Some(Standing { data_set: Some(data_set), members, leader, .. }) = &peer.standing {
+            if members.contains(&me) {
+                return Step::Start { data_set: *data_set };
+            }
+            groups.push((listed.contains(&peer.name), *data_set, *leader));
         }
     }
-    let formed = up.iter().find(|one| standing(one).is_some_and(|standing| standing.formed));
-    if let Some(neighbour) = formed {
-        let leader = standing(neighbour).and_then(|standing| standing.leader);
-        let known = leader.filter(|leader| up.iter().any(|one| one.id == *leader));
-        return Step::Join(known.unwrap_or(neighbour.id));
+    // An unlisted node may be left over from another cluster, so listed nodes take precedence.
+    let of_listed: Vec<u64> = groups
+        .iter()
+        .filter_map(|(is_listed, data_set, _)| is_listed.then_some(*data_set))
+        .collect();
+    for (_, data_set, leader) in groups {
+        if let Some(leader) = leader
+            && (of_listed.is_empty() || of_listed.contains(&data_set))
+        {
+            return Step::Join { leader, data_set };
+        }
+    }
+    if !of_listed.is_empty() {
+        return Step::AwaitLeader;
     }
     let mut members = vec![me];
     for other in listed.iter().filter(|other| *other != name) {
@@ -243,7 +269,7 @@ mod tests {
     }
 
     fn formed(members: &[NodeId], leader: Option<NodeId>) -> Standing {
-        Standing { formed: true, members: members.to_vec(), leader, nodes: vec![] }
+        Standing { data_set: Some(7), members: members.to_vec(), leader, nodes: vec![] }
     }
 
     fn listed() -> Vec<String> {
@@ -270,14 +296,28 @@ mod tests {
     fn a_group_that_exists_is_joined_or_started() {
         let listed = listed();
         let up = [empty("a", A), neighbour("c", C, Some(formed(&[A, C, NodeId(1)], Some(A))))];
-        assert_eq!(next(B, "b", &listed, &up), Step::Join(A));
-        let up = [neighbour("c", C, Some(formed(&[A, C], Some(A))))];
-        assert_eq!(next(B, "b", &listed, &up), Step::Join(C), "the leader is not connected");
+        assert_eq!(next(B, "b", &listed, &up), Step::Join { leader: A, data_set: 7 });
+        let up = [neighbour("c", C, Some(formed(&[A, C], None)))];
+        assert_eq!(next(B, "b", &listed, &up), Step::AwaitLeader);
         let up = [empty("a", A), neighbour("c", C, Some(formed(&[A, B, C], None)))];
-        assert_eq!(next(B, "b", &listed, &up), Step::Start);
+        assert_eq!(next(B, "b", &listed, &up), Step::Start { data_set: 7 });
         // Even the first by name joins.
         let up = [empty("b", B), neighbour("c", C, Some(formed(&[B, C], Some(C))))];
-        assert_eq!(next(A, "a", &listed, &up), Step::Join(C));
+        assert_eq!(next(A, "a", &listed, &up), Step::Join { leader: C, data_set: 7 });
+    }
+
+    #[test]
+    fn a_node_of_another_cluster_neither_attracts_nor_blocks_a_new_node() {
+        let (listed, old) = (listed(), NodeId(1));
+        let foreign = |name, leader| {
+            neighbour(name, old, Some(Standing { data_set: Some(9), ..formed(&[old], leader) }))
+        };
+        for foreign in [foreign("b", None), foreign("d", None), foreign("d", Some(old))] {
+            let up = [foreign, neighbour("c", C, Some(formed(&[C], Some(C))))];
+            assert_eq!(next(A, "a", &listed, &up), Step::Join { leader: C, data_set: 7 });
+        }
+        let up = [foreign("d", None), empty("b", B), empty("c", C)];
+        assert_eq!(next(A, "a", &listed, &up), Step::Found(vec![A, B, C]));
     }
 
     #[test]
@@ -291,7 +331,8 @@ mod tests {
     fn queries_come_back() {
         for query in [
             Query::Standing,
-            Query::Found { names: listed(), members: vec![A, B] },
+            Query::Found { names: listed(), members: vec![A, B], data_set: 7 },
+            Query::Leave,
             Query::Join { name: "a".into() },
         ] {
             let bytes = query.encode();
@@ -302,7 +343,7 @@ mod tests {
         }
         for leader in [None, Some(B)] {
             let nodes = vec![("a".into(), "host:1".to_owned()), ("b".into(), String::new())];
-            let standing = Standing { formed: true, members: vec![A, B], leader, nodes };
+            let standing = Standing { data_set: Some(7), members: vec![A, B], leader, nodes };
             for length in 0..standing.encode().len() {
                 assert!(Standing::decode(standing.encode().slice(..length)).is_err());
             }

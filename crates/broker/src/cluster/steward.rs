@@ -21,20 +21,19 @@ use tokio::sync::watch;
 
 use crate::cluster::acquaintances::directory;
 use crate::cluster::formation::{self, Neighbour, Query, Standing, Step};
-use crate::cluster::identity::Raised;
 use crate::cluster::{Cluster, GROUP, channel, identity};
 use crate::replicated::numbered::Sender;
 use crate::router::Router;
 use crate::topology::Topology;
 
 /// How often it looks while something is to be done.
-const INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 /// How often it looks when everything is done.
 const IDLE: Duration = Duration::from_secs(5);
 /// How long an answer about the other's standing may take.
 const QUICK: Duration = Duration::from_secs(1);
 /// How long letting a node in may take: it gets the whole state.
-const SLOW: Duration = Duration::from_secs(30);
+pub(super) const SLOW: Duration = Duration::from_secs(30);
 
 /// See the module head.
 pub(crate) struct Steward {
@@ -52,8 +51,8 @@ pub(crate) struct Steward {
     pub(crate) number: watch::Sender<Option<u16>>,
     /// Where the node's identity is.
     pub(crate) directory: PathBuf,
-    /// What this start has written into the identity: the journal has something, of this data set.
-    pub(crate) marked: Mutex<Option<u64>>,
+    /// Whether the identity file says that the cluster knows this start.
+    pub(crate) marked: Mutex<bool>,
     /// What stood in its way last.
     pub(crate) told: Mutex<String>,
 }
@@ -75,6 +74,7 @@ impl Steward {
     /// Does what can be done now; `true` if nothing is left to do.
     async fn step(&self) -> bool {
         let Some(group) = &self.cluster.group else { return true };
+        self.cluster.disconnect_foreign_peers();
         if !group.formed.load(Ordering::Acquire) {
             if let Err(reason) = self.cluster.form(&group.listed).await {
                 self.complain(reason, "not in a cluster yet");
@@ -117,23 +117,21 @@ impl Steward {
         }
     }
 
-    /// From now on the node does not start without its journal.
+    /// Records in the identity file that the cluster knows this start.
     fn mark(&self) {
-        let data_set = self.router.state().data_set();
         let mut marked = self.marked.lock();
-        if *marked == Some(data_set) {
+        if *marked {
             return;
         }
         // The cluster has taken note of this start, but for nodes that are away: they know an earlier one.
-        let (me, starts) = (self.cluster.me, self.cluster.starts.clone());
-        let (noted, overtaken) = (starts.len().saturating_sub(1), false);
-        let raised =
-            Raised { me, starts, noted, overtaken, formed: true, data_set, recovering: false };
-        match identity::write(&self.directory, &raised) {
-            Ok(()) => *marked = Some(data_set),
+        let updated = identity::update(&self.directory, |identity| {
+            identity.noted = identity.starts.len().saturating_sub(1);
+            identity.formed = true;
+        });
+        match updated {
+            Ok(()) => *marked = true,
             Err(error) => tracing::error!(error, "cannot write the node's identity"),
         }
-        self.cluster.is_of(data_set);
     }
 
     /// Makes this start of the node known to the cluster.
@@ -267,15 +265,16 @@ impl Cluster {
         let up = self.look_around(listed).await;
         match formation::next(self.me.node, &self.name, listed, &up) {
             Step::Wait => Ok(()),
-            Step::Start => {
-                self.start_group().await?;
+            Step::AwaitLeader => Err("the existing cluster has no metadata leader".into()),
+            Step::Start { data_set } => {
+                self.enter(data_set).await?;
                 self.formed();
                 Ok(())
             }
-            Step::Join(by) => {
+            Step::Join { leader, data_set } => {
                 // First the part, so that the leader finds somebody.
-                self.start_group().await?;
-                self.join(by).await?;
+                self.enter(data_set).await?;
+                self.join(leader).await?;
                 self.formed();
                 Ok(())
             }
@@ -306,7 +305,7 @@ impl Cluster {
     }
 
     /// Asks the connected nodes how far they are, and meets whom they know.
-    async fn look_around(&self, listed: &[String]) -> Vec<Neighbour> {
+    pub(super) async fn look_around(&self, listed: &[String]) -> Vec<Neighbour> {
         let mut up = Vec::new();
         for peer in self.connected() {
             let asked = Query::Standing.encode();
@@ -342,18 +341,25 @@ impl Cluster {
 
     async fn found(&self, listed: &[String], members: Vec<NodeId>) -> Result<(), String> {
         let names = formation::names(&self.name, listed);
-        let query = Query::Found { names, members: members.clone() };
+        // Random, never 0, and the same when this is retried.
+        let data_set = self.start();
+        let query = Query::Found { names, members: members.clone(), data_set };
         for member in members.iter().filter(|member| **member != self.me.node) {
             self.ask(*member, &query, SLOW).await?;
         }
-        self.start_group().await?;
+        self.enter(data_set).await?;
         // From here on it may be in the journal.
         self.formed();
         tracing::info!(nodes = members.len(), "founding a cluster");
         self.host.initialise(GROUP, &members).await.map_err(|error| error.to_string())
     }
 
-    async fn ask(&self, node: NodeId, query: &Query, within: Duration) -> Result<(), String> {
+    pub(super) async fn ask(
+        &self,
+        node: NodeId,
+        query: &Query,
+        within: Duration,
+    ) -> Result<(), String> {
         match self.road.request(node, channel::QUERIES, query.encode(), within).await {
             Some(answer) => {
                 formation::agreed(&answer).map_err(|reason| format!("node {node}: {reason}"))
@@ -371,6 +377,7 @@ impl Cluster {
         by: NodeId,
         names: &[String],
         members: &[NodeId],
+        data_set: u64,
     ) -> Result<(), String> {
         let Some(group) = &self.group else { return Err("this node is on its own".into()) };
         if group.formed.load(Ordering::Acquire) {
@@ -387,7 +394,7 @@ impl Cluster {
         if !members.contains(&self.me.node) || !members.contains(&by) {
             return Err("the members are others".into());
         }
-        self.start_group().await
+        self.enter(data_set).await
     }
 
     /// Lets a node into the group, in the place of an older one with its name. Done again, it goes on

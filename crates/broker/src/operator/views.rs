@@ -298,6 +298,8 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         .to_vec(),
         default_queue_type: "classic".to_owned(),
         certificates: Vec::new(),
+        journal_loss: crate::loss_log::unacknowledged(&config.data_dir),
+        foreign: node.cluster.is_foreign(),
         journal: JournalStats {
             segments: journal.segments,
             disk_bytes: journal.disk_bytes,

@@ -37,6 +37,8 @@ const AUDIT: &str = "activation.audit";
 #[derive(Debug)]
 pub(crate) struct Folder {
     journal: JournalUid,
+    /// The node's data directory.
+    pub(super) data_dir: PathBuf,
     path: PathBuf,
     _lock: Box<dyn Held>,
 }
@@ -66,7 +68,7 @@ impl Folder {
             RealDisk.sync_dir(folder)?;
         }
         match RealDisk.lock(&whole::lock_file(&path))? {
-            Lock::Held(lock) => Ok(Self { journal, path, _lock: lock }),
+            Lock::Held(lock) => Ok(Self { journal, data_dir: data_dir.into(), path, _lock: lock }),
             Lock::Busy(pid) => {
                 Err(io::Error::other(format!("{} is in use by process {pid}", path.display())))
             }
@@ -83,15 +85,20 @@ impl Folder {
     /// # Errors
     /// What the file system says.
     pub(crate) fn look(&self) -> io::Result<Found> {
-        let (record, damage) = match whole::open(&RealDisk, &self.path, STATE)? {
+        let (record, damage) = self.read_state()?;
+        let vacant = self.is_vacant()?;
+        Ok(Found { record, damage, vacant, saved: self.saved_copies()? })
+    }
+
+    /// Returns the content of the state file, and the reason if it cannot be decoded.
+    pub(super) fn read_state(&self) -> io::Result<(Record, Option<String>)> {
+        Ok(match whole::open(&RealDisk, &self.path, STATE)? {
             None => (Record::NONE, None),
             Some(bytes) => match file::decode(self.journal, &bytes) {
                 Ok(record) => (record, None),
                 Err(error) => (Record::NONE, Some(error.to_string())),
             },
-        };
-        let vacant = self.is_vacant()?;
-        Ok(Found { record, damage, vacant, saved: self.saved_copies()? })
+        })
     }
 
     /// Whether there is nothing in the copy.

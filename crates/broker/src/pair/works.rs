@@ -118,17 +118,19 @@ pub(crate) struct Unopened {
     pub(crate) reason: String,
     /// The disk has no room, and may have some later.
     pub(crate) no_room: bool,
+    /// The copy has lost data, and its state file now says so.
+    pub(crate) incomplete: bool,
 }
 
 impl Unopened {
     /// For what the file system says.
     pub(crate) fn io(error: &io::Error, reason: String) -> Self {
-        Self { reason, no_room: wants_room(error) }
+        Self { reason, no_room: wants_room(error), incomplete: false }
     }
 
     /// For another reason.
     pub(crate) fn because(reason: impl fmt::Display) -> Self {
-        Self { reason: reason.to_string(), no_room: false }
+        Self { reason: reason.to_string(), no_room: false, incomplete: false }
     }
 }
 
@@ -178,17 +180,19 @@ pub(crate) struct DataDir(pub(crate) PathBuf);
 impl Works for DataDir {
     fn folder(&self, name: &str, journal: JournalUid) -> io::Result<(Arc<dyn Shelf>, Found)> {
         let folder = Folder::open(&self.0, name, journal)?;
-        let found = folder.look()?;
+        let found = Shelf::look(&folder)?;
         Ok((Arc::new(folder), found))
     }
 }
 
 impl Shelf for Folder {
     fn look(&self) -> io::Result<Found> {
+        self.mark_if_incomplete()?;
         Folder::look(self)
     }
 
     fn set_sequence(&self, to: Age, forced: bool) -> io::Result<String> {
+        self.prepare_adoption()?;
         Folder::set_sequence(self, to, forced)
     }
 
@@ -205,6 +209,7 @@ impl Shelf for Folder {
     }
 
     fn adopt(&self, age: Age, incarnation: Incarnation) -> io::Result<String> {
+        self.prepare_adoption()?;
         Folder::adopt(self, age, incarnation)
     }
 
@@ -225,6 +230,14 @@ impl Shelf for Folder {
     }
 
     fn open(&self, yard: &Yard, name: &str, pulse: &Pulse) -> Result<Opened, Unopened> {
+        let failed = |error: io::Error| Unopened::io(&error, error.to_string());
+        let state = yard.router.state();
+        if let Some(single) = state.journal(name).filter(|journal| !journal.paired) {
+            // The term counts how often it has been served.
+            self.accept_loss(single.term > 0).map_err(failed)?;
+        } else if self.mark_if_incomplete().map_err(failed)? {
+            return Err(Unopened { incomplete: true, ..Unopened::because("it has lost data") });
+        }
         let (journal, recovery, ear) = stage::open_journal(yard, name, self.data(), pulse)?;
         Ok((Box::new(journal), recovery, ear))
     }

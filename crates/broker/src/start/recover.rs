@@ -28,12 +28,12 @@ use quorum::offline::{Dormant, Part};
 use quorum::recovered::Recovered;
 
 use crate::cluster::GROUP;
-use crate::cluster::identity::{self, Raised};
+use crate::cluster::identity;
 use crate::cluster::proposal::Proposal;
 use crate::config::Config;
 use crate::node::tool_name;
 use crate::router::Router;
-use crate::start::{Opened, StartError, together};
+use crate::start::{Opened, StartError, has_stream, together};
 use crate::topology::Topology;
 
 /// How many things of a kind are listed by name.
@@ -88,7 +88,7 @@ pub(crate) fn recover(
     })?;
     let cluster = name_of(&state, &opened.config);
 
-    let Opened { journal, recovery, starts, .. } = opened;
+    let Opened { journal, recovery, starts, resync, .. } = opened;
     let mut groups: BTreeMap<StreamId, Recovered> = BTreeMap::new();
     let members = state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum);
     let here: BTreeSet<StreamId> = members.filter_map(|queue| queue.stream(me.node)).collect();
@@ -115,6 +115,11 @@ pub(crate) fn recover(
         Some(Ok(_)) => Ok(()),
     });
     plan.say(&state, &known, &cluster, &dormant, say);
+    if resync {
+        say(
+            "This node's journal has lost data, so its topology and queues may be incomplete. Recover from an intact node if there is one.",
+        );
+    }
     if confirmed != Some(cluster.as_str()) {
         return Ok(Done::NotConfirmed(cluster));
     }
@@ -131,7 +136,7 @@ pub(crate) fn recover(
         address: known.address.clone(),
         role: known.role,
         boot: me.boot,
-        starts: starts.clone(),
+        starts,
         zone: known.zone.clone(),
     };
     let commands = plan.commands(put, data_set);
@@ -144,9 +149,12 @@ pub(crate) fn recover(
     let commands: Vec<Bytes> = commands.iter().map(Command::encode).collect();
     let word = Proposal { sender: me, first: 1, commands }.encode();
 
-    let (noted, overtaken) = (starts.len().saturating_sub(1), false);
-    let raised = Raised { me, starts, noted, overtaken, formed: true, data_set, recovering: true };
-    identity::write(&directory, &raised).map_err(StartError)?;
+    identity::update(&directory, |identity| {
+        identity.noted = identity.starts.len().saturating_sub(1);
+        (identity.overtaken, identity.resync) = (false, false);
+        (identity.formed, identity.data_set, identity.recovering) = (true, data_set, true);
+    })
+    .map_err(StartError)?;
     let mut ops = Vec::new();
     for queue in &plan.kept {
         if let Some(Ok(dormant)) = dormants.get(&queue.id) {
@@ -156,7 +164,7 @@ pub(crate) fn recover(
     ops.extend(dormant.refound(me.node, Some(word)));
     journal.submit(ops);
     close(journal)?;
-    identity::write(&directory, &Raised { recovering: false, ..raised }).map_err(StartError)?;
+    identity::update(&directory, |identity| identity.recovering = false).map_err(StartError)?;
     Ok(Done::Recovered)
 }
 
@@ -171,7 +179,7 @@ impl Found {
     /// Reads the topology of a node of a cluster, with all that is in its log.
     pub(super) fn read(opened: Opened) -> Result<Self, StartError> {
         let directory = opened.config.data_dir.display();
-        if !opened.has_stream(GROUP.stream()) {
+        if !has_stream(&opened.recovery, GROUP.stream()) {
             return Err(StartError(format!(
                 "data_dir {directory} has no part of a cluster's topology"
             )));

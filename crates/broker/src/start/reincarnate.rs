@@ -11,7 +11,6 @@ use std::path::Path;
 
 use metadata::objects::queue::QueueKind;
 
-use crate::cluster::GROUP;
 use crate::cluster::identity;
 use crate::config::{Config, written};
 use crate::pair::left;
@@ -23,7 +22,7 @@ use crate::start::{Opened, StartError};
 pub(crate) enum Done {
     /// Nothing: the node is on its own, and votes with nobody.
     Alone,
-    /// Nothing: classic queues with messages would be lost.
+    /// Nothing: the directory may hold messages, and deleting them needs `--force`.
     NotForced,
     /// It is another node now.
     Reincarnated,
@@ -44,25 +43,28 @@ pub(crate) fn reincarnate(
         return Err(StartError(format!("{shown} is no node's data directory")));
     };
     let opened = Opened::open(config(directory)?, None)?;
-    if !known.formed && !opened.has_stream(GROUP.stream()) {
+    if opened.data_set.is_none() {
         close(opened.journal)?;
         say(&format!(
             "{shown} belongs to a node on its own. It votes with nobody, so it can be started as it is."
         ));
         return Ok(Done::Alone);
     }
-    let lost = match Found::read(opened) {
+    say(
+        "This deletes the node's messages and its copy of the topology (vhosts, users, policies, exchanges, queues).",
+    );
+    say(
+        "Use it only while a majority of the cluster runs on current data. After restoring all nodes from one backup, start them without it: it would empty the cluster.",
+    );
+    let may_have_messages = match Found::read(opened) {
         Ok(found) => given_up(found, say)?,
-        Err(error) if force => {
-            say(&format!("What is in {shown} cannot be told: {error}"));
-            0
-        }
         Err(error) => {
-            return Err(StartError(format!("{error}; --force gives it up all the same")));
+            say(&format!("The contents of {shown} cannot be listed: {error}"));
+            true
         }
     };
-    if lost > 0 && !force {
-        say("Nothing has changed; --force gives them up.");
+    if may_have_messages && !force {
+        say("Nothing was deleted; repeat with --force to proceed.");
         return Ok(Done::NotForced);
     }
     // Their copies may be old, and their age does not say so.
@@ -74,7 +76,7 @@ pub(crate) fn reincarnate(
             folder.name
         ));
     }
-    // In this order: a node that finds its identity and no journal does not start.
+    // In this order: a node that finds its identity and no journal does not vote.
     for part in ["journal", "metadata"] {
         let path = directory.join(part);
         match fs::remove_dir_all(&path) {
@@ -102,8 +104,8 @@ fn config(directory: &Path) -> Result<Config, StartError> {
     }
 }
 
-/// Says what the directory has that is given up; returns how many messages of classic queues.
-fn given_up(found: Found, say: &mut dyn FnMut(&str)) -> Result<u64, StartError> {
+/// Says what the directory has that is given up; returns whether that may include messages.
+fn given_up(found: Found, say: &mut dyn FnMut(&str)) -> Result<bool, StartError> {
     let Found { state, opened, .. } = found;
     let me = opened.me.node;
     let members = state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum);
@@ -126,5 +128,5 @@ fn given_up(found: Found, say: &mut dyn FnMut(&str)) -> Result<u64, StartError> 
     let Opened { journal, recovery, .. } = opened;
     drop(recovery);
     close(journal)?;
-    Ok(messages)
+    Ok(messages > 0 || members > 0)
 }

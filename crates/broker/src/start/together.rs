@@ -24,7 +24,7 @@ use crate::cluster::member::Part;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::steward::Steward;
 use crate::cluster::transport::Road;
-use crate::cluster::{Cluster, Ends, GROUP, Group};
+use crate::cluster::{Cluster, Ends, GROUP, Group, resync};
 use crate::config::Role;
 use crate::replicated::version;
 use crate::router::Router;
@@ -39,7 +39,7 @@ use crate::vital;
 /// address for other nodes cannot be listened on.
 pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
     let config = &opened.config;
-    let formed = opened.has_stream(GROUP.stream());
+    let formed = opened.data_set.is_some();
     let alone = store::applied(&*opened.kv).map_err(|error| StartError(error.to_string()))?;
     if alone.is_some() && !formed {
         return Err(StartError(format!(
@@ -75,7 +75,7 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
     let parts = opened.host_parts();
     let cluster =
         Arc::new(Cluster::together(opened.me, &config.node.name, parts, road.clone(), group));
-    if formed {
+    if formed && !opened.resync {
         cluster.berths.recovered([(GROUP.stream(), recovered(opened)?)]);
         cluster.start_group().await.map_err(StartError)?;
     }
@@ -118,27 +118,44 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
         first,
         number: number_sender,
         directory: config.data_dir.clone(),
-        marked: parking_lot::Mutex::new(None),
+        marked: parking_lot::Mutex::new(false),
         told: parking_lot::Mutex::default(),
     };
-    let tasks = vec![
-        vital::spawn("what proposes changes", &opened.failed_sender, pump),
-        vital::spawn("the node's steward", &opened.failed_sender, steward.run()),
-    ];
+    let mut tasks = vec![vital::spawn("what proposes changes", &opened.failed_sender, pump)];
     links.serve(ends);
+    if opened.resync {
+        let budget = &opened.budget;
+        let memory = budget::MemoryBudget::new(budget.memory_limit);
+        let sockets = sockets::SocketBudget::new(budget.open_files, memory.handshakes.clone());
+        let mut failed = opened.failed.clone();
+        tokio::select! {
+            done = cluster.resync(highest(opened)) => done.map_err(StartError)?,
+            error = crate::run::report_unavailable(config, sockets, resync::STATUS) => {
+                return Err(StartError(error));
+            }
+            Ok(reason) = failed.wait_for(Option::is_some) => {
+                return Err(StartError(reason.clone().unwrap_or_default()));
+            }
+        }
+    }
+    tasks.push(vital::spawn("the node's steward", &opened.failed_sender, steward.run()));
     Ok(Ready { router, topology, cluster, number, gone, tasks })
 }
 
 /// What the journal has of the metadata group.
 pub(super) fn recovered(opened: &Opened) -> Result<Recovered, StartError> {
-    let streams = opened.recovery.streams();
-    let highest = streams.iter().find(|known| known.stream == GROUP.stream());
-    let mut recovered = Recovered::new(highest.map_or(Seq(0), |known| known.highest));
+    let mut recovered = Recovered::new(highest(opened));
     opened
         .recovery
         .for_each_of(GROUP.stream(), |seq, head, bytes| recovered.note(seq, head, bytes))
         .map_err(|error| StartError(format!("journal: {error}")))?;
     Ok(recovered)
+}
+
+/// The highest sequence number in the metadata group's stream.
+fn highest(opened: &Opened) -> Seq {
+    let stream = opened.recovery.streams().iter().find(|known| known.stream == GROUP.stream());
+    stream.map_or(Seq(0), |known| known.highest)
 }
 
 async fn bind(opened: &Opened) -> Result<Arc<Links>, StartError> {

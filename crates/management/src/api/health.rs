@@ -80,6 +80,10 @@ pub(super) async fn check<N: Node>(call: &Call<'_, N>, path: &[String]) -> Outco
         ["new-quorum-queue-replicas-have-finished-initial-sync"] => initial_sync(call),
         ["quorum-queues-without-ghost-members"] => ghosts(call).await,
         ["quorum-queues-without-elected-leaders", rest @ ..] => leaderless(call, rest).await?,
+        ["journal-integrity"] => match &stats.journal_loss {
+            Some(loss) => failed(loss, json!({})),
+            None => ok(json!({})),
+        },
         ["journals-are-served"] => journals(call, false).await,
         ["journals-are-in-sync"] => journals(call, true).await,
         ["metadata-store", "initialized"] | ["metadata-store", "initialized", "with-data"] => {
@@ -422,6 +426,9 @@ fn certificates(stats: &NodeStats, within: &str, unit: &str) -> Outcome<Answer> 
 }
 
 fn ready(stats: &NodeStats) -> Answer {
+    if stats.foreign {
+        return failed("the node's peers belong to another cluster", json!({}));
+    }
     if !stats.serving || stats.draining {
         return failed("the node is booting or in maintenance mode", json!({}));
     }

@@ -100,6 +100,8 @@ pub enum CopyFile {
     Valid,
     /// The copy is being overwritten.
     Copying,
+    /// Segments of the copy are missing or truncated.
+    Incomplete,
     /// The copy is set aside.
     SetAside,
     /// It cannot be read.
@@ -178,7 +180,8 @@ impl JournalCopy {
             (CopyFile::None, _) => Standing::Empty,
             (CopyFile::Valid, Some(age)) => Standing::Valid(age),
             (CopyFile::Copying, _) => Standing::Syncing,
-            // Which mark makes no difference here.
+            (CopyFile::Incomplete, age) => Standing::Marked(Mark::Damaged, age),
+            // Which other mark makes no difference here.
             (CopyFile::SetAside, age) => Standing::Marked(Mark::Operator, age),
             (CopyFile::Valid, None) | (CopyFile::Damaged, _) => return None,
         };

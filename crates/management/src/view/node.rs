@@ -59,6 +59,10 @@ pub struct NodeStats {
     pub default_queue_type: String,
     /// The certificates of TLS listeners.
     pub certificates: Vec<Certificate>,
+    /// Describes a loss of journal data that no operator has acknowledged yet.
+    pub journal_loss: Option<String>,
+    /// The node has no peer, and a node that it dialled belongs to another cluster.
+    pub foreign: bool,
     /// The journal.
     pub journal: JournalStats,
 }

@@ -75,8 +75,9 @@ impl State {
     pub(super) fn member_lost(&mut self, name: MemberName, out: &mut Outcome) {
         let Some(queue) = self.queue_by_id(name.queue.0) else { return };
         let mut changed = Queue::clone(queue);
-        let had_started = |one: &&mut Member| is(one, &name) && one.stage == Stage::Started;
-        let Some(member) = changed.members.iter_mut().find(had_started) else { return };
+        // At any stage: a founding member votes before it is recorded as started.
+        let is_newly_lost = |one: &&mut Member| is(one, &name) && one.stage != Stage::Lost;
+        let Some(member) = changed.members.iter_mut().find(is_newly_lost) else { return };
         member.stage = Stage::Lost;
         self.change_members(changed, out);
     }
@@ -262,8 +263,9 @@ mod tests {
         let (mut state, id) = cluster();
         let own = id.0;
         let lost = |node, stream| Command::MemberLost(name(id, node, stream));
-        state.apply(lost(1, own)).unwrap();
-        assert_eq!(stages(&state, id)[0].2, Stage::Founding, "it has not started");
+        let mut early = state.clone();
+        early.apply(lost(1, own)).unwrap();
+        assert_eq!(stages(&early, id)[0].2, Stage::Lost, "a founding member may have voted");
         state.apply(Command::MembersStarted(vec![name(id, 1, own)])).unwrap();
         state.apply(lost(1, own + 9)).unwrap();
         assert_eq!(stages(&state, id)[0].2, Stage::Started, "that is somebody else");

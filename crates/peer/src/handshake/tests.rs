@@ -245,10 +245,10 @@ fn the_wrong_ones_are_told_why() {
 #[test]
 fn another_version_is_refused_in_words() {
     let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-    pair.to_acceptor[9] = 2;
+    pair.to_acceptor[9] = 1;
     let accepted = pair.accept(1000);
     let Err(HandshakeError::Refuse(refusal)) = accepted else { panic!("{accepted:?}") };
-    assert_eq!(refusal.to_string(), "wrong version: 2 and 1 do not fit");
+    assert_eq!(refusal.to_string(), "wrong version: 1 and 2 do not fit");
     assert_eq!(pair.dial(1000), Err(HandshakeError::Refused(refusal)));
 }
 

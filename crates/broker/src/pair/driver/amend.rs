@@ -32,6 +32,13 @@ impl Driver {
             let state = self.told.as_ref().map_or("stopping", |told| told.state);
             return command::answer(answer, Err(format!("the copy is in use ({state})")));
         }
+        self.restart_after(Some((amendment, answer)));
+    }
+
+    /// Stops the idle machine, applies the amendment if there is one, and starts a new machine from
+    /// the state file.
+    pub(super) fn restart_after(&mut self, request: Option<(Amendment, oneshot::Sender<Amended>)>) {
+        let (amendment, answer) = request.unzip();
         // Whatever the quorum still answers is about the copy as it was.
         self.asked += 1;
         self.timers.clear();
@@ -44,14 +51,16 @@ impl Driver {
                 drop(closing.await);
             }
             let change = move || {
-                let amended = perform(&*folder, &amendment);
+                let amended = amendment.map(|amendment| perform(&*folder, &amendment));
                 (amended, folder.look())
             };
             let done = aside::blocking(change).await;
             let (amended, found) = done.unwrap_or_else(|error| {
-                (Err(error.to_string()), Err(std::io::Error::other(error)))
+                (Some(Err(error.to_string())), Err(std::io::Error::other(error)))
             });
-            command::answer(answer, amended);
+            if let Some((answer, amended)) = answer.zip(amended) {
+                command::answer(answer, amended);
+            }
             drop(sender.send(Input::Amended(found.map_err(|error| error.to_string()))));
         }));
     }

@@ -208,10 +208,13 @@ impl Driver {
                 self.stage = Some(stage);
                 self.event(Event::Loaded);
             }
-            Err(Unopened { reason, no_room }) => {
+            Err(Unopened { reason, no_room, incomplete }) => {
                 self.yard.pairs.close(self.uid);
                 tracing::error!(journal = %self.name, %reason, "the copy cannot be opened");
                 self.event(if no_room { Event::NoRoom } else { Event::LoadFailed });
+                if incomplete {
+                    self.restart_after(None);
+                }
             }
         }
     }

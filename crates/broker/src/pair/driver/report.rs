@@ -4,7 +4,7 @@ use activation::class::Class;
 use activation::file::JournalUid;
 use activation::machine::{Mode, Pairing, Passive, Phase, Why};
 use activation::notice::{Cause, Notice};
-use activation::standing::{Own, Standing};
+use activation::standing::{Mark, Own, Standing};
 use management::view::copy::{CopyCounts, CopyFile, JournalCopy, SavedCopy};
 use model::time::Millis;
 
@@ -47,6 +47,7 @@ impl Report {
             Standing::Empty => CopyFile::None,
             Standing::Valid(_) => CopyFile::Valid,
             Standing::Syncing => CopyFile::Copying,
+            Standing::Marked(Mark::Damaged, _) => CopyFile::Incomplete,
             Standing::Marked(..) => CopyFile::SetAside,
         };
         JournalCopy {

@@ -155,7 +155,7 @@ impl Driver {
                 self.copy = Some(ear);
                 self.with_standby(|standby, effects| standby.copy(journal, effects));
             }
-            Err(Unopened { reason, no_room: true }) => {
+            Err(Unopened { reason, no_room: true, .. }) => {
                 tracing::error!(journal = %self.name, %reason, "the disk has no room for a copy");
                 self.no_room_until = Some(Millis(clock::now().0 + ROOM_AGAIN.0));
                 // The session is given up: somebody else must not wait for this node.

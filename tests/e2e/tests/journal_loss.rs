@@ -1,0 +1,194 @@
+//! Journals with missing or truncated segments.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use e2e::client::topology::DURABLE;
+use e2e::cluster::{Cluster, Setup, channel, quorum};
+use e2e::http::Api;
+use e2e::pair::{WHOLE, await_active, await_in_sync, await_state, declare, pair};
+use e2e::wait::{until, until_some_for};
+use e2e::{node, table};
+use serde_json::json;
+
+use crate::identity::fill;
+
+const INTEGRITY: &str = "health/checks/journal-integrity";
+const MARKER: &str = "the journal is cut here";
+
+/// Publishes the message at which [`truncate`] cuts.
+fn publish_marker(cluster: &Cluster, node: usize) {
+    let mut client = cluster.channel(node);
+    client.confirm_select(1).unwrap();
+    client.put(1, "q", MARKER).unwrap();
+    assert_eq!(client.confirms(1, 1).unwrap().acked(), [1]);
+}
+
+fn truncate(journal: &Path) {
+    let segment = journal.join("00000001.seg");
+    let bytes = fs::read(&segment).unwrap();
+    let at = bytes.windows(MARKER.len()).position(|window| window == MARKER.as_bytes()).unwrap();
+    fs::write(segment, &bytes[..at]).unwrap();
+}
+
+/// The directory with the segments of the node's only named journal.
+fn named_journal(cluster: &Cluster, node: usize) -> PathBuf {
+    let mut all = fs::read_dir(cluster.nodes[node].directory.join("journals")).unwrap();
+    all.next().unwrap().unwrap().path().join("data")
+}
+
+fn await_three_voters(cluster: &Cluster, queue: &str) {
+    until_some_for(WHOLE, "the lost member is replaced", || {
+        let rows = cluster.api(0).json(&format!("queues/quorum/%2F/{queue}/status"));
+        let voters = rows.as_array()?.iter().filter(|row| {
+            row["Membership"] == "voter"
+                && (row["Raft State"] == "leader" || row["Raft State"] == "follower")
+        });
+        (voters.count() == 3).then_some(())
+    });
+}
+
+#[test]
+fn a_node_with_a_truncated_journal_does_not_vote_until_it_has_resynchronised() {
+    let mut cluster = Setup::new().start();
+    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
+    cluster.channel(2).queue(1, "local", DURABLE, &table! {}).unwrap();
+    fill(&cluster, 2, "local", 3);
+    cluster.kill(1);
+    cluster.await_formed();
+    publish_marker(&cluster, 0);
+    fill(&cluster, 0, "q", 10);
+    cluster.channel(0).queue(1, "late", DURABLE, &table! {}).unwrap();
+    cluster.kill(0);
+    cluster.kill(2);
+    truncate(&cluster.node(2).directory.join("journal"));
+
+    // Nodes 1 and 2 would be a majority that lacks the messages and the last queue.
+    cluster.run(1);
+    for _ in 0..2 {
+        cluster.run(2);
+        until("the node says why it waits", || {
+            let ready = "/api/health/checks/ready-to-serve-clients";
+            let answer = cluster.api(2).request("GET", ready, None);
+            answer.is_ok_and(|it| it.status == 503 && it.reason().contains("has lost data"))
+        });
+        cluster.kill(2);
+    }
+    cluster.run(2);
+    cluster.start(0);
+    await_three_voters(&cluster, "q");
+    cluster.await_depth(2, "late", 0);
+    cluster.await_depth(1, "local", 3);
+    assert_eq!(cluster.api(2).get(INTEGRITY).status, 503);
+    assert_eq!(cluster.api(1).get(INTEGRITY).status, 200);
+
+    // Both of its votes count again, also after a restart.
+    cluster.kill(2);
+    cluster.start(2);
+    cluster.kill(0);
+    cluster.await_formed();
+    cluster.await_depth(2, "q", 11);
+}
+
+#[test]
+fn a_node_without_its_journal_directory_gets_new_members() {
+    let mut cluster = Setup::new().start();
+    for queue in ["q", "unused"] {
+        cluster.channel(2).queue(1, queue, DURABLE, &quorum()).unwrap();
+    }
+    fill(&cluster, 2, "q", 10);
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.node(2).directory.join("journal")).unwrap();
+    cluster.start(2);
+    await_three_voters(&cluster, "q");
+    await_three_voters(&cluster, "unused");
+    cluster.await_depth(2, "q", 10);
+}
+
+#[test]
+fn a_standalone_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledged() {
+    for arguments in [table! {}, quorum()] {
+        let mut node = node::Setup::new().start();
+        for body in ["kept", MARKER] {
+            let mut client = channel(node.amqp).unwrap();
+            client.queue(1, "q", DURABLE, &arguments).unwrap();
+            client.confirm_select(1).unwrap();
+            client.put(1, "q", body).unwrap();
+            client.confirms(1, 1).unwrap();
+        }
+        node.kill();
+        truncate(&node.directory.join("journal"));
+        node.start_again();
+        assert!(node.log().contains("segment 00000001.seg is truncated"), "{}", node.log());
+        node.restart();
+        assert_eq!(channel(node.amqp).unwrap().get_soon(1, "q").text(), "kept");
+        assert_eq!(Api::new(node.http).get(INTEGRITY).status, 503);
+        fs::remove_file(node.directory.join("journal-losses")).unwrap();
+        assert_eq!(Api::new(node.http).get(INTEGRITY).status, 200);
+    }
+}
+
+#[test]
+fn an_incomplete_active_copy_is_replaced_from_the_backup() {
+    let mut cluster = pair(Setup::new());
+    fill(&cluster, 0, "q", 10);
+    for node in [2, 0, 1] {
+        cluster.kill(node);
+    }
+    fs::remove_dir_all(named_journal(&cluster, 0)).unwrap();
+    cluster.run(2);
+    for _ in 0..2 {
+        cluster.start(0);
+        await_state(&cluster, 0, &["seeking"]);
+        let served = cluster.api(0).get("health/checks/journals-are-served");
+        assert!(served.text().contains("its copy has lost data"), "{}", served.text());
+        cluster.kill(0);
+    }
+    cluster.run(0);
+    cluster.start(1);
+    await_state(&cluster, 0, &["in sync", "active, replicated"]);
+    cluster.await_depth(0, "q", 10);
+}
+
+#[test]
+fn a_backup_that_lost_a_segment_while_running_does_not_take_over() {
+    let mut cluster = pair(Setup::new());
+    fill(&cluster, 0, "q", 10);
+    fs::remove_file(named_journal(&cluster, 1).join("00000001.seg")).unwrap();
+    cluster.kill(0);
+    await_state(&cluster, 1, &["seeking"]);
+    cluster.start(0);
+    await_in_sync(&cluster, 0);
+    cluster.await_depth(1, "q", 10);
+}
+
+#[test]
+fn an_operator_can_adopt_an_incomplete_copy() {
+    let mut cluster = pair(Setup::new());
+    fill(&cluster, 0, "q", 10);
+    publish_marker(&cluster, 0);
+    for node in [2, 0, 1] {
+        cluster.kill(node);
+    }
+    truncate(&named_journal(&cluster, 0));
+    cluster.run(2);
+    cluster.start(0);
+    let forced = json!({"node": "n0", "force": true, "confirm": "j"});
+    until("the copy is adopted", || cluster.api(0).post("journals/j/adopt", &forced).status == 200);
+    await_active(&cluster, 0);
+    cluster.await_depth(0, "q", 10);
+}
+
+#[test]
+fn a_named_journal_without_a_backup_reports_its_loss() {
+    let mut cluster = Setup::new().start();
+    assert_eq!(cluster.api(0).put("journals/j", &json!({"node": "n0"})).status, 201);
+    declare(&mut cluster, 0);
+    fill(&cluster, 0, "q", 1);
+    assert_eq!(cluster.api(0).get(INTEGRITY).status, 200);
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.node(0).directory.join("journals")).unwrap();
+    cluster.start(0);
+    cluster.await_depth(0, "q", 0);
+    assert_eq!(cluster.api(0).get(INTEGRITY).status, 503);
+}
