@@ -129,6 +129,26 @@ fn a_standalone_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledg
 }
 
 #[test]
+fn a_quorum_queue_whose_only_member_is_lost_can_be_deleted() {
+    let mut node = node::Setup::new().start();
+    let mut client = channel(node.amqp).unwrap();
+    client.queue(1, "q", DURABLE, &quorum()).unwrap();
+    client.confirm_select(1).unwrap();
+    // Each needs a segment of its own.
+    for _ in 0..2 {
+        client.put(1, "q", vec![b'x'; 3 << 20]).unwrap();
+        client.confirms(1, 1).unwrap();
+    }
+    node.kill();
+    fs::remove_file(node.directory.join("journal/00000001.seg")).unwrap();
+    node.start_again();
+    until("the member is lost", || node.log().contains("member of a quorum queue is lost"));
+    let mut client = channel(node.amqp).unwrap();
+    client.delete_queue(1, "q").unwrap();
+    client.queue(1, "q", DURABLE, &quorum()).unwrap();
+}
+
+#[test]
 fn an_incomplete_active_copy_is_replaced_from_the_backup() {
     let mut cluster = pair(Setup::new());
     fill(&cluster, 0, "q", 10);

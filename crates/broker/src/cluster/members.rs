@@ -28,6 +28,8 @@ use bytes::Bytes;
 use management::inquiry::{self, Change, Inquiry};
 use management::members::MemberError;
 use management::view::raft::{RaftMember, RaftRole};
+use metadata::objects::member::Stage;
+use metadata::objects::queue::{Queue, QueueKind};
 use model::id::{NodeId, QueueId};
 use quorum::group::GroupId;
 use quorum::member::Role;
@@ -233,6 +235,25 @@ impl Members {
     /// Whether a node runs, as far as this one knows.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         self.changer.site.is_up(node)
+    }
+
+    /// Whether `queue` is a quorum queue whose members are all known to have lost their data. Only
+    /// a last remaining member is asked, so that a replicated queue costs no request.
+    pub(crate) async fn are_all_lost(&self, queue: &Queue) -> bool {
+        let state = self.topology.state();
+        let remaining: Vec<NodeId> = queue
+            .members
+            .iter()
+            .filter(|member| member.stage != Stage::Lost)
+            .map(|member| member.node)
+            .filter(|id| !state.was_forgotten(*id) && state.node(*id).is_none_or(|node| !node.lost))
+            .collect();
+        match remaining[..] {
+            [] => queue.kind == QueueKind::Quorum,
+            [last] if last == self.cluster.me.node => self.cluster.berths.lost(queue.id).is_some(),
+            [last] => self.changer.site.says_lost(queue.id, last).await,
+            _ => false,
+        }
     }
 
     /// Whether a change of a queue is under way here.

@@ -240,6 +240,11 @@ impl Gateway {
         if !self.node.topology.ready().await {
             return Err(error(no_majority()));
         }
+        if !if_empty && self.node.members.are_all_lost(&queue).await {
+            // There will never be a leader to ask.
+            self.change(delete_command(&queue)).await?;
+            return Ok(Reply::Count(0));
+        }
         let id = queue.id;
         let only = OnlyIf { unused: if_unused, empty: if_empty, expired: false };
         let delete = |answer| ShardCommand::Delete { queue: id, only, answer };
