@@ -208,14 +208,9 @@ pub(crate) fn start(config: Config, config_file: Option<PathBuf>) -> Result<Star
         )));
     }
     let mut metadata = Metadata::load(&*opened.kv, &opened.journal, &opened.recovery)?;
-    if metadata.state.vhosts().next().is_none() {
-        for command in alone::first(&opened.config) {
-            metadata.run(command)?;
-        }
+    if !metadata.state.is_bootstrapped() {
+        metadata.run(alone::bootstrap(&opened.config))?;
         tracing::info!(vhost = %opened.config.first_start.vhost, "first start on an empty data directory");
-    }
-    if metadata.state.global_parameter(alone::CLUSTER_ID).is_none() {
-        metadata.run(alone::cluster_id())?;
     }
     metadata.run(Command::Restarted)?;
     let Metadata { state, applied, .. } = metadata;

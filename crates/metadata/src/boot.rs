@@ -2,18 +2,31 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use crate::command::Command;
 use crate::objects::Name;
 use crate::objects::exchange::{Exchange, ExchangeKind};
-use crate::objects::permission::Permission;
-use crate::objects::user::{HashingAlgorithm, User};
-use crate::objects::vhost::Vhost;
 
 /// The user that acts when nobody does.
 pub const INTERNAL_USER: &str = "rmq-internal";
 
+/// The global parameter by which monitoring tells clusters apart.
+pub const CLUSTER_ID: &str = "internal_cluster_id";
+
+/// The objects created at first boot; see [`Command::Bootstrap`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bootstrap {
+    /// The default vhost.
+    pub vhost: Name,
+    /// A user with all permissions in that vhost, if one is configured.
+    pub user: Option<DefaultUser>,
+    /// The value of the global parameter [`CLUSTER_ID`]; `None` leaves it unset.
+    pub cluster_id: Option<String>,
+}
+
 /// The first user of a new node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultUser {
     /// The login.
     pub name: Name,
@@ -23,30 +36,9 @@ pub struct DefaultUser {
     pub tags: Vec<String>,
 }
 
-/// The commands of a first boot: vhost `/`, and a user who may do everything in it.
+/// The first boot of a test or simulation: a vhost and a user with all permissions in it.
 pub fn commands(vhost: &str, user: DefaultUser) -> Vec<Command> {
-    let vhost = Name::from(vhost);
-    let DefaultUser { name, password_hash, tags } = user;
-    let everything = || ".*".to_owned();
-    vec![
-        Command::PutVhost(Vhost {
-            description: "Default virtual host".into(),
-            ..Vhost::named(Arc::clone(&vhost))
-        }),
-        Command::PutUser(User {
-            name: Arc::clone(&name),
-            password_hash,
-            hashing_algorithm: HashingAlgorithm::Sha256,
-            tags,
-        }),
-        Command::PutPermission(Permission {
-            vhost,
-            user: name,
-            configure: everything(),
-            write: everything(),
-            read: everything(),
-        }),
-    ]
+    vec![Command::Bootstrap(Bootstrap { vhost: vhost.into(), user: Some(user), cluster_id: None })]
 }
 
 /// The exchanges that every vhost has from its birth, the default exchange among them.

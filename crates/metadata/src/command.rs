@@ -12,6 +12,7 @@ use bytes::Bytes;
 use model::id::{ConnectionId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
+use crate::boot::Bootstrap;
 use crate::coordination::Coordination;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
@@ -29,6 +30,9 @@ use crate::objects::vhost::Vhost;
 /// bindings, as AMQP wants it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Command {
+    /// First boot: creates the default vhost and user atomically. Does nothing if first boot has
+    /// already happened, so any new leader may propose it.
+    Bootstrap(Bootstrap),
     /// A new vhost gets its predeclared exchanges; of an existing one the fields change.
     PutVhost(Vhost),
     /// With all that is in it.

@@ -4,6 +4,7 @@
 //! the records for the store move together, each in one place (`machine::parts`).
 
 mod bindings;
+mod bootstrap;
 mod coordination;
 mod exchanges;
 mod journals;
@@ -34,6 +35,7 @@ impl State {
         command.check_limits()?;
         let mut out = Outcome::default();
         match command {
+            Command::Bootstrap(bootstrap) => self.bootstrap(bootstrap, &mut out)?,
             Command::PutVhost(vhost) => self.put_vhost(vhost, &mut out)?,
             Command::DeleteVhost { name } => self.delete_vhost(&name, &mut out)?,
             Command::SetTracing { vhost, on } => self.set_tracing(&vhost, on, &mut out)?,

@@ -35,6 +35,8 @@ pub(crate) use link::{ByDestination, BySource};
 pub struct State {
     pub(crate) vhosts: OrdMap<Name, Arc<VhostState>>,
     pub(crate) users: OrdMap<Name, Arc<User>>,
+    /// The last incarnation assigned to a user or vhost.
+    pub(crate) last_incarnation: u64,
     pub(crate) user_limits: OrdMap<(Name, UserLimit), i64>,
     pub(crate) global_parameters: OrdMap<Name, Arc<GlobalParameter>>,
     pub(crate) queues_by_id: OrdMap<u64, Arc<Queue>>,
@@ -110,6 +112,12 @@ impl State {
     /// The routing table as of now, to keep and to read while the state goes on.
     pub fn routes(&self) -> &Routes {
         &self.routes
+    }
+
+    /// Whether first boot has happened. The bootstrap assigns the first incarnation, and the
+    /// counter is stored, so this stays true after every vhost and user has been deleted.
+    pub fn is_bootstrapped(&self) -> bool {
+        self.last_incarnation > 0
     }
 
     /// A vhost.

@@ -45,8 +45,8 @@ pub(crate) struct Steward {
     pub(crate) role: NodeRole,
     /// What members of a quorum queue are spread over.
     pub(crate) zone: Option<Name>,
-    /// What a first start makes, and the cluster's lasting name.
-    pub(crate) first: Vec<Command>,
+    /// Proposed if this node leads a cluster that has not had its first boot.
+    pub(crate) bootstrap: Command,
     /// The node's number, once it has one.
     pub(crate) number: watch::Sender<Option<u16>>,
     /// Where the node's identity is.
@@ -166,7 +166,7 @@ impl Steward {
     fn take_number(&self) -> bool {
         let state = self.router.state();
         let Some(node) = state.node(self.cluster.me.node) else { return false };
-        if state.vhosts().next().is_none() {
+        if !state.is_bootstrapped() {
             return false;
         }
         self.number.send_if_modified(|number| number.replace(node.number).is_none());
@@ -209,15 +209,12 @@ impl Steward {
     async fn make_first(&self) -> bool {
         let leads = self.cluster.group.as_ref().and_then(|group| group.proposer.leader());
         let state = self.router.state();
-        if leads != Some(self.cluster.me.node) || state.vhosts().next().is_some() {
+        if leads != Some(self.cluster.me.node) || state.is_bootstrapped() {
             return true;
         }
         tracing::info!("first start of a cluster");
-        for command in &self.first {
-            if let Err(refusal) = self.topology.submit(command.clone()).await {
-                tracing::warn!(%refusal, "cannot make what a first start makes");
-                return false;
-            }
+        if let Err(refusal) = self.topology.submit(self.bootstrap.clone()).await {
+            tracing::warn!(%refusal, "failed to create the default vhost and user; retrying");
         }
         false
     }

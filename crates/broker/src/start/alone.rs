@@ -4,9 +4,8 @@ use journal::journal::Journal;
 use journal::op::{Class, Head, Op, Payload};
 use journal::recovery::Recovery;
 use metadata::access::password;
-use metadata::boot::{self, DefaultUser};
+use metadata::boot::{Bootstrap, DefaultUser};
 use metadata::command::Command;
-use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::outcome::Outcome;
 use metadata::state::State;
@@ -92,31 +91,15 @@ impl<'a> Metadata<'a> {
     }
 }
 
-/// What a first start makes.
-pub(super) fn first(config: &Config) -> Vec<Command> {
+/// The first-boot command for this configuration.
+pub(super) fn bootstrap(config: &Config) -> Command {
     let first = &config.first_start;
-    let (name, password) = match &first.user {
-        Some(user) => (user.as_str(), first.password.as_bytes()),
-        None => ("", &b""[..]),
-    };
-    let salt: [u8; password::SALT_LEN] = rand::random();
-    let user = DefaultUser {
+    let password = first.password.as_bytes();
+    let user = first.user.as_deref().map(|name| DefaultUser {
         name: name.into(),
-        password_hash: password::hash(HashingAlgorithm::Sha256, salt, password),
+        password_hash: password::hash(HashingAlgorithm::Sha256, rand::random(), password),
         tags: vec!["administrator".to_owned()],
-    };
-    let mut commands = boot::commands(&first.vhost, user);
-    let about_user =
-        |command: &Command| matches!(command, Command::PutUser(_) | Command::PutPermission(_));
-    commands.retain(|command| first.user.is_some() || !about_user(command));
-    commands
-}
-
-/// The parameter by which monitoring tells one cluster from another.
-pub(super) const CLUSTER_ID: &str = "internal_cluster_id";
-
-/// Gives the cluster a name that stays.
-pub(super) fn cluster_id() -> Command {
-    let value = format!("leveret-cluster-id-{:032x}", rand::random::<u128>());
-    Command::PutGlobalParameter(GlobalParameter { name: CLUSTER_ID.into(), value: value.into() })
+    });
+    let cluster_id = Some(format!("leveret-cluster-id-{:032x}", rand::random::<u128>()));
+    Command::Bootstrap(Bootstrap { vhost: first.vhost.as_str().into(), user, cluster_id })
 }

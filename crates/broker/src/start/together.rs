@@ -80,7 +80,7 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
         cluster.start_group().await.map_err(StartError)?;
     }
     let state = router.state();
-    let known = state.node(opened.me.node).filter(|_| state.vhosts().next().is_some());
+    let known = state.node(opened.me.node).filter(|_| state.is_bootstrapped());
     let known = known.map(|node| node.number);
     let (number_sender, number) = watch::channel(known);
 
@@ -106,8 +106,6 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
     }
     let ends = Arc::new(Ends(Arc::downgrade(&cluster)));
     let pump = Arc::clone(&proposer).pump(Arc::clone(&ends));
-    let mut first = alone::first(config);
-    first.push(alone::cluster_id());
     let steward = Steward {
         cluster: Arc::clone(&cluster),
         topology: Arc::clone(&topology),
@@ -115,7 +113,7 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
         address,
         role,
         zone,
-        first,
+        bootstrap: alone::bootstrap(config),
         number: number_sender,
         directory: config.data_dir.clone(),
         marked: parking_lot::Mutex::new(false),

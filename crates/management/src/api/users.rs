@@ -119,7 +119,13 @@ pub(super) fn parse(body: &Body, name: &str) -> Outcome<User> {
         }
         (None, None) => String::new(),
     };
-    Ok(User { name: name.into(), password_hash, hashing_algorithm: algorithm, tags })
+    Ok(User {
+        name: name.into(),
+        password_hash,
+        hashing_algorithm: algorithm,
+        tags,
+        incarnation: 0,
+    })
 }
 
 /// The limits in a user's definition.

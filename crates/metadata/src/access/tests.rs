@@ -19,6 +19,7 @@ fn passwords() {
     assert_eq!(documented, "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR");
     for algorithm in [HashingAlgorithm::Sha256, HashingAlgorithm::Sha512, HashingAlgorithm::Md5] {
         let user = User {
+            incarnation: 0,
             name: "u".into(),
             password_hash: password::hash(algorithm, salt, b"pw"),
             hashing_algorithm: algorithm,

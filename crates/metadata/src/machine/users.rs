@@ -15,15 +15,23 @@ use crate::state::{CompiledPermission, State};
 use crate::store::record::{self, Record};
 
 impl State {
-    pub(super) fn put_user(&mut self, user: User, out: &mut Outcome) -> Result<(), Refusal> {
+    pub(super) fn put_user(&mut self, mut user: User, out: &mut Outcome) -> Result<(), Refusal> {
         if user.name.is_empty() {
             return Err(Refusal::invalid("user name must not be empty"));
         }
+        let existing = self.user(&user.name).map(|user| user.incarnation);
+        user.incarnation = existing.unwrap_or_else(|| self.next_incarnation(out));
         let user = Arc::new(user);
         out.records.push(record::put(&Record::User(&user)));
         out.user_changed = Some(Arc::clone(&user.name));
         out.created = self.users.insert(Arc::clone(&user.name), user).is_none();
         Ok(())
+    }
+
+    pub(super) fn next_incarnation(&mut self, out: &mut Outcome) -> u64 {
+        self.last_incarnation += 1;
+        out.records.push(record::put(&Record::LastIncarnation(self.last_incarnation)));
+        self.last_incarnation
     }
 
     pub(super) fn delete_user(&mut self, name: &Name, out: &mut Outcome) -> Result<(), Refusal> {

@@ -27,6 +27,8 @@ impl State {
                 None => Some("classic".to_owned()),
             },
         };
+        let existing = self.vhost(&vhost.name).map(|vhost| vhost.incarnation);
+        vhost.incarnation = existing.unwrap_or_else(|| self.next_incarnation(out));
         let vhost = Arc::new(vhost);
         out.records.push(record::put(&Record::Vhost(&vhost)));
         if let Some(existing) = self.vhost_mut(&vhost.name) {

@@ -17,6 +17,10 @@ pub struct User {
     /// Such as `administrator`, `monitoring`, `policymaker`, `management`, `impersonator`.
     #[serde(default)]
     pub tags: Vec<String>,
+    /// Distinguishes this user from a deleted one of the same name. Assigned by the state machine,
+    /// starting at 1; the value in a command is ignored.
+    #[serde(default)]
+    pub incarnation: u64,
 }
 
 impl User {

@@ -25,6 +25,10 @@ pub struct Vhost {
     /// Copies of all messages go to `amq.rabbitmq.trace`.
     #[serde(default)]
     pub tracing: bool,
+    /// Distinguishes this vhost from all others, including a deleted one of the same name. Assigned
+    /// by the state machine; the value in a command is ignored.
+    #[serde(default)]
+    pub incarnation: u64,
 }
 
 impl Vhost {
@@ -37,6 +41,7 @@ impl Vhost {
             default_queue_type: None,
             protected: false,
             tracing: false,
+            incarnation: 0,
         }
     }
 }

@@ -69,6 +69,7 @@ pub(super) fn insert(state: &mut State, key: &[u8], value: &[u8]) -> Result<(), 
     let letter = key.first().copied().unwrap_or_default();
     match letter {
         record::APPLIED => {}
+        record::LAST_INCARNATION => state.last_incarnation = read(key, value)?,
         record::LAST_NODE => state.last_node = read(key, value)?,
         record::NODE => {
             let node: Arc<Node> = read(key, value)?;

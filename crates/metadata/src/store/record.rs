@@ -53,12 +53,14 @@ pub(super) const LOCK: u8 = b'T';
 pub(super) const REGISTER: u8 = b'U';
 pub(super) const JOURNAL: u8 = b'V';
 pub(super) const FORGOTTEN: u8 = b'W';
+pub(super) const LAST_INCARNATION: u8 = b'Z';
 
 /// An object about to be written or deleted.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Record<'o> {
     LastQueue(QueueId),
     LastNode(u16),
+    LastIncarnation(u64),
     Node(&'o Node),
     DataSet(u64),
     LastToken(u64),
@@ -92,6 +94,7 @@ pub(crate) fn delete(record: &Record<'_>) -> Write {
 fn key(record: &Record<'_>) -> Vec<u8> {
     match record {
         Record::LastQueue(_) => join(LAST_QUEUE, &[]),
+        Record::LastIncarnation(_) => join(LAST_INCARNATION, &[]),
         Record::LastNode(_) => join(LAST_NODE, &[]),
         Record::Node(node) => join(NODE, &[&node.id.to_string()]),
         Record::DataSet(_) => join(DATA_SET, &[]),
@@ -143,6 +146,7 @@ fn value(record: &Record<'_>) -> Vec<u8> {
     let to = &mut out;
     let result = match record {
         Record::LastQueue(id) => serde_json::to_writer(to, &id.0),
+        Record::LastIncarnation(number) => serde_json::to_writer(to, number),
         Record::LastNode(number) => serde_json::to_writer(to, number),
         Record::Node(node) => serde_json::to_writer(to, node),
         Record::DataSet(number) | Record::LastToken(number) => serde_json::to_writer(to, number),
@@ -178,6 +182,9 @@ pub(crate) fn all_of(state: &State, visit: &mut dyn FnMut(Record<'_>)) {
         visit(Record::UserLimit(user, *limit, *value));
     }
     state.vhosts.values().for_each(|vhost| all_of_vhost(vhost, visit));
+    if state.last_incarnation > 0 {
+        visit(Record::LastIncarnation(state.last_incarnation));
+    }
     if state.last_node > 0 {
         visit(Record::LastNode(state.last_node));
     }

@@ -109,6 +109,7 @@ fn everything() -> Vec<Command> {
         Command::PutVhost(Vhost { tags: vec!["a".into()], ..Vhost::named("v\0/ü") }),
         user(|name| {
             Command::PutUser(crate::objects::user::User {
+                incarnation: 0,
                 name,
                 password_hash: "AAAA".into(),
                 hashing_algorithm: crate::objects::user::HashingAlgorithm::Sha512,
