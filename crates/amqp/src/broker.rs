@@ -2,6 +2,7 @@
 
 use crate::outbox::Written;
 use crate::request::{Delivery, Error, Publish, Reply, Request};
+use crate::session::Failure;
 use std::future::Future;
 
 /// The broker as one connection sees it. Used by one task; none of it may block the thread.
@@ -28,6 +29,9 @@ pub trait Broker: Send {
     fn settled(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }
+
+    /// Reports that the session closed a channel with an error.
+    fn channel_failed(&mut self, _: &Failure) {}
 
     /// A message is on its way to a consumer, which its session has not seen yet. What that leads to may
     /// be gathered until [`Broker::end_of_batch`].

@@ -207,6 +207,9 @@ where
         }
         self.broker.end_of_batch();
         self.broker.settled().await;
+        for failure in self.session.take_channel_failures() {
+            self.broker.channel_failed(&failure);
+        }
         self.was_open |= self.session.is_running();
         for question in std::mem::take(&mut self.questions) {
             // who asked may have gone

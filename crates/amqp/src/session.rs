@@ -70,6 +70,8 @@ pub struct Session {
     frames_in: u64,
     /// Why the connection ended, for the log.
     end: Option<String>,
+    /// Channel errors that the driver has not collected for the log yet.
+    channel_failures: Vec<Failure>,
 }
 
 /// Where the connection is in its life.
@@ -95,10 +97,40 @@ enum Phase {
 
 /// An error and the method that caused it (0, 0: none).
 #[derive(Debug)]
-pub(crate) struct Failure {
-    channel: ChannelId,
+pub struct Failure {
+    /// The channel; 0 is the connection itself.
+    pub channel: ChannelId,
     ids: (u16, u16),
-    error: Error,
+    /// The error sent to the client.
+    pub error: Error,
+}
+
+impl Failure {
+    /// The name of the method that caused a channel error; `None` if the broker initiated it.
+    pub fn method_name(&self) -> Option<&'static str> {
+        Some(match self.ids {
+            (40, 10) => "exchange.declare",
+            (40, 20) => "exchange.delete",
+            (40, 30) => "exchange.bind",
+            (40, 40) => "exchange.unbind",
+            (50, 10) => "queue.declare",
+            (50, 20) => "queue.bind",
+            (50, 30) => "queue.purge",
+            (50, 40) => "queue.delete",
+            (50, 50) => "queue.unbind",
+            (60, 20) => "basic.consume",
+            (60, 40) => "basic.publish",
+            (60, 70) => "basic.get",
+            (60, 80) => "basic.ack",
+            (60, 90) => "basic.reject",
+            (60, 120) => "basic.nack",
+            (85, 10) => "confirm.select",
+            (90, 10) => "tx.select",
+            (90, 20) => "tx.commit",
+            (90, 30) => "tx.rollback",
+            _ => return None,
+        })
+    }
 }
 
 enum Step {
@@ -133,6 +165,7 @@ impl Session {
             entropy: seed,
             frames_in: 0,
             end: None,
+            channel_failures: Vec::new(),
             config,
         }
     }

@@ -1,165 +1,207 @@
-//! How many connections and channels there are, and whether one more may be.
+//! Connection and channel limits, for the node and across the cluster (ADR 0050).
 //!
-//! Checked and counted under one lock, so that limits hold in a burst too.
+//! Each node counts its own clients. When a user or vhost has a limit, the node first reserves a
+//! slot and then asks its peers for their counts. Of two clients that race on different nodes, at
+//! least one therefore sees the other's reservation. It withdraws its own and retries.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::time::Duration;
 
-use amqp::request::Error;
-use metadata::access;
+use bytes::{Buf, Bytes};
+use futures_util::future::join_all;
 use metadata::objects::Name;
-use metadata::objects::limit::{UserLimit, VhostLimit};
-use metadata::refusal::Refusal;
-use metadata::state::State;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::connections::Record;
+use crate::cluster::{Cluster, channel};
 
-#[derive(Debug, Default)]
-struct Counts {
-    connections: u64,
-    channels: u64,
-    connections_by_vhost: HashMap<Name, u64>,
-    connections_by_user: HashMap<Name, u64>,
-    channels_by_user: HashMap<Name, u64>,
+/// The clients of a peer that does not answer within this time are not counted.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client competes with other reservations for the last slots before it is refused.
+const CONTENTION_TIMEOUT: Duration = Duration::from_secs(5);
+const BACKOFF_MIN: Duration = Duration::from_millis(4);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// A quantity that can be limited.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Counter {
+    NodeConnections,
+    NodeChannels,
+    VhostConnections(Name),
+    UserConnections(Name),
+    UserChannels(Name),
 }
 
-impl Counts {
-    fn check_node(&self, limit: Option<u64>) -> Result<(), Error> {
-        match limit {
-            Some(limit) if self.connections >= limit => Err(Error {
-                code: 530,
-                text: format!("connection refused: node connection limit ({limit}) is reached"),
-            }),
-            _ => Ok(()),
+impl Counter {
+    /// The request to peers, `[kind: u8][name]`; `None` if the counter is local to a node.
+    fn encode(&self) -> Option<Bytes> {
+        let (kind, name) = match self {
+            Self::NodeConnections | Self::NodeChannels => return None,
+            Self::VhostConnections(name) => (1, name),
+            Self::UserConnections(name) => (2, name),
+            Self::UserChannels(name) => (3, name),
+        };
+        Some([kind].into_iter().chain(name.bytes()).collect())
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (kind, name) = bytes.split_first()?;
+        let name = std::str::from_utf8(name).ok()?.into();
+        match kind {
+            1 => Some(Self::VhostConnections(name)),
+            2 => Some(Self::UserConnections(name)),
+            3 => Some(Self::UserChannels(name)),
+            _ => None,
         }
     }
 }
 
-/// See the module head.
-#[derive(Debug, Default)]
-pub(crate) struct Accounts {
-    counts: Mutex<Counts>,
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    /// All permits, including reservations that may still be withdrawn.
+    reserved: u64,
+    /// Permits of open connections or channels.
+    committed: u64,
 }
 
-fn error(refusal: Refusal) -> Error {
-    Error { code: refusal.code, text: refusal.text }
+impl Usage {
+    fn encode(self) -> Bytes {
+        [self.reserved, self.committed].into_iter().flat_map(u64::to_le_bytes).collect()
+    }
+
+    fn decode(mut bytes: Bytes) -> Option<Self> {
+        let mut number = || bytes.try_get_u64_le().ok();
+        Some(Self { reserved: number()?, committed: number()? })
+    }
 }
+
+/// This node's counts. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Accounts(Arc<Mutex<HashMap<Counter, Usage>>>);
 
 impl Accounts {
-    /// Whether the node may have one more open connection.
-    ///
-    /// # Errors
-    /// 530.
-    pub(crate) fn check_node(&self, limit: Option<u64>) -> Result<(), Error> {
-        self.counts.lock().check_node(limit)
+    /// Answers a peer's request for a count; `None` if the request is malformed.
+    pub(crate) fn answer(&self, request: &[u8]) -> Option<Bytes> {
+        let counter = Counter::decode(request)?;
+        Some(self.0.lock().get(&counter).copied().unwrap_or_default().encode())
     }
 
-    /// Counts a connection to a virtual host.
-    ///
-    /// # Errors
-    /// 530.
-    pub(crate) fn open_connection(
+    /// Takes a permit, and returns it with the local usage including it.
+    fn take(&self, counter: &Counter) -> (Permit, Usage) {
+        let mut counts = self.0.lock();
+        let usage = counts.entry(counter.clone()).or_default();
+        usage.reserved += 1;
+        (Permit { accounts: self.clone(), counter: counter.clone(), committed: false }, *usage)
+    }
+
+    async fn reserve<F: Future<Output = Vec<Option<Bytes>>>>(
         &self,
-        state: &State,
-        vhost: &str,
-        user: &Name,
-        record: &Record,
-        node_limit: Option<u64>,
-    ) -> Result<(), Error> {
-        let mut counts = self.counts.lock();
-        // Again, since many may have come this far at the same time.
-        counts.check_node(node_limit)?;
-        if let Some(limit) = state.vhost_limit(vhost, VhostLimit::MaxConnections)
-            && counts.connections_by_vhost.get(vhost).copied().unwrap_or(0) >= limit
-        {
-            return Err(error(access::vhost_connection_limit(vhost, user, limit)));
-        }
-        if let Some(limit) = state.user_limit(user, UserLimit::MaxConnections)
-            && counts.connections_by_user.get(user).copied().unwrap_or(0) >= limit
-        {
-            return Err(error(access::user_connection_limit(user, limit)));
-        }
-        counts.connections += 1;
-        *counts.connections_by_vhost.entry(vhost.into()).or_default() += 1;
-        *counts.connections_by_user.entry(user.clone()).or_default() += 1;
-        record.set_vhost(vhost);
-        Ok(())
-    }
-
-    /// Takes a connection, and the channels that it still had, off the counts.
-    pub(crate) fn close_connection(&self, record: &Record, opened: bool) {
-        let login = record.login();
-        let channels = u64::from(record.channels.swap(0, Ordering::AcqRel));
-        let mut counts = self.counts.lock();
-        counts.channels = counts.channels.saturating_sub(channels);
-        if let Some(user) = &login.user {
-            lower(&mut counts.channels_by_user, user, channels);
-        }
-        if !opened {
-            return;
-        }
-        counts.connections = counts.connections.saturating_sub(1);
-        if let Some(user) = &login.user {
-            lower(&mut counts.connections_by_user, user, 1);
-        }
-        if let Some(vhost) = &login.vhost {
-            lower(&mut counts.connections_by_vhost, vhost, 1);
-        }
-    }
-
-    /// Counts a channel.
-    ///
-    /// # Errors
-    /// 530.
-    pub(crate) fn open_channel(
-        &self,
-        state: &State,
-        record: &Record,
-        node_limit: Option<u64>,
-    ) -> Result<(), Error> {
-        let user = record.login().user;
-        let mut counts = self.counts.lock();
-        if let Some(limit) = node_limit
-            && counts.channels >= limit
-        {
-            return Err(Error {
-                code: 530,
-                text: format!(
-                    "number of channels opened on the node has reached its limit ({limit})"
-                ),
-            });
-        }
-        if let Some(user) = user {
-            if let Some(limit) = state.user_limit(&user, UserLimit::MaxChannels)
-                && counts.channels_by_user.get(&user).copied().unwrap_or(0) >= limit
+        counter: Counter,
+        limit: Option<u64>,
+        ask_peers: impl Fn(Bytes) -> F,
+    ) -> Result<Permit, u64> {
+        let Some(limit) = limit else { return Ok(self.take(&counter).0) };
+        let deadline = Instant::now() + CONTENTION_TIMEOUT;
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            let (permit, mut total) = self.take(&counter);
+            if total.reserved <= limit
+                && let Some(request) = counter.encode()
             {
-                return Err(error(access::user_channel_limit(&user, limit)));
+                for peer in ask_peers(request).await.into_iter().flatten().filter_map(Usage::decode)
+                {
+                    total.reserved += peer.reserved;
+                    total.committed += peer.committed;
+                }
             }
-            *counts.channels_by_user.entry(user).or_default() += 1;
+            if total.reserved <= limit {
+                return Ok(permit);
+            }
+            drop(permit);
+            if total.committed >= limit || Instant::now() >= deadline {
+                return Err(limit);
+            }
+            tokio::time::sleep(backoff.mul_f64(rand::random())).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
-        counts.channels += 1;
-        record.channels.fetch_add(1, Ordering::AcqRel);
-        Ok(())
-    }
-
-    /// Takes a channel off the counts.
-    pub(crate) fn close_channel(&self, record: &Record) {
-        let user = record.login().user;
-        let mut counts = self.counts.lock();
-        counts.channels = counts.channels.saturating_sub(1);
-        if let Some(user) = user {
-            lower(&mut counts.channels_by_user, &user, 1);
-        }
-        record.channels.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-fn lower(counts: &mut HashMap<Name, u64>, name: &Name, by: u64) {
-    if let Some(count) = counts.get_mut(name) {
-        *count = count.saturating_sub(by);
-        if *count == 0 {
-            counts.remove(name);
+impl Cluster {
+    /// Reserves a slot of `counter`. Without a limit no peer is asked.
+    ///
+    /// # Errors
+    /// The limit, if it is reached.
+    pub(crate) async fn reserve(
+        &self,
+        counter: Counter,
+        limit: Option<u64>,
+    ) -> Result<Permit, u64> {
+        let ask_peers = |request: Bytes| {
+            let peers: Vec<_> = self.up.lock().keys().copied().collect();
+            let ask = |peer| {
+                self.road.request(peer, channel::CLIENT_COUNTS, request.clone(), PEER_TIMEOUT)
+            };
+            join_all(peers.into_iter().map(ask))
+        };
+        self.accounts.reserve(counter, limit, ask_peers).await
+    }
+}
+
+/// One slot of a [`Counter`], released on drop.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    accounts: Accounts,
+    counter: Counter,
+    committed: bool,
+}
+
+impl Permit {
+    /// Marks the connection or channel as open, so that competing clients stop retrying.
+    pub(crate) fn commit(mut self) -> Self {
+        if let Some(usage) = self.accounts.0.lock().get_mut(&self.counter) {
+            usage.committed += u64::from(!self.committed);
+        }
+        self.committed = true;
+        self
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut counts = self.accounts.0.lock();
+        let Some(usage) = counts.get_mut(&self.counter) else { return };
+        usage.reserved -= 1;
+        usage.committed -= u64::from(self.committed);
+        if usage.reserved == 0 {
+            counts.remove(&self.counter);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn connect(nodes: &[Accounts; 3], node: usize, limit: u64) -> Result<Permit, u64> {
+        let ask_peers = |request: Bytes| async move {
+            // Network latency, so that all clients reserve before any is answered.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            [1, 2].map(|offset| nodes[(node + offset) % 3].answer(&request)).to_vec()
+        };
+        let counter = Counter::UserConnections("user".into());
+        nodes[node].reserve(counter, Some(limit), ask_peers).await.map(Permit::commit)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn simultaneous_clients_on_three_nodes_fill_the_limit_exactly() {
+        let nodes = <[Accounts; 3]>::default();
+        for limit in [0, 1, 3, 59, 60] {
+            let clients = join_all((0..60).map(|client| connect(&nodes, client % 3, limit))).await;
+            assert_eq!(clients.iter().flatten().count() as u64, limit);
+            drop(clients);
+            assert!(nodes.iter().all(|node| node.0.lock().is_empty()));
         }
     }
 }

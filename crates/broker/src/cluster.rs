@@ -60,6 +60,7 @@ use quorum::watermark::Watermark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::accounts::Accounts;
 use crate::cluster::acquaintances::{Acquaintances, directory};
 use crate::cluster::bell::Bell;
 use crate::cluster::berths::Berths;
@@ -117,6 +118,8 @@ pub(crate) struct Cluster {
     pub(crate) pairs: Arc<Pairs>,
     /// Who waits for replies on this node.
     pub(crate) reply_to: ReplyTo,
+    /// Connection and channel counts of this node.
+    pub(crate) accounts: Accounts,
     /// Wakes the reconciler.
     pub(crate) bell: Bell,
     /// Wakes the keeper: members may have been left half done.
@@ -241,6 +244,7 @@ impl Cluster {
             berths,
             shards,
             pairs,
+            accounts: Accounts::default(),
             bell: Bell::default(),
             unfinished: Notify::new(),
             reply_to: ReplyTo::default(),
@@ -682,6 +686,11 @@ impl Cluster {
                 let open =
                     std::str::from_utf8(&payload).is_ok_and(|name| self.reply_to.is_open(name));
                 answer.send(Bytes::from_static(if open { &[1] } else { &[0] }));
+            }
+            channel::CLIENT_COUNTS => {
+                if let Some(count) = self.accounts.answer(&payload) {
+                    answer.send(count);
+                }
             }
             // A node that is still starting says that it does not answer.
             channel::INQUIRIES => {

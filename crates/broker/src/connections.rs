@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 
 use amqp::mailbox::Mailbox;
 use amqp::request::{Error, Event};
-use metadata::objects::Name;
+use metadata::access::Access;
+use metadata::objects::user::User;
+use metadata::state::State;
 use model::id::ConnectionId;
 use parking_lot::Mutex;
 
@@ -25,17 +26,15 @@ pub(crate) struct Record {
     pub(crate) peer: Peer,
     pub(crate) origin: Arc<Origin>,
     pub(crate) connected_at_ms: u64,
-    /// Open channels.
-    pub(crate) channels: AtomicU32,
     login: Mutex<Login>,
 }
 
 /// What became known of it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Login {
-    pub(crate) user: Option<Name>,
-    /// The virtual host, once it is open.
-    pub(crate) vhost: Option<Name>,
+    pub(crate) user: Option<Arc<User>>,
+    /// The virtual host and the permissions last checked, once it is open.
+    pub(crate) access: Option<Access>,
 }
 
 impl Record {
@@ -52,7 +51,6 @@ impl Record {
                 in_flight: InFlight::default(),
             }),
             connected_at_ms: 0,
-            channels: AtomicU32::new(0),
             login: Mutex::default(),
         }
     }
@@ -61,12 +59,21 @@ impl Record {
         self.login.lock().clone()
     }
 
-    pub(crate) fn set_user(&self, user: &Name) {
+    pub(crate) fn set_user(&self, user: &Arc<User>) {
         self.login.lock().user = Some(Arc::clone(user));
     }
 
-    pub(crate) fn set_vhost(&self, vhost: &str) {
-        self.login.lock().vhost = Some(vhost.into());
+    pub(crate) fn set_access(&self, access: Access) {
+        self.login.lock().access = Some(access);
+    }
+
+    /// Reloads the permissions and returns them if they may have changed.
+    pub(crate) fn refresh_access(&self, state: &State) -> Option<Access> {
+        let mut login = self.login.lock();
+        let access = login.access.as_mut()?;
+        let before = access.clone();
+        access.refresh(state);
+        (!access.has_same_grant(&before)).then(|| access.clone())
     }
 
     /// Closes it with 320.
@@ -105,7 +112,6 @@ impl Connections {
             peer,
             origin: Arc::new(origin(id)),
             connected_at_ms: shard::now().0,
-            channels: AtomicU32::new(0),
             login: Mutex::default(),
         });
         let mut open = self.open.lock();

@@ -25,6 +25,7 @@ use amqp::outbox::Written;
 use amqp::request::{
     ChannelId, Delivery, Error, Event, Outcome, Publish, Reply, Request, Unsettled,
 };
+use amqp::session::Failure;
 use amqp::tls::TlsPeer;
 use journal::op::Lsn;
 use metadata::access::Access;
@@ -37,6 +38,7 @@ use metadata::state::State;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use tokio::sync::oneshot;
 
+use crate::accounts::Permit;
 use crate::connections::Record;
 use crate::node::Node;
 use crate::origin::Origin;
@@ -127,7 +129,12 @@ pub(crate) struct Gateway {
     disconnected: bool,
     /// Questions to shards that were asked and not answered.
     unanswered: u32,
-    opened: bool,
+    /// The `connection_name` client property, for the log.
+    client_name: Option<String>,
+    /// Counts this connection against the connection limits.
+    connection_permits: Vec<Permit>,
+    /// One entry for each open channel.
+    channel_permits: Vec<[Permit; 2]>,
 }
 
 /// What becomes of a question to a shard.
@@ -167,7 +174,9 @@ impl Gateway {
             internal: false,
             disconnected: false,
             unanswered: 0,
-            opened: false,
+            client_name: None,
+            connection_permits: Vec::new(),
+            channel_permits: Vec::new(),
         }
     }
 
@@ -268,7 +277,7 @@ impl Gateway {
                 self.ended.consumers.push((consumer, queue));
             }
         }
-        self.node.accounts.close_channel(&self.record);
+        self.channel_permits.pop();
     }
 
     /// Lets go of what closed channels held. All their consumers have ended by then, so nothing
@@ -409,11 +418,7 @@ impl Gateway {
             place.routes = Arc::clone(routes);
         }
         place.is_traced = place.state.vhost(&place.vhost).is_some_and(|vhost| vhost.tracing);
-        // Permissions are read anew with every snapshot; a user that has lost all of them keeps
-        // what he had until his connection is closed.
-        if let Ok(access) = place.state.access(&place.access.user.name, &place.vhost) {
-            place.access = access;
-        }
+        place.access.refresh(&place.state);
     }
 }
 
@@ -433,6 +438,20 @@ impl amqp::broker::Broker for Gateway {
     fn end_of_batch(&mut self) {
         self.routing_steps = 0;
         self.hand_on();
+    }
+
+    fn channel_failed(&mut self, failure: &Failure) {
+        tracing::warn!(
+            peer = %self.peer.remote,
+            connection_name = self.client_name,
+            user = self.user.as_deref(),
+            vhost = self.place.as_ref().map(|place| &*place.vhost),
+            channel = failure.channel,
+            method = failure.method_name(),
+            code = failure.error.code,
+            reason = failure.error.reply_text(),
+            "channel closed with an error"
+        );
     }
 
     fn delivering(&mut self, delivery: &Delivery) {
@@ -482,7 +501,6 @@ impl Drop for Gateway {
         self.node.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
         self.counted.connections_closed += 1;
         self.node.totals.add(&mut self.counted);
-        self.node.accounts.close_connection(&self.record, self.opened);
         self.node.connections.remove(self.record.id);
     }
 }

@@ -8,9 +8,8 @@ use journal::journal::Journal;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{ConsumerId, QueueId};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
-use crate::accounts::Accounts;
 use crate::cluster::Cluster;
 use crate::cluster::members::Members;
 use crate::cluster::reconciler::Reconciler;
@@ -21,13 +20,14 @@ use crate::exchange_counts::ExchangeCounts;
 use crate::gateway::declare::delete_command;
 use crate::limits::Budget;
 use crate::limits::usage::Usage;
+use crate::login::Throttle;
 use crate::pressure::Pressure;
 use crate::router::Router;
 use crate::shard::command::{Batch, Command};
 use crate::shard::view::QueueView;
 use crate::shards::Shards;
 use crate::sizes::Sizes;
-use crate::topology::{Gone, Topology};
+use crate::topology::Topology;
 use crate::totals::Totals;
 
 /// Limits that gateways check, as configured.
@@ -78,7 +78,7 @@ pub(crate) struct Node {
     pub(crate) number: watch::Receiver<Option<u16>>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) totals: Arc<Totals>,
-    pub(crate) accounts: Accounts,
+    pub(crate) login_throttle: Throttle,
     pub(crate) connections: Connections,
     pub(crate) exchange_counts: Arc<ExchangeCounts>,
     pub(crate) sizes: Sizes,
@@ -136,25 +136,6 @@ impl Node {
         self.number.borrow().is_some()
     }
 
-    /// Closes the connections of users and virtual hosts that were deleted, here or through another
-    /// node.
-    pub(crate) async fn close_gone(self: Arc<Self>, mut gone: mpsc::UnboundedReceiver<Gone>) {
-        while let Some(gone) = gone.recv().await {
-            match gone {
-                Gone::Vhost(vhost) => {
-                    let reason = format!("vhost '{vhost}' is deleted");
-                    self.connections
-                        .close(&reason, |record| record.login().vhost.as_ref() == Some(&vhost));
-                }
-                Gone::User(user) => {
-                    let reason = format!("user '{user}' is deleted");
-                    self.connections
-                        .close(&reason, |record| record.login().user.as_ref() == Some(&user));
-                }
-            }
-        }
-    }
-
     /// Whether the node may have one more queue.
     ///
     /// # Errors
@@ -202,6 +183,7 @@ impl Node {
     }
 
     /// A look at every queue, as this node knows it.
+    #[cfg(test)]
     pub(crate) async fn views(&self) -> Vec<QueueView> {
         self.look(true).await
     }

@@ -12,7 +12,7 @@ mod turn;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use amqp::broker::Broker;
@@ -45,10 +45,11 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 
+use crate::audit;
 use crate::cluster::proposer::no_majority;
 use crate::gateway::Gateway;
-use crate::gateway::account::is_loopback;
 use crate::gateway::declare::delete_command;
+use crate::login::{self, Attempt, Protocol};
 use crate::maintenance;
 use crate::node::Node;
 use crate::operator::inquiries::Inquirer;
@@ -111,20 +112,22 @@ impl ManagedNode for Operator {
         &self.node.memory
     }
 
-    async fn submit(&self, command: Command, _by: &str) -> Result<bool, Refusal> {
-        let outcome = self.node.topology.submit(command).await?;
-        Ok(outcome.created)
+    async fn submit(&self, command: Command, by: &str) -> Result<bool, Refusal> {
+        let entry = audit::Entry::begin(&self.state(), &command, by);
+        let created = self.node.topology.submit(command).await.map(|outcome| outcome.created);
+        entry.finish(created.as_ref().err());
+        created
     }
 
-    fn authenticate(
+    async fn authenticate(
         &self,
         user: &str,
         password: &[u8],
         from: Option<IpAddr>,
     ) -> Result<Arc<User>, LoginRefusal> {
-        let loopback = from.is_some_and(is_loopback);
-        let guarded = &self.node.limits.loopback_users;
-        self.node.router.state().authenticate(user, password, loopback, guarded)
+        let source = from.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let attempt = Attempt { protocol: Protocol::Http, source, user, password: Some(password) };
+        login::authenticate(&self.node, attempt).await
     }
 
     async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {

@@ -5,7 +5,7 @@
 //! consumer, from whichever node of the cluster they come:
 //!
 //! ```text
-//!  amq.rabbitmq.reply-to. 3f0c51e2a99d0b7e 9a41…      the requester's node · drawn at random
+//!  amq.rabbitmq.reply-to. 3f0c51e2a99d0b7e 0000000000000001 9a41…    node · vhost incarnation · random
 //! ```
 
 use std::collections::HashMap;
@@ -33,6 +33,13 @@ pub(crate) fn node_of(name: &str) -> Option<NodeId> {
     u64::from_str_radix(digits, 16).ok().map(NodeId)
 }
 
+/// The incarnation of the requester's vhost. A client cannot forge it: requesters are looked up by
+/// the whole name, so a name with other digits reaches nobody.
+pub(crate) fn vhost_of(name: &str) -> Option<u64> {
+    let digits = name.strip_prefix(PREFIX)?.get(NODE_DIGITS..2 * NODE_DIGITS)?;
+    u64::from_str_radix(digits, 16).ok()
+}
+
 #[derive(Debug)]
 struct Requester {
     origin: Arc<Origin>,
@@ -51,11 +58,12 @@ impl ReplyTo {
     pub(crate) fn open(
         &self,
         node: NodeId,
+        vhost: u64,
         origin: &Arc<Origin>,
         channel: ChannelId,
         consumer: ConsumerId,
     ) -> String {
-        let name = format!("{PREFIX}{:016x}{:032x}", node.0, rand::random::<u128>());
+        let name = format!("{PREFIX}{:016x}{vhost:016x}{:032x}", node.0, rand::random::<u128>());
         let requester = Requester { origin: Arc::clone(origin), channel, consumer };
         self.requesters.lock().insert(name.clone(), requester);
         name

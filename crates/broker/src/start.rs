@@ -63,7 +63,7 @@ use crate::shard::slot::Slot;
 use crate::shard::{self, Shard};
 use crate::shards::Shards;
 use crate::start::alone::Metadata;
-use crate::topology::{Gone, Parts, Place, Topology};
+use crate::topology::{Parts, Place, Topology};
 use crate::totals::{Counters, Totals};
 use crate::vital;
 
@@ -174,7 +174,6 @@ struct Ready {
     cluster: Arc<Cluster>,
     /// The node's number; none as long as the cluster does not know it.
     number: watch::Receiver<Option<u16>>,
-    gone: mpsc::UnboundedReceiver<Gone>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -215,7 +214,7 @@ pub(crate) fn start(config: Config, config_file: Option<PathBuf>) -> Result<Star
     metadata.run(Command::Restarted)?;
     let Metadata { state, applied, .. } = metadata;
     let router = Arc::new(Router::new(state.clone()));
-    let (place, gone) = opened.place(None);
+    let place = opened.place(None);
     let topology = Topology::new(opened.parts(&router, place), state, applied, 0);
     let cluster = Cluster::alone(opened.me, &opened.config.node.name, opened.host_parts());
     let (_, number) = watch::channel(Some(0));
@@ -224,7 +223,6 @@ pub(crate) fn start(config: Config, config_file: Option<PathBuf>) -> Result<Star
         topology: Arc::new(topology),
         cluster: Arc::new(cluster),
         number,
-        gone,
         tasks: Vec::new(),
     })
 }
@@ -332,14 +330,10 @@ impl Opened {
         Ok(self)
     }
 
-    fn place(
-        &self,
-        proposer: Option<Arc<crate::cluster::proposer::Proposer>>,
-    ) -> (Place, mpsc::UnboundedReceiver<Gone>) {
-        let (gone, to_close) = mpsc::unbounded_channel();
+    fn place(&self, proposer: Option<Arc<crate::cluster::proposer::Proposer>>) -> Place {
         let group_size = self.config.quorum_queues.initial_group_size;
         let capacity = self.budget.topology_capacity();
-        (Place { me: self.me, group_size, capacity, proposer, gone }, to_close)
+        Place { me: self.me, group_size, capacity, proposer }
     }
 
     fn parts(&self, router: &Arc<Router>, place: Place) -> Parts {
@@ -395,7 +389,7 @@ impl Opened {
             pairs,
             ..
         } = self;
-        let Ready { router, topology, cluster, number, gone, tasks: more_tasks } = ready;
+        let Ready { router, topology, cluster, number, tasks: more_tasks } = ready;
         let state = topology.begin();
         integrity::report_loss(&config.data_dir, &state, me.node);
         let Restored { shards: restored, groups, strays } =
@@ -443,7 +437,7 @@ impl Opened {
             number: number.clone(),
             journal: Arc::clone(&journal),
             totals: Arc::clone(&totals),
-            accounts: crate::accounts::Accounts::default(),
+            login_throttle: crate::login::Throttle::default(),
             connections: crate::connections::Connections::default(),
             exchange_counts,
             sizes: crate::sizes::Sizes::default(),
@@ -463,7 +457,7 @@ impl Opened {
         }
         crate::operator::inquiries::open(&node);
         let named = Arc::clone(&node).take_number(number, me.boot);
-        let close = Arc::clone(&node).close_gone(gone);
+        let close = crate::revocation::run(Arc::clone(&node));
 
         let (chores, chores_to_do) = mpsc::unbounded_channel();
         let bodies = Weight {
@@ -520,7 +514,7 @@ impl Opened {
         let watch = crate::limits::watch(budget, data_dir, alarms_sender, usage_sender);
         let mut tasks = vec![
             vital::spawn("the node's number", &failed_sender, named),
-            vital::spawn("what closes connections", &failed_sender, close),
+            vital::spawn("access revocation", &failed_sender, close),
             vital::spawn("the alarms", &failed_sender, Arc::clone(&node).spread_alarms()),
             vital::spawn(
                 "the alarms for other nodes",

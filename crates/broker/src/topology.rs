@@ -35,7 +35,7 @@ use model::time::Millis;
 use parking_lot::Mutex;
 use queue::settings::{DelayedRetry, Overflow, Retried, Settings, Style};
 use quorum::member::Committed;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, watch};
 
 use crate::cluster::proposal::Proposal;
 use crate::cluster::proposer::{Answer, Proposer};
@@ -69,6 +69,7 @@ pub(crate) struct Topology {
     consumer_timeout: Option<Millis>,
     pairs: Arc<Pairs>,
     place: Place,
+    access_changed: Notify,
 }
 
 /// Where this node stands among others.
@@ -82,15 +83,6 @@ pub(crate) struct Place {
     pub(crate) capacity: usize,
     /// The way into the group's log; `None`: the node is on its own.
     pub(crate) proposer: Option<Arc<Proposer>>,
-    /// Where it is told whose connections have to be closed, in a cluster.
-    pub(crate) gone: mpsc::UnboundedSender<Gone>,
-}
-
-/// Something whose connections have to be closed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Gone {
-    Vhost(Name),
-    User(Name),
 }
 
 /// What became of a command that stood in the group's log.
@@ -178,6 +170,7 @@ impl Topology {
             consumer_timeout,
             pairs,
             place,
+            access_changed: Notify::new(),
         }
     }
 
@@ -345,9 +338,7 @@ impl Topology {
         }
         // First the shards: who sees a new queue in the snapshot may post to it at once.
         self.act(&inner.state, &outcome, true);
-        self.router.publish(inner.state.clone());
-        self.pairs.tell_changes();
-        self.tell_gone(&inner.state, &outcome);
+        self.publish(&inner.state, outcome.access_changed);
         Ok((outcome, durable.then_some(lsn)))
     }
 
@@ -359,6 +350,7 @@ impl Topology {
     /// from the others.
     pub(crate) fn commit(&self, entries: &[Committed]) -> Result<Vec<Fate>, String> {
         let mut fates = Vec::new();
+        let mut access_changed = false;
         let mut inner = self.inner.lock();
         for entry in entries {
             inner.applied = entry.index;
@@ -401,6 +393,7 @@ impl Topology {
                         }
                     }
                 };
+                access_changed |= answer.as_ref().is_ok_and(|outcome| outcome.access_changed);
                 let answer = Box::new(answer);
                 fates.push(Fate::Done { sender, number, index: entry.index, answer });
             }
@@ -408,8 +401,7 @@ impl Topology {
         let Inner { state, leases, .. } = &mut *inner;
         leases.applied(state, clock::now());
         // Once for all of them: who waits for an outcome hears it after this.
-        self.router.publish(inner.state.clone());
-        self.pairs.tell_changes();
+        self.publish(&inner.state, access_changed);
         Ok(fates)
     }
 
@@ -426,20 +418,23 @@ impl Topology {
         inner.state = changed;
         if !inner.starting {
             self.act(&inner.state, &outcome, true);
-            self.tell_gone(&inner.state, &outcome);
         }
         Ok(outcome)
     }
 
-    fn tell_gone(&self, state: &State, outcome: &Outcome) {
-        let user = outcome.user_changed.iter().filter(|user| state.user(user).is_none());
-        let gone = user.map(|user| Gone::User(Name::clone(user)));
-        for gone in
-            gone.chain(outcome.vhost_deleted.iter().map(|vhost| Gone::Vhost(Name::clone(vhost))))
-        {
-            // Nobody listens any more when the node stops.
-            drop(self.place.gone.send(gone));
+    /// Makes `state` visible to connections.
+    fn publish(&self, state: &State, access_changed: bool) {
+        self.router.publish(state.clone());
+        self.pairs.tell_changes();
+        if access_changed {
+            self.access_changed.notify_one();
         }
+    }
+
+    /// Resolves once a state has been published in which a connection may have lost rights.
+    /// Supports one waiter; changes since the previous call are coalesced, not lost.
+    pub(crate) async fn access_changed(&self) {
+        self.access_changed.notified().await;
     }
 
     /// How many commands of the journal, or entries of the group's log, are in the state.
@@ -498,8 +493,7 @@ impl Topology {
         if !inner.starting {
             self.act(&inner.state, &outcome, false);
         }
-        self.router.publish(inner.state.clone());
-        self.pairs.tell_changes();
+        self.publish(&inner.state, true);
         Ok(ledger)
     }
 
@@ -693,6 +687,9 @@ fn difference(before: &State, after: &State) -> Outcome {
     }
     let gone = before.all_queues().filter(|queue| after.queue_by_id(queue.id).is_none());
     outcome.queues_deleted.extend(gone.map(Arc::clone));
+    let exchanges = before.vhosts().flat_map(|vhost| before.exchanges(&vhost.name));
+    let gone = exchanges.filter(|old| after.exchange(&old.vhost, &old.name).is_none());
+    outcome.exchanges_deleted.extend(gone.map(Arc::clone));
     outcome.journals_changed.extend(after.journals().map(|journal| Name::clone(&journal.name)));
     outcome
 }

@@ -94,4 +94,6 @@ counters! {
     queues_deleted,
     auth_attempts,
     auth_failures,
+    http_auth_attempts,
+    http_auth_failures,
 }

@@ -58,6 +58,7 @@ pub trait Node: Send + Sync + 'static {
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
     /// Whether somebody is who he says, as for an AMQP login from that address (`None`: unknown).
+    /// Failures are logged and counted, and repeated ones delay the answer.
     ///
     /// # Errors
     /// Why not.
@@ -66,7 +67,7 @@ pub trait Node: Send + Sync + 'static {
         user: &str,
         password: &[u8],
         from: Option<IpAddr>,
-    ) -> Result<Arc<User>, LoginRefusal>;
+    ) -> impl Future<Output = Result<Arc<User>, LoginRefusal>> + Send;
 
     /// `queue.declare`; true if the queue is new.
     ///

@@ -12,14 +12,17 @@ pub mod password;
 pub(crate) mod topic;
 
 /// A user in a vhost, with what the permissions were when it was made: keep one per connection (or
-/// channel) and make a new one when permissions have changed and that shall be felt.
+/// channel) and call [`Access::refresh`] with each new state.
 #[derive(Debug, Clone)]
 pub struct Access {
     /// Who.
     pub user: Arc<User>,
     /// Where.
     pub vhost: Name,
-    permission: Arc<CompiledPermission>,
+    /// The incarnation of that vhost.
+    pub vhost_incarnation: u64,
+    /// `None`: revoked, so every check fails.
+    permission: Option<Arc<CompiledPermission>>,
     topics: Vec<Arc<CompiledTopicPermission>>,
 }
 
@@ -123,6 +126,12 @@ impl State {
         Ok(())
     }
 
+    /// The current record of a user who logged in earlier. `None` if the user was deleted, even if
+    /// the name is in use again.
+    pub fn current_user(&self, user: &User) -> Option<&Arc<User>> {
+        self.user(&user.name).filter(|current| current.incarnation == user.incarnation)
+    }
+
     /// Checks that a vhost exists.
     ///
     /// # Errors
@@ -156,7 +165,8 @@ impl State {
         Ok(Access {
             user: Arc::clone(known),
             vhost: Arc::clone(&inside.vhost.name),
-            permission: Arc::clone(permission),
+            vhost_incarnation: inside.vhost.incarnation,
+            permission: Some(Arc::clone(permission)),
             topics,
         })
     }
@@ -185,6 +195,38 @@ pub fn user_channel_limit(user: &str, limit: u64) -> Refusal {
 }
 
 impl Access {
+    /// Reloads the permissions. All rights are revoked while the user has no permission in the
+    /// vhost, and permanently once the user or the vhost has been deleted.
+    pub fn refresh(&mut self, state: &State) {
+        let identity = |access: &Self| (access.user.incarnation, access.vhost_incarnation);
+        match state.access(&self.user.name, &self.vhost) {
+            Ok(current) if identity(&current) == identity(self) => *self = current,
+            _ => self.permission = None,
+        }
+    }
+
+    /// Whether both hold the very same permission, not revoked and not set again in between.
+    pub fn has_same_grant(&self, other: &Self) -> bool {
+        matches!((&self.permission, &other.permission), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
+    }
+
+    /// Whether the vhost was deleted, even if its name is in use again.
+    pub fn is_vhost_deleted(&self, state: &State) -> bool {
+        state.vhost(&self.vhost).is_none_or(|vhost| vhost.incarnation != self.vhost_incarnation)
+    }
+
+    /// Checks that the user may still use the vhost, for operations that need no specific right.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn check_not_revoked(&self) -> Result<(), Refusal> {
+        if self.permission.is_some() {
+            return Ok(());
+        }
+        let (vhost, user) = (&self.vhost, &self.user.name);
+        Err(Refusal::access_refused(format!("access to vhost '{vhost}' refused for user '{user}'")))
+    }
+
     /// Checks a right on an exchange; the empty name is the default exchange, which permissions
     /// know as `amq.default`.
     ///
@@ -273,10 +315,11 @@ impl Access {
     }
 
     fn allows(&self, right: Right, name: &str) -> bool {
+        let Some(permission) = &self.permission else { return false };
         let matcher = match right {
-            Right::Configure => &self.permission.configure,
-            Right::Write => &self.permission.write,
-            Right::Read => &self.permission.read,
+            Right::Configure => &permission.configure,
+            Right::Write => &permission.write,
+            Right::Read => &permission.read,
         };
         matcher.matches(name)
     }

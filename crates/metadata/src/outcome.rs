@@ -13,6 +13,7 @@ use crate::store::Write;
 
 /// What a command changed, for the driver to act on, in no particular order.
 #[derive(Debug, Clone, Default, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent effects of one command")]
 pub struct Outcome {
     /// The object that was put, declared or bound did not exist (HTTP answers 201, else 204).
     pub created: bool,
@@ -38,10 +39,8 @@ pub struct Outcome {
     pub bindings_created: Vec<Arc<Binding>>,
     /// Bindings that are gone.
     pub bindings_deleted: Vec<Arc<Binding>>,
-    /// The vhost is gone: close its connections.
-    pub vhost_deleted: Option<Name>,
-    /// The user is gone or has another password: its connections may have to go.
-    pub user_changed: Option<Name>,
+    /// A user, vhost or permission was deleted, or a permission was set: check open connections again.
+    pub access_changed: bool,
     /// The routing table differs: publish a new snapshot.
     pub routes_changed: bool,
     /// What the store has to write (see [`crate::store::save`]).

@@ -37,6 +37,7 @@ impl Session {
         self.write_answers();
         let Some(ended) = self.channels.take(number, Slot::Closing) else { return };
         self.requests.push(ended.end(number));
+        self.channel_failures.push(Failure { channel: number, ids, error: error.clone() });
         let close = channel::Close {
             reply_code: error.code,
             reply_text: error.reply_text().into(),
@@ -117,6 +118,11 @@ impl Session {
                 self.phase = Phase::Closed;
             }
         }
+    }
+
+    /// The errors that have closed channels since the last call, for the log.
+    pub fn take_channel_failures(&mut self) -> Vec<Failure> {
+        std::mem::take(&mut self.channel_failures)
     }
 
     /// Why the connection ended, for the log; `None` if the client closed it in good order.

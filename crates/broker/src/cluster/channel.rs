@@ -24,3 +24,5 @@ pub(crate) const PAIRS: u8 = 10;
 pub(crate) const LOANS: u8 = 11;
 /// Replies to requesters of another node; and questions whether somebody waits for one.
 pub(crate) const REPLIES: u8 = 12;
+/// Requests for the number of connections or channels of a user or vhost.
+pub(crate) const CLIENT_COUNTS: u8 = 13;

@@ -2,121 +2,119 @@
 
 use std::sync::Arc;
 
+use amq_protocol_types::FieldTable;
+use amqp::error::code;
 use amqp::request::{Error, Mechanism, Reply};
-use metadata::access::{LoginRefusal, Right};
 use metadata::command::Command;
+use metadata::objects::Name;
+use metadata::objects::limit::{UserLimit, VhostLimit};
+use metadata::{access, arguments};
 
+use crate::accounts::{Counter, Permit};
 use crate::gateway::{Gateway, Place, error};
+use crate::login::{self, Attempt, Protocol};
+use crate::revocation;
 
 impl Gateway {
-    pub(super) fn authenticate(&mut self, mechanism: Mechanism) -> Result<Reply, Error> {
-        self.counted.auth_attempts += 1;
-        let state = self.node.router.state();
-        let loopback = is_loopback(self.peer.remote.ip());
-        let guarded = &self.node.limits.loopback_users;
-        let (name, claimed, result) = match mechanism {
+    pub(super) async fn authenticate(
+        &mut self,
+        mechanism: Mechanism,
+        client_properties: FieldTable,
+    ) -> Result<Reply, Error> {
+        let client_name = arguments::string(&client_properties, "connection_name");
+        self.client_name = client_name.map(|name| login::for_log(&name).to_owned());
+        // A throttled login must not keep the parsed table while it waits.
+        drop(client_properties);
+        let (name, user, password) = match &mechanism {
             Mechanism::Password { name, user, password } => {
-                let result = state.authenticate(&user, &password, loopback, guarded);
-                (name, user, result)
+                (*name, Some(user), Some(&password[..]))
             }
-            Mechanism::External => {
-                let user = self.peer.certificate_user.clone().unwrap_or_default();
-                let result = state.identify(&user, loopback, guarded);
-                ("EXTERNAL", user, result)
-            }
-            Mechanism::Anonymous => {
-                let user = self.node.limits.anonymous_user.clone().unwrap_or_default();
-                let result = state.identify(&user, loopback, guarded);
-                ("ANONYMOUS", user, result)
-            }
+            Mechanism::External => ("EXTERNAL", self.peer.certificate_user.as_ref(), None),
+            Mechanism::Anonymous => ("ANONYMOUS", self.node.limits.anonymous_user.as_ref(), None),
         };
-        match result {
-            Ok(user) => {
-                self.user = Some(Arc::clone(&user.name));
-                self.record.set_user(&user.name);
-                Ok(Reply::Authenticated { user: user.name.to_string() })
-            }
-            Err(refusal) => Err(self.login_refused(name, &claimed, refusal)),
-        }
-    }
-
-    fn login_refused(&mut self, mechanism: &str, user: &str, refusal: LoginRefusal) -> Error {
-        self.counted.auth_failures += 1;
-        tracing::warn!(
-            peer = %self.peer.remote, mechanism, reason = %refusal.reason(user), "login refused"
-        );
-        Error {
+        let attempt = Attempt {
+            protocol: Protocol::Amqp { mechanism: name },
+            source: self.peer.remote.ip(),
+            user: user.map_or("", String::as_str),
+            password,
+        };
+        let user = login::authenticate(&self.node, attempt).await.map_err(|_| Error {
             code: 403,
             text: format!(
-                "Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
+                "Login was refused using authentication mechanism {name}. For details see the broker logfile."
             ),
-        }
+        })?;
+        self.user = Some(Arc::clone(&user.name));
+        self.record.set_user(&user);
+        Ok(Reply::Authenticated { user: user.name.to_string() })
     }
 
-    pub(super) fn open(&mut self, vhost: &str) -> Result<(), Error> {
-        let Some(user) = self.user.clone() else {
-            return Err(Error { code: 504, text: "expected 'connection.start-ok'".into() });
-        };
+    fn user_name(&self) -> Result<Name, Error> {
+        self.user.clone().ok_or_else(|| Error::new(504, "expected 'connection.start-ok'"))
+    }
+
+    pub(super) async fn open(&mut self, vhost: &str) -> Result<(), Error> {
+        let user = self.user_name()?;
         let state = self.node.router.state();
-        let node_limit = self.node.limits.connections;
-        self.node.accounts.check_node(node_limit)?;
+        let cluster = &self.node.cluster;
+        let on_node = cluster.reserve(Counter::NodeConnections, self.node.limits.connections).await;
+        let on_node = on_node.map_err(|limit| {
+            let text = format!("connection refused: node connection limit ({limit}) is reached");
+            Error::not_allowed(text)
+        })?;
         state.check_vhost(vhost).map_err(error)?;
-        self.node.accounts.open_connection(&state, vhost, &user, &self.record, node_limit)?;
-        self.opened = true;
+        let limit = state.vhost_limit(vhost, VhostLimit::MaxConnections);
+        let in_vhost = cluster
+            .reserve(Counter::VhostConnections(vhost.into()), limit)
+            .await
+            .map_err(|limit| error(access::vhost_connection_limit(vhost, &user, limit)))?;
+        let limit = state.user_limit(&user, UserLimit::MaxConnections);
+        let of_user = cluster
+            .reserve(Counter::UserConnections(Arc::clone(&user)), limit)
+            .await
+            .map_err(|limit| error(access::user_connection_limit(&user, limit)))?;
         let access = state.access(&user, vhost).map_err(error)?;
         let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
             return Err(Error { code: 530, text: format!("vhost {vhost} not found") });
         };
+        // The revocation task handles deletions from here on; earlier ones are caught below.
+        self.record.set_access(access.clone());
+        if let Some(reason) = revocation::close_reason(&self.node, &self.record) {
+            return Err(Error::new(code::CONNECTION_FORCED, reason));
+        }
+        self.connection_permits = [on_node, in_vhost, of_user].map(Permit::commit).into();
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
         self.place = Some(Place { vhost: vhost.into(), access, state, routes, is_traced });
-        tracing::info!(peer = %self.peer.remote, %user, vhost, "connection opened");
+        tracing::info!(
+            peer = %self.peer.remote, connection_name = self.client_name, user = &*user, vhost,
+            "connection opened"
+        );
         Ok(())
     }
 
-    pub(super) fn channel_open(&mut self) -> Result<(), Error> {
-        let state = self.node.router.state();
-        self.node.accounts.open_channel(&state, &self.record, self.node.limits.channels)?;
+    pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
+        let user = self.user_name()?;
+        let cluster = &self.node.cluster;
+        let on_node = cluster.reserve(Counter::NodeChannels, self.node.limits.channels).await;
+        let on_node = on_node.map_err(|limit| {
+            Error::not_allowed(format!(
+                "number of channels opened on the node has reached its limit ({limit})"
+            ))
+        })?;
+        let limit = self.node.router.state().user_limit(&user, UserLimit::MaxChannels);
+        let of_user = cluster
+            .reserve(Counter::UserChannels(Arc::clone(&user)), limit)
+            .await
+            .map_err(|limit| error(access::user_channel_limit(&user, limit)))?;
+        self.channel_permits.push([on_node, of_user].map(Permit::commit));
         self.counted.channels_opened += 1;
         Ok(())
     }
 
-    /// A new secret. It matters to users whose login expires; those of this node are not among
-    /// them, so any secret will do, as with RabbitMQ. But what the user may do is looked at anew.
-    pub(super) async fn update_secret(&mut self) -> Result<(), Error> {
-        let Some(user) = self.user.clone() else {
-            return Err(Error { code: 504, text: "expected 'connection.start-ok'".into() });
-        };
-        let vhost = Arc::clone(&self.place()?.vhost);
-        let access = self.node.router.state().access(&user, &vhost).map_err(error)?;
-        if let Some(place) = &mut self.place {
-            place.access = access;
-        }
-        self.cancel_forbidden().await;
-        Ok(())
-    }
-
-    /// Cancels the consumers of this connection whose queues the user may no longer read.
-    async fn cancel_forbidden(&mut self) {
-        let Ok(place) = self.place() else { return };
-        let (state, access) = (Arc::clone(&place.state), place.access.clone());
-        let id = self.id();
-        let views = self.node.views().await;
-        for queue in &views {
-            let Some(known) = state.queue_by_id(queue.id) else { continue };
-            if access.check_queue(Right::Read, &known.name).is_ok() {
-                continue;
-            }
-            for consumer in queue.consumers.iter().filter(|one| one.connection == id) {
-                self.stage(
-                    queue.id,
-                    crate::shard::command::Command::Revoke {
-                        queue: queue.id,
-                        consumer: consumer.id,
-                    },
-                );
-            }
-        }
-        self.hand_on();
+    /// Logins of internal users do not expire, so any secret is accepted, as in RabbitMQ. The user
+    /// must still have access to the vhost.
+    pub(super) fn update_secret(&self) -> Result<(), Error> {
+        self.place()?.access.check_not_revoked().map_err(|refusal| Error::not_allowed(refusal.text))
     }
 
     /// What has to go with the connection: its exclusive queues, if it has any.
@@ -128,6 +126,8 @@ impl Gateway {
 
     /// The client has closed the connection: what is exclusive to it goes before it hears so.
     pub(super) async fn closing(&mut self) {
+        // Released before close-ok, so that a client at its limit can reconnect at once.
+        self.connection_permits.clear();
         if let Some(command) = self.last_wish()
             && let Err(error) = self.change(command).await
         {
@@ -141,9 +141,4 @@ impl Gateway {
             self.node.topology.order(command);
         }
     }
-}
-
-/// Whether a peer is this machine; IPv4 addresses may come mapped into IPv6.
-pub(crate) fn is_loopback(ip: std::net::IpAddr) -> bool {
-    ip.to_canonical().is_loopback()
 }

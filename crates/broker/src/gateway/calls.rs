@@ -24,10 +24,12 @@ impl Gateway {
 
     async fn perform(&mut self, request: Request) -> Result<Reply, Error> {
         match request {
-            Request::Authenticate { mechanism, .. } => self.authenticate(mechanism),
-            Request::Open { vhost } => self.open(&vhost).map(|()| Reply::Done),
-            Request::UpdateSecret { .. } => self.update_secret().await.map(|()| Reply::Done),
-            Request::ChannelOpen { .. } => self.channel_open().map(|()| Reply::Done),
+            Request::Authenticate { mechanism, client_properties } => {
+                self.authenticate(mechanism, client_properties).await
+            }
+            Request::Open { vhost } => self.open(&vhost).await.map(|()| Reply::Done),
+            Request::UpdateSecret { .. } => self.update_secret().map(|()| Reply::Done),
+            Request::ChannelOpen { .. } => self.channel_open().await.map(|()| Reply::Done),
             Request::ExchangeDeclare(declare) => {
                 self.exchange_declare(declare).await.map(|()| Reply::Done)
             }
@@ -191,6 +193,9 @@ impl Gateway {
 
     /// A requester: no queue, one for each channel.
     fn consume_replies(&mut self, consume: &Consume) -> Result<Reply, Error> {
+        let access = &self.place()?.access;
+        access.check_not_revoked().map_err(error)?;
+        let vhost = access.vhost_incarnation;
         if !consume.no_ack {
             return Err(Error { code: 406, text: "reply consumer cannot acknowledge".into() });
         }
@@ -199,7 +204,8 @@ impl Gateway {
         }
         let consumer = self.node.next_consumer();
         let cluster = &self.node.cluster;
-        let name = cluster.reply_to.open(cluster.me.node, &self.origin, consume.channel, consumer);
+        let name =
+            cluster.reply_to.open(cluster.me.node, vhost, &self.origin, consume.channel, consumer);
         self.replies.insert(consume.channel, (consumer, name));
         Ok(Reply::Consuming { consumer, queue: reply_to::QUEUE })
     }

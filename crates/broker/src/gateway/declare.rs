@@ -214,7 +214,9 @@ impl Gateway {
     /// The pseudo-queue exists while somebody waits for replies under its name.
     async fn declare_reply_to(&mut self, declare: &QueueDeclare) -> Result<Reply, Error> {
         let name = &declare.queue;
-        let open = name == reply_to::NAME || self.node.cluster.awaits_reply(name).await;
+        self.place()?.access.check_not_revoked().map_err(error)?;
+        let open = name == reply_to::NAME
+            || (self.may_reply_to(name) && self.node.cluster.awaits_reply(name).await);
         if open {
             let queue = declare.queue.clone();
             return Ok(Reply::QueueDeclared { queue, messages: 0, consumers: 1 });

@@ -233,10 +233,16 @@ impl Gateway {
         Ok(message.with_properties(&rewritten.encode()))
     }
 
+    /// Whether a reply address belongs to the vhost of this connection.
+    pub(super) fn may_reply_to(&self, address: &str) -> bool {
+        let vhost = reply_to::vhost_of(address);
+        self.place.as_ref().is_some_and(|place| vhost == Some(place.access.vhost_incarnation))
+    }
+
     /// A reply on its way to a requester.
     fn reply(&mut self, publish: &Publish, audience: &mut Audience) {
         let message = copies::hide(publish.message.clone());
-        let taken = self.node.cluster.reply(&message);
+        let taken = self.may_reply_to(message.routing_key()) && self.node.cluster.reply(&message);
         if !taken && publish.mandatory {
             self.give_back(publish);
         }

@@ -98,7 +98,7 @@ async fn statuses(node: &Node) -> Vec<(Arc<Record>, ConnectionStatus)> {
         .connections
         .all()
         .into_iter()
-        .filter(|record| record.login().vhost.is_some())
+        .filter(|record| record.login().access.is_some())
         .filter_map(|record| {
             let answer = record.origin.outlet.mailbox()?.ask_status();
             Some((record, answer))
@@ -233,6 +233,10 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
             // The two are not read at the same moment.
             succeeded: counters.auth_attempts.saturating_sub(counters.auth_failures),
             failed: counters.auth_failures,
+        },
+        http_auth: AuthCounters {
+            succeeded: counters.http_auth_attempts.saturating_sub(counters.http_auth_failures),
+            failed: counters.http_auth_failures,
         },
         sizes: MessageSizes { buckets: node.sizes.get(), sum: counters.published_bytes },
         publishers: node.publishers.load(Ordering::Relaxed),

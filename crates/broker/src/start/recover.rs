@@ -189,7 +189,7 @@ impl Found {
         let dormant =
             Dormant::new(GROUP.stream(), together::recovered(&opened)?).map_err(failed)?;
         let router = Arc::new(Router::new(State::new()));
-        let (place, _gone) = opened.place(None);
+        let place = opened.place(None);
         let topology = Topology::new(opened.parts(&router, place), State::new(), 0, 0);
         let log: &dyn Log = &*opened.journal;
         dormant

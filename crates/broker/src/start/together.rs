@@ -50,7 +50,7 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
     }
     let router = Arc::new(Router::new(State::new()));
     let proposer = Arc::new(Proposer::new(opened.me));
-    let (place, gone) = opened.place(Some(Arc::clone(&proposer)));
+    let place = opened.place(Some(Arc::clone(&proposer)));
     let topology = Arc::new(Topology::new(opened.parts(&router, place), State::new(), 0, 0));
     let road = Road::default();
     let changed = Arc::new(Notify::new());
@@ -137,7 +137,7 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
         }
     }
     tasks.push(vital::spawn("the node's steward", &opened.failed_sender, steward.run()));
-    Ok(Ready { router, topology, cluster, number, gone, tasks })
+    Ok(Ready { router, topology, cluster, number, tasks })
 }
 
 /// What the journal has of the metadata group.

@@ -146,7 +146,7 @@ impl<N: Node> Api<N> {
         let query = Query::parse(parts.uri.query().unwrap_or_default());
         if let Resource::Login = resource {
             let bytes = Upload::read(body, LOGIN_MAX, None).await?.bytes;
-            return Ok(self.login(&bytes, peer)?.into_response());
+            return Ok(self.login(&bytes, peer).await?.into_response());
         }
         if let Some(stalled) = super::health::stalled(&self.clients, &resource).await {
             return Ok(stalled.into_response());
@@ -154,7 +154,7 @@ impl<N: Node> Api<N> {
         if resource.is_open() {
             return Ok(super::health::open(self.node.as_ref(), &resource)?.into_response());
         }
-        let user = self.authenticate(&parts.headers, peer)?;
+        let user = self.authenticate(&parts.headers, peer).await?;
         if let Some(permit) = parts.extensions.get::<Permit>() {
             permit.authenticated();
         }
@@ -172,44 +172,51 @@ impl<N: Node> Api<N> {
             body: Body::default(),
         };
         let _memory = call.read_body(&resource, &method, body).await?;
+        // The body can take minutes to arrive; the user may have lost rights meanwhile.
+        call.state = self.node.state();
+        let user = call.state.current_user(&call.user).filter(|user| user.is_management()).cloned();
+        call.user = user.ok_or_else(|| Failure::not_authenticated("Not_Authorized"))?;
         let answer = super::dispatch::dispatch(&call, &resource, &method).await?;
         Ok(answer.into_response())
     }
 
-    fn authenticate(&self, headers: &HeaderMap, peer: Option<IpAddr>) -> Outcome<Arc<User>> {
+    async fn authenticate(&self, headers: &HeaderMap, peer: Option<IpAddr>) -> Outcome<Arc<User>> {
         let Some(credentials) = Credentials::of(headers) else {
             return Err(Failure::not_authenticated("Not_Authorized"));
         };
-        self.check(&credentials, peer)
+        self.check(&credentials, peer).await
     }
 
     /// Who it is, if he may use the API at all.
-    fn check(&self, credentials: &Credentials, peer: Option<IpAddr>) -> Outcome<Arc<User>> {
-        let user = self.node.authenticate(&credentials.user, &credentials.password, peer).map_err(
-            |refusal| match refusal {
-                LoginRefusal::LoopbackOnly => {
-                    Failure::not_authorised("User can only log in via localhost")
-                }
-                LoginRefusal::UnknownUser | LoginRefusal::WrongPassword => {
-                    Failure::not_authenticated("Not_Authorized")
-                }
-            },
-        )?;
+    async fn check(&self, credentials: &Credentials, peer: Option<IpAddr>) -> Outcome<Arc<User>> {
+        let user =
+            self.node.authenticate(&credentials.user, &credentials.password, peer).await.map_err(
+                |refusal| match refusal {
+                    LoginRefusal::LoopbackOnly => {
+                        Failure::not_authorised("User can only log in via localhost")
+                    }
+                    LoginRefusal::UnknownUser | LoginRefusal::WrongPassword => {
+                        Failure::not_authenticated("Not_Authorized")
+                    }
+                },
+            )?;
         if !user.is_management() {
+            let peer = peer.map(tracing::field::display);
+            tracing::warn!(peer, user = &*user.name, "HTTP access refused: no management tag");
             return Err(Failure::not_authorised("Not management user"));
         }
         Ok(user)
     }
 
     /// `POST /login` with a form, for pages.
-    fn login(&self, body: &[u8], peer: Option<IpAddr>) -> Outcome<Answer> {
+    async fn login(&self, body: &[u8], peer: Option<IpAddr>) -> Outcome<Answer> {
         let form = Query::parse(&String::from_utf8_lossy(body));
         let (Some(user), Some(password)) = (form.get("username"), form.get("password")) else {
             return Err(Failure::bad_request("username and password are required"));
         };
         let credentials =
             Credentials { user: user.to_owned(), password: password.as_bytes().to_vec() };
-        self.check(&credentials, peer)?;
+        self.check(&credentials, peer).await?;
         Ok(Answer::Json(serde_json::Value::from("ok")))
     }
 }

@@ -136,13 +136,17 @@ pub(super) fn auth_attempts<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<
     if call.node.stats().name != name {
         return Err(Failure::not_found());
     }
-    let auth = call.node.counters().auth;
-    Ok(Answer::Json(json!([{
-        "protocol": "amqp091",
-        "auth_attempts": auth.succeeded + auth.failed,
-        "auth_attempts_failed": auth.failed,
-        "auth_attempts_succeeded": auth.succeeded,
-    }])))
+    let counters = call.node.counters();
+    let rows =
+        [("amqp091", counters.auth), ("http", counters.http_auth)].map(|(protocol, auth)| {
+            json!({
+                "protocol": protocol,
+                "auth_attempts": auth.succeeded + auth.failed,
+                "auth_attempts_failed": auth.failed,
+                "auth_attempts_succeeded": auth.succeeded,
+            })
+        });
+    Ok(Answer::Json(json!(rows)))
 }
 
 /// A node that is asked about.

@@ -399,14 +399,22 @@ pub fn churn(families: &mut Families, counters: &GlobalCounters) {
 
 /// Logins.
 pub fn auth(families: &mut Families, counters: &GlobalCounters) {
-    let auth = &counters.auth;
+    let auth = [counters.auth, counters.http_auth];
     let totals = [
-        ("", "Total number of authorization attempts", auth.succeeded + auth.failed),
-        ("_succeeded", "Total number of successful authentication attempts", auth.succeeded),
-        ("_failed", "Total number of failed authentication attempts", auth.failed),
+        ("", "Total number of authorization attempts", auth.map(|a| a.succeeded + a.failed)),
+        (
+            "_succeeded",
+            "Total number of successful authentication attempts",
+            auth.map(|a| a.succeeded),
+        ),
+        ("_failed", "Total number of failed authentication attempts", auth.map(|a| a.failed)),
     ];
-    for (name, help, value) in totals {
+    for (name, help, [amqp, http]) in totals {
         let name = format!("rabbitmq_auth_attempts{name}_total");
-        families.counters(&name, help, [(vec![PROTOCOL], value)]);
+        families.counters(
+            &name,
+            help,
+            [(vec![PROTOCOL], amqp), (vec![("protocol", "http")], http)],
+        );
     }
 }

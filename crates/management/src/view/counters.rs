@@ -154,7 +154,7 @@ pub struct DeadLetterCounters {
     pub rejected: u64,
 }
 
-/// Attempts to log in, over any protocol.
+/// Attempts to log in, over one protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AuthCounters {
     /// Right credentials.
@@ -190,8 +190,10 @@ pub struct GlobalCounters {
     pub dead_lettered: DeadLetterCounters,
     /// Comings and goings.
     pub churn: ChurnCounters,
-    /// Logins.
+    /// AMQP logins.
     pub auth: AuthCounters,
+    /// HTTP requests that carried credentials.
+    pub http_auth: AuthCounters,
     /// Sizes of published bodies.
     pub sizes: MessageSizes,
     /// Channels that have published, now.

@@ -413,7 +413,7 @@ impl Node for Fake {
         Ok(self.apply(command)?.created)
     }
 
-    fn authenticate(
+    async fn authenticate(
         &self,
         user: &str,
         password: &[u8],

@@ -98,6 +98,7 @@ fn command() -> impl Strategy<Value = Command> {
                     read,
                 }),
                 10 => Command::PutUser(User {
+                    incarnation: 0,
                     name,
                     password_hash: text,
                     hashing_algorithm: HashingAlgorithm::Md5,

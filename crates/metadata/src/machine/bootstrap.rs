@@ -33,7 +33,7 @@ impl State {
         }
         if let Some(id) = cluster_id {
             let parameter = GlobalParameter { name: CLUSTER_ID.into(), value: id.into() };
-            next.put_global_parameter(parameter, out)?;
+            next.put_global_parameter(parameter, out);
         }
         *self = next;
         Ok(())

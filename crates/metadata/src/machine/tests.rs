@@ -453,7 +453,7 @@ fn deleting_a_vhost() {
     assert_eq!(refusal.kind, Kind::Protected);
     state.apply(Command::PutVhost(Vhost::named("v"))).unwrap();
     let outcome = state.apply(delete()).unwrap();
-    assert_eq!(outcome.vhost_deleted.as_deref(), Some("v"));
+    assert!(outcome.access_changed);
     assert_eq!((outcome.queues_deleted.len(), outcome.exchanges_deleted.len()), (2, 7));
     assert!(state.routes().vhost("v").is_none() && state.all_queues().next().is_none());
     assert_eq!(state.exclusive_queues(ConnectionId(1)).count(), 0);
@@ -472,7 +472,7 @@ fn deleting_a_user() {
     state.apply(Command::PutUserLimit { user: user.clone(), limit, value: 3 }).unwrap();
     assert_eq!(state.user_limit("u", limit), Some(3));
     let outcome = state.apply(Command::DeleteUser { name: user.clone() }).unwrap();
-    assert_eq!(outcome.user_changed, Some(user.clone()));
+    assert!(outcome.access_changed);
     assert!(state.permission("/", "u").is_none());
     assert_eq!(state.user_limits("u").count(), 0);
     assert_eq!(state.refused(Command::DeleteUser { name: user.clone() }).kind, Kind::NotFound);

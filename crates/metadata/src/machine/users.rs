@@ -23,7 +23,6 @@ impl State {
         user.incarnation = existing.unwrap_or_else(|| self.next_incarnation(out));
         let user = Arc::new(user);
         out.records.push(record::put(&Record::User(&user)));
-        out.user_changed = Some(Arc::clone(&user.name));
         out.created = self.users.insert(Arc::clone(&user.name), user).is_none();
         Ok(())
     }
@@ -44,7 +43,7 @@ impl State {
         }
         self.remove_user_limits(name, None, out);
         out.deleted = true;
-        out.user_changed = Some(Arc::clone(name));
+        out.access_changed = true;
         Ok(())
     }
 
@@ -57,6 +56,7 @@ impl State {
         let compiled = compile(permission)?;
         out.records.push(record::put(&Record::Permission(&compiled.permission)));
         out.created = self.insert_permission(compiled);
+        out.access_changed = true;
         Ok(())
     }
 
@@ -82,6 +82,7 @@ impl State {
     fn remove_permission(&mut self, vhost: &str, user: &str, out: &mut Outcome) {
         let Some(vhost) = self.vhost_mut(vhost) else { return };
         if let Some(compiled) = vhost.permissions.remove(user) {
+            out.access_changed = true;
             out.deleted = true;
             out.records.push(record::delete(&Record::Permission(&compiled.permission)));
         }

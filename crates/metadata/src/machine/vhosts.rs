@@ -75,7 +75,7 @@ impl State {
         record::all_of_vhost(&vhost, &mut |record| out.records.push(record::delete(&record)));
         out.deleted = true;
         out.routes_changed = true;
-        out.vhost_deleted = Some(Arc::clone(name));
+        out.access_changed = true;
         Ok(())
     }
 

@@ -53,7 +53,7 @@ pub(super) const LOCK: u8 = b'T';
 pub(super) const REGISTER: u8 = b'U';
 pub(super) const JOURNAL: u8 = b'V';
 pub(super) const FORGOTTEN: u8 = b'W';
-pub(super) const LAST_INCARNATION: u8 = b'Z';
+pub(super) const LAST_INCARNATION: u8 = b'Y';
 
 /// An object about to be written or deleted.
 #[derive(Debug, Clone, Copy)]

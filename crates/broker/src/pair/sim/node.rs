@@ -98,14 +98,8 @@ pub(super) fn topology(
     proposer: &Arc<Proposer>,
 ) -> (Arc<Topology>, Arc<Router>) {
     let router = Arc::new(Router::new(State::new()));
-    let (gone, _) = mpsc::unbounded_channel();
-    let place = Place {
-        me,
-        group_size: 3,
-        capacity: usize::MAX,
-        proposer: Some(Arc::clone(proposer)),
-        gone,
-    };
+    let place =
+        Place { me, group_size: 3, capacity: usize::MAX, proposer: Some(Arc::clone(proposer)) };
     let parts = Parts {
         router: Arc::clone(&router),
         journal: Arc::clone(idle),
