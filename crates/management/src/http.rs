@@ -2,6 +2,7 @@
 
 pub mod answer;
 pub mod body;
+pub(crate) mod browser;
 pub mod credentials;
 pub mod failure;
 pub mod list;

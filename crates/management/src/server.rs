@@ -213,7 +213,11 @@ pub fn router<N: Node>(api: Api<N>) -> Router {
             }
         }
     };
-    Router::new().route("/", get(page)).fallback(handler)
+    Router::new()
+        .route("/", get(page))
+        .route("/page.js", get(script))
+        .fallback(handler)
+        .layer(axum::middleware::from_fn(crate::http::browser::protect))
 }
 
 /// The paths of the metrics listener.
@@ -227,9 +231,11 @@ pub fn metrics_router<N: Node>(node: Arc<N>) -> Router {
 
 /// The page, which reads the API itself.
 async fn page() -> impl IntoResponse {
-    let policy = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; \
-                  connect-src 'self'";
-    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(include_str!("page.html")))
+    Html(include_str!("page.html"))
+}
+
+async fn script() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "text/javascript")], include_str!("page.js"))
 }
 
 async fn sample_for_ever<N: Node>(node: Arc<N>, rates: Arc<Board>) {

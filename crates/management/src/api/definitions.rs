@@ -4,7 +4,7 @@
 //! other properties stay as they are and are reported; so are bindings of what does not exist. What
 //! begins with `amq.` is the broker's own and is passed over: other brokers export some of it.
 
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::exchange::Exchange;
@@ -145,6 +145,18 @@ fn show_binding(binding: &Binding) -> Value {
 /// The definitions in a request: JSON, or a form with a part `file`.
 pub(super) fn body(headers: &HeaderMap, bytes: Vec<u8>) -> Outcome<Vec<u8>> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    // An HTML form can produce valid JSON under other content types.
+    let is_supported = |kind: &str| {
+        let kind = kind.to_ascii_lowercase();
+        kind.starts_with("application/json") || kind.starts_with("multipart/form-data")
+    };
+    if !kind.is_none_or(is_supported) {
+        return Err(Failure::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "unsupported_media_type",
+            "send definitions as application/json or multipart/form-data",
+        ));
+    }
     let boundary = kind
         .filter(|kind| kind.starts_with("multipart/form-data"))
         .and_then(|kind| kind.split_once("boundary="))

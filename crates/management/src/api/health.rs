@@ -66,7 +66,7 @@ pub(super) fn open<N: Node>(node: &N, resource: &Resource) -> Outcome<Answer> {
 /// `GET /health/checks/...` with credentials.
 pub(super) async fn check<N: Node>(call: &Call<'_, N>, path: &[String]) -> Outcome<Answer> {
     let stats = call.node.stats();
-    Ok(match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let answer = match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["alarms"] => {
             let others = call.node.other_nodes();
             alarms(&stats, &others, "There are alarms in effect in the cluster")
@@ -94,7 +94,23 @@ pub(super) async fn check<N: Node>(call: &Call<'_, N>, path: &[String]) -> Outco
             }
         }
         _ => return Err(Failure::not_found()),
-    })
+    };
+    Ok(redact(call, answer))
+}
+
+/// Removes the queues and journals that the user may not see from a failed check. The status stays:
+/// a restart script must not be told that a node is safe to stop when it is not.
+fn redact<N: Node>(call: &Call<'_, N>, mut answer: Answer) -> Answer {
+    let Answer::Status(_, details) = &mut answer else { return answer };
+    if let Some(Value::Array(queues)) = details.get_mut("queues") {
+        queues.retain(|queue| queue["virtual_host"].as_str().is_some_and(|vhost| call.sees(vhost)));
+    }
+    if let Some(Value::Array(journals)) = details.get_mut("journals")
+        && !call.user.is_monitor()
+    {
+        journals.clear();
+    }
+    answer
 }
 
 /// How many nodes run, this one included, and how many there are.
@@ -269,7 +285,7 @@ async fn leaderless<N: Node>(call: &Call<'_, N>, path: &[&str]) -> Outcome<Answe
         _ => return Err(Failure::not_found()),
     };
     if let Some(vhost) = vhost {
-        call.exists(vhost)?;
+        call.watchable(vhost)?;
     }
     let pattern = Matcher::pattern(pattern)
         .map_err(|error| Failure::bad_request(format!("invalid pattern: {error}")))?;

@@ -25,11 +25,13 @@ use crate::view::copy::{Amendment, JournalCopy, LeftJournal};
 
 /// `GET /journals`.
 pub(super) fn list<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
+    call.monitor()?;
     list::respond(call.state.journals().map(|journal| show(call, journal)), &call.query)
 }
 
 /// `GET /journals/NAME`.
 pub(super) fn get<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
+    call.monitor()?;
     Ok(list::one(show(call, find(call, name)?), &call.query))
 }
 

@@ -12,6 +12,7 @@ use crate::node::Node;
 
 /// `GET /reconciliation`: one object for each node that answers.
 pub(super) async fn status<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
+    call.monitor()?;
     let reports = call.node.reconciliation().await;
     let reports = reports.iter().map(|report| json!(report));
     list::respond(reports, &call.query)

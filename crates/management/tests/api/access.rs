@@ -43,6 +43,50 @@ async fn users_without_a_tag_are_refused() {
 }
 
 #[tokio::test]
+async fn journals_and_reconciliation_need_the_monitoring_tag() {
+    let user = asker().user("management", "management", true).await;
+    for path in ["journals", "journals/any", "reconciliation"] {
+        assert_eq!(user.get(path).await.refusal(), (401, "Not monitor user"), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn cross_origin_changes_are_refused() {
+    let asker = asker();
+    for (header, status) in [
+        (("origin", "http://other.example"), 403),
+        (("origin", "http://broker:8080"), 403),
+        (("origin", "null"), 403),
+        (("sec-fetch-site", "cross-site"), 403),
+        (("sec-fetch-site", "same-site"), 403),
+        (("content-type", "text/plain"), 415),
+        (("origin", "http://broker:15672"), 204),
+        (("sec-fetch-site", "same-origin"), 204),
+        (("content-type", "application/json; charset=utf-8"), 204),
+    ] {
+        let headers = [("host", "broker:15672"), header];
+        let got = asker.send("POST", "definitions", &headers, "{}".into()).await;
+        assert_eq!(got.status, status, "{header:?}");
+        assert_eq!(got.headers["x-content-type-options"], "nosniff");
+        let policy = got.headers["content-security-policy"].to_str().unwrap();
+        assert!(policy.contains("frame-ancestors 'none'"));
+    }
+    let curl = [("content-type", "application/x-www-form-urlencoded")];
+    assert_eq!(asker.send("PUT", "vhosts/v", &curl, "{}".into()).await.status, 201);
+}
+
+#[tokio::test]
+async fn a_user_deleted_while_sending_a_body_is_refused() {
+    let asker = asker();
+    let doomed = asker.user("doomed", "administrator", false).await;
+    let body = axum::body::Body::from_stream(futures_util::stream::once(async move {
+        assert_eq!(asker.delete("users/doomed").await.status, 204);
+        Ok::<_, std::io::Error>("{}")
+    }));
+    assert_eq!(doomed.send_body("PUT", "vhosts/v", &[], body).await.status, 401);
+}
+
+#[tokio::test]
 async fn tags_decide_what_is_seen() {
     let asker = asker();
     asker.put("vhosts/other", json!({})).await;

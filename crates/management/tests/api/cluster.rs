@@ -253,6 +253,17 @@ async fn health_checks_look_at_quorum_queues() {
 }
 
 #[tokio::test]
+async fn failed_health_checks_name_only_visible_queues() {
+    let (asker, _) = cluster();
+    asker.node.add_silent(THIRD, "leveret@third");
+    for (name, in_vhost) in [("member", true), ("stranger", false)] {
+        let user = asker.user(name, "management", in_vhost).await;
+        let got = user.get("health/checks/node-is-quorum-critical").await;
+        assert_eq!((got.status, got.text.contains("queue 'q'")), (503, in_vhost));
+    }
+}
+
+#[tokio::test]
 async fn a_node_without_a_vote_does_not_count_for_the_topology() {
     let asker = asker();
     let critical = "health/checks/node-is-quorum-critical";
