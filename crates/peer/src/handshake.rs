@@ -339,7 +339,8 @@ impl Acceptor {
                 hello.filter(|_| body.is_empty()).ok_or(HandshakeError::Malformed("hello"))?;
             let mine = &self.talk.party.cluster;
             if cluster != &**mine {
-                let detail = format!("dialled as {cluster:?}, this one is {mine:?}");
+                // The dialler has not authenticated yet, so it is not told the right name.
+                let detail = format!("dialled as {cluster:?}; compare cluster.name on both nodes");
                 self.talk.greet(out);
                 return refuse(out, Refusal::new(Reason::OtherCluster, detail));
             }

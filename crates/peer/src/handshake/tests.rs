@@ -243,6 +243,17 @@ fn the_wrong_ones_are_told_why() {
 }
 
 #[test]
+fn the_cluster_name_is_not_revealed_before_authentication() {
+    let stranger = Party { cluster: "guess".into(), ..party("one", "wrong") };
+    let node = Party { cluster: "production".into(), ..party("two", "s") };
+    let (mut hello, mut answer) = (BytesMut::new(), BytesMut::new());
+    Dialler::new(stranger, None, 1, [1; NONCE], &mut hello);
+    Acceptor::new(node, [2; NONCE]).read(&mut hello, &mut answer).unwrap_err();
+    let answer = String::from_utf8_lossy(&answer);
+    assert!(answer.contains("guess") && !answer.contains("production"), "{answer}");
+}
+
+#[test]
 fn another_version_is_refused_in_words() {
     let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
     pair.to_acceptor[9] = 1;
