@@ -6,6 +6,7 @@ use broker::cli::{
     Cli, Command, ConfigCommand, Sources, check_config, recover_metadata, refuse, reincarnate,
 };
 use clap::Parser;
+use rustix::fs::Mode;
 use tikv_jemallocator::Jemalloc;
 
 /// After a backlog of a gigabyte the system's allocator kept a gigabyte; this one gives it back.
@@ -13,6 +14,8 @@ use tikv_jemallocator::Jemalloc;
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 fn main() -> ExitCode {
+    // Files hold messages and password hashes. The umask also covers those that RocksDB creates.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let cli = Cli::parse();
     match cli.command {
         None => run(&cli.sources),

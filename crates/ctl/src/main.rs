@@ -5,8 +5,11 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use ctl::cli::Arguments;
 use ctl::exit::Exit;
+use rustix::fs::Mode;
 
 fn main() -> ExitCode {
+    // Offline commands write into data directories, and exports contain password hashes.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
