@@ -3,6 +3,7 @@
 
 mod bench;
 mod replicated_topology;
+mod revocation;
 
 use std::sync::Arc;
 use std::time::Duration;

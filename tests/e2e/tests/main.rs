@@ -10,6 +10,7 @@
     reason = "a case that panics has failed, and its numbers are small"
 )]
 
+mod access_control;
 mod bad_input;
 mod classic_queues;
 mod confirms;

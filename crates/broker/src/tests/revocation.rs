@@ -1,0 +1,55 @@
+//! Deleted users and vhosts on a node that catches up by snapshot.
+
+use std::time::Duration;
+
+use amqp::broker::Broker;
+use amqp::request::{Error, Event, Reply, Request};
+use metadata::command::Command;
+use metadata::objects::user::User;
+use metadata::objects::vhost::Vhost;
+
+use super::bench::{Bench, queue};
+
+/// Connects `guest` to one node, changes another, and installs its snapshot on the first.
+async fn check_closed_by_snapshot(delete: Command, recreate: bool, reason: &str) {
+    let (leader, follower) = (Bench::start(), Bench::start());
+    let mut client = follower.client().await;
+    let topology = &leader.started.node.topology;
+    let before = topology.state();
+    topology.submit(delete).await.unwrap();
+    if recreate {
+        for command in [
+            Command::PutUser(User::clone(before.user("guest").unwrap())),
+            Command::PutVhost(Vhost::clone(before.vhost("/").unwrap())),
+            Command::PutPermission(before.permission("/", "guest").unwrap().clone()),
+        ] {
+            topology.submit(command).await.unwrap();
+        }
+    }
+    let node = &follower.started.node;
+    node.topology.install(100, topology.checkpoint()).unwrap();
+
+    let reply = client.gateway.call(Request::QueueDeclare(queue("q"))).await;
+    let code = if node.router.state().vhost("/").is_some() { 403 } else { 404 };
+    assert!(matches!(&reply, Reply::Refused(error) if error.code == code), "{reply:?}");
+    let mailbox = node.connections.all()[0].origin.outlet.mailbox().unwrap().clone();
+    let events = tokio::time::timeout(Duration::from_secs(30), mailbox.next()).await.unwrap();
+    let expected = Error::new(320, reason);
+    assert!(matches!(events.last(), Some(Event::Close(error)) if *error == expected), "{events:?}");
+}
+
+#[tokio::test]
+async fn a_snapshot_closes_connections_of_a_deleted_or_recreated_user() {
+    for recreate in [false, true] {
+        let delete = Command::DeleteUser { name: "guest".into() };
+        check_closed_by_snapshot(delete, recreate, "user 'guest' is deleted").await;
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_closes_connections_to_a_deleted_or_recreated_vhost() {
+    for recreate in [false, true] {
+        let delete = Command::DeleteVhost { name: "/".into() };
+        check_closed_by_snapshot(delete, recreate, "vhost '/' is deleted").await;
+    }
+}

@@ -1,0 +1,223 @@
+//! Revocation, first boot, cluster-wide limits, the audit log and file modes.
+
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+
+use e2e::client::basic::NO_ACK;
+use e2e::client::connect::Options;
+use e2e::client::topology::{AUTO_DELETE, DURABLE, PASSIVE};
+use e2e::client::{Client, Outcome};
+use e2e::content::Properties;
+use e2e::http::Api;
+use e2e::wait::{until, until_some};
+use e2e::{cluster, node, table};
+use serde_json::{Value, json};
+
+const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+
+fn put(api: &Api, path: &str, body: &Value) {
+    let answer = api.put(path, body);
+    assert!(answer.status < 300, "{path}: {}", answer.text());
+}
+
+/// Creates or updates the user `tenant`, who may read the queues that match `read`.
+fn grant(api: &Api, read: &str) {
+    put(api, "users/tenant", &json!({"password": "s3cret", "tags": "administrator"}));
+    put(api, "permissions/%2F/tenant", &json!({"configure": ".*", "write": ".*", "read": read}));
+}
+
+fn tenant(address: SocketAddr) -> Outcome<Client> {
+    let mut client = Options::new(address).login("tenant", "s3cret").connect()?;
+    client.open(1)?;
+    Ok(client)
+}
+
+#[track_caller]
+fn code<T: Debug>(outcome: Outcome<T>) -> u16 {
+    outcome.unwrap_err().reply().unwrap().0
+}
+
+#[test]
+fn cleared_permissions_apply_to_open_channels_and_transactions() {
+    let node = node::Setup::new().start();
+    let api = Api::new(node.http);
+    grant(&api, ".*");
+    let mut client = tenant(node.amqp).unwrap();
+    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.put(1, "q", "caches the route").unwrap();
+    client.open(2).unwrap();
+    client.tx_select(2).unwrap();
+    client.put(2, "q", "uncommitted").unwrap();
+    client.open(3).unwrap();
+    client.consume_with(3, REPLY_TO, "replies", NO_ACK, &table! {}).unwrap();
+
+    assert_eq!(api.delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(client.await_failure(3).reply().unwrap().0, 403);
+    client.put(1, "q", "refused").unwrap();
+    assert_eq!(code(client.sync(1)), 403);
+    assert_eq!(code(client.tx_commit(2)), 403);
+    client.open(4).unwrap();
+    assert_eq!(code(client.delete_queue(4, "q")), 403);
+
+    grant(&api, ".*");
+    client.open(5).unwrap();
+    assert_eq!(client.depth(5, "q").unwrap().messages, 1);
+}
+
+#[test]
+fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
+    let cluster = cluster::Setup::new().start();
+    let api = cluster.api(0);
+    grant(&api, ".*");
+    put(&api, "journals/pair", &json!({"node": cluster::name(0), "backup": cluster::name(2)}));
+    let queues = [
+        ("local", 1, DURABLE, table! {}),
+        ("paired", 0, DURABLE, table! { "x-journal" => "pair" }),
+        ("quorum", 0, DURABLE, cluster::quorum()),
+        ("remote", 0, DURABLE | AUTO_DELETE, table! {}),
+        ("allowed", 0, DURABLE, table! {}),
+    ];
+    let mut client = tenant(cluster.amqp(1)).unwrap();
+    for (name, home, flags, arguments) in &queues {
+        cluster.channel(*home).queue(1, name, *flags, arguments).unwrap();
+        cluster.await_served(1, name);
+        client.consume(1, name, name).unwrap();
+    }
+
+    grant(&api, "^allowed$");
+    let mut cancelled = [(); 4].map(|()| client.await_cancel(1).unwrap());
+    cancelled.sort();
+    assert_eq!(cancelled, ["local", "paired", "quorum", "remote"]);
+    until("the auto-delete queue is gone", || api.get("queues/%2F/remote").status == 404);
+    for name in ["local", "paired", "quorum", "allowed"] {
+        assert_eq!(client.depth(1, name).unwrap().consumers, u32::from(name == "allowed"));
+    }
+    assert_eq!(api.delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(client.await_cancel(1).unwrap(), "allowed");
+    assert_eq!(api.delete("users/tenant").status, 204);
+    assert_eq!(client.await_end().reply().unwrap().0, 320);
+}
+
+fn check_first_boot_is_not_repeated(nodes: &mut [node::Node]) {
+    let api = Api::new(nodes[0].http);
+    grant(&api, ".*");
+    let api = api.login("tenant", "s3cret");
+    assert_eq!(api.delete("users/guest").status, 204);
+    assert_eq!(api.delete("vhosts/%2F").status, 204);
+    nodes.iter_mut().for_each(node::Node::kill);
+    nodes.iter_mut().for_each(node::Node::run);
+    until("the node serves without a vhost", || {
+        let ready = api.request("GET", "/api/health/checks/ready-to-serve-clients", None);
+        ready.is_ok_and(|answer| answer.status == 200)
+    });
+    until("changes are accepted", || api.put("vhosts/new", &json!({})).status < 300);
+    assert_eq!((api.get("users/guest").status, api.get("vhosts/%2F").status), (404, 404));
+}
+
+#[test]
+fn a_node_without_vhosts_does_not_recreate_the_default_user() {
+    check_first_boot_is_not_repeated(&mut [node::Setup::new().start()]);
+}
+
+#[test]
+fn a_cluster_without_vhosts_does_not_recreate_the_default_user() {
+    check_first_boot_is_not_repeated(&mut cluster::Setup::new().start().nodes);
+}
+
+#[test]
+fn connection_and_channel_limits_count_across_the_cluster() {
+    let mut cluster = cluster::Setup::new().start();
+    let api = cluster.api(0);
+    grant(&api, ".*");
+    let limits = [
+        "user-limits/tenant/max-connections",
+        "user-limits/tenant/max-channels",
+        "vhost-limits/%2F/max-connections",
+    ];
+    for limit in limits {
+        put(&api, limit, &json!({"value": 1}));
+        // An orderly close frees the slot for the next node at once.
+        for node in 0..3 {
+            let client = tenant(cluster.amqp(node)).unwrap();
+            assert_eq!(code(tenant(cluster.amqp((node + 1) % 3))), 530, "{limit}");
+            client.close().unwrap();
+        }
+        assert_eq!(api.delete(limit).status, 204);
+    }
+    let _older_than_the_limit = tenant(cluster.amqp(2)).unwrap();
+    put(&api, limits[0], &json!({"value": 1}));
+    assert_eq!(code(tenant(cluster.amqp(0))), 530);
+    cluster.kill(2);
+    until_some("the slot of the dead node is free", || tenant(cluster.amqp(0)).ok());
+}
+
+#[test]
+fn direct_replies_do_not_cross_vhosts() {
+    let cluster = cluster::Setup::new().start();
+    put(&cluster.api(0), "vhosts/other", &json!({}));
+    let mut requester = cluster.channel(0);
+    requester.queue(1, "q", DURABLE, &table! {}).unwrap();
+    requester.consume_with(1, REPLY_TO, "replies", NO_ACK, &table! {}).unwrap();
+    let request = Properties { reply_to: Some(REPLY_TO.into()), ..Properties::default() };
+    requester.publish(1, "", "q", &request, "request").unwrap();
+    let address = requester.get_soon(1, "q").properties.reply_to.unwrap();
+    for node in [0, 1] {
+        for vhost in ["other", "/"] {
+            let mut server = Options::new(cluster.amqp(node)).vhost(vhost).connect().unwrap();
+            server.open(1).unwrap();
+            server.put(1, &address, vhost).unwrap();
+            assert_eq!(server.queue(1, &address, PASSIVE, &table! {}).is_ok(), vhost == "/");
+        }
+        assert_eq!(requester.delivery(1).unwrap().text(), "/");
+    }
+}
+
+#[test]
+fn changes_failed_logins_and_channel_errors_are_logged() {
+    let node = node::Setup::new().set("log.level", "info").start();
+    let api = Api::new(node.http);
+    grant(&api, ".*");
+    let definitions = json!({"vhosts": [{"name": "imported"}]});
+    assert_eq!(api.login("tenant", "s3cret").post("definitions", &definitions).status, 204);
+    assert_eq!(api.login("intruder", "s3cret").get("whoami").status, 401);
+    assert_eq!(code(Options::new(node.amqp).login("intruder", "s3cret").connect()), 403);
+    assert_eq!(code(tenant(node.amqp).unwrap().depth(1, "misspelt")), 404);
+
+    let log = node.log();
+    for parts in [
+        [r#"create user "tenant""#, "administrator", r#"by="guest""#],
+        [r#"set permissions of user "tenant""#, "applied", r#"by="guest""#],
+        [r#"create vhost "imported""#, "applied", r#"by="tenant""#],
+        ["login refused", "intruder", r#"protocol="http""#],
+        ["login refused", "intruder", r#"protocol="amqp""#],
+        ["misspelt", "queue.declare", r#"user="tenant""#],
+    ] {
+        let found = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
+        assert!(found, "{parts:?} in {log}");
+    }
+    let hash = &api.json("users/tenant")["password_hash"];
+    assert!(!log.contains("s3cret") && !log.contains(hash.as_str().unwrap()));
+    let metrics = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
+    for protocol in ["amqp091", "http"] {
+        let line = format!("rabbitmq_auth_attempts_failed_total{{protocol=\"{protocol}\"}} 1\n");
+        assert!(metrics.contains(&line), "{line}");
+    }
+}
+
+#[test]
+fn data_files_and_exports_are_private() {
+    let mut node = node::Setup::new().start();
+    let export = node.scratch().join("definitions.json");
+    let command = ["export_definitions", export.to_str().unwrap()];
+    assert_eq!(e2e::ctl::leveretctl(&Api::new(node.http), &command).code, 0);
+    node.stop();
+    let mut paths = vec![export, node.directory.clone()];
+    while let Some(path) = paths.pop() {
+        let mode = path.metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{} has mode {mode:o}", path.display());
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        }
+    }
+}
