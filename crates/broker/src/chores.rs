@@ -30,7 +30,7 @@ impl Node {
     }
 
     /// Deletes a queue, unless somebody uses it.
-    async fn delete_unused(&self, queue: QueueId, only: OnlyIf) {
+    pub(crate) async fn delete_unused(&self, queue: QueueId, only: OnlyIf) {
         let known = self.router.state().queue_by_id(queue).map(Arc::clone);
         let moves = known.as_ref().is_some_and(|known| known.journal.is_some());
         if let Some(known) = known {

@@ -6,13 +6,16 @@
 
 use std::sync::Arc;
 
-use amqp::request::{Error, Event};
+use amqp::mailbox::Mailbox;
+use amqp::request::{ChannelId, Error, Event};
+use futures_util::future::join_all;
 use metadata::access::{Access, Right};
+use model::id::{ConsumerId, QueueId};
 
 use crate::connections::Record;
 use crate::node::Node;
 use crate::reply_to;
-use crate::shard::command::{Batch, Command};
+use crate::shard::command::{Command, OnlyIf};
 
 /// Runs for the lifetime of the node.
 pub(crate) async fn run(node: Arc<Node>) {
@@ -48,6 +51,7 @@ async fn cancel_forbidden_consumers(node: Arc<Node>, record: Arc<Record>, mut ac
     // just before the change.
     let Ok(status) = mailbox.ask_status().await else { return };
     access.refresh(&node.router.state());
+    let mut cancellations = Vec::new();
     for channel in status.session.channels {
         for consumer in channel.consumers {
             let queue = consumer.queue;
@@ -62,9 +66,24 @@ async fn cancel_forbidden_consumers(node: Arc<Node>, record: Arc<Record>, mut ac
                     peer = %record.peer.remote, consumer = consumer.tag, reason = refusal.text,
                     "consumer cancelled after a permission change"
                 );
-                node.shards
-                    .post(queue, Batch::one(Command::Revoke { queue, consumer: consumer.id }));
+                cancellations.push(cancel(&node, mailbox, channel.number, queue, consumer.id));
             }
         }
+    }
+    join_all(cancellations).await;
+}
+
+/// Cancels a consumer the way its client would, so that deliveries in flight are not lost.
+async fn cancel(
+    node: &Node,
+    mailbox: &Mailbox,
+    channel: ChannelId,
+    queue: QueueId,
+    consumer: ConsumerId,
+) {
+    let auto_delete = node.ask(queue, |answer| Command::Cancel { queue, consumer, answer }).await;
+    mailbox.post_one(Event::ConsumerCancelled { channel, consumer });
+    if auto_delete == Some(true) {
+        node.delete_unused(queue, OnlyIf::UNUSED).await;
     }
 }

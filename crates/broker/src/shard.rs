@@ -45,7 +45,6 @@ use crate::shard::confirms::{Confirms, Owed};
 use crate::shard::desk::Desk;
 use crate::shard::profile::Profile;
 use crate::shard::slot::Slot;
-use crate::shard::slot::subscriptions::Ending;
 use crate::shard::view::ShardView;
 use crate::shard::visitors::Visitors;
 use crate::totals::Totals;
@@ -254,7 +253,6 @@ impl Shard {
             Command::Gone { consumer, .. } => queue.gone(desk, consumer),
             Command::Consume(consume) => queue.consume(desk, *consume),
             Command::Cancel { consumer, answer, .. } => queue.cancel(now, consumer, answer),
-            Command::Revoke { consumer, .. } => queue.revoke(desk, consumer),
             Command::Get { connection, no_ack, answer, .. } => {
                 queue.get(now, connection, no_ack, answer);
             }
@@ -360,13 +358,10 @@ impl Shard {
             Command::Cancel { queue, consumer, answer } => match self.slots.get_mut(&queue) {
                 Some(slot) => {
                     touch(&mut self.touched, slot);
-                    slot.cancel(&mut self.desk, consumer, Ending::Asked(answer));
+                    slot.cancel(&mut self.desk, consumer, answer);
                 }
                 None => command::answer(answer, false),
             },
-            Command::Revoke { queue, consumer } => {
-                self.with(queue, |slot, desk| slot.cancel(desk, consumer, Ending::Revoked));
-            }
             Command::Get { queue, connection, no_ack, answer } => {
                 match self.slots.get_mut(&queue) {
                     Some(slot) => {

@@ -195,13 +195,6 @@ impl ClusterQueue {
         self.client.order(now, Order::Cancel { consumer }, Asker::Cancel(consumer, answer));
     }
 
-    /// The broker ends a consumer of this node.
-    pub(crate) fn revoke(&mut self, desk: &mut Desk, consumer: ConsumerId) {
-        self.subscribed.remove(&consumer);
-        self.client.revoke(&mut desk.outboxes, consumer);
-        self.cast(desk.now, Order::Cancel { consumer });
-    }
-
     /// A connection of this node has ended without a word.
     pub(crate) fn connection_gone(&mut self, desk: &mut Desk, connection: ConnectionId) {
         self.subscribed.retain(|_, subscribed| subscribed.connection != connection);

@@ -61,8 +61,6 @@ pub(crate) enum Command {
     Consume(Box<Consume>),
     /// The end of one; answered by whether the queue has to be deleted now with its last consumer.
     Cancel { queue: QueueId, consumer: ConsumerId, answer: oneshot::Sender<bool> },
-    /// The end of one that its client has not asked for: it may no longer read the queue.
-    Revoke { queue: QueueId, consumer: ConsumerId },
     /// `basic.get`.
     Get { queue: QueueId, connection: ConnectionId, no_ack: bool, answer: oneshot::Sender<Got> },
     /// Removes ready messages.
@@ -148,7 +146,6 @@ impl Command {
             | Self::End { queue, .. }
             | Self::Gone { queue, .. }
             | Self::Cancel { queue, .. }
-            | Self::Revoke { queue, .. }
             | Self::Get { queue, .. }
             | Self::Purge { queue, .. }
             | Self::Delete { queue, .. }

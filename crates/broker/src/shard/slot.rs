@@ -41,7 +41,7 @@ use crate::shard::slot::dead_letters::DeadLetters;
 use crate::shard::slot::gaps::Gaps;
 use crate::shard::slot::outgoing::{Going, Outgoing};
 use crate::shard::slot::storage::stored_head;
-use crate::shard::slot::subscriptions::{Consumer, Ending};
+use crate::shard::slot::subscriptions::Consumer;
 use crate::shard::spilled::Spilled;
 use crate::shard::view::QueueView;
 use crate::totals::Counters;
@@ -374,7 +374,7 @@ impl Slot {
             for consumer in std::mem::take(&mut self.consumers) {
                 desk.consumers.fetch_sub(1, Ordering::Relaxed);
                 desk.outboxes.leave(consumer.outbox);
-                if let Some(Ending::Asked(answer)) = consumer.ending {
+                if let Some(answer) = consumer.ending {
                     command::answer(answer, false);
                 }
             }

@@ -20,17 +20,8 @@ pub(super) struct Consumer {
     pub(super) outbox: OutboxId,
     pub(super) view: ConsumerView,
     /// It was cancelled, and still gets what was assigned to it.
-    pub(super) ending: Option<Ending>,
-}
-
-/// Who has to hear that a consumer has got everything.
-#[derive(Debug)]
-pub(crate) enum Ending {
-    /// Its client, which asked for it: whether the queue must be deleted now, since its last
-    /// consumer went.
-    Asked(oneshot::Sender<bool>),
-    /// Its client, which did not.
-    Revoked,
+    /// The answer says whether the queue must be auto-deleted.
+    pub(super) ending: Option<oneshot::Sender<bool>>,
 }
 
 impl Slot {
@@ -92,11 +83,14 @@ impl Slot {
     /// A consumer is cancelled: it gets nothing more. What was assigned to it and has not left for
     /// its connection goes back, unless it settles on delivery: then it is delivered first, since
     /// for the queue it is gone.
-    pub(crate) fn cancel(&mut self, desk: &mut Desk, consumer: ConsumerId, ending: Ending) {
+    pub(crate) fn cancel(
+        &mut self,
+        desk: &mut Desk,
+        consumer: ConsumerId,
+        answer: oneshot::Sender<bool>,
+    ) {
         let Ok(at) = self.consumers.binary_search_by_key(&consumer, |one| one.id) else {
-            if let Ending::Asked(answer) = ending {
-                command::answer(answer, false);
-            }
+            command::answer(answer, false);
             return;
         };
         let mut unsent = Vec::new();
@@ -110,13 +104,11 @@ impl Slot {
                 }),
             );
         }
-        match (&self.consumers[at].ending, ending) {
-            (Some(Ending::Asked(_)), Ending::Asked(answer)) => command::answer(answer, false),
-            (Some(_), Ending::Revoked) => {}
-            (before, ending) => {
-                self.ending += usize::from(before.is_none());
-                self.consumers[at].ending = Some(ending);
-            }
+        if self.consumers[at].ending.is_some() {
+            command::answer(answer, false);
+        } else {
+            self.ending += 1;
+            self.consumers[at].ending = Some(answer);
         }
         self.apply(desk, QueueCommand::Cancel { consumer });
         if !unsent.is_empty() {
@@ -155,15 +147,9 @@ impl Slot {
             self.ending -= 1;
             let delete = self.ending == 0 && std::mem::take(&mut self.last_consumer_gone);
             let ending = self.consumers[at].ending.take();
-            let told = if let Some(Ending::Asked(answer)) = ending {
-                // What was gathered for the consumer before leaves before the answer.
-                desk.outboxes.flush();
-                answer.send(delete).is_ok()
-            } else {
-                let event = |channel| Event::ConsumerCancelled { channel, consumer };
-                self.tell(desk, consumer, event);
-                false
-            };
+            // What was gathered for the consumer before leaves before the answer.
+            desk.outboxes.flush();
+            let told = ending.is_some_and(|answer| answer.send(delete).is_ok());
             if delete && !told {
                 self.delete_without_consumers(desk);
             }
