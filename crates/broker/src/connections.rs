@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use amqp::mailbox::Mailbox;
 use amqp::request::{Error, Event};
@@ -26,6 +27,8 @@ pub(crate) struct Record {
     pub(crate) peer: Peer,
     pub(crate) origin: Arc<Origin>,
     pub(crate) connected_at_ms: u64,
+    /// Whether the broker has closed it, as opposed to the client.
+    pub(crate) force_closed: AtomicBool,
     login: Mutex<Login>,
 }
 
@@ -51,6 +54,7 @@ impl Record {
                 in_flight: InFlight::default(),
             }),
             connected_at_ms: 0,
+            force_closed: AtomicBool::new(false),
             login: Mutex::default(),
         }
     }
@@ -78,6 +82,7 @@ impl Record {
 
     /// Closes it with 320.
     pub(crate) fn close(&self, reason: &str) {
+        self.force_closed.store(true, Ordering::Relaxed);
         let error = Error { code: 320, text: reason.to_owned() };
         self.origin.outlet.post_one(Event::Close(error));
     }
@@ -112,6 +117,7 @@ impl Connections {
             peer,
             origin: Arc::new(origin(id)),
             connected_at_ms: shard::now().0,
+            force_closed: AtomicBool::new(false),
             login: Mutex::default(),
         });
         let mut open = self.open.lock();

@@ -36,6 +36,7 @@ use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
 use metadata::state::State;
 use model::id::{ConnectionId, ConsumerId, QueueId};
+use queue::command::Detach;
 use tokio::sync::oneshot;
 
 use crate::accounts::Permit;
@@ -63,13 +64,6 @@ pub(crate) struct Peer {
 struct Staged {
     bytes: usize,
     commands: Vec<Command>,
-}
-
-/// What channels that were closed since the last hand-over leave behind.
-#[derive(Debug, Default)]
-struct Ended {
-    consumers: Vec<(ConsumerId, QueueId)>,
-    unsettled: Vec<Unsettled>,
 }
 
 /// Who is logged in, and where.
@@ -108,7 +102,9 @@ pub(crate) struct Gateway {
     staged_bytes: usize,
     /// Routing work since the end of the last batch.
     routing_steps: usize,
-    ended: Ended,
+    /// What closed channels held and is not staged yet, so that the channels of a closing
+    /// connection reach each queue as one command.
+    detached: BTreeMap<QueueId, Detach>,
     /// For this connection itself: returns, confirms of what no queue takes.
     events: Vec<Event>,
     routes: RouteSet,
@@ -160,7 +156,7 @@ impl Gateway {
             staged,
             staged_bytes: 0,
             routing_steps: 0,
-            ended: Ended::default(),
+            detached: BTreeMap::new(),
             events: Vec::new(),
             routes: RouteSet::new(),
             last: LastRoute::default(),
@@ -209,6 +205,9 @@ impl Gateway {
 
     /// Requests that have no answer.
     fn accept(&mut self, request: Request) {
+        if !matches!(request, Request::ChannelClosed { .. }) {
+            self.stage_detached();
+        }
         match request {
             Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
             Request::Limit { consumer, queue } => {
@@ -218,7 +217,7 @@ impl Gateway {
                 self.stage(queue, Command::Grant { queue, consumer, count });
             }
             Request::ConsumerEnded { consumer, queue } => {
-                self.stage(queue, Command::Gone { queue, consumer });
+                self.detached.entry(queue).or_default().consumers.insert(consumer);
             }
             Request::ChannelClosed { channel, consumers, unsettled } => {
                 self.channel_closed(channel, consumers, unsettled);
@@ -227,12 +226,9 @@ impl Gateway {
         }
     }
 
-    fn settle(&mut self, unsettled: Vec<Unsettled>, outcome: Outcome) {
-        self.settle_as(unsettled, Settlement::Client(outcome));
-    }
-
     /// Splits a settlement by queues, keeping the order.
-    fn settle_as(&mut self, unsettled: Vec<Unsettled>, outcome: Settlement) {
+    fn settle(&mut self, unsettled: Vec<Unsettled>, outcome: Outcome) {
+        let outcome = Settlement::Client(outcome);
         let Some(first) = unsettled.first() else { return };
         let queue = first.queue;
         if unsettled.iter().all(|one| one.queue == queue) {
@@ -265,34 +261,34 @@ impl Gateway {
         if let Some((_, name)) = self.replies.remove(&channel) {
             self.node.cluster.reply_to.close(&name);
         }
-        let ends = |one: &Unsettled| {
-            one.consumer.is_some_and(|holder| consumers.iter().any(|(ended, _)| *ended == holder))
-        };
-        // What its consumers hold comes back with them; the rest was got, or its consumer was
-        // cancelled before.
-        self.ended.unsettled.extend(unsettled.into_iter().filter(|one| !ends(one)));
+        for Unsettled { queue, seq, consumer } in unsettled {
+            let detach = self.detached.entry(queue).or_default();
+            match consumer {
+                Some(consumer) => detach.consumers.insert(consumer),
+                None => detach.gets.insert(seq),
+            };
+        }
         for (consumer, queue) in consumers {
             if queue != reply_to::QUEUE {
-                self.stage(queue, Command::End { queue, consumer });
-                self.ended.consumers.push((consumer, queue));
+                self.detached.entry(queue).or_default().consumers.insert(consumer);
             }
         }
         self.channel_permits.pop();
     }
 
-    /// Lets go of what closed channels held. All their consumers have ended by then, so nothing
-    /// goes to another one that is about to end as well.
-    fn let_go(&mut self) {
-        let Ended { consumers, unsettled } = std::mem::take(&mut self.ended);
-        self.settle_as(unsettled, Settlement::Lost);
-        for (consumer, queue) in consumers {
-            self.stage(queue, Command::Gone { queue, consumer });
+    /// Must precede any later request, which could otherwise cause a delivery to a closed channel.
+    #[inline]
+    fn stage_detached(&mut self) {
+        while let Some((queue, mut detach)) = self.detached.pop_first() {
+            detach.failed = !self.record.force_closed.load(Ordering::Relaxed);
+            let (connection, detach) = (self.id(), Box::new(detach));
+            self.stage(queue, Command::Detach { queue, connection, detach });
         }
     }
 
     /// Hands on what one read has brought.
     fn hand_on(&mut self) {
-        self.let_go();
+        self.stage_detached();
         self.staged_bytes = 0;
         for (index, staged) in self.staged.iter_mut().enumerate() {
             if staged.commands.is_empty() {
@@ -424,6 +420,7 @@ impl Gateway {
 
 impl amqp::broker::Broker for Gateway {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
+        self.stage_detached();
         self.take(publish)
     }
 

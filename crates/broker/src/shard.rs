@@ -249,8 +249,7 @@ impl Shard {
             Command::Grant { consumer, count, .. } => {
                 queue.cast(now, Order::Grant { consumer, count });
             }
-            Command::End { consumer, .. } => queue.cast(now, Order::End { consumer }),
-            Command::Gone { consumer, .. } => queue.gone(desk, consumer),
+            Command::Detach { connection, detach, .. } => queue.detach(desk, connection, detach),
             Command::Consume(consume) => queue.consume(desk, *consume),
             Command::Cancel { consumer, answer, .. } => queue.cancel(now, consumer, answer),
             Command::Get { connection, no_ack, answer, .. } => {
@@ -341,11 +340,8 @@ impl Shard {
             Command::Grant { queue, consumer, count } => {
                 self.with(queue, |slot, desk| slot.grant(desk, consumer, count));
             }
-            Command::End { queue, consumer } => {
-                self.with(queue, |slot, desk| slot.end(desk, consumer));
-            }
-            Command::Gone { queue, consumer } => {
-                self.with(queue, |slot, desk| slot.gone(desk, consumer));
+            Command::Detach { queue, connection, detach } => {
+                self.with(queue, |slot, desk| slot.channels_closed(desk, connection, *detach));
             }
             Command::ConnectionGone { connection } => self.connection_gone(connection),
             Command::Consume(consume) => match self.slots.get_mut(&consume.queue) {
@@ -472,7 +468,7 @@ impl Shard {
             .collect();
         queues.sort_unstable();
         for queue in queues {
-            self.with(queue, |slot, desk| slot.connection_gone(desk, connection));
+            self.with(queue, |slot, desk| slot.connections_gone(desk, |id| id == connection, true));
         }
         self.all_cluster(|queue, desk| queue.connection_gone(desk, connection));
     }

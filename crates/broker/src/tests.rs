@@ -11,7 +11,8 @@ use std::time::Duration;
 use amq_protocol_types::AMQPValue;
 use amqp::request::{Outcome, QueueDeclare, Reply, Request};
 use journal::op::{Class, Head, Op, Payload};
-use model::id::Seq;
+use model::id::{ConnectionId, Seq};
+use queue::command::Detach;
 use tokio::sync::oneshot;
 
 use crate::gateway::declare::delete_command;
@@ -236,7 +237,11 @@ async fn a_cancelled_consumer_that_settles_on_delivery_gets_what_was_assigned_to
             answer: delete,
         },
         third_consumes,
-        Command::Gone { queue, consumer: third },
+        Command::Detach {
+            queue,
+            connection: ConnectionId(0),
+            detach: Box::new(Detach { consumers: [third].into(), ..Detach::default() }),
+        },
     ];
     bench.started.node.shards.post(queue, Batch { origin: None, bytes: 0, commands });
     assert_eq!(deleted.await, Ok(Deleted::NotEmpty), "what is on its way counts");

@@ -1,5 +1,7 @@
 //! What can happen to a queue, and the answer.
 
+use std::collections::BTreeSet;
+
 use model::id::{ConsumerId, Seq};
 use model::time::Millis;
 
@@ -26,18 +28,9 @@ pub enum Command {
         /// The consumer.
         consumer: ConsumerId,
     },
-    /// A consumer ends and nobody will settle what it holds: that comes back as
-    /// [`Outcome::Lost`]. Answered by [`Reply::Done`], also if it is unknown.
-    Gone {
-        /// The consumer.
-        consumer: ConsumerId,
-    },
-    /// The same of a consumer that nobody can hear, which may live: what it holds comes back as
-    /// [`Outcome::Return`].
-    Unreachable {
-        /// The consumer.
-        consumer: ConsumerId,
-    },
+    /// A channel, connection or node went away. Its consumers are removed and all its messages are
+    /// requeued before anything is delivered again. Answered by [`Reply::Done`].
+    Detach(Box<Detach>),
     /// From now on a consumer gets only what [`Command::Grant`] allows, whatever its terms were;
     /// what it holds stays with it. Answered by [`Reply::Done`], also if it is unknown.
     Limit {
@@ -109,6 +102,19 @@ pub enum Command {
     Touch,
     /// `Queue::next_deadline` has come. Answered by [`Reply::Done`].
     Tick,
+}
+
+/// Consumers and `basic.get` deliveries that go away together. Unknown ones are ignored.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Detach {
+    /// The consumers, including cancelled ones that still hold messages.
+    pub consumers: BTreeSet<ConsumerId>,
+    /// Unsettled messages that were fetched by [`Command::Get`].
+    pub gets: BTreeSet<Seq>,
+    /// Whether the deliveries count as failed: true if the client went away, false if its node did
+    /// or the broker ended the consumer. In that case the next consumer may be about to go as
+    /// well, so a quorum queue also sorts its requeued messages back into queue order.
+    pub failed: bool,
 }
 
 /// A message that arrives.

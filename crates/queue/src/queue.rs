@@ -34,7 +34,7 @@ mod snapshot;
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
-use crate::command::{Arrival, Command, Reply, Subscription};
+use crate::command::{Arrival, Command, Detach, Reply, Subscription};
 use crate::consumers::{Consumer, Consumers, Single, Slot};
 use crate::dead::Dead;
 use crate::delayed::Delayed;
@@ -84,15 +84,6 @@ pub struct Queue {
     next_timeout: Timestamp,
     /// Spare room for messages on their way back.
     returning: Vec<Message>,
-}
-
-/// How what a consumer held comes back when it ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Back {
-    /// It counts as an attempt.
-    Failed,
-    /// It does not.
-    Unharmed,
 }
 
 impl Queue {
@@ -179,15 +170,11 @@ impl Queue {
             Command::Get { no_ack } => self.get(now, no_ack, effects),
             Command::Consume(subscription) => self.consume(now, subscription, effects),
             Command::Cancel { consumer } => {
-                self.cancel(now, consumer, None, effects);
+                self.cancel(now, consumer, effects);
                 Reply::Done
             }
-            Command::Gone { consumer } => {
-                self.cancel(now, consumer, Some(Back::Failed), effects);
-                Reply::Done
-            }
-            Command::Unreachable { consumer } => {
-                self.cancel(now, consumer, Some(Back::Unharmed), effects);
+            Command::Detach(detach) => {
+                self.detach(now, &detach, effects);
                 Reply::Done
             }
             Command::Bury { seq } => {
@@ -422,26 +409,34 @@ impl Queue {
         Reply::Done
     }
 
-    fn cancel(
-        &mut self,
-        now: Timestamp,
-        consumer: ConsumerId,
-        back: Option<Back>,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(slot) = self.consumers.find(consumer) else { return };
-        let ends = !self.consumers.at(slot).cancelled;
-        if ends {
-            self.consumers.cancel(slot);
+    fn cancel(&mut self, now: Timestamp, consumer: ConsumerId, effects: &mut Vec<Effect>) {
+        if let Some(slot) = self.consumers.find(consumer) {
+            self.unsubscribe(now, &[slot], effects);
         }
-        // Before the next one is active, which shall get it in order.
-        if let Some(back) = back {
-            self.take_back_all(now, slot, back == Back::Failed, effects);
+    }
+
+    fn detach(&mut self, now: Timestamp, detach: &Detach, effects: &mut Vec<Effect>) {
+        let slots: Vec<Slot> =
+            detach.consumers.iter().filter_map(|id| self.consumers.find(*id)).collect();
+        self.take_back_all(now, &slots, detach, effects);
+        self.unsubscribe(now, &slots, effects);
+    }
+
+    /// Ends all these subscriptions, and only then serves the remaining consumers.
+    fn unsubscribe(&mut self, now: Timestamp, slots: &[Slot], effects: &mut Vec<Effect>) {
+        let mut ends = false;
+        for &slot in slots {
+            if !self.consumers.at(slot).cancelled {
+                self.consumers.cancel(slot);
+                ends = true;
+            }
         }
         if ends {
             self.elect(effects);
         }
-        self.forget_idle(now, slot);
+        for &slot in slots {
+            self.forget_idle(now, slot);
+        }
         if ends && self.consumers.live() == 0 {
             self.used(now);
             if self.settings.auto_delete {

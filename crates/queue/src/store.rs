@@ -95,6 +95,16 @@ impl Ready {
         }
     }
 
+    /// Sorts the requeued messages of a quorum queue by priority, then age.
+    pub(crate) fn sort_returned(&mut self) {
+        let mut messages: Vec<Message> =
+            std::mem::take(&mut self.returned).iter().copied().collect();
+        messages.sort_unstable_by_key(|message| (std::cmp::Reverse(message.priority), message.seq));
+        for message in messages {
+            self.returned.push(message);
+        }
+    }
+
     /// Takes the one that is delivered next, whether it has expired or not.
     pub(crate) fn pop(&mut self) -> Option<Message> {
         let message = match self.returned.pop() {

@@ -104,11 +104,6 @@ impl Unsettled {
         }
     }
 
-    /// Removes everything, in ascending order.
-    pub(crate) fn take_all(&mut self, taken: impl FnMut(&Message)) {
-        self.take(Seq(0), Seq(u64::MAX), taken);
-    }
-
     /// When the one that is held for longest was delivered. Looks at all.
     pub(crate) fn oldest_since(&self) -> Timestamp {
         let strays = self.strays.values().map(|stray| &stray.held);

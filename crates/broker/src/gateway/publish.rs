@@ -18,7 +18,7 @@ use crate::gateway::{Gateway, ROUTING_STEPS_PER_TURN, Staged, error};
 use crate::origin::{Group, Then};
 use crate::reply_to;
 use crate::router::{MessageContent, parse_expiration};
-use crate::shard::command::{Arrival, Command, Content, Done, Settlement};
+use crate::shard::command::{Arrival, Command, Content, Done};
 
 /// Who hears what becomes of a publish.
 enum Audience {
@@ -396,7 +396,7 @@ impl Gateway {
             }
         }
         for (unsettled, outcome) in settlements {
-            self.settle_as(unsettled, Settlement::Client(outcome));
+            self.settle(unsettled, outcome);
         }
         self.hand_on();
         if all_taken(audience).await {

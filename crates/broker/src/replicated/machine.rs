@@ -20,7 +20,7 @@ use bytes::Bytes;
 use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
 use model::time::{Millis, Timestamp};
 use queue::command::{
-    Arrival, Command, Outcome as QueueOutcome, Reply as QueueReply, Subscription,
+    Arrival, Command, Detach, Outcome as QueueOutcome, Reply as QueueReply, Subscription,
 };
 use queue::effect::Effect;
 use queue::queue::Queue;
@@ -326,10 +326,12 @@ impl Machine {
             Order::Limit { consumer } => {
                 self.queue_does(Command::Limit { consumer }, outputs);
             }
-            Order::End { consumer } => {
-                self.queue_does(Command::Cancel { consumer }, outputs);
+            Order::Detach { connection, mut detach } => {
+                // If the sender was considered lost, another connection may have fetched them since.
+                let is_theirs = |got: &Got| got.sender == sender && got.connection == connection;
+                detach.gets.retain(|seq| self.gets.get(seq).is_some_and(is_theirs));
+                self.detach(*detach, outputs);
             }
-            Order::Gone { consumer } => self.gone(consumer, outputs),
             Order::Consume(_) if self.is_deleted => {
                 reply(outputs, Reply::Consumed(Consumed::NoQueue));
             }
@@ -352,7 +354,7 @@ impl Machine {
                 self.get(sender, number, connection, no_ack, outputs);
             }
             Order::Left { connection } => {
-                self.leave(|at, by| at == sender && by == connection, outputs);
+                self.leave(|at, by| at == sender && by == connection, true, outputs);
             }
             Order::Count => reply(outputs, self.counted()),
             Order::Purge => {
@@ -402,9 +404,9 @@ impl Machine {
                 self.queue_does(Command::Tick, outputs);
             }
             Order::Restarted { start } => {
-                self.leave(|at, _| at.node == start.node && at.boot < start.boot, outputs);
+                self.leave(|at, _| at.node == start.node && at.boot < start.boot, false, outputs);
             }
-            Order::Lost { node } => self.lose(node, outputs),
+            Order::Lost { node } => self.leave(|at, _| at.node == node, false, outputs),
             // It never falls: two leaders may have proposed it.
             Order::Version(next) => self.version = self.version.max(next),
             Order::Bury { seqs } => {
@@ -612,62 +614,49 @@ impl Machine {
         Reply::Counted(Counts { ready: self.queue.ready(), consumers })
     }
 
-    fn gone(&mut self, consumer: ConsumerId, outputs: &mut Vec<Output>) {
-        self.end(Command::Gone { consumer }, consumer, outputs);
-    }
-
-    /// A consumer is gone, and what it held comes back.
-    fn end(&mut self, command: Command, consumer: ConsumerId, outputs: &mut Vec<Output>) {
-        self.queue_does(command, outputs);
-        let was = self.place_of(consumer);
-        self.subscribed.remove(&consumer);
-        self.parted.remove(&consumer);
-        outputs.push(Output::Unsubscribed { consumer, was });
+    fn detach(&mut self, detach: Detach, outputs: &mut Vec<Output>) {
+        self.queue_does(Command::Detach(Box::new(detach.clone())), outputs);
+        for seq in detach.gets {
+            self.gets.remove(&seq);
+        }
+        for consumer in detach.consumers {
+            let was = self.place_of(consumer);
+            self.subscribed.remove(&consumer);
+            self.parted.remove(&consumer);
+            outputs.push(Output::Unsubscribed { consumer, was });
+        }
     }
 
     /// A node has started again: what its earlier starts held comes back.
     fn hello(&mut self, sender: Sender, outputs: &mut Vec<Output>) {
-        self.leave(|at, _| at.node == sender.node && at.boot < sender.boot, outputs);
+        self.leave(|at, _| at.node == sender.node && at.boot < sender.boot, false, outputs);
         self.ledger.forget_before(sender);
         self.refusals.forget_before(sender);
     }
 
-    /// A node has been silent for too long: what its consumers hold comes back, and has not failed.
-    fn lose(&mut self, node: NodeId, outputs: &mut Vec<Output>) {
-        let consumers = self.consumers_of(|at, _| at.node == node);
-        for consumer in consumers {
-            self.end(Command::Unreachable { consumer }, consumer, outputs);
-        }
-        let held = self.gets.iter().filter(|(_, got)| got.sender.node == node);
-        let runs: Vec<Run> =
-            held.map(|(seq, _)| Run { holder: None, first: *seq, last: *seq }).collect();
-        self.settle(OWN, &runs, Settlement::Client(Outcome::Return), outputs);
-    }
-
     /// Consumers of these, also those that were cancelled and hold something still.
-    fn consumers_of(&self, is_theirs: impl Fn(Sender, ConnectionId) -> bool) -> Vec<ConsumerId> {
+    fn consumers_of(
+        &self,
+        is_theirs: impl Fn(Sender, ConnectionId) -> bool,
+    ) -> BTreeSet<ConsumerId> {
         let subscribed =
             self.subscribed.iter().map(|(consumer, one)| (*consumer, (one.at, one.connection)));
         let parted = self.parted.iter().map(|(consumer, of)| (*consumer, *of));
         let theirs = subscribed.chain(parted).filter(|(_, (at, by))| is_theirs(*at, *by));
-        let theirs: BTreeSet<ConsumerId> = theirs.map(|(consumer, _)| consumer).collect();
-        theirs.into_iter().collect()
+        theirs.map(|(consumer, _)| consumer).collect()
     }
 
-    fn leave(&mut self, is_gone: impl Fn(Sender, ConnectionId) -> bool, outputs: &mut Vec<Output>) {
-        let gone = self.consumers_of(&is_gone);
-        for consumer in gone {
-            self.gone(consumer, outputs);
-        }
-        let held: Vec<Seq> = self
-            .gets
-            .iter()
-            .filter(|(_, got)| is_gone(got.sender, got.connection))
-            .map(|(seq, _)| *seq)
-            .collect();
-        let runs: Vec<Run> =
-            held.into_iter().map(|seq| Run { holder: None, first: seq, last: seq }).collect();
-        self.settle(OWN, &runs, Settlement::Lost, outputs);
+    /// Detaches all matching connections in one step. See [`Detach::failed`].
+    fn leave(
+        &mut self,
+        is_gone: impl Fn(Sender, ConnectionId) -> bool,
+        failed: bool,
+        outputs: &mut Vec<Output>,
+    ) {
+        let consumers = self.consumers_of(&is_gone);
+        let gets = self.gets.values().filter(|got| is_gone(got.sender, got.connection));
+        let gets = gets.map(|got| got.seq).collect();
+        self.detach(Detach { consumers, gets, failed }, outputs);
     }
 
     /// A node follows a new leader, which cannot know what the old one had sent.

@@ -14,6 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
+use queue::command::Detach;
 
 use crate::replicated::numbered::Sender;
 use crate::replicated::version::{self, Unreadable};
@@ -38,10 +39,8 @@ pub(crate) enum Order {
     Limit { consumer: ConsumerId },
     /// A consumer may take more.
     Grant { consumer: ConsumerId, count: u32 },
-    /// A consumer gets nothing more.
-    End { consumer: ConsumerId },
-    /// A consumer is gone; what it held comes back.
-    Gone { consumer: ConsumerId },
+    /// Channels of a connection have closed: removes their consumers and requeues their messages.
+    Detach { connection: ConnectionId, detach: Box<Detach> },
     /// A subscription.
     Consume(Box<Subscribed>),
     /// The end of one, whose messages stay with it.
@@ -270,7 +269,8 @@ pub(crate) fn check_batches(mut bytes: &[u8]) -> Result<(), Malformed> {
                 bytes.split_off(..length as usize).ok_or(Malformed("an order is cut off"))?;
             match order.first() {
                 Some(
-                    &(1..=kind::ATTACH
+                    &(kind::PUBLISH..=kind::DETACH
+                    | kind::CONSUME..=kind::ATTACH
                     | kind::NOTHING..=kind::COUNT
                     | kind::TOUCH
                     | kind::ATTACH_BEHIND),
@@ -328,8 +328,7 @@ mod kind {
     pub(super) const SETTLE: u8 = 2;
     pub(super) const SENT: u8 = 3;
     pub(super) const GRANT: u8 = 4;
-    pub(super) const END: u8 = 5;
-    pub(super) const GONE: u8 = 6;
+    pub(super) const DETACH: u8 = 5;
     pub(super) const CONSUME: u8 = 7;
     pub(super) const CANCEL: u8 = 8;
     pub(super) const GET: u8 = 9;
@@ -369,6 +368,7 @@ impl Order {
             Self::Publish(published) => published.message.encoded_len() + 32,
             Self::Settle { runs, .. } => 32 + runs.len() * 24,
             Self::Attach { consumers, reached } => 32 + consumers.len() * 8 + reached.len() * 24,
+            Self::Detach { detach, .. } => 32 + (detach.consumers.len() + detach.gets.len()) * 8,
             _ => 64,
         }
     }
@@ -421,8 +421,11 @@ impl Order {
                 out.put_u64_le(consumer.0);
                 out.put_u32_le(*count);
             }
-            Self::End { consumer } => put_consumer(out, kind::END, *consumer),
-            Self::Gone { consumer } => put_consumer(out, kind::GONE, *consumer),
+            Self::Detach { connection, detach } => {
+                out.put_u8(kind::DETACH);
+                out.put_u64_le(connection.0);
+                put_detach(out, detach);
+            }
             Self::Cancel { consumer } => put_consumer(out, kind::CANCEL, *consumer),
             Self::Consume(subscribed) => {
                 out.put_u8(kind::CONSUME);
@@ -521,8 +524,10 @@ impl Order {
                 consumer: ConsumerId(u64_of(&mut bytes)?),
                 count: u32_of(&mut bytes)?,
             },
-            kind::END => Self::End { consumer: ConsumerId(u64_of(&mut bytes)?) },
-            kind::GONE => Self::Gone { consumer: ConsumerId(u64_of(&mut bytes)?) },
+            kind::DETACH => Self::Detach {
+                connection: ConnectionId(u64_of(&mut bytes)?),
+                detach: Box::new(take_detach(&mut bytes)?),
+            },
             kind::CANCEL => Self::Cancel { consumer: ConsumerId(u64_of(&mut bytes)?) },
             kind::CONSUME => Self::Consume(Box::new(Subscribed::decode(&mut bytes)?)),
             kind::LIMIT => Self::Limit { consumer: ConsumerId(u64_of(&mut bytes)?) },
@@ -695,6 +700,29 @@ fn take_runs(bytes: &mut Bytes) -> Result<Vec<Run>, Malformed> {
         });
     }
     Ok(runs)
+}
+
+fn put_detach(out: &mut BytesMut, detach: &Detach) {
+    out.put_u8(u8::from(detach.failed));
+    out.put_u32_le(u32::try_from(detach.consumers.len()).expect("consumers are limited"));
+    for consumer in &detach.consumers {
+        out.put_u64_le(consumer.0);
+    }
+    for seq in &detach.gets {
+        out.put_u64_le(seq.0);
+    }
+}
+
+/// Consumes the rest of `bytes`.
+fn take_detach(bytes: &mut Bytes) -> Result<Detach, Malformed> {
+    let mut detach = Detach { failed: u8_of(bytes)? != 0, ..Detach::default() };
+    for _ in 0..u32_of(bytes)? {
+        detach.consumers.insert(ConsumerId(u64_of(bytes)?));
+    }
+    while bytes.has_remaining() {
+        detach.gets.insert(Seq(u64_of(bytes)?));
+    }
+    Ok(detach)
 }
 
 fn put_consumer(out: &mut BytesMut, kind: u8, consumer: ConsumerId) {

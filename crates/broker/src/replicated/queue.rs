@@ -10,6 +10,7 @@ use metadata::objects::member::{Member, Stage};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
+use queue::command::Detach;
 use quorum::group::GroupId;
 use quorum::member::{Body, Committed, Role};
 use quorum::records::Records;
@@ -150,11 +151,18 @@ impl ClusterQueue {
         self.client.order(now, order, Asker::Nobody);
     }
 
-    /// A consumer of this node is gone with its channel.
-    pub(crate) fn gone(&mut self, desk: &mut Desk, consumer: ConsumerId) {
-        self.subscribed.remove(&consumer);
-        self.client.unseat(&mut desk.outboxes, consumer);
-        self.cast(desk.now, Order::Gone { consumer });
+    /// Channels of a connection on this node have closed.
+    pub(crate) fn detach(
+        &mut self,
+        desk: &mut Desk,
+        connection: ConnectionId,
+        detach: Box<Detach>,
+    ) {
+        for &consumer in &detach.consumers {
+            self.subscribed.remove(&consumer);
+            self.client.unseat(&mut desk.outboxes, consumer);
+        }
+        self.cast(desk.now, Order::Detach { connection, detach });
     }
 
     pub(crate) fn consume(&mut self, desk: &mut Desk, consume: Consume) {

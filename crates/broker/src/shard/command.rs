@@ -7,6 +7,7 @@ use bytes::Bytes;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::time::Millis;
+use queue::command::Detach;
 use tokio::sync::oneshot;
 
 use crate::origin::{Group, Origin};
@@ -50,10 +51,8 @@ pub(crate) enum Command {
     Limit { queue: QueueId, consumer: ConsumerId },
     /// A consumer may take more (one limit for its whole channel).
     Grant { queue: QueueId, consumer: ConsumerId, count: u32 },
-    /// A consumer's channel is closing: it gets nothing more.
-    End { queue: QueueId, consumer: ConsumerId },
-    /// A consumer is gone with its channel; what it held comes back.
-    Gone { queue: QueueId, consumer: ConsumerId },
+    /// Channels of a connection have closed: removes their consumers and requeues their messages.
+    Detach { queue: QueueId, connection: ConnectionId, detach: Box<Detach> },
     /// A connection has ended without a word: its consumers end, and what it held comes back. Goes
     /// to every shard.
     ConnectionGone { connection: ConnectionId },
@@ -143,8 +142,7 @@ impl Command {
             | Self::Sent { queue, .. }
             | Self::Limit { queue, .. }
             | Self::Grant { queue, .. }
-            | Self::End { queue, .. }
-            | Self::Gone { queue, .. }
+            | Self::Detach { queue, .. }
             | Self::Cancel { queue, .. }
             | Self::Get { queue, .. }
             | Self::Purge { queue, .. }

@@ -204,8 +204,9 @@ impl Shard {
             Order::Grant { consumer, count } => {
                 self.command(Command::Grant { queue, consumer, count });
             }
-            Order::End { consumer } => self.command(Command::End { queue, consumer }),
-            Order::Gone { consumer } => self.command(Command::Gone { queue, consumer }),
+            Order::Detach { connection, detach } => {
+                self.command(Command::Detach { queue, connection, detach });
+            }
             Order::Consume(subscribed) => {
                 self.visitors.enter(node, queue, subscribed.connection);
                 self.subscribe(way, number, *subscribed);
@@ -226,7 +227,9 @@ impl Shard {
                 self.command(Command::Get { queue, connection, no_ack, answer });
             }
             Order::Left { connection } => {
-                self.with(queue, |slot, desk| slot.connection_gone(desk, connection));
+                self.with(queue, |slot, desk| {
+                    slot.connections_gone(desk, |id| id == connection, true)
+                });
             }
             Order::Touch => self.command(Command::Touch { queue }),
             Order::Count => {
@@ -290,8 +293,10 @@ impl Shard {
 
     /// What a node's connections have of a queue comes back.
     fn leave(&mut self, node: NodeId, queue: QueueId) {
-        for connection in self.visitors.of.remove(&(node, queue)).unwrap_or_default() {
-            self.with(queue, |slot, desk| slot.connection_gone(desk, connection));
+        if let Some(gone) = self.visitors.of.remove(&(node, queue)) {
+            self.with(queue, |slot, desk| {
+                slot.connections_gone(desk, |id| gone.contains(&id), false)
+            });
         }
     }
 

@@ -4,7 +4,7 @@ use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
 use super::{Queue, release};
-use crate::command::Outcome;
+use crate::command::{Detach, Outcome};
 use crate::consumers::Slot;
 use crate::effect::{Effect, Reason};
 use crate::message::{Message, NEVER};
@@ -67,23 +67,42 @@ impl Queue {
         self.settled(now, more, effects);
     }
 
-    /// Everything that this consumer holds comes back, as failed or not.
+    /// Requeues everything that the consumers in `slots` hold, and the gets of `detach`. Each
+    /// holder's messages keep their delivery order; holders are merged oldest message first.
     pub(super) fn take_back_all(
         &mut self,
         now: Timestamp,
-        slot: Slot,
-        failed: bool,
+        slots: &[Slot],
+        detach: &Detach,
         effects: &mut Vec<Effect>,
     ) {
-        let mut returning = std::mem::take(&mut self.returning);
-        let consumer = self.consumers.at_mut(slot);
-        consumer.held.take_all(|message| returning.push(*message));
-        consumer.holds_since = NEVER;
-        for message in returning.drain(..) {
-            self.no_longer_held(&message);
-            self.take_back(now, message, failed, effects);
+        let mut returning = Vec::new();
+        for &slot in slots {
+            let consumer = self.consumers.at_mut(slot);
+            returning.extend(with_merge_keys(std::mem::take(&mut consumer.held).deliveries()));
+            consumer.holds_since = NEVER;
         }
-        self.returning = returning;
+        if !detach.gets.is_empty() {
+            let gets = self.got.deliveries().filter(|(got, _)| detach.gets.contains(&got.seq));
+            returning.extend(with_merge_keys(gets));
+            for &seq in &detach.gets {
+                self.got.take(seq, seq, |_| {});
+            }
+        }
+        if returning.is_empty() {
+            return;
+        }
+        returning.sort_by_key(|(key, _)| *key);
+        for (_, message) in returning {
+            self.no_longer_held(&message);
+            self.take_back(now, message, detach.failed, effects);
+        }
+        if self.settings.style == Style::Quorum {
+            self.used(now);
+            if !detach.failed {
+                self.ready.sort_returned();
+            }
+        }
     }
 
     /// Takes from consumers what they have held for too long; with a classic queue, everything.
@@ -220,4 +239,15 @@ impl Queue {
             None => self.ready.put_back(message),
         }
     }
+}
+
+/// Pairs each delivery with the highest sequence number so far. The keys never decrease, so a stable
+/// sort by them merges several holders without reordering any of them.
+fn with_merge_keys(
+    deliveries: impl Iterator<Item = (Message, Timestamp)>,
+) -> impl Iterator<Item = (Seq, Message)> {
+    deliveries.scan(Seq(0), |highest, (message, _)| {
+        *highest = message.seq.max(*highest);
+        Some((*highest, message))
+    })
 }

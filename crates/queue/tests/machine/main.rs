@@ -7,5 +7,6 @@ mod delays;
 mod kept;
 mod model;
 mod random;
+mod requeue;
 mod rig;
 mod rules;

@@ -6,7 +6,7 @@
 
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
-use queue::command::{Arrival, Command, Outcome, Reply, Subscription};
+use queue::command::{Arrival, Command, Detach, Outcome, Reply, Subscription};
 use queue::effect::{Effect, Reason};
 use queue::head::Head;
 use queue::settings::{Overflow, Retried, Settings, Style};
@@ -465,9 +465,9 @@ impl Model {
         match command {
             Command::Enqueue(arrival) => self.enqueue(arrival),
             Command::Consume(terms) => self.consume(terms),
-            Command::Cancel { consumer } => self.cancel(consumer, None),
-            Command::Gone { consumer } => self.cancel(consumer, Some(true)),
-            Command::Unreachable { consumer } => self.cancel(consumer, Some(false)),
+            Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
+            Command::Cancel { consumer } => self.cancel(|id| id == consumer),
+            Command::Detach(detach) => self.detach(&detach),
             Command::Limit { consumer } => {
                 let place = self.find(consumer).filter(|place| {
                     let Consumer { terms, cancelled, .. } = &self.consumers[*place];
@@ -588,17 +588,41 @@ impl Model {
         Reply::Done
     }
 
-    /// What it holds comes back if that has failed or not.
-    fn cancel(&mut self, id: ConsumerId, failed: Option<bool>) -> Reply {
-        let Some(place) = self.find(id) else { return Reply::Done };
-        let ends = !std::mem::replace(&mut self.consumers[place].cancelled, true);
-        self.consumers[place].overdue.clear();
-        if let Some(failed) = failed {
-            let mut seqs: Vec<Seq> = self.held_by(Some(id)).map(|message| message.seq).collect();
-            seqs.sort_unstable();
-            for seq in seqs {
-                self.take_back(seq, failed);
+    fn detach(&mut self, detach: &Detach) -> Reply {
+        let mut requeued = false;
+        loop {
+            let next_of = |holder: Option<ConsumerId>| {
+                self.held_by(holder)
+                    .filter(|message| holder.is_some() || detach.gets.contains(&message.seq))
+                    .min_by_key(|message| message.delivery.0)
+                    .map(|message| message.seq)
+            };
+            let holders = detach.consumers.iter().copied().map(Some).chain([None]);
+            let Some(seq) = holders.filter_map(next_of).min() else { break };
+            self.take_back(seq, detach.failed);
+            requeued = true;
+        }
+        if requeued && self.settings.style == Style::Quorum {
+            self.used();
+        }
+        if requeued && !detach.failed {
+            let mut messages: Vec<&mut Message> = self.messages.iter_mut().collect();
+            messages.sort_by_key(|message| (u8::MAX - message.head.priority, message.seq));
+            for message in messages {
+                if let Place::Returned(order) = &mut message.place {
+                    self.counter += 1;
+                    *order = self.counter;
+                }
             }
+        }
+        self.cancel(|id| detach.consumers.contains(&id))
+    }
+
+    fn cancel(&mut self, which: impl Fn(ConsumerId) -> bool) -> Reply {
+        let mut ends = false;
+        for consumer in self.consumers.iter_mut().filter(|one| which(one.terms.consumer)) {
+            ends |= !std::mem::replace(&mut consumer.cancelled, true);
+            consumer.overdue.clear();
         }
         self.elect();
         self.forget_idle();
@@ -645,8 +669,10 @@ impl Model {
             self.remove(seq);
             self.effects.push(Effect::Release { first: seq, last: seq });
         } else {
-            let now = self.now;
+            self.counter += 1;
+            let (now, delivery) = (self.now, (self.counter, redelivered));
             let message = self.message(seq);
+            message.delivery = delivery;
             message.head.delivered = true;
             message.place = Place::Held(None, now);
         }

@@ -13,6 +13,7 @@ use queue::queue::{Held, Queue};
 use queue::settings::{DelayedRetry, Overflow, Retried, Settings, Style};
 
 use crate::model::{Model, Place};
+use crate::rig::detach;
 
 /// A step whose meaning depends on what is there: numbers choose among it.
 #[derive(Debug, Clone)]
@@ -20,8 +21,7 @@ enum Step {
     Enqueue { bytes: u32, priority: Option<u8>, ttl: Option<u64> },
     Consume(Subscription),
     Cancel(usize),
-    Gone(usize),
-    Unreachable(usize),
+    Detach([usize; 2], bool),
     Limit(usize),
     Grant(usize, u32),
     Sent(usize, u32, u64),
@@ -129,8 +129,7 @@ fn step(style: Style) -> impl Strategy<Value = Step> {
             .prop_map(|(bytes, priority, ttl)| Step::Enqueue { bytes, priority, ttl }),
         8 => subscription().prop_map(Step::Consume),
         3 => any::<usize>().prop_map(Step::Cancel),
-        2 => any::<usize>().prop_map(Step::Gone),
-        1 => any::<usize>().prop_map(Step::Unreachable),
+        3 => any::<([usize; 2], bool)>().prop_map(|(picks, failed)| Step::Detach(picks, failed)),
         2 => any::<usize>().prop_map(Step::Limit),
         6 => (any::<usize>(), 0..4_u32).prop_map(|(pick, count)| Step::Grant(pick, count)),
         5 => (any::<usize>(), 0..4_u32, 0..90_u64)
@@ -209,8 +208,10 @@ impl Pair {
                 Command::Consume(Subscription { consumer, ..terms })
             }
             Step::Cancel(pick) => Command::Cancel { consumer: self.consumer(pick) },
-            Step::Gone(pick) => Command::Gone { consumer: self.consumer(pick) },
-            Step::Unreachable(pick) => Command::Unreachable { consumer: self.consumer(pick) },
+            Step::Detach(picks, failed) => {
+                let gets: Vec<u64> = (0..self.next_seq).step_by(1 + picks[0] % 5).collect();
+                detach(&picks.map(|pick| self.consumer(pick).0), &gets, failed)
+            }
             Step::Limit(pick) => Command::Limit { consumer: self.consumer(pick) },
             Step::Grant(pick, count) => Command::Grant { consumer: self.consumer(pick), count },
             Step::Sent(pick, messages, bytes) => {
@@ -441,7 +442,7 @@ fn use_up(mut queue: Queue) {
     }
     apply(100_000, Command::Consume(Subscription::new(ConsumerId(10_000))));
     for consumer in (0..60).map(ConsumerId) {
-        apply(100_000, Command::Gone { consumer });
+        apply(100_000, detach(&[consumer.0], &[], true));
     }
     apply(u64::MAX - 1, Command::Tick);
     apply(u64::MAX - 1, Command::Purge);

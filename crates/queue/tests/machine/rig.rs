@@ -2,7 +2,7 @@
 
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
-use queue::command::{Arrival, Command, Outcome, Reply, Subscription};
+use queue::command::{Arrival, Command, Detach, Outcome, Reply, Subscription};
 use queue::effect::{Effect, Reason};
 use queue::queue::Queue;
 use queue::settings::{Settings, Style};
@@ -25,6 +25,12 @@ pub(crate) fn quorum() -> Settings {
 
 pub(crate) fn terms(consumer: u64) -> Subscription {
     Subscription::new(ConsumerId(consumer))
+}
+
+pub(crate) fn detach(consumers: &[u64], gets: &[u64], failed: bool) -> Command {
+    let consumers = consumers.iter().copied().map(ConsumerId).collect();
+    let gets = gets.iter().copied().map(Seq).collect();
+    Command::Detach(Box::new(Detach { consumers, gets, failed }))
 }
 
 pub(crate) fn deliver(consumer: u64, seq: u64) -> Effect {
@@ -127,11 +133,11 @@ impl Rig {
     }
 
     pub(crate) fn gone(&mut self, consumer: u64) -> Vec<Effect> {
-        self.apply(Command::Gone { consumer: ConsumerId(consumer) })
+        self.apply(detach(&[consumer], &[], true))
     }
 
     pub(crate) fn unreachable(&mut self, consumer: u64) -> Vec<Effect> {
-        self.apply(Command::Unreachable { consumer: ConsumerId(consumer) })
+        self.apply(detach(&[consumer], &[], false))
     }
 
     pub(crate) fn settle(&mut self, consumer: u64, seq: u64, outcome: Outcome) -> Vec<Effect> {

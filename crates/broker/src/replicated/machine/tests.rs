@@ -103,6 +103,30 @@ fn a_late_settlement_does_not_touch_what_another_node_has_got_since() {
 }
 
 #[test]
+fn a_late_detach_does_not_requeue_a_message_that_another_node_fetched() {
+    let mut rig = Rig::new();
+    let connection = ConnectionId(9);
+    rig.next(A, &[publish(), Order::get(connection, Acks::Client)]);
+    rig.own(Order::Lost { node: A.node });
+    rig.next(B, &[Order::get(ConnectionId(10), Acks::Client)]);
+    let detach = Box::new(Detach { gets: [Seq(1)].into(), ..Detach::default() });
+    rig.next(A, &[Order::Detach { connection, detach }]);
+    assert_eq!(rig.machine.queue().unsettled(), 1);
+}
+
+#[test]
+fn restarts_of_consumer_nodes_do_not_use_up_the_delivery_limit() {
+    let mut rig = Rig::with(&Settings { delivery_limit: Some(0), ..Settings::new(Style::Quorum) });
+    rig.next(A, &[consume(A, 1, 0), consume(A, 2, 0)]);
+    rig.next(B, &[consume(B, 3, 0), consume(B, 4, 0)]);
+    rig.next(A, &vec![publish(); 8]);
+    rig.own(Order::Restarted { start: Sender { boot: 2, ..A } });
+    rig.next(Sender { boot: 2, ..B }, &[Order::Hello]);
+    let ready = (0..).map_while(|position| rig.machine.queue().waiting(position));
+    assert_eq!(ready.map(|(seq, _)| seq.0).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6, 7, 8]);
+}
+
+#[test]
 fn who_follows_another_leader_hears_of_all_that_it_holds_as_often_as_it_asks() {
     let mut rig = Rig::new();
     rig.next(A, &[consume(A, 1, 2), consume(A, 2, 1)]);

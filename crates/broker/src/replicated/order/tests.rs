@@ -31,8 +31,14 @@ fn orders() -> Vec<Order> {
         Order::Settle { runs: vec![], outcome: Settlement::Lost },
         Order::Sent { consumer: ConsumerId(1), messages: 2, bytes: 3 },
         Order::Grant { consumer: ConsumerId(1), count: 2 },
-        Order::End { consumer: ConsumerId(1) },
-        Order::Gone { consumer: ConsumerId(1) },
+        Order::Detach {
+            connection: ConnectionId(2),
+            detach: Box::new(Detach {
+                consumers: [ConsumerId(1), ConsumerId(3)].into(),
+                gets: [Seq(4)].into(),
+                failed: true,
+            }),
+        },
         Order::Cancel { consumer: ConsumerId(1) },
         Order::Consume(Box::new(Subscribed {
             at: Sender { node: NodeId(1), boot: 2 },

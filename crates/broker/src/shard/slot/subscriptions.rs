@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use amqp::request::{ChannelId, Error, Event, Unsettled};
 use model::id::{ConnectionId, ConsumerId, Seq};
-use queue::command::{Command as QueueCommand, Reply, Subscription};
+use queue::command::{Command as QueueCommand, Detach, Reply, Subscription};
 use tokio::sync::oneshot;
 
 use super::Slot;
@@ -69,15 +69,13 @@ impl Slot {
         desk.consumers.fetch_add(1, Ordering::Relaxed);
         // The answer overtakes the deliveries, which are flushed at the end of the turn.
         if consume.answer.send(Consumed::Done).is_err() {
-            self.gone(desk, consume.consumer);
+            self.detach(
+                desk,
+                &Detach { consumers: [consume.consumer].into(), ..Detach::default() },
+            );
             return;
         }
         self.perform(desk, None);
-    }
-
-    /// The consumer's channel is closing; [`Slot::gone`] follows.
-    pub(crate) fn end(&mut self, desk: &mut Desk, consumer: ConsumerId) {
-        self.apply(desk, QueueCommand::Cancel { consumer });
     }
 
     /// A consumer is cancelled: it gets nothing more. What was assigned to it and has not left for
@@ -121,13 +119,30 @@ impl Slot {
         self.finish_endings(desk);
     }
 
-    /// The consumer's channel is gone.
-    pub(crate) fn gone(&mut self, desk: &mut Desk, consumer: ConsumerId) {
-        let unsent = self.outgoing.drop_consumer(consumer);
-        self.apply(desk, QueueCommand::Gone { consumer });
+    /// Channels of a connection have closed.
+    pub(crate) fn channels_closed(
+        &mut self,
+        desk: &mut Desk,
+        connection: ConnectionId,
+        mut detach: Detach,
+    ) {
+        // After a failover or a broken link another connection may have fetched the message.
+        detach.gets.retain(|seq| self.got.get(&seq.0) == Some(&connection));
+        self.detach(desk, &detach);
+    }
+
+    fn detach(&mut self, desk: &mut Desk, detach: &Detach) {
+        let unsent: Vec<_> =
+            detach.consumers.iter().flat_map(|id| self.outgoing.drop_consumer(*id)).collect();
+        for seq in &detach.gets {
+            self.got.remove(&seq.0);
+        }
+        self.apply(desk, QueueCommand::Detach(Box::new(detach.clone())));
         self.finish_endings(desk);
-        self.forget_consumer(desk, consumer);
-        self.ended.retain(|(ended, _)| *ended != consumer);
+        for &consumer in &detach.consumers {
+            self.forget_consumer(desk, consumer);
+        }
+        self.ended.retain(|(ended, _)| !detach.consumers.contains(ended));
         // What settles on delivery is lost with its channel; the journal lets go of it.
         for (seq, _) in unsent.into_iter().filter(|(_, held)| *held) {
             self.release(seq, seq);
@@ -168,32 +183,19 @@ impl Slot {
             || self.got.values().any(|whose| *whose == connection)
     }
 
-    /// A connection has ended, and nobody will say what becomes of what it held.
-    pub(crate) fn connection_gone(&mut self, desk: &mut Desk, connection: ConnectionId) {
+    /// Detaches connections that ended without reporting what they held. See [`Detach::failed`].
+    pub(crate) fn connections_gone(
+        &mut self,
+        desk: &mut Desk,
+        is_gone: impl Fn(ConnectionId) -> bool,
+        failed: bool,
+    ) {
         let live = self.consumers.iter().map(|one| (one.id, one.view.connection));
-        let mut consumers: Vec<ConsumerId> = live
-            .chain(self.ended.iter().copied())
-            .filter(|(_, whose)| *whose == connection)
-            .map(|(consumer, _)| consumer)
-            .collect();
-        consumers.sort_unstable();
-        // All of them end first, so that nothing goes from one to the next.
-        for &consumer in &consumers {
-            self.end(desk, consumer);
-        }
-        let queue = self.profile.id;
-        let got: Vec<Unsettled> = self
-            .got
-            .iter()
-            .filter(|(_, whose)| **whose == connection)
-            .map(|(&seq, _)| Unsettled { queue, seq: Seq(seq), consumer: None })
-            .collect();
-        if !got.is_empty() {
-            self.settle(desk, &got, Settlement::Lost);
-        }
-        for consumer in consumers {
-            self.gone(desk, consumer);
-        }
+        let consumers = live.chain(self.ended.iter().copied());
+        let consumers = consumers.filter_map(|(id, by)| is_gone(by).then_some(id)).collect();
+        let gets = self.got.iter().filter_map(|(seq, by)| is_gone(*by).then_some(Seq(*seq)));
+        let detach = Detach { consumers, gets: gets.collect(), failed };
+        self.detach(desk, &detach);
     }
 
     pub(super) fn forget_consumer(&mut self, desk: &mut Desk, consumer: ConsumerId) {
