@@ -282,13 +282,16 @@ impl Replica {
 
     /// The effective arguments have changed.
     pub(crate) fn configure(&mut self, profile: &Profile) {
+        // An earlier change may be uncommitted, and this one may revert it.
+        let may_change =
+            self.is_busy() || self.leading.as_ref().is_some_and(|leading| !leading.own.is_empty());
         let has_first = self.leading.as_ref().is_some_and(|leading| leading.first.is_some());
         if has_first && let Some(leading) = &mut self.leading {
             leading.first = Some(Order::Configure(profile.settings.encode().into()));
             if profile.settings.expires.is_some() {
                 leading.own.push(Order::Touch);
             }
-        } else if *self.machine.queue().settings() != profile.settings {
+        } else if may_change || *self.machine.queue().settings() != profile.settings {
             self.own(Order::Configure(profile.settings.encode().into()));
         }
     }

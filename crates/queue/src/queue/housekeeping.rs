@@ -80,6 +80,10 @@ impl Queue {
         let style = self.settings.style;
         let settings = Settings { style, ..settings.clone() }.understood();
         let before = std::mem::replace(&mut self.settings, settings);
+        // A new policy must not delete a queue for the time that it was idle before.
+        if before.expires != self.settings.expires {
+            self.used(now);
+        }
         if before.single_active_consumer != self.settings.single_active_consumer {
             self.consumers.set_single(Self::single(&self.settings));
             self.elect(effects);

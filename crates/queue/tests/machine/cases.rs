@@ -418,3 +418,16 @@ fn case_112_a_machine_that_is_fed_the_same_commands_is_the_same() {
     assert_eq!(states[0], states[1]);
     assert_eq!(rigs[0].queue.next_deadline(), None::<Timestamp>);
 }
+
+#[test]
+fn a_changed_expires_setting_restarts_the_idle_period() {
+    for settings in [classic(), quorum()] {
+        let mut rig = Rig::new(settings.clone());
+        rig.pass(5_000);
+        for expires in [1_000, 100] {
+            rig.configure(Settings { expires: Some(Millis(expires)), ..settings.clone() });
+            assert_eq!(rig.pass(expires - 1), []);
+        }
+        assert_eq!(rig.pass(1), [Effect::Expired]);
+    }
+}

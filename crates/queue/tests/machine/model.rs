@@ -514,6 +514,9 @@ impl Model {
             }
             Command::Delete { if_unused, if_empty } => self.delete(if_unused, if_empty),
             Command::Configure(settings) => {
+                if settings.expires != self.settings.expires {
+                    self.used();
+                }
                 let style = self.settings.style;
                 self.settings = Self::understood(Settings { style, ..settings });
                 self.elect();
