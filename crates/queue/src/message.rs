@@ -16,6 +16,8 @@ pub(crate) struct Message {
     pub(crate) expires_at: Timestamp,
     pub(crate) bytes: u32,
     pub(crate) delivery_count: u32,
+    /// How often it was requeued, failed or not. Stored in snapshots, but not in its [`Head`].
+    pub(crate) acquired_count: u32,
     pub(crate) priority: u8,
     /// It was handed out before; if it is handed out now, before that.
     pub(crate) delivered: bool,
@@ -31,6 +33,7 @@ impl Message {
             expires_at: head.expires_at.unwrap_or(NEVER),
             bytes: head.bytes,
             delivery_count: head.delivery_count,
+            acquired_count: 0,
             priority: head.priority,
             delivered: head.delivered,
         }

@@ -292,6 +292,16 @@ impl Queue {
         })
     }
 
+    /// How often an unsettled message was delivered before its current delivery
+    /// (`x-acquired-count`). `holder` is `None` for `basic.get`. Returns 0 if it does not hold `seq`.
+    pub fn acquired_count(&self, holder: Option<ConsumerId>, seq: Seq) -> u32 {
+        let message = match holder {
+            Some(id) => self.consumers.get(id).and_then(|consumer| consumer.held.find(seq)),
+            None => self.got.find(seq),
+        };
+        message.map_or(0, |message| message.acquired_count)
+    }
+
     /// Whether this consumer was told by `Effect::Demand` that messages wait, and was granted nothing
     /// since.
     pub fn is_demanded(&self, consumer: ConsumerId) -> bool {
@@ -648,6 +658,7 @@ impl Queue {
             expires_at: self.settings.ttl(arrival.ttl).map_or(NEVER, |ttl| now + ttl),
             bytes: arrival.bytes,
             delivery_count: 0,
+            acquired_count: 0,
             priority: self.settings.level(arrival.priority),
             delivered: false,
         }

@@ -1,8 +1,8 @@
 //! Messages as bytes, in a given order: what follows on its forerunner takes next to no room.
 //!
 //! ```text
-//!  flags  [number]  [seq]  bytes  [expires at]  [delivery count]  [priority]  [since]
-//!   u8    \______________________________ numbers, see `reader` ____________________/
+//!  flags  [number]  [seq]  bytes  [expires at]  [delivery count]  [acquired count]  [priority]  [since]
+//!   u8    \________________________________________________ numbers, see `reader` ____________________/
 //! ```
 //!
 //! Consecutive messages that are equal but for their names are one run. What is in brackets is
@@ -27,7 +27,7 @@ const FAILED: u8 = 1 << 4;
 const PRIORITY: u8 = 1 << 5;
 /// They are held since another time than the ones before.
 const SINCE: u8 = 1 << 6;
-const KNOWN: u8 = (1 << 7) - 1;
+const ACQUIRED: u8 = 1 << 7;
 
 /// A message, and since when it is held if it is.
 pub(crate) type Item = (Message, Timestamp);
@@ -39,6 +39,7 @@ fn origin(priority: u8) -> Item {
         expires_at: Timestamp(0),
         bytes: 0,
         delivery_count: 0,
+        acquired_count: 0,
         priority,
         delivered: false,
     };
@@ -72,6 +73,7 @@ fn put_run(out: &mut Vec<u8>, before: &Item, (message, since): &Item, count: u64
         | flag(message.delivered, DELIVERED)
         | flag(message.expires_at != NEVER, EXPIRES)
         | flag(message.delivery_count > 0, FAILED)
+        | flag(message.acquired_count > 0, ACQUIRED)
         | flag(message.priority != before.0.priority, PRIORITY)
         | flag(*since != before.1, SINCE);
     out.push(flags);
@@ -87,6 +89,9 @@ fn put_run(out: &mut Vec<u8>, before: &Item, (message, since): &Item, count: u64
     }
     if flags & FAILED != 0 {
         reader::put(out, message.delivery_count.into());
+    }
+    if flags & ACQUIRED != 0 {
+        reader::put(out, message.acquired_count.into());
     }
     if flags & PRIORITY != 0 {
         out.push(message.priority);
@@ -120,7 +125,7 @@ pub(crate) fn take(
 }
 
 fn take_run(reader: &mut Reader<'_>, before: &Item) -> Result<(Item, u64), Malformed> {
-    let flags = reader.flags(KNOWN)?;
+    let flags = reader.byte()?;
     let has = |flag| flags & flag != 0;
     let many = if has(MANY) { reader.take()?.max(1) } else { 1 };
     let expected = before.0.seq.0.wrapping_add(1);
@@ -133,6 +138,7 @@ fn take_run(reader: &mut Reader<'_>, before: &Item) -> Result<(Item, u64), Malfo
             NEVER
         },
         delivery_count: if has(FAILED) { reader.small()? } else { 0 },
+        acquired_count: if has(ACQUIRED) { reader.small()? } else { 0 },
         priority: if has(PRIORITY) { reader.byte()? } else { before.0.priority },
         delivered: has(DELIVERED),
     };
@@ -150,6 +156,7 @@ mod tests {
             expires_at: NEVER,
             bytes: 1_000,
             delivery_count: 0,
+            acquired_count: 0,
             priority: 4,
             delivered: false,
         }
@@ -200,6 +207,7 @@ mod tests {
                 expires_at: if bit(1) { Timestamp(step << 50) } else { NEVER },
                 bytes: if bit(2) { u32::MAX } else { 0 },
                 delivery_count: if bit(3) { u32::MAX } else { 0 },
+                acquired_count: if bit(7) { u32::MAX } else { 0 },
                 priority: if bit(4) { u8::MAX } else { 0 },
                 delivered: bit(5),
             };

@@ -440,6 +440,7 @@ impl Chunk {
             expires_at: extra.expires_at,
             bytes: slot.bytes,
             delivery_count: extra.delivery_count,
+            acquired_count: 0,
             priority,
             delivered: slot.offset & DELIVERED != 0,
         }
@@ -462,6 +463,7 @@ mod tests {
             expires_at: NEVER,
             bytes: 1,
             delivery_count: 0,
+            acquired_count: 0,
             priority: 0,
             delivered: false,
         }

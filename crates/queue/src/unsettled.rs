@@ -193,6 +193,7 @@ mod tests {
             expires_at: NEVER,
             bytes: 1,
             delivery_count: 0,
+            acquired_count: 0,
             priority: 0,
             delivered: true,
         }

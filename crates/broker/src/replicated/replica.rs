@@ -630,7 +630,7 @@ impl Replica {
                     self.counters.delivered += 1;
                 }
                 self.counters.redelivered += u64::from(redelivered);
-                let message = shown(message, delivery_count);
+                let message = self.shown(message, Some(consumer), seq, redelivered, delivery_count);
                 self.tell(
                     profile.id,
                     at,
@@ -641,13 +641,41 @@ impl Replica {
                 let reply = Reply::Got {
                     seq: got.seq,
                     redelivered: got.redelivered,
-                    message: shown(message, got.delivery_count),
+                    message: self.shown(
+                        message,
+                        None,
+                        got.seq,
+                        got.redelivered,
+                        got.delivery_count,
+                    ),
                     remaining: got.remaining,
                 };
                 self.tell(profile.id, got.sender, Item::Reply { number: got.number, reply });
             }
             _ => {}
         }
+    }
+
+    /// The message as its consumer sees it: a redelivery carries its non-zero counters as headers.
+    fn shown(
+        &self,
+        message: Message,
+        holder: Option<ConsumerId>,
+        seq: Seq,
+        redelivered: bool,
+        failures: u32,
+    ) -> Message {
+        let mut message = copies::hide(message);
+        if redelivered {
+            let acquired = self.machine.queue().acquired_count(holder, seq);
+            for (name, count) in [("x-acquired-count", acquired), ("x-delivery-count", failures)] {
+                if count > 0 {
+                    let count = AMQPValue::LongLongInt(count.into());
+                    message = death::with_header(&message, name, count);
+                }
+            }
+        }
+        message
     }
 
     /// A consumer is gone: what waits for it is not sent, unless it may have it already.
@@ -837,14 +865,4 @@ pub(crate) fn body_name(first: Seq, whole_record: bool) -> u64 {
 
 fn named_body(name: u64) -> (Seq, bool) {
     (Seq(name >> 1), name & 1 == 1)
-}
-
-/// The message as its consumer sees it, with `x-delivery-count` if it failed before.
-fn shown(message: Message, delivery_count: u32) -> Message {
-    let message = copies::hide(message);
-    if delivery_count == 0 {
-        return message;
-    }
-    let count = AMQPValue::LongLongInt(i64::from(delivery_count));
-    death::with_header(&message, "x-delivery-count", count)
 }

@@ -222,6 +222,7 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) {
         message.delivered = true;
+        message.acquired_count = message.acquired_count.saturating_add(1);
         if failed {
             message.delivery_count = message.delivery_count.saturating_add(1);
             if let Some(limit) = self.settings.delivery_limit {

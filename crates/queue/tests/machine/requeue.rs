@@ -1,6 +1,9 @@
 //! Order and counters of messages that are requeued when their holders go away.
 
+use model::id::{ConsumerId, Seq};
+use queue::command::Outcome;
 use queue::effect::Effect;
+use queue::queue::Queue;
 use queue::settings::Settings;
 
 use crate::rig::{Rig, classic, detach, quorum};
@@ -69,4 +72,21 @@ fn a_requeued_high_priority_message_stays_ahead() {
             assert_eq!(rig.order(), [2, 1]);
         }
     }
+}
+
+#[test]
+fn every_requeue_raises_the_acquired_count_and_snapshots_keep_it() {
+    let mut rig = Rig::new(quorum());
+    rig.publish();
+    rig.consume_prefetch(1, 0);
+    for (count, outcome) in [(0, Outcome::Return), (1, Outcome::Retry)] {
+        assert_eq!(rig.queue.acquired_count(Some(ConsumerId(1)), Seq(1)), count);
+        rig.settle(1, 1, outcome);
+    }
+    rig.unreachable(1);
+    let mut snapshot = Vec::new();
+    rig.queue.encode(&mut snapshot);
+    rig.queue = Queue::decode(&snapshot).unwrap();
+    rig.get();
+    assert_eq!(rig.queue.acquired_count(None, Seq(1)), 3);
 }
