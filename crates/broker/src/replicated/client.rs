@@ -92,6 +92,9 @@ pub(crate) struct Client {
     excused: Timestamp,
     /// Subscriptions that wait for whoever leads next.
     parked: Vec<(Subscribed, Asker)>,
+    /// Publishes that reached the queue after its deletion, oldest first. They are confirmed when
+    /// the queue leaves the topology, or time out if it stays visible there.
+    after_deletion: Vec<Pending>,
 }
 
 impl Client {
@@ -111,6 +114,7 @@ impl Client {
             attaching: None,
             excused: Timestamp(0),
             parked: Vec::new(),
+            after_deletion: Vec::new(),
         }
     }
 
@@ -383,18 +387,22 @@ impl Client {
     }
 
     fn performed(&mut self, upto: u64, items: &[Item]) -> u64 {
-        let refused: BTreeSet<u64> = items
-            .iter()
-            .filter_map(|item| match item {
-                Item::Refused { number } => Some(*number),
-                _ => None,
-            })
-            .collect();
+        let (mut refused, mut deleted) = (BTreeSet::new(), BTreeSet::new());
+        for item in items {
+            match item {
+                Item::Refused { number } => refused.insert(*number),
+                Item::Reply { number, reply: Reply::Deleted(_) } => deleted.insert(*number),
+                _ => false,
+            };
+        }
         let mut confirmed = 0;
         let mut owed = Owed::default();
         for (number, pending) in self.courier.answered(upto) {
             match pending.asker {
                 Asker::Nobody => {}
+                Asker::Publisher { .. } if deleted.contains(&number) => {
+                    self.after_deletion.push(Pending { order: Order::Nothing, ..pending });
+                }
                 Asker::Publisher { origin, bytes, done } => {
                     let same = match (&owed.origin, &origin) {
                         (Some(a), Some(b)) => Arc::ptr_eq(a, b),
@@ -596,7 +604,7 @@ impl Client {
     /// reached the queue. Returns how many.
     pub(crate) fn refuse_older(&mut self, oldest: Timestamp) -> u64 {
         let mut refused = 0;
-        for pending in self.courier.waiting_mut() {
+        for pending in self.after_deletion.iter_mut().chain(self.courier.waiting_mut()) {
             if pending.since.max(self.excused) >= oldest {
                 break;
             }
@@ -615,6 +623,7 @@ impl Client {
                 refused += 1;
             }
         }
+        self.after_deletion.retain(|pending| !matches!(pending.asker, Asker::Nobody));
         refused
     }
 
@@ -626,8 +635,9 @@ impl Client {
 
     /// Since when the oldest publish waits that has no answer, if nobody had to wait for room.
     pub(crate) fn oldest_publish(&self) -> Option<Timestamp> {
-        self.courier
-            .waiting()
+        self.after_deletion
+            .iter()
+            .chain(self.courier.waiting())
             .find(|pending| matches!(pending.asker, Asker::Publisher { .. }))
             .map(|pending| pending.since.max(self.excused))
     }
@@ -814,7 +824,9 @@ impl Client {
     /// and consumers are told.
     pub(crate) fn end(mut self, outboxes: &mut Outboxes) -> u64 {
         let mut confirmed = 0;
-        for pending in self.courier.give_up() {
+        for pending in
+            std::mem::take(&mut self.after_deletion).into_iter().chain(self.courier.give_up())
+        {
             match pending.asker {
                 Asker::Publisher { origin, bytes, done } => {
                     let mut owed = Owed { origin, bytes, ..Owed::default() };

@@ -96,8 +96,8 @@ pub(crate) struct Machine {
     /// No settings have come yet.
     is_new: bool,
     /// It was deleted: whoever did that removes it from the topology, and who asks until then finds
-    /// nothing. What is published is refused, because it would go with it; that lasts as long as the
-    /// topology has no majority.
+    /// nothing. Publishes are answered with [`Deleted::NoQueue`]; the publisher's node confirms them
+    /// once the queue has left the topology.
     is_deleted: bool,
     subscribed: BTreeMap<ConsumerId, Subscribed>,
     /// Cancelled consumers that still hold something, and whose they were.
@@ -278,6 +278,7 @@ impl Machine {
                 outputs.push(Output::Refused { sender, number });
                 return;
             }
+            Order::Publish(_) if self.is_deleted => Reply::Deleted(Deleted::NoQueue),
             // It has changed nothing, so it may as well be decided now.
             Order::Delete(_) if was_refused => {
                 return self.perform(sender, number, order, outputs);
@@ -434,8 +435,7 @@ impl Machine {
         let seq = self.last;
         if self.is_deleted && self.version >= version::ENDS {
             outputs.push(Output::Dropped { seq });
-            outputs.push(Output::Refused { sender, number });
-            self.refuse(sender, number);
+            outputs.push(Output::Reply { sender, number, reply: Reply::Deleted(Deleted::NoQueue) });
             return;
         }
         let arrival = Arrival {

@@ -475,3 +475,21 @@ fn what_nobody_waits_for_any_more_is_not_done_by_a_later_leader() {
     };
     assert!(begin(&["Hello", "Nothing", "Nothing", "Get", "Publish", "Attach"]), "{orders:?}");
 }
+
+#[tokio::test]
+async fn a_publish_to_a_deleted_queue_is_confirmed_when_the_queue_leaves_the_topology() {
+    for in_time in [true, false] {
+        let mut rig = Rig::new();
+        rig.publish(1);
+        assert!(rig.client.batch().is_some());
+        let reply = Reply::Deleted(Deleted::NoQueue);
+        rig.tell(notice(2, vec![Item::Reply { number: 2, reply }]));
+        assert_eq!(rig.confirmed().await, []);
+        assert_eq!(rig.client.oldest_publish(), Some(NOW));
+        if !in_time {
+            rig.client.refuse_older(Timestamp(NOW.0 + 1));
+        }
+        std::mem::replace(&mut rig.client, Client::new(QueueId(9), ME)).end(&mut rig.outboxes);
+        assert_eq!(rig.confirmed().await, [(1, in_time)]);
+    }
+}

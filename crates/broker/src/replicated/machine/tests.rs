@@ -222,7 +222,7 @@ fn a_queue_that_was_deleted_is_known_to_be() {
     assert_eq!(reply(rig.next(A, &[Order::Count])), "Empty", "who declares it makes a new one");
     assert_eq!(reply(rig.next(A, &[consume(A, 2, 1)])), "Consumed(NoQueue)");
     let only = OnlyIf { unused: true, empty: true, expired: true };
-    assert_eq!(reply(rig.next(A, &[publish(), Order::Delete(only)])), "Deleted(Done(0))");
+    assert_eq!(reply(rig.next(A, &[Order::Delete(only)])), "Deleted(Done(0))");
 }
 
 #[test]
@@ -380,7 +380,7 @@ fn malformed_orders_are_rejected_and_the_rest_of_the_entry_is_applied() {
 }
 
 /// It says whether the queue may go, and what goes with it, as of its place in the log. What a publisher
-/// puts behind it is refused: the queue is in the topology for a while yet, but its log goes with it.
+/// puts behind it is not stored: the queue is in the topology for a while yet, but its log goes with it.
 #[test]
 fn a_deletion_is_answered_in_its_place_among_publishes() {
     let mut rig = Rig::new();
@@ -392,8 +392,13 @@ fn a_deletion_is_answered_in_its_place_among_publishes() {
         Output::Refused { number, .. } => Some(format!("{number}: refused")),
         _ => None,
     });
-    let wanted =
-        ["stored 1", "2: Deleted(NotEmpty)", "stored 2", "4: Deleted(Done(2))", "5: refused"];
+    let wanted = [
+        "stored 1",
+        "2: Deleted(NotEmpty)",
+        "stored 2",
+        "4: Deleted(Done(2))",
+        "5: Deleted(NoQueue)",
+    ];
     assert_eq!(seen.collect::<Vec<_>>(), wanted);
 
     // Members of earlier builds take it.
