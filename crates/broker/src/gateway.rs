@@ -105,6 +105,8 @@ pub(crate) struct Gateway {
     /// What closed channels held and is not staged yet, so that the channels of a closing
     /// connection reach each queue as one command.
     detached: BTreeMap<QueueId, Detach>,
+    /// Queues that lost a consumer to a channel close that has not been answered yet.
+    unsubscribed: BTreeSet<QueueId>,
     /// For this connection itself: returns, confirms of what no queue takes.
     events: Vec<Event>,
     routes: RouteSet,
@@ -157,6 +159,7 @@ impl Gateway {
             staged_bytes: 0,
             routing_steps: 0,
             detached: BTreeMap::new(),
+            unsubscribed: BTreeSet::new(),
             events: Vec::new(),
             routes: RouteSet::new(),
             last: LastRoute::default(),
@@ -270,6 +273,7 @@ impl Gateway {
         }
         for (consumer, queue) in consumers {
             if queue != reply_to::QUEUE {
+                self.unsubscribed.insert(queue);
                 self.detached.entry(queue).or_default().consumers.insert(consumer);
             }
         }
@@ -477,6 +481,7 @@ impl amqp::broker::Broker for Gateway {
     }
 
     async fn settled(&mut self) {
+        self.auto_delete().await;
         if let Some(lsn) = self.unsynced.take() {
             self.node.topology.durable(lsn).await;
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use e2e::client::topology::{DURABLE, EXCLUSIVE, PASSIVE};
+use e2e::client::topology::{AUTO_DELETE, DURABLE, EXCLUSIVE, PASSIVE};
 use e2e::client::{Failure, assert_channel_error};
 use e2e::cluster::{Cluster, Setup, channel};
 use e2e::content::Properties;
@@ -199,4 +199,17 @@ fn the_balanced_locator_spreads_all_but_exclusive_queues() {
     };
     assert_eq!(homes("shared", DURABLE), ["leveret@n0", "leveret@n1", "leveret@n2"]);
     assert_eq!(homes("exclusive", EXCLUSIVE), ["leveret@n0"; 3]);
+}
+
+#[test]
+fn an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok() {
+    let cluster = Setup::new().start();
+    let mut clients = [0, 1, 2].map(|node| cluster.channel(node));
+    for round in 0..36 {
+        clients[round % 3].queue(1, "q", DURABLE | AUTO_DELETE, &table! {}).unwrap();
+        let consumer = &mut clients[round / 3 % 3];
+        consumer.open(2).unwrap();
+        consumer.consume(2, "q", "c").unwrap();
+        consumer.close_channel(2).unwrap();
+    }
 }

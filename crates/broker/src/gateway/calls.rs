@@ -15,6 +15,7 @@ impl Gateway {
     /// Performs an answered request. What was staged before it is performed before it.
     pub(super) async fn answer(&mut self, request: Request) -> Reply {
         self.hand_on();
+        self.auto_delete().await;
         self.refresh();
         match self.perform(request).await {
             Ok(reply) => reply,
@@ -79,6 +80,8 @@ impl Gateway {
         if let Some(place) = &self.place
             && let Some(known) = place.state.queue(&place.vhost, queue)
             && self.is_kept_elsewhere(known)
+            && self.node.router.state().queue_by_id(known.id).is_some()
+            && (known.journal.is_some() || !self.is_home_connected(known))
         {
             return self.is_down(known);
         }

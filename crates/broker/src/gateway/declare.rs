@@ -1,6 +1,8 @@
 //! Exchanges, queues and bindings: declared, bound, deleted.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use amqp::request::{Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, SerialQueueId};
@@ -12,8 +14,14 @@ use model::id::{NodeId, QueueId};
 
 use crate::cluster::proposer::no_majority;
 use crate::gateway::{Asked, Gateway, error};
+use crate::replicated::fabric::Fabric;
 use crate::reply_to;
 use crate::shard::command::{Command as ShardCommand, Deleted, OnlyIf};
+
+/// Pauses between attempts to declare a queue that its home node does not know, doubling from the
+/// first to the last: about eight seconds in total.
+const RETRY_FIRST: Duration = Duration::from_millis(1);
+const RETRY_LAST: Duration = Duration::from_millis(4096);
 
 impl Gateway {
     /// Changes the topology. The reply may be given now, and leaves when the change is durable.
@@ -139,6 +147,7 @@ impl Gateway {
             members: Vec::new(),
             away: Vec::new(),
         };
+        let mut pause = RETRY_FIRST;
         loop {
             let place = self.place()?;
             let existing =
@@ -168,7 +177,17 @@ impl Gateway {
                 continue;
             }
             if self.is_kept_elsewhere(&queue) {
-                return Err(self.is_down(&queue));
+                if pause > RETRY_LAST
+                    || !(queue.journal.is_some() || self.is_home_connected(&queue))
+                {
+                    return Err(self.is_down(&queue));
+                }
+                // The home node is deleting the queue, has not created it yet, or has just
+                // reconnected. These look the same from here, so the queue must not be deleted.
+                tokio::time::sleep(pause).await;
+                pause *= 2;
+                self.refresh();
+                continue;
             }
             // Somebody is deleting it, and its shard has done its part: what is left is done here,
             // and a new queue follows.
@@ -182,6 +201,10 @@ impl Gateway {
         let is_here = queue.home == NodeId(0) || queue.home == self.node.cluster.me.node;
         // Whoever serves a journal may be away for a moment, also if it is this node.
         queue.kind == QueueKind::Classic && (queue.journal.is_some() || !is_here)
+    }
+
+    pub(super) fn is_home_connected(&self, queue: &Queue) -> bool {
+        self.node.cluster.start_of(queue.home).is_some()
     }
 
     /// The queue is there, but nobody can be asked who keeps it.
@@ -282,6 +305,23 @@ impl Gateway {
             _ => 0,
         };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
+    }
+
+    /// Deletes the auto-delete queues that lost their last consumer to a channel close. Runs before
+    /// `close-ok` is sent, so that a later declaration on any node creates a new queue.
+    pub(super) async fn auto_delete(&mut self) {
+        while let Some(queue) = self.unsubscribed.pop_first() {
+            let known = self.node.router.state().queue_by_id(queue).map(Arc::clone);
+            let Some(known) = known.filter(|known| known.auto_delete) else { continue };
+            // No client waits for `close-ok`, and the home node deletes the queue in any case.
+            if self.record.force_closed.load(Ordering::Relaxed) {
+                continue;
+            }
+            let delete = |answer| ShardCommand::Delete { queue, only: OnlyIf::UNUSED, answer };
+            if let Ok(Deleted::Done(_)) = self.ask(queue, delete).await {
+                self.node.topology.order(delete_command(&known));
+            }
+        }
     }
 
     /// Deletes an auto-delete queue whose last consumer this connection has just ended, if nobody

@@ -350,6 +350,10 @@ impl Slot {
         if only.empty && self.outgoing.holds_any() {
             return Deleted::NotEmpty;
         }
+        // Cancelled consumers that are still being sent their messages count as users.
+        if only.unused && self.ending > 0 {
+            return Deleted::InUse;
+        }
         if only.expired && !self.machine.has_expired() {
             return Deleted::InUse;
         }
