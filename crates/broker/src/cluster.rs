@@ -73,6 +73,7 @@ use crate::limits::alarms::Alarms;
 use crate::pair::registry::Pairs;
 use crate::pressure::Pressure;
 use crate::replicated::client::Leader;
+use crate::replicated::fabric::Fabric;
 use crate::replicated::numbered::Sender;
 use crate::reply_to::{self, ReplyTo};
 use crate::shard::command::Command;
@@ -471,6 +472,12 @@ impl Handler for Ends {
         }
     }
 
+    fn not_listening(&self, peer: &str) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_not_listening(peer);
+        }
+    }
+
     fn messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
         if let Some(cluster) = self.0.upgrade() {
             cluster.on_messages(from, channel, messages);
@@ -592,6 +599,17 @@ impl Cluster {
         }
     }
 
+    /// Covers nodes that stopped before this one started: the links never report those as down.
+    fn on_not_listening(&self, name: &str) {
+        let Some(group) = &self.group else { return };
+        let state = group.part.topology.state();
+        for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
+            if self.start_of(node.id).is_none() && !self.has_ended(node.id) {
+                self.on_ended(Sender { node: node.id, boot: node.boot }, None);
+            }
+        }
+    }
+
     /// Gives nodes up that are not here and that this start has never seen, if they do not come in
     /// time either: `starts` are the last that are known of them.
     pub(crate) fn wait_for_unseen(self: &Arc<Self>, starts: impl Iterator<Item = Sender>) {
@@ -599,7 +617,7 @@ impl Cluster {
             let known = start.node == self.me.node
                 || self.up.lock().contains_key(&start.node)
                 || self.lost.lock().contains_key(&start.node)
-                || self.ended.lock().iter().any(|ended| ended.node == start.node);
+                || self.has_ended(start.node);
             if !known {
                 Arc::clone(self).wait_for(start);
             }

@@ -37,6 +37,10 @@ pub trait Handler: Send + Sync + 'static {
     /// removed. Told once at most, between its `down` and the next `up`.
     fn ended(&self, _peer: &Identity) {}
 
+    /// Nothing listens at the address of the peer with this name. Called after every such dial, even
+    /// if the peer has not been up since this node started.
+    fn not_listening(&self, _peer: &str) {}
+
     /// Messages of one channel, in the order in which they were sent: all that one read has brought.
     /// The list is emptied afterwards. A payload is a slice of a read buffer (some 64 KiB): who keeps
     /// a small one for long copies it.

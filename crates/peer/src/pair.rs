@@ -211,6 +211,9 @@ impl Pair {
                     self.shared.handler().refused(&self.name, &refusal);
                 }
                 self.step(Event::DialFailed(failure), None);
+                if matches!(failure, DialFailure::Refused) && !self.link.stands(Side::In) {
+                    self.shared.handler().not_listening(&self.name);
+                }
             }
         }
     }

@@ -43,6 +43,10 @@ impl Fabric for Cluster {
         self.up.lock().get(&node).map(|peer| Sender { node, boot: peer.boot })
     }
 
+    fn has_ended(&self, node: NodeId) -> bool {
+        self.ended.lock().iter().any(|start| start.node == node)
+    }
+
     fn knows(&self, node: NodeId) -> Option<u8> {
         if node == self.me.node {
             return Some(version::NEWEST);

@@ -25,6 +25,11 @@ pub(crate) trait Fabric: fmt::Debug + Send + Sync + 'static {
     /// Which start of a node is connected; of this node itself, this one.
     fn start_of(&self, node: NodeId) -> Option<Sender>;
 
+    /// Whether a disconnected node is known to have stopped, or has been unreachable for too long.
+    fn has_ended(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// The newest version of the queue machine that a connected node knows.
     fn knows(&self, node: NodeId) -> Option<u8>;
 

@@ -396,7 +396,9 @@ impl ClusterQueue {
         for node in replica.nodes() {
             match desk.fabric.start_of(node) {
                 Some(start) => replica.is_here(start),
-                None if self.gone.contains(&node) => replica.is_lost(node),
+                None if self.gone.contains(&node) || desk.fabric.has_ended(node) => {
+                    replica.is_lost(node)
+                }
                 None => {
                     let until = Timestamp(desk.now.0 + desk.fabric.patience().0);
                     self.absent.insert(node, until);
