@@ -9,7 +9,7 @@
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, queue, tx};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amqp::config::SessionConfig;
-use amqp::request::{Delivery, Error, Event, Reply, Request};
+use amqp::request::{Delivery, Error, Event, Fetched, Reply, Request};
 use amqp::session::Session;
 use bytes::BytesMut;
 use model::id::{ConsumerId, QueueId, Seq};
@@ -210,11 +210,11 @@ impl Broker {
                 self.seq += 1;
                 let consumer = ConsumerId(self.seq);
                 self.consumers.push((consume.channel, consumer));
-                Reply::Consuming { consumer, queue: QueueId(1) }
+                Reply::Consuming { consumer, queue: QueueId(1), timeout: None }
             }
             Request::Get { channel, .. } if self.random.once_in(2) => {
                 let delivery = self.delivery(*channel, None);
-                Reply::Got(Some((delivery, 3)))
+                Reply::Got(Some(Fetched { delivery, remaining: 3, timeout: None }))
             }
             Request::Get { .. } => Reply::Got(None),
             _ => Reply::Done,

@@ -59,7 +59,9 @@ fn session() -> Session {
     while let Some(request) = session.next_request(&mut input) {
         session.on_reply(match request {
             Request::Authenticate { .. } => Reply::Authenticated { user: String::new() },
-            Request::Consume(_) => Reply::Consuming { consumer: ConsumerId(1), queue: QueueId(1) },
+            Request::Consume(_) => {
+                Reply::Consuming { consumer: ConsumerId(1), queue: QueueId(1), timeout: None }
+            }
             _ => Reply::Done,
         });
     }

@@ -14,6 +14,7 @@ use crate::request::{ChannelId, Outcome, Request, Unsettled};
 use crate::transaction::Transaction;
 use crate::unsettled::Held;
 use model::id::{ConsumerId, QueueId};
+use model::time::Millis;
 use wire::content::Assembly;
 
 /// How far a published content has come.
@@ -53,6 +54,15 @@ pub struct ChannelCounts {
     pub acked: u64,
 }
 
+/// When a delivery that has no consumer must be acknowledged.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AckDeadline {
+    pub(crate) tag: u64,
+    /// Milliseconds on the session's clock.
+    pub(crate) at: u64,
+    pub(crate) timeout: Millis,
+}
+
 /// A running channel.
 #[derive(Debug, Default)]
 pub(crate) struct Channel {
@@ -61,6 +71,10 @@ pub(crate) struct Channel {
     /// The last delivery tag.
     pub(crate) tag: u64,
     pub(crate) held: Held,
+    /// May include deliveries that were settled since the list was last pruned.
+    pub(crate) ack_deadlines: Vec<AckDeadline>,
+    /// The length of `ack_deadlines` above which it is pruned.
+    pub(crate) prune_deadlines_at: usize,
     pub(crate) consumers: Consumers,
     /// Present in confirm mode.
     pub(crate) confirms: Option<Box<Confirms>>,

@@ -1,6 +1,7 @@
 //! The consumers of one channel.
 
 use model::id::{ConsumerId, QueueId};
+use model::time::Millis;
 
 /// A subscription of a channel.
 #[derive(Debug)]
@@ -15,6 +16,8 @@ pub(crate) struct Consumer {
     pub(crate) tag: String,
     pub(crate) no_ack: bool,
     pub(crate) exclusive: bool,
+    /// Its acknowledgement timeout.
+    pub(crate) timeout: Option<Millis>,
     /// Its own limit, 0 for none. Enforced by the queue, or here if `limited`.
     pub(crate) prefetch: u16,
     /// It gets only what the channel's limiter grants.

@@ -87,6 +87,14 @@ impl Error {
         Self::new(code::NOT_IMPLEMENTED, text)
     }
 
+    /// 406: a delivery on this channel stayed unacknowledged for `timeout_ms`.
+    pub fn ack_timeout(channel: u16, timeout_ms: u64) -> Self {
+        Self::precondition_failed(format!(
+            "delivery acknowledgement on channel {channel} timed out. Timeout value used: \
+             {timeout_ms} ms. This timeout value can be configured, see consumers doc guide to learn more"
+        ))
+    }
+
     /// Name and text as they go into a close method: at most 255 bytes, cut as RabbitMQ cuts.
     pub fn reply_text(&self) -> String {
         let mut text = format!("{} - {}", name(self.code), self.text);

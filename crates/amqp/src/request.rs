@@ -7,6 +7,7 @@
 use amq_protocol::types::FieldTable;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
+use model::time::Millis;
 
 /// A channel number, 1 to the negotiated maximum.
 pub type ChannelId = u16;
@@ -359,11 +360,24 @@ pub enum Reply {
         consumer: ConsumerId,
         /// Its queue.
         queue: QueueId,
+        /// Its acknowledgement timeout, which the session enforces after `basic.cancel`.
+        timeout: Option<Millis>,
     },
-    /// `basic.get`: a message and the number that remain ready, or nothing.
-    Got(Option<(Delivery, u32)>),
+    /// `basic.get`: a message, or `None` if the queue is empty.
+    Got(Option<Fetched>),
     /// It is refused.
     Refused(Error),
+}
+
+/// The result of a successful `basic.get`.
+#[derive(Debug)]
+pub struct Fetched {
+    /// The message.
+    pub delivery: Delivery,
+    /// How many messages remain ready.
+    pub remaining: u32,
+    /// The channel is closed if the message stays unacknowledged this long.
+    pub timeout: Option<Millis>,
 }
 
 /// A message on its way to the client.

@@ -174,7 +174,7 @@ where
 
     /// Gives the session all there is, and performs all that it asks for.
     async fn act(&mut self) {
-        let now = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let now = self.now();
         let reading = !self.is_throttled();
         self.session.on_tick(now, self.read_total, reading);
         if now >= self.trim_at {
@@ -197,6 +197,7 @@ where
                         self.mailbox.take_events(&mut self.events);
                         self.take_events();
                     }
+                    self.session.set_time(self.now());
                     self.session.on_reply(reply);
                     if let Some(permit) = self.permit.take_if(|_| !self.session.user().is_empty()) {
                         permit.authenticated();
@@ -226,6 +227,10 @@ where
             return self.session.next_request(&mut BytesMut::new());
         }
         self.session.next_request(&mut self.input)
+    }
+
+    fn now(&self) -> u64 {
+        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn trim(&mut self) {

@@ -16,6 +16,7 @@
 //! While an answered request is open, publishers are blocked, or the client leaves too much unread,
 //! no further byte is looked at.
 
+mod ack_timeout;
 mod basic;
 mod close;
 mod connection;

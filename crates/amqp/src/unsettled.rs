@@ -12,6 +12,7 @@
 //! never settled does not make the list grow.
 
 use crate::request::Unsettled;
+use model::id::ConsumerId;
 use std::collections::VecDeque;
 
 /// A message and the tag under which the client knows it.
@@ -115,6 +116,16 @@ impl Held {
     /// What is held, in order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Unsettled> + '_ {
         self.places.iter().filter_map(|place| place.message)
+    }
+
+    pub(crate) fn contains(&self, tag: u64) -> bool {
+        self.find(tag).is_some_and(|index| self.places[index].message.is_some())
+    }
+
+    /// The tags of a consumer's unsettled deliveries.
+    pub(crate) fn tags_of(&self, consumer: ConsumerId) -> Vec<u64> {
+        let is_its = |place: &&Place| place.message.is_some_and(|it| it.consumer == Some(consumer));
+        self.places.iter().filter(is_its).map(|place| place.tag).collect()
     }
 
     fn find(&self, tag: u64) -> Option<usize> {

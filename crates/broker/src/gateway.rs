@@ -36,6 +36,7 @@ use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
 use metadata::state::State;
 use model::id::{ConnectionId, ConsumerId, QueueId};
+use model::time::Millis;
 use queue::command::Detach;
 use tokio::sync::oneshot;
 
@@ -111,6 +112,8 @@ pub(crate) struct Gateway {
     events: Vec<Event>,
     routes: RouteSet,
     last: LastRoute,
+    /// The consumer timeout looked up last, so that polling does not match policies every time.
+    last_timeout: Option<(QueueId, Option<Millis>)>,
     /// Reply consumers: at most one on each channel, and the name that stands for it.
     replies: BTreeMap<ChannelId, (ConsumerId, String)>,
     counted: Counters,
@@ -163,6 +166,7 @@ impl Gateway {
             events: Vec::new(),
             routes: RouteSet::new(),
             last: LastRoute::default(),
+            last_timeout: None,
             replies: BTreeMap::new(),
             counted,
             sizes: sizes::Counting::default(),
@@ -220,7 +224,8 @@ impl Gateway {
                 self.stage(queue, Command::Grant { queue, consumer, count });
             }
             Request::ConsumerEnded { consumer, queue } => {
-                self.detached.entry(queue).or_default().consumers.insert(consumer);
+                let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
+                self.stage(queue, Command::Detach { queue, connection: self.id(), detach });
             }
             Request::ChannelClosed { channel, consumers, unsettled } => {
                 self.channel_closed(channel, consumers, unsettled);
@@ -412,6 +417,7 @@ impl Gateway {
             return;
         }
         self.last.route.clear();
+        self.last_timeout = None;
         self.exchange.leave();
         place.state = self.node.router.state();
         if let Some(routes) = place.state.routes().vhost(&place.vhost) {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use amqp::broker::Broker;
 use amqp::request::{
-    Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
+    Binding, Error, ExchangeDeclare, Fetched, Outcome, QueueDeclare, Reply, Request, Unsettled,
 };
 use bytes::Bytes;
 use management::census::Names;
@@ -243,7 +243,7 @@ impl ManagedNode for Operator {
             }
             let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack };
             match holding.gateway.call(get).await {
-                Reply::Got(Some((delivery, remaining))) => {
+                Reply::Got(Some(Fetched { delivery, remaining, .. })) => {
                     if !no_ack {
                         let (queue, seq) = (delivery.queue, delivery.seq);
                         holding.unsettled.push(Unsettled { queue, seq, consumer: None });

@@ -66,7 +66,7 @@ pub(crate) struct Topology {
     durable: watch::Receiver<Lsn>,
     totals: Arc<Totals>,
     exchange_counts: Arc<ExchangeCounts>,
-    consumer_timeout: Option<Millis>,
+    pub(crate) consumer_timeout: Option<Millis>,
     pairs: Arc<Pairs>,
     place: Place,
     access_changed: Notify,

@@ -39,6 +39,7 @@ mod quorum_cases;
 mod quorum_queues;
 mod reconciliation;
 mod reconciliation_table;
+mod requeue;
 mod routing;
 mod tls;
 mod tour;

@@ -3,7 +3,7 @@
 use super::{Failure, Phase, Session};
 use crate::consumers::Consumer;
 use crate::error::code;
-use crate::request::{ChannelId, Error, Reply, Request, Unsettled};
+use crate::request::{ChannelId, Error, Fetched, Reply, Request, Unsettled};
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
 
 /// The request that is open, and what its answer needs.
@@ -152,7 +152,7 @@ impl Session {
                 let ok = queue::DeleteOk { message_count };
                 (AMQPClass::Queue(queue::AMQPMethod::DeleteOk(ok)), no_wait)
             }
-            (Answer::Consume(consuming), Reply::Consuming { consumer, queue }) => {
+            (Answer::Consume(consuming), Reply::Consuming { consumer, queue, timeout }) => {
                 let no_wait = consuming.no_wait;
                 let ok = basic::ConsumeOk { consumer_tag: consuming.tag.clone().into() };
                 running.consumers.insert(Consumer {
@@ -162,6 +162,7 @@ impl Session {
                     tag: consuming.tag,
                     no_ack: consuming.no_ack,
                     exclusive: consuming.exclusive,
+                    timeout,
                     prefetch: consuming.prefetch,
                     limited: consuming.limited,
                     granted: 0,
@@ -171,6 +172,11 @@ impl Session {
                 (AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(ok)), no_wait)
             }
             (Answer::Cancel { consumer, tag, no_wait }, Reply::Done) => {
+                if let Some(timeout) = running.consumers.get(consumer).and_then(|it| it.timeout) {
+                    for tag in running.held.tags_of(consumer) {
+                        self.start_ack_timeout(number, tag, timeout);
+                    }
+                }
                 self.end_consumer(number, consumer);
                 let ok = basic::CancelOk { consumer_tag: tag.into() };
                 (AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)), no_wait)
@@ -179,7 +185,10 @@ impl Session {
                 running.counts.got_empty += 1;
                 (AMQPClass::Basic(basic::AMQPMethod::GetEmpty(basic::GetEmpty {})), false)
             }
-            (Answer::Get { no_ack }, Reply::Got(Some((delivery, remaining)))) => {
+            (
+                Answer::Get { no_ack },
+                Reply::Got(Some(Fetched { delivery, remaining, timeout })),
+            ) => {
                 let tag = running.next_tag();
                 running.counts.redelivered += u64::from(delivery.redelivered);
                 if no_ack {
@@ -189,6 +198,9 @@ impl Session {
                     let message =
                         Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: None };
                     running.held.push(tag, message);
+                    if let Some(timeout) = timeout {
+                        self.start_ack_timeout(number, tag, timeout);
+                    }
                 }
                 self.outbox.got(number, tag, delivery.redelivered, remaining, &delivery.message);
                 return Ok(());
@@ -204,11 +216,11 @@ impl Session {
     /// A reply for a channel that is no more: what it gave must go back.
     fn forget(&mut self, channel: ChannelId, reply: Reply) {
         match reply {
-            Reply::Consuming { consumer, queue } => {
+            Reply::Consuming { consumer, queue, .. } => {
                 self.requests.push(Request::Cancel { channel, consumer, queue });
                 self.waiting = Some(Waiting::Forgotten);
             }
-            Reply::Got(Some((delivery, _))) => {
+            Reply::Got(Some(Fetched { delivery, .. })) => {
                 self.requests.settle(channel, crate::request::Outcome::Return).push(Unsettled {
                     queue: delivery.queue,
                     seq: delivery.seq,

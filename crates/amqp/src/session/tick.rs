@@ -5,7 +5,9 @@ use super::{Phase, Session};
 /// All that depends on the time, which is in milliseconds of the driver's monotonic clock.
 #[derive(Debug)]
 pub(super) struct Clock {
-    now: u64,
+    pub(super) now: u64,
+    /// No acknowledgement deadline of any channel is earlier than this.
+    pub(super) ack_check: u64,
     /// `open-ok` must have been sent by then.
     handshake_end: Option<u64>,
     /// The connection ends then, whatever the client does.
@@ -25,6 +27,7 @@ impl Clock {
     pub(super) fn new(now: u64, handshake_timeout: u64) -> Self {
         Self {
             now,
+            ack_check: u64::MAX,
             handshake_end: Some(now.saturating_add(handshake_timeout)),
             end: None,
             heartbeat_ms: 0,
@@ -63,7 +66,13 @@ impl Session {
     pub fn deadline(&self) -> u64 {
         let clock = &self.clock;
         let end = clock.end.unwrap_or(u64::MAX).min(clock.handshake_end.unwrap_or(u64::MAX));
-        end.min(clock.look)
+        end.min(clock.look).min(clock.ack_check)
+    }
+
+    /// Updates the time without acting on deadlines. Call it before [`Session::on_reply`], so that
+    /// the wait for a reply does not count towards a timeout that the reply starts.
+    pub fn set_time(&mut self, now_ms: u64) {
+        self.clock.now = now_ms;
     }
 
     /// Tells the time, in the milliseconds of [`Session::new`], and how many bytes were ever read.
@@ -80,6 +89,9 @@ impl Session {
         if self.clock.handshake_end.is_some_and(|end| end <= now_ms) {
             self.clock.handshake_end = None;
             self.close_now("handshake timeout");
+        }
+        if self.clock.ack_check <= now_ms {
+            self.check_ack_timeouts();
         }
         if self.clock.look > now_ms {
             return;

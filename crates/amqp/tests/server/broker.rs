@@ -3,7 +3,7 @@
 use amqp::broker::Broker;
 use amqp::mailbox::Mailbox;
 use amqp::outbox::Written;
-use amqp::request::{Delivery, Error, Event, Publish, Reply, Request};
+use amqp::request::{Delivery, Error, Event, Fetched, Publish, Reply, Request};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -102,7 +102,7 @@ impl Broker for Echo {
             }
             Request::Consume(_) => {
                 self.consumer = Some(ConsumerId(1));
-                Reply::Consuming { consumer: ConsumerId(1), queue: QueueId(1) }
+                Reply::Consuming { consumer: ConsumerId(1), queue: QueueId(1), timeout: None }
             }
             Request::Get { channel, .. } => {
                 self.shared.note("get");
@@ -115,7 +115,7 @@ impl Broker for Echo {
                     redelivered: false,
                     message: Message::from_parts("", "q", &[0, 0], &vec![7; GOT]),
                 };
-                Reply::Got(Some((delivery, 1)))
+                Reply::Got(Some(Fetched { delivery, remaining: 1, timeout: None }))
             }
             Request::Closing => {
                 self.shared.note("closing");

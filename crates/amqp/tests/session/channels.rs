@@ -3,7 +3,7 @@
 use crate::harness::{Bench, Got, ack, capabilities, close_ok, consume};
 use amq_protocol::protocol::{AMQPClass, access, basic, channel};
 use amqp::config::SessionConfig;
-use amqp::request::{Error, Event, Outcome, Reply, Request};
+use amqp::request::{Error, Event, Fetched, Outcome, Reply, Request};
 use model::id::ConsumerId;
 
 fn open() -> AMQPClass {
@@ -253,7 +253,7 @@ fn a_get_for_a_channel_that_ends_meanwhile_goes_back() {
     assert!(matches!(bench.session.next_request(&mut input), Some(Request::Get { .. })));
     bench.session.on_event(Event::CloseChannel { channel: 1, error: Error::not_found("x") });
     let delivery = crate::harness::delivery(1, None, 5, b"");
-    bench.session.on_reply(Reply::Got(Some((delivery, 0))));
+    bench.session.on_reply(Reply::Got(Some(Fetched { delivery, remaining: 0, timeout: None })));
     bench.bytes(b"");
     assert_eq!(bench.settlements(), [(vec![5], Outcome::Return)]);
 }

@@ -4,8 +4,9 @@ use crate::harness::{Bench, Got, ack, consume, delivery, nack};
 use amq_protocol::protocol::{AMQPClass, basic, tx};
 use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
-use amqp::request::{Error, Event, Flow, Outcome, Reply, Request};
-use model::id::ConsumerId;
+use amqp::request::{Error, Event, Fetched, Flow, Outcome, Reply, Request};
+use model::id::{ConsumerId, QueueId};
+use model::time::Millis;
 
 fn recover(requeue: bool) -> AMQPClass {
     AMQPClass::Basic(basic::AMQPMethod::Recover(basic::Recover { requeue }))
@@ -310,7 +311,11 @@ fn get() {
         AMQPClass::Basic(basic::AMQPMethod::GetEmpty(basic::GetEmpty {}))
     );
     for (no_ack, seq) in [(true, 1), (false, 2)] {
-        bench.replies.push(Reply::Got(Some((delivery(1, None, seq, b"body"), 7))));
+        bench.replies.push(Reply::Got(Some(Fetched {
+            delivery: delivery(1, None, seq, b"body"),
+            remaining: 7,
+            timeout: None,
+        })));
         bench.method(1, get(no_ack));
         let frames = bench.take();
         assert!(matches!(
@@ -333,7 +338,11 @@ fn large_answers_that_nobody_reads_stop_the_reading() {
     let get = AMQPClass::Basic(basic::AMQPMethod::Get(get));
     let body = vec![7; 1 << 20];
     for seq in 1..=20 {
-        bench.replies.push(Reply::Got(Some((delivery(1, None, seq, &body), 20 - seq as u32))));
+        bench.replies.push(Reply::Got(Some(Fetched {
+            delivery: delivery(1, None, seq, &body),
+            remaining: 20 - seq as u32,
+            timeout: None,
+        })));
     }
     // all in one read; what the session has to say leaves only after it has taken what it wants
     bench.methods(1, vec![get; 20]);
@@ -579,7 +588,11 @@ fn what_is_fetched_does_not_count() {
     let mut seq = 0;
     bench.method(1, qos(1, true));
     let a = bench.consume("a", false);
-    bench.replies.push(Reply::Got(Some((delivery(1, None, 100, b""), 0))));
+    bench.replies.push(Reply::Got(Some(Fetched {
+        delivery: delivery(1, None, 100, b""),
+        remaining: 0,
+        timeout: None,
+    })));
     bench.method(
         1,
         AMQPClass::Basic(basic::AMQPMethod::Get(basic::Get { queue: "q".into(), no_ack: false })),
@@ -632,4 +645,50 @@ fn refused_subscriptions_leave_no_consumer() {
     bench.replies.push(Reply::Refused(Error::new(403, text)));
     bench.method(1, consume("q", "c", false));
     bench.expect_channel_close(1, 403, &format!("ACCESS_REFUSED - {text}"));
+}
+
+fn get_with_timeout(bench: &mut Bench, seq: u64) {
+    let (delivery, timeout) = (delivery(1, None, seq, b""), Some(Millis(100)));
+    bench.replies.push(Reply::Got(Some(Fetched { delivery, remaining: 0, timeout })));
+    let get = basic::Get { queue: "q".into(), no_ack: false };
+    bench.method(1, AMQPClass::Basic(basic::AMQPMethod::Get(get)));
+}
+
+fn expect_ack_timeout(bench: &mut Bench, at: u64) {
+    bench.take();
+    bench.tick(at - 1);
+    assert_eq!((bench.take(), bench.session.deadline()), (vec![], at));
+    bench.tick(at);
+    bench.expect_channel_close(1, 406, &Error::ack_timeout(1, 100).reply_text());
+}
+
+#[test]
+fn only_an_unacknowledged_get_times_out() {
+    let mut bench = Bench::open();
+    get_with_timeout(&mut bench, 1);
+    bench.tick(50);
+    get_with_timeout(&mut bench, 2);
+    bench.method(1, ack(1, false));
+    expect_ack_timeout(&mut bench, 150);
+    assert_eq!(bench.settlements(), [(vec![1], Outcome::Accept), (vec![2], Outcome::Return)]);
+}
+
+#[test]
+fn an_uncommitted_acknowledgement_does_not_stop_the_timeout() {
+    let mut bench = Bench::open();
+    bench.method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));
+    get_with_timeout(&mut bench, 1);
+    bench.method(1, ack(1, false));
+    expect_ack_timeout(&mut bench, 100);
+}
+
+#[test]
+fn a_delivery_of_a_cancelled_consumer_times_out() {
+    let mut bench = Bench::open();
+    let (consumer, timeout) = (ConsumerId(7), Some(Millis(100)));
+    bench.replies.push(Reply::Consuming { consumer, queue: QueueId(1), timeout });
+    bench.consume("c", false);
+    bench.deliver(1, consumer, 1);
+    bench.method(1, cancel("c"));
+    expect_ack_timeout(&mut bench, 100);
 }

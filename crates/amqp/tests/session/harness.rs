@@ -160,7 +160,11 @@ impl Bench {
             Request::QueuePurge { .. } | Request::QueueDelete { .. } => Reply::Count(3),
             Request::Consume(_) => {
                 self.next_consumer += 1;
-                Reply::Consuming { consumer: ConsumerId(self.next_consumer - 1), queue: QueueId(1) }
+                Reply::Consuming {
+                    consumer: ConsumerId(self.next_consumer - 1),
+                    queue: QueueId(1),
+                    timeout: None,
+                }
             }
             Request::Get { .. } => Reply::Got(None),
             _ => Reply::Done,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, Consume, Delivery, Error, Reply, Request};
+use amqp::request::{ChannelId, Consume, Delivery, Error, Fetched, Reply, Request};
 use metadata::arguments;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
@@ -99,6 +99,16 @@ impl Gateway {
         Ok(queue.id)
     }
 
+    /// The acknowledgement timeout of a queue, from its arguments, its policies or the configuration.
+    fn consumer_timeout(&mut self, queue: QueueId) -> Option<Millis> {
+        if self.last_timeout.is_none_or(|(cached, _)| cached != queue) {
+            let state = &self.place.as_ref()?.state;
+            let own = state.effective_queue(state.queue_by_id(queue)?).consumer_timeout;
+            self.last_timeout = Some((queue, own.or(self.node.topology.consumer_timeout)));
+        }
+        self.last_timeout?.1
+    }
+
     async fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Result<Reply, Error> {
         let id = self.readable(queue)?;
         let connection = self.id();
@@ -110,7 +120,8 @@ impl Gateway {
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
                 let remaining = u32::try_from(remaining).unwrap_or(u32::MAX);
-                Ok(Reply::Got(Some((delivery, remaining))))
+                let timeout = if no_ack { None } else { self.consumer_timeout(id) };
+                Ok(Reply::Got(Some(Fetched { delivery, remaining, timeout })))
             }
             Got::Empty => Ok(Reply::Got(None)),
             Got::NoQueue => Err(self.no_queue(queue)),
@@ -185,7 +196,10 @@ impl Gateway {
             })
             .await?;
         match consumed {
-            Consumed::Done => Ok(Reply::Consuming { consumer, queue: id }),
+            Consumed::Done => {
+                let timeout = timeout.or_else(|| self.consumer_timeout(id));
+                Ok(Reply::Consuming { consumer, queue: id, timeout })
+            }
             Consumed::ExclusiveUse => Err(Error {
                 code: 403,
                 text: format!("queue '{name}' in vhost '{vhost}' in exclusive use"),
@@ -210,7 +224,7 @@ impl Gateway {
         let name =
             cluster.reply_to.open(cluster.me.node, vhost, &self.origin, consume.channel, consumer);
         self.replies.insert(consume.channel, (consumer, name));
-        Ok(Reply::Consuming { consumer, queue: reply_to::QUEUE })
+        Ok(Reply::Consuming { consumer, queue: reply_to::QUEUE, timeout: None })
     }
 
     async fn cancel(

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use amq_protocol_types::AMQPValue;
+use amqp::request::Error;
 use bytes::{BufMut, Bytes, BytesMut};
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
@@ -515,12 +516,8 @@ impl Replica {
                         returned, timeout_ms = timeout, "consumer held messages too long"
                     );
                 }
-                let text = format!(
-                    "delivery acknowledgement on channel {channel} timed out. Timeout value used: \
-                     {timeout} ms. This timeout value can be configured, see consumers doc guide \
-                     to learn more"
-                );
-                self.tell_consumer(queue, consumer, Item::TimedOut { consumer, code: 406, text });
+                let Error { code, text } = Error::ack_timeout(channel, timeout);
+                self.tell_consumer(queue, consumer, Item::TimedOut { consumer, code, text });
             }
             Effect::ActiveChanged { .. } | Effect::LastConsumerGone => {}
             Effect::Expired => {

@@ -176,7 +176,7 @@ impl Client {
     pub(super) async fn get(&mut self, queue: &str) -> Option<Delivery> {
         let get = Request::Get { channel: 1, queue: queue.into(), no_ack: false };
         match self.ask(get).await {
-            Reply::Got(got) => got.map(|(delivery, _)| delivery),
+            Reply::Got(got) => got.map(|fetched| fetched.delivery),
             other => panic!("{other:?}"),
         }
     }

@@ -227,11 +227,7 @@ impl Slot {
             returned, timeout_ms = timeout, "consumer held messages too long"
         );
         let channel = to.view.channel;
-        let text = format!(
-            "delivery acknowledgement on channel {channel} timed out. Timeout value used: \
-             {timeout} ms. This timeout value can be configured, see consumers doc guide to learn more"
-        );
-        let error = Error { code: 406, text };
+        let error = Error::ack_timeout(channel, timeout);
         desk.outboxes.push(to.outbox, Event::ConsumerTimedOut { channel, consumer, error });
     }
 }
