@@ -269,13 +269,7 @@ impl Gateway {
         if let Some((_, name)) = self.replies.remove(&channel) {
             self.node.cluster.reply_to.close(&name);
         }
-        for Unsettled { queue, seq, consumer } in unsettled {
-            let detach = self.detached.entry(queue).or_default();
-            match consumer {
-                Some(consumer) => detach.consumers.insert(consumer),
-                None => detach.gets.insert(seq),
-            };
-        }
+        self.detach_holders(unsettled);
         for (consumer, queue) in consumers {
             if queue != reply_to::QUEUE {
                 self.unsubscribed.insert(queue);
@@ -283,6 +277,17 @@ impl Gateway {
             }
         }
         self.channel_permits.pop();
+    }
+
+    /// Detaches the holders of these messages, whose channel is closing.
+    fn detach_holders(&mut self, unsettled: impl IntoIterator<Item = Unsettled>) {
+        for Unsettled { queue, seq, consumer } in unsettled {
+            let detach = self.detached.entry(queue).or_default();
+            match consumer {
+                Some(consumer) => detach.consumers.insert(consumer),
+                None => detach.gets.insert(seq),
+            };
+        }
     }
 
     /// Must precede any later request, which could otherwise cause a delivery to a closed channel.

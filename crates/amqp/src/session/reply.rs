@@ -124,7 +124,7 @@ impl Session {
         number: ChannelId,
         answer: Answer,
         reply: Reply,
-    ) -> Result<(), Reply> {
+    ) -> Result<(), Box<Reply>> {
         // the channel may have been closed by an event meanwhile
         let Some(running) = self.channels.get(number) else {
             self.forget(number, reply);
@@ -205,7 +205,7 @@ impl Session {
                 self.outbox.got(number, tag, delivery.redelivered, remaining, &delivery.message);
                 return Ok(());
             }
-            (_, reply) => return Err(reply),
+            (_, reply) => return Err(Box::new(reply)),
         };
         if !no_wait {
             self.outbox.method(number, &method);

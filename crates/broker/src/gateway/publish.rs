@@ -391,7 +391,7 @@ impl Gateway {
                 self.staged_bytes = 0;
                 self.events.clear();
                 let settled = settlements.into_iter().flat_map(|(unsettled, _)| unsettled);
-                self.ended.unsettled.extend(settled);
+                self.detach_holders(settled);
                 return Err(error);
             }
         }

@@ -397,7 +397,7 @@ impl ClusterQueue {
             match desk.fabric.start_of(node) {
                 Some(start) => replica.is_here(start),
                 None if self.gone.contains(&node) || desk.fabric.has_ended(node) => {
-                    replica.is_lost(node)
+                    replica.is_lost(node);
                 }
                 None => {
                     let until = Timestamp(desk.now.0 + desk.fabric.patience().0);

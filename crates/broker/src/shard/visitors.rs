@@ -228,7 +228,7 @@ impl Shard {
             }
             Order::Left { connection } => {
                 self.with(queue, |slot, desk| {
-                    slot.connections_gone(desk, |id| id == connection, true)
+                    slot.connections_gone(desk, |id| id == connection, true);
                 });
             }
             Order::Touch => self.command(Command::Touch { queue }),
@@ -295,7 +295,7 @@ impl Shard {
     fn leave(&mut self, node: NodeId, queue: QueueId) {
         if let Some(gone) = self.visitors.of.remove(&(node, queue)) {
             self.with(queue, |slot, desk| {
-                slot.connections_gone(desk, |id| gone.contains(&id), false)
+                slot.connections_gone(desk, |id| gone.contains(&id), false);
             });
         }
     }
