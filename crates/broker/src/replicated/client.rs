@@ -463,13 +463,8 @@ impl Client {
                     self.waste_grants_before(outboxes, number);
                 }
             }
-            Item::Cancelled { consumer } => {
-                self.tell(outboxes, consumer, |channel| Event::ConsumerCancelled {
-                    channel,
-                    consumer,
-                });
-                self.unseat(outboxes, consumer);
-            }
+            // Its session keeps what it holds: a cancel that races with a leader change ends up here.
+            Item::Cancelled { consumer } => self.revoke(outboxes, consumer),
             Item::TimedOut { consumer, code, text } => {
                 self.tell(outboxes, consumer, |channel| Event::ConsumerTimedOut {
                     channel,
@@ -763,7 +758,7 @@ impl Client {
         for asker in std::mem::replace(&mut self.asking, later).into_values() {
             let reply = match &asker {
                 // Had it been refused, the leader would have said that it does not know it.
-                Asker::Consume(consumer, _) if self.seats.contains_key(consumer) => {
+                Asker::Consume(consumer, _) if self.is_seated(*consumer) => {
                     Reply::Consumed(Consumed::Done)
                 }
                 Asker::Consume(..) => Reply::Consumed(Consumed::ExclusiveUse),

@@ -493,3 +493,13 @@ async fn a_publish_to_a_deleted_queue_is_confirmed_when_the_queue_leaves_the_top
         assert_eq!(rig.confirmed().await, [(1, in_time)]);
     }
 }
+
+#[test]
+fn a_consumer_cancelled_during_a_leader_change_keeps_its_messages_through_the_next() {
+    let mut rig = Rig::consuming(Acks::Client);
+    rig.tell(notice(0, vec![deliver(1, false), Item::Cancelled { consumer: CONSUMER }]));
+    rig.client.follow(NOW, Some(NEXT));
+    let (number, _) = rig.last();
+    rig.tell(next(0, vec![Item::Attaching { number }, deliver(1, true)]));
+    assert_eq!(rig.last().0, number, "the message was requeued");
+}
