@@ -126,6 +126,8 @@ fn nodes_talk_over_tls_and_only_to_nodes_with_a_certificate() {
     client.put(1, "q", "x").unwrap();
     assert_eq!(client.confirms(1, 1).unwrap().acked().len(), 1);
     assert_eq!(cluster.channel(2).get_soon(1, "q").text(), "x");
+    // The node acknowledges after get-ok; this count is ordered behind that acknowledgement.
+    assert_eq!(cluster.channel(2).depth(1, "q").unwrap().messages, 0);
     // The third one comes back with a certificate that it has made itself. It knows the secret.
     cluster.kill(2);
     openssl(
