@@ -141,7 +141,9 @@ fn check_output(session: &mut Session, random: &mut Random, frame_max: u32, tall
         assert_eq!(left.len(), 8, "nothing follows a refusal of the header");
         left.clear();
     }
-    while let Some(_frame) = frame::decode(&mut left, frame_max).expect("output is frames") {
+    while let Some(sent) = frame::decode(&mut left, 0).expect("output is frames") {
+        // A content header cannot be split.
+        assert!(sent.kind == frame::Kind::Header || sent.payload.len() <= frame_max as usize);
         tally.frames_out += 1;
     }
     assert!(left.is_empty(), "half a frame was written");

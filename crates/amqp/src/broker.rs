@@ -1,7 +1,7 @@
 //! What the server needs of the broker, for one connection.
 
 use crate::outbox::Written;
-use crate::request::{Delivery, Error, Publish, Reply, Request};
+use crate::request::{CreditRequest, Delivery, Error, Publish, Reply, Request};
 use crate::session::Failure;
 use std::future::Future;
 
@@ -39,6 +39,9 @@ pub trait Broker: Send {
 
     /// Deliveries have been given to the operating system, so their queue may send more.
     fn written(&mut self, written: Written);
+
+    /// Memory is reserved for the deliveries of this request. May be gathered like a cast.
+    fn grant_credit(&mut self, request: CreditRequest);
 
     /// Whether more may be taken, with what is gathered. Asked before each request of the client.
     fn has_capacity(&self) -> bool;

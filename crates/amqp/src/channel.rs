@@ -68,6 +68,8 @@ pub(crate) struct AckDeadline {
 pub(crate) struct Channel {
     pub(crate) counts: ChannelCounts,
     pub(crate) content: Content,
+    /// This channel's part of [`Channels::input_held`].
+    input_held: u64,
     /// The last delivery tag.
     pub(crate) tag: u64,
     pub(crate) held: Held,
@@ -171,9 +173,26 @@ pub(crate) struct Channels {
     slots: Vec<Slot>,
     /// Running or closing.
     used: usize,
+    /// Bytes of open transactions and announced bytes of partial messages.
+    pub(crate) input_held: u64,
+    /// The sum of all decreases of `input_held`.
+    pub(crate) input_released: u64,
 }
 
 impl Channels {
+    /// Updates `input_held` after a channel's content or transaction has changed.
+    pub(crate) fn count_input(&mut self, number: ChannelId) {
+        let Some(channel) = self.get(number) else { return };
+        let partial = match &channel.content {
+            Content::Body { assembly, .. } => assembly.final_len(),
+            Content::Idle | Content::Header { .. } => 0,
+        };
+        let held = partial + channel.transaction.as_deref().map_or(0, Transaction::bytes);
+        let before = std::mem::replace(&mut channel.input_held, held);
+        self.input_held = self.input_held + held - before;
+        self.input_released += before.saturating_sub(held);
+    }
+
     /// How many are running or closing.
     pub(crate) fn used(&self) -> usize {
         self.used
@@ -209,7 +228,11 @@ impl Channels {
             self.used -= 1;
         }
         match std::mem::replace(slot, leave) {
-            Slot::Running(channel) => Some(*channel),
+            Slot::Running(channel) => {
+                self.input_held -= channel.input_held;
+                self.input_released += channel.input_held;
+                Some(*channel)
+            }
             Slot::Free | Slot::Closing => None,
         }
     }

@@ -24,6 +24,8 @@ pub mod code {
     pub const CHANNEL_ERROR: u16 = 504;
     /// A frame of the wrong kind.
     pub const UNEXPECTED_FRAME: u16 = 505;
+    /// The server lacks the resources to go on serving the connection.
+    pub const RESOURCE_ERROR: u16 = 506;
     /// Against the rules.
     pub const NOT_ALLOWED: u16 = 530;
     /// Not offered by this server.

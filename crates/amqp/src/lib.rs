@@ -14,6 +14,7 @@ mod limiter;
 mod linger;
 pub mod listener;
 pub mod mailbox;
+mod memory;
 pub mod outbox;
 pub mod request;
 mod requests;

@@ -7,7 +7,7 @@
 //! ```
 
 use amq_protocol::protocol::AMQPClass;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
 use std::collections::VecDeque;
@@ -17,6 +17,9 @@ use wire::{frame, method};
 
 /// A mark covers at most this many bytes, so that a queue learns in time that its messages leave.
 const MARK_BYTES: u64 = 64 * 1024;
+
+/// Output up to this size is worth copying when the client has stalled.
+const COMPACT_MAX: usize = 2 << 20;
 
 /// Deliveries that have left for the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +49,13 @@ pub(crate) struct Outbox {
     /// Negotiated; 0 is no limit.
     pub(crate) frame_max: u32,
     marks: VecDeque<Mark>,
+    /// Positions of frame ends, about [`MARK_BYTES`] or one frame apart, for [`Outbox::discard`].
+    frame_ends: VecDeque<u64>,
+    /// Positions of large buffers, which are freed only when their last byte is written.
+    large_buffers: VecDeque<std::ops::Range<u64>>,
+    /// `written` at the last call of [`Outbox::compact_if_stalled`], and the end of its last copy.
+    checked: u64,
+    compacted: u64,
     written: u64,
     marked_bytes: u64,
     frames: u64,
@@ -100,9 +110,8 @@ impl Outbox {
     ) {
         self.frames += 1;
         let before = self.output.len();
-        let fitted = fit(message, self.frame_max);
-        let message = fitted.as_ref().unwrap_or(message);
         deliver::write_deliver(&mut self.output, channel, deliver, message, self.frame_max);
+        self.note_frame_ends(message);
         let wire_bytes = (self.output.len() - before) as u64;
         let bytes = message.body().len() as u64;
         let end = self.queued_total();
@@ -130,8 +139,6 @@ impl Outbox {
         message: &Message,
     ) {
         self.frames += 1;
-        let fitted = fit(message, self.frame_max);
-        let message = fitted.as_ref().unwrap_or(message);
         deliver::write_get_ok(
             &mut self.output,
             channel,
@@ -141,13 +148,62 @@ impl Outbox {
             message,
             self.frame_max,
         );
+        self.note_frame_ends(message);
     }
 
     pub(crate) fn returned(&mut self, channel: u16, code: u16, text: &str, message: &Message) {
         self.frames += 1;
-        let fitted = fit(message, self.frame_max);
-        let message = fitted.as_ref().unwrap_or(message);
         deliver::write_return(&mut self.output, channel, code, text, message, self.frame_max);
+        self.note_frame_ends(message);
+    }
+
+    /// Records frame ends of the message that was queued last.
+    #[inline]
+    fn note_frame_ends(&mut self, message: &Message) {
+        let end = self.queued_total();
+        if end - self.frame_ends.back().unwrap_or(&self.written) < MARK_BYTES {
+            return;
+        }
+        let pieces = message.body().chunks(wire::content::piece_max(self.frame_max));
+        let mut position = end - (message.body().len() + pieces.len() * frame::OVERHEAD) as u64;
+        self.large_buffers.push_back(position..end);
+        for piece in pieces {
+            self.frame_ends.push_back(position);
+            position += (piece.len() + frame::OVERHEAD) as u64;
+        }
+        self.frame_ends.push_back(end);
+    }
+
+    /// The memory that the output keeps alive, with the written part of the current body.
+    pub(crate) fn retained(&self) -> u64 {
+        let start = self.large_buffers.front().map_or(self.written, |buffer| buffer.start);
+        self.queued_total() - start.min(self.written)
+    }
+
+    /// Copies the output if none of it was written since the last call. Bodies are slices of
+    /// journal records or peer frames, which may be much larger.
+    pub(crate) fn compact_if_stalled(&mut self) {
+        let is_stalled = std::mem::replace(&mut self.checked, self.written) == self.written;
+        let (len, end) = (self.output.len(), self.queued_total());
+        if is_stalled && self.compacted < end && (1..=COMPACT_MAX).contains(&len) {
+            let copy = std::mem::take(&mut self.output).copy_to_bytes(len);
+            self.output.push(copy);
+            self.compacted = end;
+            self.large_buffers.clear();
+            self.large_buffers.push_back(self.written..end);
+        }
+    }
+
+    /// Frees the output behind a nearby frame end, so that `connection.close` can still follow.
+    pub(crate) fn discard(&mut self) {
+        let Some(end) = self.frame_ends.front() else { return };
+        let keep = usize::try_from(end - self.written).unwrap_or(usize::MAX);
+        let output = std::mem::take(&mut self.output);
+        self.output.tail().put(output.take(keep));
+        self.frame_ends.clear();
+        self.large_buffers.clear();
+        self.marks.clear();
+        self.marked_bytes = 0;
     }
 
     /// Copies everything that waits, for tests.
@@ -168,6 +224,7 @@ impl Outbox {
             self.output = Output::new();
         }
         self.marks.shrink_to_fit();
+        self.frame_ends.shrink_to_fit();
     }
 
     pub(crate) fn heartbeat(&mut self) {
@@ -178,6 +235,8 @@ impl Outbox {
     pub(crate) fn advance(&mut self, count: usize, mut report: impl FnMut(Written)) {
         self.output.advance(count);
         self.written += count as u64;
+        while self.large_buffers.pop_front_if(|buffer| buffer.end <= self.written).is_some() {}
+        while self.frame_ends.pop_front_if(|end| *end < self.written).is_some() {}
         while let Some(mark) = self.marks.front() {
             if mark.end > self.written {
                 break;
@@ -187,32 +246,4 @@ impl Outbox {
             self.marks.pop_front();
         }
     }
-}
-
-/// A message whose properties do not fit one frame of this connection, cut down: first without
-/// the history of dead-lettering, then without headers. `None`: it fits as it is.
-///
-/// A publisher with a larger `frame_max`, or `x-death`, may have made it that large.
-fn fit(message: &Message, frame_max: u32) -> Option<Message> {
-    let room = wire::content::piece_max(frame_max).saturating_sub(wire::content::FIXED_LEN);
-    if message.properties().len() <= room {
-        return None;
-    }
-    Some(cut(message, room))
-}
-
-#[cold]
-fn cut(message: &Message, room: usize) -> Message {
-    let Ok(mut properties) = wire::properties::Properties::scan(message.properties()) else {
-        return message.with_properties(&[0, 0]);
-    };
-    let without_history =
-        properties.headers.map(|headers| wire::table::without(headers, "x-death"));
-    properties.headers = without_history.as_deref();
-    let encoded = properties.encode();
-    if encoded.len() <= room {
-        return message.with_properties(&encoded);
-    }
-    properties.headers = None;
-    message.with_properties(&properties.encode())
 }

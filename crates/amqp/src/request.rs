@@ -107,6 +107,8 @@ pub enum Request {
         queue: String,
         /// The message is gone when it is sent.
         no_ack: bool,
+        /// The largest message to return; see [`Reply::TooLarge`].
+        max_bytes: u64,
     },
     /// A message. Answered **at once** (by the return value of the driver's publish function, not
     /// by `on_reply`): an error closes the channel or the connection.
@@ -333,11 +335,29 @@ pub enum Outcome {
     Discard,
 }
 
+/// A queue asks whether it may send deliveries beyond a consumer's standing credit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CreditRequest {
+    /// The channel.
+    pub channel: ChannelId,
+    /// The consumer.
+    pub consumer: ConsumerId,
+    /// The queue.
+    pub queue: QueueId,
+    /// The last of the deliveries.
+    pub last: Seq,
+    /// Their total size.
+    pub bytes: u64,
+}
+
 /// The answer to an answered request.
 #[derive(Debug)]
 pub enum Reply {
     /// It is done.
     Done,
+    /// The next message exceeds `max_bytes` of a [`Request::Get`] and stays in its queue. It has
+    /// this size. Handled by the server, which repeats the request.
+    TooLarge(u64),
     /// The client is who it says.
     Authenticated {
         /// The login name.
@@ -455,6 +475,8 @@ pub enum Event {
         /// The consumer.
         consumer: ConsumerId,
     },
+    /// Handled by the server, which answers with `Broker::grant_credit`.
+    CreditRequest(CreditRequest),
     /// The queue gave back a grant that it could not use.
     GrantUnused {
         /// The channel.

@@ -15,8 +15,9 @@ use crate::broker::Broker;
 use crate::config::SessionConfig;
 use crate::linger;
 use crate::mailbox::Mailbox;
+use crate::memory::{ConnectionMemory, Traffic};
 use crate::outbox::Written;
-use crate::request::{Event, Request};
+use crate::request::{Event, Reply, Request};
 use crate::session::{Session, SessionStatus};
 use bytes::{Buf, BytesMut};
 use sockets::Permit;
@@ -92,6 +93,8 @@ where
 {
     let Connection { broker, mailbox, config, seed } = connection;
     let mut driver = Driver {
+        memory: ConnectionMemory::new(&config),
+        parked_get: None,
         session: Session::new(config, seed, 0),
         socket: Socket { stream, written_total: 0, unflushed: false },
         broker,
@@ -113,6 +116,9 @@ where
 
 struct Driver<S, B> {
     session: Session,
+    memory: ConnectionMemory,
+    /// A `basic.get` that waits for memory.
+    parked_get: Option<Request>,
     socket: Socket<S>,
     broker: B,
     mailbox: Mailbox,
@@ -156,7 +162,7 @@ where
                 // the output could not leave at once
                 return self.farewell().await;
             } else {
-                self.session.deadline()
+                self.memory.on_tick(&mut self.session).min(self.session.deadline())
             };
             if deadline != timer_at {
                 timer_at = deadline;
@@ -181,6 +187,9 @@ where
             self.trim_at = now + TRIM_MS;
             self.trim();
         }
+        for request in self.memory.new_grants.drain(..) {
+            self.broker.grant_credit(request);
+        }
         self.take_events();
         self.held_up = false;
         while let Some(request) = self.next_request() {
@@ -192,7 +201,7 @@ where
                     }
                 }
                 request if request.is_answered() => {
-                    let reply = self.broker.call(request).await;
+                    let Some(reply) = self.call(request).await else { continue };
                     if self.session.takes_events_before_reply() {
                         self.mailbox.take_events(&mut self.events);
                         self.take_events();
@@ -218,9 +227,34 @@ where
         }
     }
 
+    /// Performs an answered request. `None`: it is a `basic.get` that has to wait for memory.
+    async fn call(&mut self, request: Request) -> Option<Reply> {
+        let Request::Get { channel, queue, no_ack, .. } = &request else {
+            return Some(self.broker.call(request).await);
+        };
+        let max_bytes = self.memory.take_get_limit(&self.session);
+        if !self.session.is_running() {
+            return Some(Reply::Got(None));
+        }
+        let get =
+            Request::Get { channel: *channel, queue: queue.clone(), no_ack: *no_ack, max_bytes };
+        match self.broker.call(get).await {
+            Reply::TooLarge(bytes) => {
+                self.memory.reserve_for_get(bytes);
+                self.parked_get = Some(request);
+                None
+            }
+            reply => Some(reply),
+        }
+    }
+
     /// What the session asks for next. One read may hold a thousand messages for a thousand queues each:
     /// the room that the broker has is looked at before every one.
     fn next_request(&mut self) -> Option<Request> {
+        if self.parked_get.is_some() && (self.memory.is_get_granted() || !self.session.is_running())
+        {
+            return self.parked_get.take();
+        }
         self.held_up |= !self.broker.has_capacity();
         if self.held_up {
             // Only what does not come from the client.
@@ -245,8 +279,13 @@ where
 
     fn take_events(&mut self) {
         for event in self.events.drain(..) {
-            if let Event::Deliver(delivery) = &event {
-                self.broker.delivering(delivery);
+            match &event {
+                Event::Deliver(delivery) => {
+                    self.memory.on_delivery(delivery);
+                    self.broker.delivering(delivery);
+                }
+                Event::CreditRequest(request) => self.memory.on_request(*request),
+                _ => {}
             }
             self.session.on_event(event);
         }
@@ -263,7 +302,12 @@ where
     }
 
     fn is_throttled(&self) -> bool {
-        self.session.has_unread_replies() || !self.broker.has_capacity()
+        self.session.has_unread_replies() || !self.broker.has_capacity() || self.waits_for_memory()
+    }
+
+    /// Whether reading pauses for memory. A parked get lets some input in, to notice a hang-up.
+    fn waits_for_memory(&self) -> bool {
+        self.memory.pauses_input() || (self.parked_get.is_some() && self.input.len() >= READ_MAX)
     }
 
     /// Moves bytes until there is something to act on.
@@ -276,7 +320,9 @@ where
             return poll_fn(|context| self.poll_wait(context, timer.as_mut())).await;
         }
         // the broker is lent to the future, so what is written is reported after
-        let Self { session, socket, broker, mailbox, events, questions, .. } = self;
+        let Self {
+            session, socket, broker, mailbox, events, questions, memory, read_total, ..
+        } = self;
         let mut gone = Vec::new();
         let woken = {
             let mut capacity = pin!(broker.capacity());
@@ -286,7 +332,13 @@ where
                 if let Poll::Ready(Err(error)) = sent {
                     return Poll::Ready(Err(error));
                 }
-                if gone.len() > before
+                let traffic = Traffic {
+                    read_total: *read_total,
+                    written_total: socket.written_total,
+                    has_capacity: false,
+                };
+                if memory.poll(context, session, traffic)
+                    || gone.len() > before
                     || capacity.as_mut().poll(context).is_ready()
                     || mailbox.poll_take(context, events, questions).is_ready()
                     || timer.as_mut().poll(context).is_ready()
@@ -322,7 +374,13 @@ where
         let mut woken = *held_up || (held_back && session.takes_input());
         woken |= mailbox.poll_take(context, events, questions).is_ready();
         woken |= timer.poll(context).is_ready();
-        if self.session.takes_input() && !self.held_up {
+        let traffic = Traffic {
+            read_total: self.read_total,
+            written_total: self.socket.written_total,
+            has_capacity: true,
+        };
+        woken |= self.memory.poll(context, &mut self.session, traffic);
+        if self.session.takes_input() && !self.held_up && !self.waits_for_memory() {
             match self.poll_read(context) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Ok(Woken::EndOfStream)),
                 Poll::Ready(Ok(_)) => woken = true,
@@ -373,6 +431,7 @@ where
     async fn end(mut self, reason: Option<String>) -> Ended {
         let in_order = self.session.wants_close();
         self.mailbox.close();
+        drop(self.memory);
         self.session.on_disconnected();
         while let Some(request) = self.session.next_request(&mut BytesMut::new()) {
             // what needed an answer has nobody to hear it

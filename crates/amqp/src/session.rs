@@ -23,6 +23,7 @@ mod connection;
 mod content;
 mod event;
 mod malformed;
+mod memory;
 mod method;
 mod reply;
 mod status;
@@ -348,7 +349,11 @@ impl Session {
             return Err(unexpected_frame(kind, number, payload));
         }
         match self.channels.slot(number) {
-            Slot::Running(_) => self.on_channel_frame(kind, number, payload),
+            Slot::Running(_) => {
+                let publish = self.on_channel_frame(kind, number, payload)?;
+                self.check_input_held(number)?;
+                Ok(publish)
+            }
             Slot::Closing => {
                 self.on_closing_channel_frame(kind, number, payload);
                 Ok(None)

@@ -3,10 +3,6 @@
 use crate::request::{Outcome, Publish, Unsettled};
 use crate::unsettled::Tagged;
 
-/// Bytes of publishes that one transaction may hold back. They wait in the session, where no
-/// queue's limit sees them.
-pub(crate) const BYTES_MAX: usize = 256 * 1024 * 1024;
-
 /// Publishes and settlements since the last commit or rollback.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
@@ -16,22 +12,19 @@ pub(crate) struct Transaction {
     pub(crate) settlements: Vec<(Vec<Tagged>, Outcome)>,
 }
 
-/// The transaction holds more than [`BYTES_MAX`].
-#[derive(Debug)]
-pub(crate) struct TooLarge;
-
 impl Transaction {
     /// Holds a publish back. The message is copied out of the buffer that it was read into, since
     /// it may wait for long.
-    pub(crate) fn publish(&mut self, publish: &Publish) -> Result<(), TooLarge> {
+    pub(crate) fn publish(&mut self, publish: &Publish) {
         let message = publish.message.detach();
         self.bytes += message.buffer_len() + size_of::<Publish>();
-        if self.bytes > BYTES_MAX {
-            return Err(TooLarge);
-        }
         let &Publish { channel, confirm, mandatory, .. } = publish;
         self.publishes.push(Publish { channel, confirm, mandatory, message });
-        Ok(())
+    }
+
+    /// The memory that the publishes take.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes as u64
     }
 
     /// How many publishes are held back.

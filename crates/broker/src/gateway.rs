@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 
 use amqp::outbox::Written;
 use amqp::request::{
-    ChannelId, Delivery, Error, Event, Outcome, Publish, Reply, Request, Unsettled,
+    ChannelId, CreditRequest, Delivery, Error, Event, Outcome, Publish, Reply, Request, Unsettled,
 };
 use amqp::session::Failure;
 use amqp::tls::TlsPeer;
@@ -116,6 +116,8 @@ pub(crate) struct Gateway {
     last_timeout: Option<(QueueId, Option<Millis>)>,
     /// Reply consumers: at most one on each channel, and the name that stands for it.
     replies: BTreeMap<ChannelId, (ConsumerId, String)>,
+    /// This connection's share of the standing credit of the node.
+    consumer_credit: budget::Pool,
     counted: Counters,
     sizes: sizes::Counting,
     exchange: exchange_counts::Counting,
@@ -152,6 +154,7 @@ impl Gateway {
         let staged = (0..node.shards.len()).map(|_| Staged::default()).collect();
         let counted = Counters { connections_opened: 1, ..Counters::default() };
         Self {
+            consumer_credit: budget::Pool::new(node.memory.consumer_credit.capacity() / 4),
             node,
             origin,
             peer,
@@ -475,6 +478,11 @@ impl amqp::broker::Broker for Gateway {
         if queue != reply_to::QUEUE {
             self.stage(queue, Command::Sent { queue, consumer, messages: count, bytes });
         }
+    }
+
+    fn grant_credit(&mut self, request: CreditRequest) {
+        let CreditRequest { queue, consumer, last, .. } = request;
+        self.stage(queue, Command::Credit { queue, consumer, last });
     }
 
     fn has_capacity(&self) -> bool {

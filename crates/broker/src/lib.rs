@@ -33,6 +33,7 @@ mod chores;
 mod clock;
 mod connections;
 mod copies;
+mod credit;
 mod death;
 mod exchange_counts;
 mod inbox;

@@ -14,6 +14,7 @@ mod views;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use amqp::broker::Broker;
 use amqp::request::{
@@ -53,6 +54,11 @@ use crate::login::{self, Attempt, Protocol};
 use crate::maintenance;
 use crate::node::Node;
 use crate::operator::inquiries::Inquirer;
+
+/// Bytes of messages that an HTTP get returns without a reservation.
+const GET_FREE_BYTES: u64 = 64 << 10;
+/// How long an HTTP get waits for memory for its first message.
+const GET_MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// See the module head.
 #[derive(Debug)]
@@ -210,7 +216,7 @@ impl ManagedNode for Operator {
 
     async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
         /// How long a publisher over HTTP waits for its confirm.
-        const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
+        const PATIENCE: Duration = Duration::from_secs(5);
         if self.node.pressure.is_on() {
             return Ok(PublishOutcome::Blocked);
         }
@@ -231,17 +237,19 @@ impl ManagedNode for Operator {
         }
     }
 
-    async fn get(&self, request: GetRequest) -> Result<Vec<GotMessage>, Refusal> {
+    async fn get(
+        &self,
+        request: GetRequest,
+        memory: &mut budget::Reservation,
+    ) -> Result<Vec<GotMessage>, Refusal> {
         let gateway = self.gateway(&request.user, &request.vhost)?;
         let mut holding = Holding { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
         let no_ack = request.mode == GetMode::Ack;
         let mut messages = Vec::new();
         let mut bytes = 0;
-        for _ in 0..request.count {
-            if bytes >= request.bytes_max {
-                break;
-            }
-            let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack };
+        while messages.len() < request.count as usize && bytes < request.bytes_max {
+            let max_bytes = (GET_FREE_BYTES + memory.bytes()).saturating_sub(bytes as u64);
+            let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
             match holding.gateway.call(get).await {
                 Reply::Got(Some(Fetched { delivery, remaining, .. })) => {
                     if !no_ack {
@@ -249,12 +257,25 @@ impl ManagedNode for Operator {
                         holding.unsettled.push(Unsettled { queue, seq, consumer: None });
                     }
                     let message = &delivery.message;
-                    bytes += message.properties().len() + message.body().len();
+                    bytes += message.encoded_len() + size_of::<GotMessage>();
                     messages.push(GotMessage {
                         message: delivery.message,
                         redelivered: delivery.redelivered,
                         message_count: u64::from(remaining),
                     });
+                }
+                Reply::TooLarge(size) => {
+                    let wait =
+                        if messages.is_empty() { GET_MEMORY_TIMEOUT } else { Duration::ZERO };
+                    let reserve = self.node.memory.http.reserve(size.max(GET_FREE_BYTES));
+                    match tokio::time::timeout(wait, reserve).await {
+                        Ok(more) => memory.merge(more),
+                        Err(_) if messages.is_empty() => {
+                            let text = "the node's memory for HTTP bodies is exhausted; try again";
+                            return Err(Refusal::unavailable(text));
+                        }
+                        Err(_) => break,
+                    }
                 }
                 Reply::Refused(error) => return Err(refusal(error)),
                 _ => break,

@@ -249,11 +249,14 @@ impl Shard {
             Command::Grant { consumer, count, .. } => {
                 queue.cast(now, Order::Grant { consumer, count });
             }
+            Command::Credit { consumer, last, .. } => {
+                queue.cast(now, Order::Credit { consumer, last });
+            }
             Command::Detach { connection, detach, .. } => queue.detach(desk, connection, detach),
             Command::Consume(consume) => queue.consume(desk, *consume),
             Command::Cancel { consumer, answer, .. } => queue.cancel(now, consumer, answer),
-            Command::Get { connection, no_ack, answer, .. } => {
-                queue.get(now, connection, no_ack, answer);
+            Command::Get { connection, no_ack, max_bytes, answer, .. } => {
+                queue.get(now, connection, no_ack, max_bytes, answer);
             }
             Command::Purge { answer, .. } => queue.purge(now, answer),
             Command::Configure(profile) => queue.configure(desk, *profile),
@@ -270,6 +273,7 @@ impl Shard {
             }
             Command::Count { answer, .. } => queue.count(now, answer),
             Command::Bodies { stream, bodies, carry, .. } => {
+                self.read = true;
                 queue.on_bodies(desk, stream, bodies, carry);
             }
             Command::Lend { to, seqs, .. } => queue.lend(desk, to, seqs),
@@ -340,6 +344,9 @@ impl Shard {
             Command::Grant { queue, consumer, count } => {
                 self.with(queue, |slot, desk| slot.grant(desk, consumer, count));
             }
+            Command::Credit { queue, consumer, last } => {
+                self.with(queue, |slot, desk| slot.credit(desk, consumer, last));
+            }
             Command::Detach { queue, connection, detach } => {
                 self.with(queue, |slot, desk| slot.channels_closed(desk, connection, *detach));
             }
@@ -358,11 +365,11 @@ impl Shard {
                 }
                 None => command::answer(answer, false),
             },
-            Command::Get { queue, connection, no_ack, answer } => {
+            Command::Get { queue, connection, no_ack, max_bytes, answer } => {
                 match self.slots.get_mut(&queue) {
                     Some(slot) => {
                         touch(&mut self.touched, slot);
-                        slot.get(&mut self.desk, connection, no_ack, answer);
+                        slot.get(&mut self.desk, connection, no_ack, max_bytes, answer);
                     }
                     None => command::answer(answer, Got::NoQueue),
                 }

@@ -64,7 +64,8 @@ async fn a_message_got_for_somebody_who_waits_no_more_comes_back() {
     let node = Arc::clone(&bench.started.node);
     let mut gone = crate::gateway::Gateway::for_operator(node, "guest", "/").expect("he may");
     {
-        let get = Request::Get { channel: 1, queue: "q".into(), no_ack: false };
+        let get =
+            Request::Get { channel: 1, queue: "q".into(), no_ack: false, max_bytes: u64::MAX };
         let mut asking = std::pin::pin!(amqp::broker::Broker::call(&mut gone, get));
         let asked = std::future::poll_fn(|context| {
             std::task::Poll::Ready(asking.as_mut().poll(context).is_pending())
@@ -121,7 +122,7 @@ async fn a_queue_that_is_being_deleted_is_not_found() {
     for request in [
         Request::QueueDeclare(QueueDeclare { passive: true, ..queue("q") }),
         Request::QueuePurge { channel: 1, queue: "q".into() },
-        Request::Get { channel: 1, queue: "q".into(), no_ack: true },
+        Request::Get { channel: 1, queue: "q".into(), no_ack: true, max_bytes: u64::MAX },
     ] {
         match amqp::broker::Broker::call(&mut client.gateway, request).await {
             Reply::Refused(error) => {

@@ -5,7 +5,7 @@
 
 mod pool;
 
-pub use pool::{Pool, Reservation};
+pub use pool::{Pool, Reservation, Reserve};
 
 /// Pools are sized for at least this limit: `memory.limit = 0` must stop publishers only.
 const LIMIT_MIN: u64 = 64 << 20;
@@ -21,6 +21,10 @@ pub struct MemoryBudget {
     pub incoming: Pool,
     /// Deliveries and direct replies that have not been written to a socket: 1/4.
     pub deliveries: Pool,
+    /// Standing credit of consumers, which is promised rather than allocated: 1/16.
+    pub consumer_credit: Pool,
+    /// Serves recent requests while `incoming` or `deliveries` is full: 1/16.
+    pub overflow: Pool,
     /// Message bodies being read from the journal: 1/16.
     pub reads: Pool,
     /// Dead letters in flight to their target queues: 1/16.
@@ -36,18 +40,22 @@ impl MemoryBudget {
             http: share(8),
             incoming: share(4),
             deliveries: share(4),
+            consumer_credit: share(16),
+            overflow: share(16),
             reads: share(16),
             dead_letters: share(16),
         }
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 6] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 8] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
             ("incoming", &self.incoming),
             ("deliveries", &self.deliveries),
+            ("consumer_credit", &self.consumer_credit),
+            ("overflow", &self.overflow),
             ("reads", &self.reads),
             ("dead_letters", &self.dead_letters),
         ]

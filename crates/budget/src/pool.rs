@@ -1,9 +1,10 @@
 //! A pool of bytes and reservations from it.
 
-use std::future::poll_fn;
+use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Poll, Waker};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 
 /// A shared byte counter with a capacity. Clones are the same pool.
 ///
@@ -18,7 +19,13 @@ pub struct Pool(Arc<Shared>);
 struct Shared {
     capacity: u64,
     used: AtomicU64,
-    waiters: Mutex<Vec<Waker>>,
+    waiters: Mutex<Waiters>,
+}
+
+#[derive(Debug, Default)]
+struct Waiters {
+    tickets: i64,
+    queue: BTreeMap<i64, (u64, Waker)>,
 }
 
 impl Pool {
@@ -45,31 +52,13 @@ impl Pool {
 
     /// Reserves `bytes`, or returns `None` if the pool is full.
     pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
-        let add = |used: u64| used.checked_add(bytes).filter(|_| used < self.capacity());
-        self.0.used.fetch_update(SeqCst, SeqCst, add).ok()?;
-        Some(Reservation { pool: self.clone(), bytes })
+        self.try_add(bytes).then(|| Reservation { pool: self.clone(), bytes })
     }
 
-    /// Like [`Pool::try_reserve`]; after `None`, `waker` is woken once the pool has room.
-    pub fn reserve_or_wake(&self, bytes: u64, waker: &Waker) -> Option<Reservation> {
-        self.try_reserve(bytes).or_else(|| {
-            let mut waiters = self.0.waiters.lock().unwrap_or_else(PoisonError::into_inner);
-            // Retried under the lock, so that a concurrent release cannot be missed.
-            let reservation = self.try_reserve(bytes);
-            if reservation.is_none() && !waiters.iter().any(|known| known.will_wake(waker)) {
-                waiters.push(waker.clone());
-            }
-            reservation
-        })
-    }
-
-    /// Waits until `bytes` can be reserved. Cancel safe. Waiting while holding a reservation from
-    /// the same pool can deadlock.
-    pub async fn reserve(&self, bytes: u64) -> Reservation {
-        poll_fn(|context| {
-            self.reserve_or_wake(bytes, context.waker()).map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
+    /// Waits until `bytes` can be reserved, in FIFO order. Waiting while holding a reservation
+    /// from the same pool can deadlock.
+    pub fn reserve(&self, bytes: u64) -> Reserve {
+        Reserve { pool: self.clone(), bytes, is_urgent: false, ticket: None }
     }
 
     /// Accounts for memory that is already allocated, even if the pool is full.
@@ -82,9 +71,72 @@ impl Pool {
     fn release(&self, bytes: u64) {
         let before = self.0.used.fetch_sub(bytes, SeqCst);
         if before >= self.capacity() && before - bytes < self.capacity() {
-            let waiters =
-                std::mem::take(&mut *self.0.waiters.lock().unwrap_or_else(PoisonError::into_inner));
-            waiters.into_iter().for_each(Waker::wake);
+            let mut waiters = self.waiters();
+            let mut woken = Vec::new();
+            while let Some(first) = waiters.queue.first_entry()
+                && self.try_add(first.get().0)
+            {
+                woken.push(first.remove().1);
+            }
+            drop(waiters);
+            woken.into_iter().for_each(Waker::wake);
+        }
+    }
+
+    fn try_add(&self, bytes: u64) -> bool {
+        let add = |used: u64| used.checked_add(bytes).filter(|_| used < self.capacity());
+        self.0.used.fetch_update(SeqCst, SeqCst, add).is_ok()
+    }
+
+    fn waiters(&self) -> MutexGuard<'_, Waiters> {
+        self.0.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The future of [`Pool::reserve`]. Dropping it gives up its place in the queue.
+#[derive(Debug)]
+#[must_use = "futures do nothing unless polled"]
+pub struct Reserve {
+    pool: Pool,
+    bytes: u64,
+    is_urgent: bool,
+    /// Its key among the waiters. A release that grants the bytes removes the entry.
+    ticket: Option<i64>,
+}
+
+impl Reserve {
+    /// Queues at the front instead of the back.
+    pub fn ahead_of_others(mut self) -> Self {
+        self.is_urgent = true;
+        self
+    }
+}
+
+impl Future for Reserve {
+    type Output = Reservation;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reservation> {
+        let Self { pool, bytes, is_urgent, ticket } = self.get_mut();
+        // Under the lock, so that a concurrent release cannot be missed.
+        let mut waiters = pool.waiters();
+        let key = match ticket.take() {
+            Some(key) if waiters.queue.contains_key(&key) => key,
+            None if !pool.try_add(*bytes) => {
+                waiters.tickets += 1;
+                if *is_urgent { -waiters.tickets } else { waiters.tickets }
+            }
+            _ => return Poll::Ready(Reservation { pool: pool.clone(), bytes: *bytes }),
+        };
+        waiters.queue.insert(key, (*bytes, context.waker().clone()));
+        *ticket = Some(key);
+        Poll::Pending
+    }
+}
+
+impl Drop for Reserve {
+    fn drop(&mut self) {
+        if self.ticket.is_some_and(|key| self.pool.waiters().queue.remove(&key).is_none()) {
+            self.pool.release(self.bytes);
         }
     }
 }
@@ -153,17 +205,21 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_is_woken_once_when_the_pool_has_room() {
+    fn waiters_are_served_in_order_and_may_give_up() {
         let pool = Pool::new(10);
         let count = Arc::new(WakeCount::default());
         let waker = Waker::from(Arc::clone(&count));
-        let mut held = pool.charge(20);
-        assert!(pool.reserve_or_wake(1, &waker).is_none());
-        assert!(pool.reserve_or_wake(1, &waker).is_none());
-        held.resize(10);
-        assert_eq!(count.0.load(SeqCst), 0);
-        held.resize(9);
-        assert_eq!(count.0.load(SeqCst), 1);
-        assert!(pool.reserve_or_wake(1, &waker).is_some());
+        let poll = |reserve: &mut Reserve| Pin::new(reserve).poll(&mut Context::from_waker(&waker));
+        let held = pool.charge(20);
+        let mut all = [pool.reserve(11), pool.reserve(12), pool.reserve(13).ahead_of_others()];
+        assert!(all.iter_mut().all(|reserve| poll(reserve).is_pending()));
+        let [mut first, second, urgent] = all;
+        drop(held);
+        assert_eq!((pool.used(), count.0.load(SeqCst)), (13, 1));
+        drop(urgent);
+        assert_eq!((pool.used(), count.0.load(SeqCst)), (11, 2));
+        drop(second);
+        assert!(poll(&mut first).is_ready());
+        assert_eq!(pool.used(), 0);
     }
 }

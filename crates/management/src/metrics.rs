@@ -8,5 +8,6 @@ pub mod detailed;
 pub mod family;
 pub mod identity;
 pub mod journals;
+pub mod memory;
 pub mod raft;
 pub mod reconciliation;

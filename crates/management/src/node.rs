@@ -137,13 +137,15 @@ pub trait Node: Send + Sync + 'static {
         request: PublishRequest,
     ) -> impl Future<Output = Result<PublishOutcome, Refusal>> + Send;
 
-    /// `basic.get`, several times, then settlement.
+    /// `basic.get`, several times, then settlement. Memory for large results is added to `memory`,
+    /// a reservation from the `http` pool; fewer messages are returned when that pool is full.
     ///
     /// # Errors
     /// As AMQP's.
     fn get(
         &self,
         request: GetRequest,
+        memory: &mut budget::Reservation,
     ) -> impl Future<Output = Result<Vec<GotMessage>, Refusal>> + Send;
 
     /// What the nodes of the cluster say of themselves, or this node alone, which is the first. Nodes

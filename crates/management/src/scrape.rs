@@ -16,7 +16,7 @@ use crate::metrics::aggregated::{self, ObjectCounts, QueueSums};
 use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::Families;
 use crate::metrics::identity::Identity;
-use crate::metrics::{clients, journals, raft, reconciliation};
+use crate::metrics::{clients, journals, memory, raft, reconciliation};
 use crate::node::Node;
 use crate::view::part::Part;
 
@@ -99,6 +99,7 @@ fn identity<N: Node>(node: &N, families: &mut Families, endpoint: &str) {
 /// What does not depend on single objects; sums over queues only if single ones do not follow,
 /// since both would have the same names.
 async fn common<N: Node>(node: &N, families: &mut Families, with_sums: bool) {
+    memory::node(families, node.memory());
     let stats = node.stats();
     let state = node.state();
     let now_ms = now_ms();

@@ -51,7 +51,13 @@ fn main() {
 
 fn arrival(seq: u64) -> Command {
     let priority = Some((seq % 10) as u8);
-    Command::Enqueue(Arrival { seq: Seq(seq), bytes: 1024, priority, ttl: None })
+    Command::Enqueue(Arrival {
+        seq: Seq(seq),
+        bytes: 1024,
+        properties_bytes: 0,
+        priority,
+        ttl: None,
+    })
 }
 
 fn report(what: &str, messages: u64, start: Instant) {

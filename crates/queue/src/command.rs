@@ -55,6 +55,13 @@ pub enum Command {
         /// The bytes of their bodies.
         bytes: u64,
     },
+    /// Grants an `Effect::CreditRequest`. Answered by [`Reply::Done`], also if it is not open.
+    Credit {
+        /// The consumer.
+        consumer: ConsumerId,
+        /// Identifies the request.
+        last: Seq,
+    },
     /// `basic.get`. Answered by [`Reply::Got`], [`Reply::Empty`] or [`Reply::SingleActive`].
     /// Unless `no_ack`, the message is then held by nobody: it is settled with `consumer: None`.
     Get {
@@ -124,6 +131,8 @@ pub struct Arrival {
     pub seq: Seq,
     /// The length of its body.
     pub bytes: u32,
+    /// The length of its encoded properties.
+    pub properties_bytes: usize,
     /// Its `priority` property.
     pub priority: Option<u8>,
     /// Its `expiration` property.
@@ -151,6 +160,9 @@ pub struct Subscription {
     /// While deliveries that have not been [`Command::Sent`] weigh this many bytes or more it gets
     /// nothing. A delivery weighs its body and [`Subscription::DELIVERY_OVERHEAD`]. 0: no limit.
     pub window_bytes: u32,
+    /// Standing credit: the bytes that may be delivered and not yet [`Command::Sent`] without a
+    /// [`Command::Credit`]. Needs a window. 0: no limit, and no assignment beyond the window.
+    pub credit_bytes: u32,
 }
 
 impl Subscription {
@@ -169,6 +181,7 @@ impl Subscription {
             priority: 0,
             timeout: None,
             window_bytes: 0,
+            credit_bytes: 0,
         }
     }
 }

@@ -19,11 +19,18 @@ mod snapshot;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::id::{ConsumerId, Seq};
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 
 use crate::command::Subscription;
-use crate::message::NEVER;
+use crate::credit::Credit;
+use crate::message::{Message, NEVER};
 use crate::unsettled::Unsettled;
+
+/// Bounds of a burst that waits for one consumer: [`BURST_BYTES`], within this range of messages.
+const BURST_MESSAGES: std::ops::Range<usize> = 200..65_536;
+const BURST_BYTES: u64 = 64 << 20;
+/// A consumer whose socket has accepted nothing for this long takes no burst.
+const BURST_STALL: Millis = Millis(2_000);
 
 /// The place of a consumer in [`Consumers`]; used again after it is gone.
 pub(crate) type Slot = u32;
@@ -41,6 +48,7 @@ pub(crate) struct Consumer {
     demanded: bool,
     /// The weight of deliveries that have not left yet.
     pub(crate) unsent: u64,
+    pub(crate) credit: Credit,
     /// It ended; it is here because it holds messages.
     pub(crate) cancelled: bool,
     /// What was taken away from it because it held it for too long, and it has not settled.
@@ -53,20 +61,51 @@ pub(crate) struct Consumer {
 impl Consumer {
     /// Whether it could take a message if it were granted one.
     fn is_open(&self) -> bool {
-        let window = u64::from(self.terms.window_bytes);
-        !self.cancelled && self.overdue.is_empty() && (window == 0 || self.unsent < window)
+        !self.cancelled && self.overdue.is_empty() && !self.is_window_full()
     }
 
     fn is_able(&self) -> bool {
-        self.is_open()
-            && if self.terms.no_ack {
-                true
-            } else if self.terms.granted {
-                self.grant > 0
-            } else {
-                let prefetch = usize::from(self.terms.prefetch);
-                prefetch == 0 || self.held.len() < prefetch
-            }
+        self.is_open() && self.is_below_prefetch()
+    }
+
+    fn is_below_prefetch(&self) -> bool {
+        if self.terms.no_ack {
+            true
+        } else if self.terms.granted {
+            self.grant > 0
+        } else {
+            let prefetch = usize::from(self.terms.prefetch);
+            prefetch == 0 || self.assigned() < prefetch
+        }
+    }
+
+    /// Messages that it holds or that wait for its credit.
+    pub(crate) fn assigned(&self) -> usize {
+        self.held.len() + self.credit.waiting().len()
+    }
+
+    fn in_flight_bytes(&self) -> u64 {
+        self.unsent + self.credit.unsent_properties()
+    }
+
+    fn is_window_full(&self) -> bool {
+        let window = u64::from(self.terms.window_bytes);
+        window > 0 && self.in_flight_bytes() + self.credit.waiting_bytes() >= window
+    }
+
+    pub(crate) fn has_credit_for(&self, message: &Message) -> bool {
+        let credit = u64::from(self.terms.credit_bytes);
+        credit == 0 || self.in_flight_bytes() + message.size() <= credit
+    }
+
+    /// Whether only its window keeps it from taking a message, and its client is reading.
+    fn takes_burst(&self, now: Timestamp) -> bool {
+        let (count, bytes) = (self.credit.waiting().len(), self.credit.waiting_bytes());
+        self.terms.credit_bytes > 0
+            && self.is_window_full()
+            && self.is_below_prefetch()
+            && now <= self.credit.progress_at + BURST_STALL
+            && (count < BURST_MESSAGES.start || (count < BURST_MESSAGES.end && bytes < BURST_BYTES))
     }
 
     /// Crosses off what it has settled too late.
@@ -126,6 +165,8 @@ pub(crate) struct Consumers {
     draining: bool,
     /// Live consumers that need grants and were not told that there are messages.
     undemanded: usize,
+    /// No window is full. Only a cache that saves [`Consumers::next_for_burst`] its search.
+    no_full_window: bool,
 }
 
 impl Consumers {
@@ -187,6 +228,7 @@ impl Consumers {
             grant: 0,
             demanded: false,
             unsent: 0,
+            credit: Credit::default(),
             cancelled: false,
             overdue: BTreeSet::new(),
             holds_since: NEVER,
@@ -258,6 +300,21 @@ impl Consumers {
         self.groups.iter().find_map(|group| group.ring.front().copied())
     }
 
+    /// The consumer to assign a message to beyond its window: by priority, then least loaded.
+    pub(crate) fn next_for_burst(&mut self, now: Timestamp) -> Option<Slot> {
+        self.no_full_window = self.no_full_window || !self.iter().any(Consumer::is_window_full);
+        if self.no_full_window {
+            return None;
+        }
+        self.slots()
+            .filter(|slot| self.is_eligible(*slot) && self.has_turn(*slot))
+            .filter(|slot| self.at(*slot).takes_burst(now))
+            .min_by_key(|slot| {
+                let consumer = self.at(*slot);
+                (std::cmp::Reverse(consumer.terms.priority), consumer.credit.waiting_bytes())
+            })
+    }
+
     /// The one whose turn it was, as [`Consumers::next`] said, has been served.
     pub(crate) fn served(&mut self, slot: Slot) {
         let able = self.is_able(slot);
@@ -267,6 +324,7 @@ impl Consumers {
         if !able {
             ring.pop_front();
             self.at_mut(slot).in_rotation = false;
+            self.no_full_window &= !self.at(slot).is_window_full();
         } else if ring.len() > 1 {
             ring.rotate_left(1);
         }
@@ -326,7 +384,7 @@ impl Consumers {
             (Some(slot), Some(best))
                 if self.at(slot).terms.priority < self.at(best).terms.priority =>
             {
-                if self.at(slot).held.is_empty() { (Some(best), false) } else { (Some(slot), true) }
+                if self.at(slot).assigned() == 0 { (Some(best), false) } else { (Some(slot), true) }
             }
             (Some(slot), _) => (Some(slot), false),
             (None, best) => (best, false),
@@ -391,6 +449,7 @@ impl Consumers {
     pub(crate) fn shrink(&mut self) {
         for consumer in self.slots.iter_mut().flatten() {
             consumer.held.shrink();
+            consumer.credit.shrink();
         }
         if self.by_id.is_empty() {
             self.slots = Vec::new();

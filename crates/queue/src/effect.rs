@@ -51,6 +51,17 @@ pub enum Effect {
         /// The consumer.
         consumer: ConsumerId,
     },
+    /// Messages assigned to this consumer exceed its standing credit. Answer with
+    /// `Command::Credit` once there is memory for them. The request also ends when `last` is
+    /// delivered under standing credit or the consumer ends.
+    CreditRequest {
+        /// The consumer.
+        consumer: ConsumerId,
+        /// The last of the messages.
+        last: Seq,
+        /// Their total size.
+        bytes: u64,
+    },
     /// A grant, or the rest of it, could not be used.
     GrantUnused {
         /// The consumer.

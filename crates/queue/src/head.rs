@@ -1,20 +1,43 @@
 //! What must be remembered of a message besides its content.
 //!
 //! ```text
-//!  version  flags   priority  zero   bytes   delivery count   expires at
+//!  version  flags   priority  class  bytes   delivery count   expires at
 //!   u8       u8      u8        u8     u32     u32              u64         little-endian, 20 bytes
 //!            bit 0: expires at counts      bit 1: was handed out
 //! ```
 
 use model::time::Timestamp;
 
+use crate::command::Subscription;
 use crate::malformed::Malformed;
+
+/// A length rounded up to a power of two, so that it takes five bits. Lengths up to 256 bytes
+/// count as 0.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SizeClass(pub(crate) u8);
+
+impl SizeClass {
+    pub(crate) fn of(bytes: usize) -> Self {
+        let exponent = if bytes <= 256 { 0 } else { (bytes - 1).ilog2() + 1 };
+        Self(exponent.min(31) as u8)
+    }
+
+    pub(crate) fn decode(byte: u8) -> Result<Self, Malformed> {
+        (byte < 32).then_some(Self(byte)).ok_or(Malformed::Value("invalid size class"))
+    }
+
+    pub(crate) fn bytes(self) -> u64 {
+        if self.0 == 0 { 0 } else { 1 << self.0 }
+    }
+}
 
 /// The part of a message's state that survives a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
     /// The length of its body.
     pub bytes: u32,
+    /// The approximate length of its properties.
+    pub properties: SizeClass,
     /// The level at which it waits.
     pub priority: u8,
     /// When it expires.
@@ -32,6 +55,11 @@ impl Head {
     const EXPIRES: u8 = 1;
     const DELIVERED: u8 = 2;
 
+    /// The approximate memory that a delivery of the message takes, in bytes.
+    pub fn size(&self) -> u64 {
+        u64::from(self.bytes) + self.properties.bytes() + u64::from(Subscription::DELIVERY_OVERHEAD)
+    }
+
     /// The stored form.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::LEN] {
@@ -46,6 +74,7 @@ impl Head {
         out[0] = Self::VERSION;
         out[1] = flags;
         out[2] = self.priority;
+        out[3] = self.properties.0;
         out[4..8].copy_from_slice(&self.bytes.to_le_bytes());
         out[8..12].copy_from_slice(&self.delivery_count.to_le_bytes());
         out[12..20].copy_from_slice(&self.expires_at.unwrap_or_default().0.to_le_bytes());
@@ -59,20 +88,19 @@ impl Head {
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let bytes: &[u8; Self::LEN] =
             bytes.try_into().map_err(|_| Malformed::Length(bytes.len()))?;
-        let [version, flags, priority, zero, b0, b1, b2, b3, c0, c1, c2, c3, expires @ ..] = *bytes;
+        let [version, flags, priority, class, b0, b1, b2, b3, c0, c1, c2, c3, expires @ ..] =
+            *bytes;
         if version != Self::VERSION {
             return Err(Malformed::Version(version));
         }
         let expires_at = u64::from_le_bytes(expires);
         let expires = flags & Self::EXPIRES != 0;
-        if flags & !(Self::EXPIRES | Self::DELIVERED) != 0
-            || zero != 0
-            || (!expires && expires_at != 0)
-        {
+        if flags & !(Self::EXPIRES | Self::DELIVERED) != 0 || (!expires && expires_at != 0) {
             return Err(Malformed::Flags(flags));
         }
         Ok(Self {
             bytes: u32::from_le_bytes([b0, b1, b2, b3]),
+            properties: SizeClass::decode(class)?,
             priority,
             expires_at: expires.then_some(Timestamp(expires_at)),
             delivery_count: u32::from_le_bytes([c0, c1, c2, c3]),
@@ -88,6 +116,7 @@ mod tests {
     fn head() -> Head {
         Head {
             bytes: 0x0102_0304,
+            properties: SizeClass(0),
             priority: 9,
             expires_at: Some(Timestamp(0x1122_3344_5566_7788)),
             delivery_count: 5,

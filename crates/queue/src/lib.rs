@@ -37,4 +37,6 @@ mod store;
 
 mod unsettled;
 
+mod credit;
+
 mod consumers;

@@ -3,7 +3,7 @@
 use model::id::Seq;
 use model::time::Timestamp;
 
-use crate::head::Head;
+use crate::head::{Head, SizeClass};
 
 /// A moment that never comes.
 pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
@@ -15,6 +15,7 @@ pub(crate) struct Message {
     /// [`NEVER`] if it has no limit.
     pub(crate) expires_at: Timestamp,
     pub(crate) bytes: u32,
+    pub(crate) properties: SizeClass,
     pub(crate) delivery_count: u32,
     /// How often it was requeued, failed or not. Stored in snapshots, but not in its [`Head`].
     pub(crate) acquired_count: u32,
@@ -32,6 +33,7 @@ impl Message {
             seq,
             expires_at: head.expires_at.unwrap_or(NEVER),
             bytes: head.bytes,
+            properties: head.properties,
             delivery_count: head.delivery_count,
             acquired_count: 0,
             priority: head.priority,
@@ -39,9 +41,15 @@ impl Message {
         }
     }
 
+    /// See [`Head::size`].
+    pub(crate) fn size(&self) -> u64 {
+        self.head().size()
+    }
+
     pub(crate) fn head(&self) -> Head {
         Head {
             bytes: self.bytes,
+            properties: self.properties,
             priority: self.priority,
             expires_at: (self.expires_at != NEVER).then_some(self.expires_at),
             delivery_count: self.delivery_count,

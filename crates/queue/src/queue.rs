@@ -25,6 +25,8 @@
 //! - `DropHead`: what is ready is within the limits, or nothing is ready.
 //! - Everything unsettled is held by a consumer that is known here, or by `basic.get`.
 
+mod flow;
+
 mod settle;
 
 mod housekeeping;
@@ -39,7 +41,7 @@ use crate::consumers::{Consumer, Consumers, Single, Slot};
 use crate::dead::Dead;
 use crate::delayed::Delayed;
 use crate::effect::{Effect, Reason};
-use crate::head::Head;
+use crate::head::{Head, SizeClass};
 use crate::malformed::Malformed;
 use crate::message::{Message, NEVER};
 use crate::settings::{Overflow, Settings, Style};
@@ -159,6 +161,10 @@ impl Queue {
                 self.sent(now, consumer, messages, bytes, effects);
                 Reply::Done
             }
+            Command::Credit { consumer, last } => {
+                self.credit(now, consumer, last, effects);
+                Reply::Done
+            }
             Command::Limit { consumer } => {
                 self.limit(now, consumer, effects);
                 Reply::Done
@@ -213,7 +219,13 @@ impl Queue {
             Some(Message { delivered: true, ..message })
         };
         let elsewhere = || self.delayed.find(seq).or_else(|| self.dead.find(seq));
-        self.ready.find(seq).or_else(elsewhere).or_else(held).map(|message| message.head())
+        let assigned = || self.consumers.iter().find_map(|one| one.credit.waiting().find(seq));
+        self.ready
+            .find(seq)
+            .or_else(elsewhere)
+            .or_else(held)
+            .or_else(assigned)
+            .map(|message| message.head())
     }
 
     /// Messages that wait.
@@ -354,6 +366,7 @@ impl Queue {
         }
         let message = self.arrival_message(now, arrival);
         self.expire(now, effects);
+        let burst_consumer = self.absorb_burst(now, &message, effects);
         if self.settings.overflow != Overflow::DropHead && self.is_over(Some(&message)) {
             if self.settings.overflow == Overflow::RejectPublishDlx && self.settings.dead_letter {
                 effects.push(Effect::DeadLetter { seq: arrival.seq, reason: Reason::MaxLen });
@@ -361,10 +374,15 @@ impl Queue {
             return Reply::Rejected;
         }
         self.newest = Some(arrival.seq);
+        if let Some(slot) = burst_consumer {
+            self.assign(now, slot, message, effects);
+            return Reply::Enqueued;
+        }
         if self.ready.is_empty()
             && let Some(slot) = self.consumers.next()
         {
-            self.deliver(now, slot, message, effects);
+            self.assign(now, slot, message, effects);
+            self.consumers.served(slot);
             return Reply::Enqueued;
         }
         self.ready.push(message);
@@ -438,6 +456,7 @@ impl Queue {
         for &slot in slots {
             if !self.consumers.at(slot).cancelled {
                 self.consumers.cancel(slot);
+                self.unassign(slot);
                 ends = true;
             }
         }
@@ -499,6 +518,11 @@ impl Queue {
         let overhead = u64::from(messages) * u64::from(Subscription::DELIVERY_OVERHEAD);
         let consumer = self.consumers.at_mut(slot);
         consumer.unsent = consumer.unsent.saturating_sub(bytes.saturating_add(overhead));
+        consumer.credit.on_sent(now, messages.into());
+        self.deliver_waiting(now, slot, None, effects);
+        if self.consumers.at(slot).terms.no_ack && self.consumers.awaits_election() {
+            self.elect(effects);
+        }
         self.consumers.refresh(slot);
         if !self.ready.is_empty() {
             self.catch_up(now, effects);
@@ -511,11 +535,12 @@ impl Queue {
             let Some(slot) = self.consumers.next() else { return };
             self.expire(now, effects);
             let Some(message) = self.ready.pop() else { return };
-            self.deliver(now, slot, message, effects);
+            self.assign(now, slot, message, effects);
+            self.consumers.served(slot);
         }
     }
 
-    /// Hands `message` to the consumer whose turn it is.
+    /// Delivers a message that is assigned to this consumer.
     #[inline]
     fn deliver(&mut self, now: Timestamp, slot: Slot, message: Message, effects: &mut Vec<Effect>) {
         self.highest_delivered = self.highest_delivered.max(Some(message.seq));
@@ -526,6 +551,9 @@ impl Queue {
             redelivered: message.delivered,
             delivery_count: message.delivery_count,
         };
+        if consumer.terms.credit_bytes > 0 {
+            consumer.credit.on_delivered(&message);
+        }
         if consumer.terms.window_bytes > 0 {
             consumer.unsent +=
                 u64::from(message.bytes) + u64::from(Subscription::DELIVERY_OVERHEAD);
@@ -534,9 +562,6 @@ impl Queue {
             deliver_and_release(effects, delivery, message.seq);
         } else {
             effects.push(delivery);
-            if consumer.terms.granted {
-                consumer.grant -= 1;
-            }
             self.unsettled += 1;
             self.unsettled_bytes += u64::from(message.bytes);
             if consumer.held.is_empty() {
@@ -547,7 +572,6 @@ impl Queue {
             }
             consumer.held.insert(message, now);
         }
-        self.consumers.served(slot);
     }
 
     /// Does everything that has become due or possible.
@@ -657,6 +681,7 @@ impl Queue {
             seq: arrival.seq,
             expires_at: self.settings.ttl(arrival.ttl).map_or(NEVER, |ttl| now + ttl),
             bytes: arrival.bytes,
+            properties: SizeClass::of(arrival.properties_bytes),
             delivery_count: 0,
             acquired_count: 0,
             priority: self.settings.level(arrival.priority),

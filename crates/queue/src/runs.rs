@@ -7,11 +7,12 @@
 //!
 //! Consecutive messages that are equal but for their names are one run. What is in brackets is
 //! only there if a flag says so; `seq`, `expires at` and `since` are told by their distance from
-//! the last ones.
+//! the last ones. `bytes` has the size class of the properties above its 32 bits.
 
 use model::id::Seq;
 use model::time::Timestamp;
 
+use crate::head::SizeClass;
 use crate::malformed::Malformed;
 use crate::message::{Message, NEVER};
 use crate::reader::{self, Reader};
@@ -38,6 +39,7 @@ fn origin(priority: u8) -> Item {
         seq: Seq(0),
         expires_at: Timestamp(0),
         bytes: 0,
+        properties: SizeClass(0),
         delivery_count: 0,
         acquired_count: 0,
         priority,
@@ -83,7 +85,7 @@ fn put_run(out: &mut Vec<u8>, before: &Item, (message, since): &Item, count: u64
     if flags & APART != 0 {
         reader::put_from(out, expected, message.seq.0);
     }
-    reader::put(out, message.bytes.into());
+    reader::put(out, (u64::from(message.properties.0) << 32) | u64::from(message.bytes));
     if flags & EXPIRES != 0 {
         reader::put_from(out, before.0.expires_at.0, message.expires_at.0);
     }
@@ -129,9 +131,12 @@ fn take_run(reader: &mut Reader<'_>, before: &Item) -> Result<(Item, u64), Malfo
     let has = |flag| flags & flag != 0;
     let many = if has(MANY) { reader.take()?.max(1) } else { 1 };
     let expected = before.0.seq.0.wrapping_add(1);
+    let seq = Seq(if has(APART) { reader.take_from(expected)? } else { expected });
+    let sizes = reader.take()?;
     let message = Message {
-        seq: Seq(if has(APART) { reader.take_from(expected)? } else { expected }),
-        bytes: reader.small()?,
+        seq,
+        bytes: (sizes & 0xffff_ffff) as u32,
+        properties: SizeClass::decode(u8::try_from(sizes >> 32).unwrap_or(u8::MAX))?,
         expires_at: if has(EXPIRES) {
             Timestamp(reader.take_from(before.0.expires_at.0)?)
         } else {
@@ -153,6 +158,7 @@ mod tests {
     fn message(seq: u64) -> Message {
         Message {
             seq: Seq(seq),
+            properties: SizeClass(0),
             expires_at: NEVER,
             bytes: 1_000,
             delivery_count: 0,
@@ -203,6 +209,7 @@ mod tests {
             let bit = |bit: u64| step >> bit & 1 != 0;
             let seq = if bit(0) { step } else { u64::MAX - step };
             let message = Message {
+                properties: SizeClass(17),
                 seq: Seq(seq),
                 expires_at: if bit(1) { Timestamp(step << 50) } else { NEVER },
                 bytes: if bit(2) { u32::MAX } else { 0 },

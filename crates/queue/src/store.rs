@@ -15,7 +15,7 @@
 //! A waiting message costs the 8 bytes of its slot. The first one of a chunk that has a deadline or
 //! a delivery count makes the chunk carry 16 more bytes for each of its messages.
 
-mod returned;
+pub(crate) mod returned;
 
 mod snapshot;
 
@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, VecDeque};
 use model::id::Seq;
 use model::time::Timestamp;
 
+use crate::head::SizeClass;
 use crate::message::{Message, NEVER};
 use crate::settings::Style;
 use crate::store::returned::Returned;
@@ -83,15 +84,12 @@ impl Ready {
 
     /// Adds a message that was taken before.
     pub(crate) fn put_back(&mut self, message: Message) {
-        self.count(&message);
         match self.style {
-            Style::Classic => {
-                let level = self.level(message.priority);
-                debug_assert!(level.line.front_seq().is_none_or(|front| message.seq < front));
-                let before = level.returned.insert(message.seq, message);
-                debug_assert!(before.is_none(), "a message cannot come back twice");
+            Style::Classic => self.put_in_place(message),
+            Style::Quorum => {
+                self.count(&message);
+                self.returned.push(message);
             }
-            Style::Quorum => self.returned.push(message),
         }
     }
 
@@ -103,6 +101,15 @@ impl Ready {
         for message in messages {
             self.returned.push(message);
         }
+    }
+
+    /// Adds a message that was taken before at its original position.
+    pub(crate) fn put_in_place(&mut self, message: Message) {
+        self.count(&message);
+        let level = self.level(message.priority);
+        debug_assert!(level.line.front_seq().is_none_or(|front| message.seq < front));
+        let before = level.returned.insert(message.seq, message);
+        debug_assert!(before.is_none(), "a message cannot come back twice");
     }
 
     /// Takes the one that is delivered next, whether it has expired or not.
@@ -238,7 +245,7 @@ impl Ready {
 #[derive(Debug, Clone)]
 struct Level {
     priority: u8,
-    /// Classic style: what came back; all of it is older than the line.
+    /// What came back to its place; all of it is older than the line.
     returned: BTreeMap<Seq, Message>,
     line: Line,
 }
@@ -294,13 +301,16 @@ struct Chunk {
 /// An ordinary message: 8 bytes.
 #[derive(Debug, Clone, Copy)]
 struct Slot {
-    /// The distance from the chunk's base, and the flag.
+    /// The distance from the chunk's base, the size class and the flag.
     offset: u32,
     bytes: u32,
 }
 
 const DELIVERED: u32 = 1 << 31;
-const OFFSET_MAX: u64 = (DELIVERED - 1) as u64;
+/// The five bits below [`DELIVERED`] hold the size class of the properties.
+const CLASS_SHIFT: u32 = 26;
+const OFFSET_MASK: u32 = (1 << CLASS_SHIFT) - 1;
+const OFFSET_MAX: u64 = OFFSET_MASK as u64;
 const _: () = assert!(size_of::<Slot>() == 8);
 
 /// What only some messages have.
@@ -425,7 +435,8 @@ impl Chunk {
             self.extras.resize(self.slots.len(), Extra::NONE);
             self.extras.push(extra);
         }
-        self.slots.push(Slot { offset: offset | flag, bytes: message.bytes });
+        let class = u32::from(message.properties.0) << CLASS_SHIFT;
+        self.slots.push(Slot { offset: offset | class | flag, bytes: message.bytes });
     }
 
     fn seq(&self, place: usize) -> Seq {
@@ -439,6 +450,7 @@ impl Chunk {
             seq: Seq(self.base + u64::from(slot.offset())),
             expires_at: extra.expires_at,
             bytes: slot.bytes,
+            properties: SizeClass(((slot.offset >> CLASS_SHIFT) & 31) as u8),
             delivery_count: extra.delivery_count,
             acquired_count: 0,
             priority,
@@ -449,7 +461,7 @@ impl Chunk {
 
 impl Slot {
     fn offset(self) -> u32 {
-        self.offset & !DELIVERED
+        self.offset & OFFSET_MASK
     }
 }
 
@@ -460,6 +472,7 @@ mod tests {
     fn message(seq: u64) -> Message {
         Message {
             seq: Seq(seq),
+            properties: SizeClass(0),
             expires_at: NEVER,
             bytes: 1,
             delivery_count: 0,

@@ -190,6 +190,7 @@ mod tests {
     fn message(seq: u64) -> Message {
         Message {
             seq: Seq(seq),
+            properties: crate::head::SizeClass(0),
             expires_at: NEVER,
             bytes: 1,
             delivery_count: 0,

@@ -100,6 +100,11 @@ impl Assembly {
         self.missing == 0
     }
 
+    /// The size of the message once it is complete.
+    pub fn final_len(&self) -> u64 {
+        self.missing.saturating_add(self.buffer.len() as u64)
+    }
+
     /// Bytes of body that have yet to come.
     pub fn missing(&self) -> u64 {
         self.missing

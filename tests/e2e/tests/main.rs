@@ -28,6 +28,7 @@ mod journal_operations;
 mod member_operations;
 mod member_refusals;
 mod members;
+mod memory;
 mod nodes;
 mod operators;
 mod pairs;

@@ -5,7 +5,6 @@ use super::{Failure, Session, unknown_frame};
 use crate::channel::{Content, Slot};
 use crate::error::code;
 use crate::request::{ChannelId, Error, Publish};
-use crate::transaction;
 use bytes::BytesMut;
 use model::message::Message;
 use wire::content::{Assembly, ContentHeader};
@@ -194,10 +193,8 @@ impl Session {
         self.confirm_number = self.confirm_number.max(confirm.unwrap_or(0));
         let publish = Publish { channel: number, confirm, mandatory, message };
         let Some(transaction) = &mut channel.transaction else { return Ok(Some(publish)) };
-        transaction.publish(&publish).map_err(|_| {
-            let text = format!("transaction is larger than {} bytes", transaction::BYTES_MAX);
-            Failure { channel: number, ids: publish::IDS, error: Error::precondition_failed(text) }
-        })?;
+        transaction.publish(&publish);
+        self.check_input_held(number)?;
         Ok(None)
     }
 

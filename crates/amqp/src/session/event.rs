@@ -53,6 +53,7 @@ impl Session {
                 running.limiter.on_unused(count);
                 self.grant(channel);
             }
+            Event::CreditRequest(_) => {}
             Event::Blocked { reason } => self.on_alarm(reason),
             Event::Unblocked => self.on_alarm_ended(),
             Event::CloseChannel { channel, error } => self.close_channel(channel, &error, (0, 0)),

@@ -389,7 +389,7 @@ impl Session {
             M::Get(get) => {
                 let queue = self.queue_name(number, get.queue.into())?;
                 let no_ack = get.no_ack;
-                let request = Request::Get { channel: number, queue, no_ack };
+                let request = Request::Get { channel: number, queue, no_ack, max_bytes: u64::MAX };
                 self.ask(number, ids, request, Answer::Get { no_ack });
                 Ok(())
             }

@@ -232,6 +232,7 @@ impl Session {
             | Reply::QueueDeclared { .. }
             | Reply::Count(_)
             | Reply::Got(None)
+            | Reply::TooLarge(_)
             | Reply::Refused(_) => {}
         }
     }

@@ -2,6 +2,12 @@
 
 use super::{Phase, Session};
 
+/// Interval of heartbeats to a blocked connection, whatever was negotiated. Its socket is not
+/// read, and a FIN may be stuck behind unread data, so only a failed write reveals a hang-up.
+const PROBE_MS: u64 = 2_000;
+/// The interval grows to this during a long alarm.
+const PROBE_MAX_MS: u64 = 30_000;
+
 /// All that depends on the time, which is in milliseconds of the driver's monotonic clock.
 #[derive(Debug)]
 pub(super) struct Clock {
@@ -21,6 +27,9 @@ pub(super) struct Clock {
     queued: u64,
     /// When something was read, as far as the looks tell.
     heard: u64,
+    /// When the connection was last not blocked, and when it is probed next if it is.
+    unblocked: u64,
+    probe: u64,
 }
 
 impl Clock {
@@ -35,6 +44,8 @@ impl Clock {
             read: 0,
             queued: 0,
             heard: now,
+            unblocked: now,
+            probe: now + PROBE_MS,
         }
     }
 
@@ -66,7 +77,13 @@ impl Session {
     pub fn deadline(&self) -> u64 {
         let clock = &self.clock;
         let end = clock.end.unwrap_or(u64::MAX).min(clock.handshake_end.unwrap_or(u64::MAX));
-        end.min(clock.look).min(clock.ack_check)
+        let probe = if self.alarm.blocks { clock.probe } else { u64::MAX };
+        end.min(clock.look).min(clock.ack_check).min(probe)
+    }
+
+    /// The time that the session was last told.
+    pub(crate) fn time(&self) -> u64 {
+        self.clock.now
     }
 
     /// Updates the time without acting on deadlines. Call it before [`Session::on_reply`], so that
@@ -92,6 +109,15 @@ impl Session {
         }
         if self.clock.ack_check <= now_ms {
             self.check_ack_timeouts();
+        }
+        if !self.alarm.blocks {
+            (self.clock.unblocked, self.clock.probe) = (now_ms, now_ms + PROBE_MS);
+        } else if self.clock.probe <= now_ms {
+            let backoff = ((now_ms - self.clock.unblocked) / 3).clamp(PROBE_MS, PROBE_MAX_MS);
+            self.clock.probe = now_ms + backoff;
+            if self.outbox.is_empty() {
+                self.outbox.heartbeat();
+            }
         }
         if self.clock.look > now_ms {
             return;

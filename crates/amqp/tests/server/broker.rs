@@ -3,7 +3,7 @@
 use amqp::broker::Broker;
 use amqp::mailbox::Mailbox;
 use amqp::outbox::Written;
-use amqp::request::{Delivery, Error, Event, Fetched, Publish, Reply, Request};
+use amqp::request::{CreditRequest, Delivery, Error, Event, Fetched, Publish, Reply, Request};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -104,6 +104,9 @@ impl Broker for Echo {
                 self.consumer = Some(ConsumerId(1));
                 Reply::Consuming { consumer: ConsumerId(1), queue: QueueId(1), timeout: None }
             }
+            Request::Get { queue, max_bytes, .. } if queue == "large" && max_bytes < 1 << 20 => {
+                Reply::TooLarge(1 << 20)
+            }
             Request::Get { channel, .. } => {
                 self.shared.note("get");
                 self.seq += 1;
@@ -144,6 +147,21 @@ impl Broker for Echo {
     fn written(&mut self, written: Written) {
         self.shared.written.lock().unwrap().push(written);
         self.shared.changed.notify_waiters();
+    }
+
+    fn grant_credit(&mut self, request: CreditRequest) {
+        self.shared.note("credit");
+        let CreditRequest { channel, consumer, queue, last: seq, bytes } = request;
+        let message = Message::from_parts("", "q", &[0, 0], &vec![7; bytes as usize]);
+        let consumer = Some(consumer);
+        self.events.push(Event::Deliver(Delivery {
+            channel,
+            consumer,
+            queue,
+            seq,
+            redelivered: false,
+            message,
+        }));
     }
 
     fn has_capacity(&self) -> bool {

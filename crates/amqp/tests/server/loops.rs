@@ -13,21 +13,25 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
-struct Running {
-    shared: Arc<Shared>,
-    mailbox: Mailbox,
-    task: JoinHandle<Ended>,
+pub(crate) struct Running {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) mailbox: Mailbox,
+    pub(crate) task: JoinHandle<Ended>,
 }
 
 /// A connection over a pipe of `room` bytes.
 fn start(room: usize) -> (DuplexStream, Running) {
+    start_with(room, SessionConfig::default())
+}
+
+pub(crate) fn start_with(room: usize, config: SessionConfig) -> (DuplexStream, Running) {
     let (near, far) = tokio::io::duplex(room);
     let shared = Arc::new(Shared::default());
     let mailbox = Mailbox::new();
     let connection = Connection {
         broker: Echo::new(Arc::clone(&shared), mailbox.clone()),
         mailbox: mailbox.clone(),
-        config: Arc::new(SessionConfig::default()),
+        config: Arc::new(config),
         seed: 1,
     };
     let task = tokio::spawn(serve(far, connection, None));

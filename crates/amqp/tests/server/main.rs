@@ -11,4 +11,5 @@
 mod broker;
 mod client;
 mod loops;
+mod memory;
 mod secure;

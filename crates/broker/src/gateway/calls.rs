@@ -7,6 +7,7 @@ use metadata::arguments;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
+use crate::credit::StandingCredit;
 use crate::gateway::{Gateway, error};
 use crate::reply_to;
 use crate::shard::command::{Command, Consume as Subscribe, Consumed, Got};
@@ -48,7 +49,9 @@ impl Gateway {
             Request::Cancel { channel, consumer, queue } => {
                 self.cancel(channel, consumer, queue).await.map(|()| Reply::Done)
             }
-            Request::Get { channel, queue, no_ack } => self.get(channel, &queue, no_ack).await,
+            Request::Get { channel, queue, no_ack, max_bytes } => {
+                self.get(channel, &queue, no_ack, max_bytes).await
+            }
             Request::Commit { publishes, settlements, .. } => {
                 self.commit(publishes, settlements).await.map(|()| Reply::Done)
             }
@@ -109,11 +112,18 @@ impl Gateway {
         self.last_timeout?.1
     }
 
-    async fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Result<Reply, Error> {
+    async fn get(
+        &mut self,
+        channel: ChannelId,
+        queue: &str,
+        no_ack: bool,
+        max_bytes: u64,
+    ) -> Result<Reply, Error> {
         let id = self.readable(queue)?;
         let connection = self.id();
-        let got =
-            self.ask(id, |answer| Command::Get { queue: id, connection, no_ack, answer }).await?;
+        let got = self
+            .ask(id, |answer| Command::Get { queue: id, connection, no_ack, max_bytes, answer })
+            .await?;
         match got {
             Got::Message { seq, redelivered, message, remaining } => {
                 let delivery =
@@ -123,6 +133,7 @@ impl Gateway {
                 let timeout = if no_ack { None } else { self.consumer_timeout(id) };
                 Ok(Reply::Got(Some(Fetched { delivery, remaining, timeout })))
             }
+            Got::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
             Got::Empty => Ok(Reply::Got(None)),
             Got::NoQueue => Err(self.no_queue(queue)),
             Got::SingleActive => {
@@ -172,6 +183,12 @@ impl Gateway {
         let origin = Arc::clone(&self.origin);
         let consumer = self.node.next_consumer();
         let name = consume.queue;
+        let window = self.node.config.limits.consumer_window;
+        let credit = StandingCredit::reserve(
+            &self.node.memory.consumer_credit,
+            &self.consumer_credit,
+            window,
+        );
         let consumed = self
             .ask(id, |answer| {
                 Command::Consume(Box::new(Subscribe {
@@ -189,6 +206,7 @@ impl Gateway {
                     }),
                     timeout,
                     flow: consume.flow,
+                    credit,
                     arguments: consume.arguments,
                     user,
                     answer,

@@ -608,6 +608,7 @@ mod tests {
     fn head(bytes: usize) -> Head {
         let bytes = u32::try_from(bytes).unwrap();
         let head = MessageHead {
+            properties: queue::head::SizeClass::default(),
             bytes,
             priority: 0,
             expires_at: None,

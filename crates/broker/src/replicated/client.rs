@@ -14,13 +14,14 @@ mod asker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, Delivery, Error, Event, Outcome};
+use amqp::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
 use bytes::{Bytes, BytesMut};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::time::Timestamp;
 
 pub(crate) use crate::replicated::client::asker::Asker;
 
+use crate::credit::StandingCredit;
 use crate::origin::Origin;
 use crate::replicated::notice::{Item, Notice, Reply};
 use crate::replicated::numbered::{Courier, Sender};
@@ -206,9 +207,10 @@ impl Client {
         origin: &Arc<Origin>,
         channel: ChannelId,
         acks: Acks,
+        credit: StandingCredit,
     ) {
         let outbox = outboxes.join(origin);
-        let seat = Seat::new(outbox, origin.id, channel, acks);
+        let seat = Seat::new(outbox, origin.id, channel, acks, credit);
         if let Some(mut old) = self.seats.insert(consumer, seat) {
             old.leave(outboxes);
         }
@@ -475,6 +477,12 @@ impl Client {
             Item::Demand { consumer } => {
                 self.tell(outboxes, consumer, |channel| Event::Demand { channel, consumer });
             }
+            Item::CreditRequest { consumer, last, bytes } => {
+                let queue = self.queue;
+                self.tell(outboxes, consumer, |channel| {
+                    Event::CreditRequest(CreditRequest { channel, consumer, queue, last, bytes })
+                });
+            }
             Item::GrantUnused { consumer, count } => self.waste(outboxes, consumer, count),
         }
     }
@@ -586,6 +594,7 @@ impl Client {
                 self.push(now, Order::Settle { runs, outcome }, Asker::Nobody);
             }
             (Asker::Get { to, .. }, Reply::SingleActive) => answer(to, Got::SingleActive),
+            (Asker::Get { to, .. }, Reply::TooLarge(bytes)) => answer(to, Got::TooLarge(bytes)),
             (asker @ Asker::Get { .. }, Reply::Lost) => self.ask_again(now, asker),
             (Asker::Get { to, .. }, _) => answer(to, Got::Empty),
             (Asker::Purge(to), Reply::Purged(count)) => answer(to, Some(count)),

@@ -324,6 +324,9 @@ impl Machine {
             Order::Grant { consumer, count } => {
                 self.queue_does(Command::Grant { consumer, count }, outputs);
             }
+            Order::Credit { consumer, last } => {
+                self.queue_does(Command::Credit { consumer, last }, outputs);
+            }
             Order::Limit { consumer } => {
                 self.queue_does(Command::Limit { consumer }, outputs);
             }
@@ -351,7 +354,12 @@ impl Machine {
                 outputs.push(Output::Unsubscribed { consumer, was });
                 reply(outputs, Reply::Cancelled(false));
             }
-            Order::Get { connection, no_ack } => {
+            Order::Get { connection, no_ack, max_bytes } => {
+                let size = self.queue.next_size(self.stamp, &mut self.effects);
+                outputs.extend(self.effects.drain(..).map(Output::Effect));
+                if size > max_bytes {
+                    return reply(outputs, Reply::TooLarge(size));
+                }
                 self.get(sender, number, connection, no_ack, outputs);
             }
             Order::Left { connection } => {
@@ -441,6 +449,7 @@ impl Machine {
         let arrival = Arrival {
             seq,
             bytes: u32::try_from(published.message.body().len()).unwrap_or(u32::MAX),
+            properties_bytes: published.message.properties().len(),
             priority: published.priority,
             ttl: published.ttl,
         };
@@ -543,6 +552,7 @@ impl Machine {
             priority: subscribed.priority,
             timeout: subscribed.timeout,
             window_bytes: subscribed.window,
+            credit_bytes: subscribed.credit,
         };
         let command = Command::Consume(subscription);
         let reply = self.queue.apply(self.stamp, command, &mut self.effects);
@@ -703,6 +713,7 @@ impl Machine {
             if self.queue.is_demanded(consumer) {
                 outputs.push(Output::Effect(Effect::Demand { consumer }));
             }
+            outputs.extend(self.queue.credit_request(consumer).map(Output::Effect));
             let returned = self.queue.overdue(consumer) as u64;
             if returned > 0 {
                 outputs.push(Output::Effect(Effect::TimedOut { consumer, returned }));

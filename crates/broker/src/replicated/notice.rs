@@ -50,6 +50,8 @@ pub(crate) enum Item {
     TimedOut { consumer: ConsumerId, code: u16, text: String },
     /// Messages wait for a consumer that may take none.
     Demand { consumer: ConsumerId },
+    /// Deliveries up to `last` wait for this many bytes of credit.
+    CreditRequest { consumer: ConsumerId, last: Seq, bytes: u64 },
     /// A grant was not used.
     GrantUnused { consumer: ConsumerId, count: u32 },
 }
@@ -68,6 +70,8 @@ pub(crate) enum Reply {
         remaining: u64,
     },
     Empty,
+    /// The next message has this size, which exceeds the limit of the get.
+    TooLarge(u64),
     /// A get was performed before, and what it took is not known any more.
     Lost,
     SingleActive,
@@ -84,6 +88,7 @@ mod kind {
     pub(super) const DEMAND: u8 = 6;
     pub(super) const GRANT_UNUSED: u8 = 7;
     pub(super) const ATTACHING: u8 = 8;
+    pub(super) const CREDIT_REQUEST: u8 = 9;
     pub(super) const CONSUMED: u8 = 16;
     pub(super) const CANCELLED: u8 = 17;
     pub(super) const GOT: u8 = 18;
@@ -93,6 +98,7 @@ mod kind {
     pub(super) const DELETED: u8 = 22;
     pub(super) const COUNTED: u8 = 23;
     pub(super) const LOST: u8 = 24;
+    pub(super) const TOO_LARGE: u8 = 25;
 }
 
 impl Notice {
@@ -201,6 +207,11 @@ impl Item {
                 put_bytes(out, text.as_bytes());
             }
             Self::Demand { consumer } => put(out, kind::DEMAND, consumer.0),
+            Self::CreditRequest { consumer, last, bytes } => {
+                put(out, kind::CREDIT_REQUEST, consumer.0);
+                out.put_u64_le(last.0);
+                out.put_u64_le(*bytes);
+            }
             Self::GrantUnused { consumer, count } => {
                 put(out, kind::GRANT_UNUSED, consumer.0);
                 out.put_u32_le(*count);
@@ -231,6 +242,10 @@ impl Item {
                     message.encode_into(out);
                 }
                 Reply::Empty => put(out, kind::EMPTY, *number),
+                Reply::TooLarge(bytes) => {
+                    put(out, kind::TOO_LARGE, *number);
+                    out.put_u64_le(*bytes);
+                }
                 Reply::Lost => put(out, kind::LOST, *number),
                 Reply::SingleActive => put(out, kind::SINGLE_ACTIVE, *number),
                 Reply::Purged(count) => {
@@ -272,6 +287,11 @@ impl Item {
                 Self::TimedOut { consumer, code: u16_of(&mut bytes)?, text: text(&mut bytes)? }
             }
             kind::DEMAND => Self::Demand { consumer },
+            kind::CREDIT_REQUEST => Self::CreditRequest {
+                consumer,
+                last: Seq(u64_of(&mut bytes)?),
+                bytes: u64_of(&mut bytes)?,
+            },
             kind::GRANT_UNUSED => Self::GrantUnused { consumer, count: u32_of(&mut bytes)? },
             kind::CONSUMED => reply(Reply::Consumed(match u8_of(&mut bytes)? {
                 0 => Consumed::Done,
@@ -290,6 +310,7 @@ impl Item {
                 reply(Reply::Got { seq, redelivered, message: message(bytes)?, remaining })
             }
             kind::EMPTY => reply(Reply::Empty),
+            kind::TOO_LARGE => reply(Reply::TooLarge(u64_of(&mut bytes)?)),
             kind::LOST => reply(Reply::Lost),
             kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
             kind::PURGED => reply(Reply::Purged(u64_of(&mut bytes)?)),
@@ -397,6 +418,8 @@ mod tests {
                 Item::TimedOut { consumer, code: 406, text: "late".into() },
                 Item::Demand { consumer },
                 Item::GrantUnused { consumer, count: 8 },
+                Item::CreditRequest { consumer, last: Seq(3), bytes: 9 },
+                reply(Reply::TooLarge(7)),
                 reply(Reply::Consumed(Consumed::ExclusiveUse)),
                 reply(Reply::Cancelled(true)),
                 reply(Reply::Counted(Counts { ready: 5, consumers: 6 })),

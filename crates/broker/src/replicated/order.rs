@@ -39,6 +39,8 @@ pub(crate) enum Order {
     Limit { consumer: ConsumerId },
     /// A consumer may take more.
     Grant { consumer: ConsumerId, count: u32 },
+    /// A consumer's connection has reserved memory for its deliveries up to `last`.
+    Credit { consumer: ConsumerId, last: Seq },
     /// Channels of a connection have closed: removes their consumers and requeues their messages.
     Detach { connection: ConnectionId, detach: Box<Detach> },
     /// A subscription.
@@ -46,7 +48,7 @@ pub(crate) enum Order {
     /// The end of one, whose messages stay with it.
     Cancel { consumer: ConsumerId },
     /// `basic.get`. `no_ack`: nobody settles the message.
-    Get { connection: ConnectionId, no_ack: bool },
+    Get { connection: ConnectionId, no_ack: bool, max_bytes: u64 },
     /// A connection has ended without a word: its consumers are gone, what it got comes back.
     Left { connection: ConnectionId },
     /// How much there is.
@@ -151,6 +153,8 @@ pub(crate) struct Subscribed {
     pub(crate) flow: Flow,
     /// Bytes that may be on their way to its socket.
     pub(crate) window: u32,
+    /// Its standing credit in bytes; 0 is unlimited.
+    pub(crate) credit: u32,
     pub(crate) arguments: amq_protocol_types::FieldTable,
     pub(crate) user: String,
 }
@@ -273,6 +277,7 @@ pub(crate) fn check_batches(mut bytes: &[u8]) -> Result<(), Malformed> {
                     | kind::CONSUME..=kind::ATTACH
                     | kind::NOTHING..=kind::COUNT
                     | kind::TOUCH
+                    | kind::CREDIT
                     | kind::ATTACH_BEHIND),
                 ) => {}
                 _ => return Err(Malformed("an order that no node may give")),
@@ -349,12 +354,13 @@ mod kind {
     pub(super) const BURY: u8 = 23;
     pub(super) const VERSION: u8 = 24;
     pub(super) const ATTACH_BEHIND: u8 = 25;
+    pub(super) const CREDIT: u8 = 26;
 }
 
 impl Order {
     /// `basic.get` of a connection.
-    pub(crate) fn get(connection: ConnectionId, acks: Acks) -> Self {
-        Self::Get { connection, no_ack: acks == Acks::Nobody }
+    pub(crate) fn get(connection: ConnectionId, acks: Acks, max_bytes: u64) -> Self {
+        Self::Get { connection, no_ack: acks == Acks::Nobody, max_bytes }
     }
 
     /// Whether it is a message.
@@ -421,6 +427,10 @@ impl Order {
                 out.put_u64_le(consumer.0);
                 out.put_u32_le(*count);
             }
+            Self::Credit { consumer, last } => {
+                put_consumer(out, kind::CREDIT, *consumer);
+                out.put_u64_le(last.0);
+            }
             Self::Detach { connection, detach } => {
                 out.put_u8(kind::DETACH);
                 out.put_u64_le(connection.0);
@@ -436,10 +446,11 @@ impl Order {
                 out.put_u8(kind::LEFT);
                 out.put_u64_le(connection.0);
             }
-            Self::Get { connection, no_ack } => {
+            Self::Get { connection, no_ack, max_bytes } => {
                 out.put_u8(kind::GET);
                 out.put_u64_le(connection.0);
                 out.put_u8(u8::from(*no_ack));
+                out.put_u64_le(*max_bytes);
             }
             Self::Count => out.put_u8(kind::COUNT),
             Self::Purge => out.put_u8(kind::PURGE),
@@ -524,6 +535,10 @@ impl Order {
                 consumer: ConsumerId(u64_of(&mut bytes)?),
                 count: u32_of(&mut bytes)?,
             },
+            kind::CREDIT => Self::Credit {
+                consumer: ConsumerId(u64_of(&mut bytes)?),
+                last: Seq(u64_of(&mut bytes)?),
+            },
             kind::DETACH => Self::Detach {
                 connection: ConnectionId(u64_of(&mut bytes)?),
                 detach: Box::new(take_detach(&mut bytes)?),
@@ -535,6 +550,7 @@ impl Order {
             kind::GET => Self::Get {
                 connection: ConnectionId(u64_of(&mut bytes)?),
                 no_ack: u8_of(&mut bytes)? != 0,
+                max_bytes: u64_of(&mut bytes)?,
             },
             kind::COUNT => Self::Count,
             kind::PURGE => Self::Purge,
@@ -605,6 +621,7 @@ impl Subscribed {
             Flow::Granted => 0,
         });
         out.put_u32_le(self.window);
+        out.put_u32_le(self.credit);
         put_bytes(out, self.tag.as_bytes());
         put_bytes(out, self.user.as_bytes());
         // It begins with its length, in the network's order.
@@ -625,6 +642,7 @@ impl Subscribed {
         let timeout = u64_of(bytes)?;
         let prefetch = u16_of(bytes)?;
         let window = u32_of(bytes)?;
+        let credit = u32_of(bytes)?;
         let (tag, user, table) = (text(bytes)?, text(bytes)?, take_bytes(bytes)?);
         let arguments =
             wire::table::parse(&table).map_err(|_| Malformed("a consumer's arguments"))?;
@@ -640,6 +658,7 @@ impl Subscribed {
             timeout: (flags & 8 != 0).then_some(Millis(timeout)),
             flow: if flags & 4 != 0 { Flow::Granted } else { Flow::Prefetch(prefetch) },
             window,
+            credit,
             arguments,
             user,
         })

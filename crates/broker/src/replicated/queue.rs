@@ -169,7 +169,15 @@ impl ClusterQueue {
         self.used_at = desk.now;
         let consumer = consume.consumer;
         let acks = self.acks(consume.no_ack);
-        self.client.seat(&mut desk.outboxes, consumer, &consume.origin, consume.channel, acks);
+        let credit = consume.credit.bytes;
+        self.client.seat(
+            &mut desk.outboxes,
+            consumer,
+            &consume.origin,
+            consume.channel,
+            acks,
+            consume.credit,
+        );
         let subscribed = Subscribed {
             at: self.client.me(),
             connection: consume.origin.id,
@@ -183,6 +191,7 @@ impl ClusterQueue {
             timeout: consume.timeout,
             flow: consume.flow,
             window: desk.consumer_window,
+            credit,
             arguments: consume.arguments,
             user: consume.user.to_string(),
         };
@@ -216,12 +225,13 @@ impl ClusterQueue {
         now: Timestamp,
         connection: ConnectionId,
         no_ack: bool,
+        max_bytes: u64,
         answer: oneshot::Sender<Got>,
     ) {
         self.used_at = now;
         let acks = self.acks(no_ack);
-        let asker = Asker::Get { connection, acks, to: answer };
-        self.client.order(now, Order::get(connection, acks), asker);
+        let asker = Asker::Get { connection, acks, max_bytes, to: answer };
+        self.client.order(now, Order::get(connection, acks, max_bytes), asker);
     }
 
     /// Who settles what a client gets. One node keeps a classic queue, whose consumers end with it.
@@ -525,6 +535,7 @@ impl ClusterQueue {
     pub(crate) fn resume(&mut self, desk: &mut Desk) {
         if let Some(replica) = &mut self.replica {
             replica.resume(desk, &self.profile);
+            replica.carry(desk, self.profile.id);
         }
     }
 

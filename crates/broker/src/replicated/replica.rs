@@ -15,6 +15,7 @@ pub(crate) mod checkpoint;
 mod dead;
 mod lend;
 pub(crate) mod peek;
+mod read;
 #[cfg(test)]
 mod tests;
 
@@ -42,6 +43,7 @@ use crate::replicated::version::{self, Unreadable};
 use crate::shard::bodies::{Bodies, Body as Kept, Weight};
 use crate::shard::command::{OnlyIf, Settlement};
 use crate::shard::desk::{Chore, Desk};
+use crate::shard::memory::Purpose;
 use crate::shard::profile::Profile;
 use crate::totals::Counters;
 
@@ -499,6 +501,9 @@ impl Replica {
             Effect::Demand { consumer } => {
                 self.tell_consumer(queue, consumer, Item::Demand { consumer });
             }
+            Effect::CreditRequest { consumer, last, bytes } => {
+                self.tell_consumer(queue, consumer, Item::CreditRequest { consumer, last, bytes });
+            }
             Effect::GrantUnused { consumer, count } => {
                 self.tell_consumer(queue, consumer, Item::GrantUnused { consumer, count });
             }
@@ -715,33 +720,34 @@ impl Replica {
             return;
         }
         let containers = self.containers.lock();
-        let mut places: Vec<(Seq, Place)> = Vec::new();
         let waiting = leading.outgoing.iter().filter_map(Outgoing::seq);
         let dead = leading.dead.iter().map(|(seq, _)| *seq);
         let ahead = self.machine.queue().oldest_ready().map_or(0..0, |next| {
             next.0..(next.0 + READ_MESSAGES as u64).min(self.machine.last().0 + 1)
         });
         let ahead = ahead.map(Seq).filter(|seq| self.machine.queue().head(*seq).is_some());
-        for seq in waiting.chain(dead).chain(ahead) {
-            if places.len() >= READ_MESSAGES {
-                break;
+        let needed = waiting.chain(dead).map(|seq| (seq, None));
+        let room = desk.cache_room().min(read::READ_BYTES);
+        let mut batch = read::ReadBatch::default();
+        for (seq, room) in needed.chain(ahead.map(|seq| (seq, Some(room)))) {
+            if self.bodies.get(seq).is_some() || self.wanted.has(seq) {
+                continue;
             }
-            if self.bodies.get(seq).is_none()
-                && !self.wanted.has(seq)
-                && let Some(place) = containers.place(seq)
-            {
-                places.push((seq, place));
+            let size = self.machine.queue().head(seq).map_or(0, |head| head.size());
+            let only_ahead = room.is_some() && batch.is_empty();
+            if only_ahead || !batch.add(&containers, seq, size, room.unwrap_or(read::READ_BYTES)) {
+                break;
             }
         }
         drop(containers);
-        places.sort_unstable_by_key(|(_, place)| *place);
-        places.dedup();
-        if places.is_empty() {
+        if batch.is_empty() {
             return;
         }
+        let (places, bytes) = batch.finish();
+        let Some(memory) = desk.reserve(Purpose::Reads, profile.id, bytes) else { return };
         self.reading = Some(places.clone());
         self.counters.disk_reads += places.len() as u64;
-        desk.read_places(profile.id, self.stream, places, false);
+        desk.read_places(profile.id, self.stream, places, false, memory);
     }
 
     /// Bodies have come from the journal; `None`: they cannot be read.
@@ -787,7 +793,7 @@ impl Replica {
     }
 
     /// The log needs nothing up to `index` any more.
-    pub(crate) fn purged(&mut self, desk: &Desk, queue: QueueId, index: u64) {
+    pub(crate) fn purged(&mut self, desk: &mut Desk, queue: QueueId, index: u64) {
         self.containers.lock().purged(index);
         self.carry(desk, queue);
     }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use amqp::request::ChannelId;
 use model::id::{ConnectionId, Seq};
 
+use crate::credit::StandingCredit;
 use crate::replicated::order::Acks;
 use crate::shard::outboxes::{OutboxId, Outboxes};
 
@@ -23,6 +24,7 @@ pub(super) struct Seat {
     held: Runs,
     /// Granted to it, and neither delivered nor given back.
     granted: u32,
+    _credit: StandingCredit,
 }
 
 impl Seat {
@@ -31,8 +33,17 @@ impl Seat {
         connection: ConnectionId,
         channel: ChannelId,
         acks: Acks,
+        credit: StandingCredit,
     ) -> Self {
-        Self { outbox: Some(outbox), connection, channel, acks, held: Runs::default(), granted: 0 }
+        Self {
+            outbox: Some(outbox),
+            connection,
+            channel,
+            acks,
+            held: Runs::default(),
+            granted: 0,
+            _credit: credit,
+        }
     }
 
     pub(super) fn connection(&self) -> ConnectionId {

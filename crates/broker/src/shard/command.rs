@@ -10,6 +10,7 @@ use model::time::Millis;
 use queue::command::Detach;
 use tokio::sync::oneshot;
 
+use crate::credit::StandingCredit;
 use crate::origin::{Group, Origin};
 use crate::pair::backfill::Survey;
 use crate::replicated::client::Leader;
@@ -51,6 +52,8 @@ pub(crate) enum Command {
     Limit { queue: QueueId, consumer: ConsumerId },
     /// A consumer may take more (one limit for its whole channel).
     Grant { queue: QueueId, consumer: ConsumerId, count: u32 },
+    /// A consumer's connection has reserved memory for its deliveries up to `last`.
+    Credit { queue: QueueId, consumer: ConsumerId, last: Seq },
     /// Channels of a connection have closed: removes their consumers and requeues their messages.
     Detach { queue: QueueId, connection: ConnectionId, detach: Box<Detach> },
     /// A connection has ended without a word: its consumers end, and what it held comes back. Goes
@@ -61,7 +64,13 @@ pub(crate) enum Command {
     /// The end of one; answered by whether the queue has to be deleted now with its last consumer.
     Cancel { queue: QueueId, consumer: ConsumerId, answer: oneshot::Sender<bool> },
     /// `basic.get`.
-    Get { queue: QueueId, connection: ConnectionId, no_ack: bool, answer: oneshot::Sender<Got> },
+    Get {
+        queue: QueueId,
+        connection: ConnectionId,
+        no_ack: bool,
+        max_bytes: u64,
+        answer: oneshot::Sender<Got>,
+    },
     /// Removes ready messages.
     Purge { queue: QueueId, answer: oneshot::Sender<Option<u64>> },
     /// A new queue.
@@ -142,6 +151,7 @@ impl Command {
             | Self::Sent { queue, .. }
             | Self::Limit { queue, .. }
             | Self::Grant { queue, .. }
+            | Self::Credit { queue, .. }
             | Self::Detach { queue, .. }
             | Self::Cancel { queue, .. }
             | Self::Get { queue, .. }
@@ -258,6 +268,7 @@ pub(crate) struct Consume {
     pub(crate) priority: i32,
     pub(crate) timeout: Option<Millis>,
     pub(crate) flow: Flow,
+    pub(crate) credit: StandingCredit,
     pub(crate) arguments: amq_protocol_types::FieldTable,
     pub(crate) user: Arc<str>,
     pub(crate) answer: oneshot::Sender<Consumed>,
@@ -283,6 +294,8 @@ pub(crate) enum Got {
         remaining: u64,
     },
     Empty,
+    /// The next message has this size, which exceeds `max_bytes`. It stays in the queue.
+    TooLarge(u64),
     /// Queues with a single active consumer do not serve `basic.get`.
     SingleActive,
     NoQueue,

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use budget::Reservation;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::Op;
@@ -80,6 +81,11 @@ impl Desk {
         self.weight.only > self.budget.only
     }
 
+    /// Bytes that may be read ahead without overfilling the cache.
+    pub(crate) fn cache_room(&self) -> u64 {
+        self.budget.cached.saturating_sub(self.weight.cached)
+    }
+
     /// Whether the cache of what the journal has is too large.
     pub(crate) fn must_evict(&self) -> bool {
         self.weight.cached > self.budget.cached
@@ -102,7 +108,7 @@ impl Desk {
     }
 
     /// Reads bodies where it may block, and posts them back.
-    pub(crate) fn read(&self, queue: QueueId, seqs: Vec<Seq>) {
+    pub(crate) fn read(&self, queue: QueueId, seqs: Vec<Seq>, memory: Reservation) {
         let inbox = Arc::clone(&self.inbox);
         let asked = seqs.clone();
         let then = Box::new(move |read: Vec<Result<Bytes, ReadError>>| {
@@ -118,6 +124,7 @@ impl Desk {
                 })
                 .collect();
             inbox.post(Batch::one(Command::Read { queue, bodies }));
+            drop(memory);
         });
         Arc::clone(&self.journal).read_later(queue.into(), seqs, then);
     }
@@ -130,6 +137,7 @@ impl Desk {
         stream: StreamId,
         places: Vec<(Seq, Place)>,
         carry: bool,
+        memory: Reservation,
     ) {
         let inbox = Arc::clone(&self.inbox);
         let mut positions: Vec<Seq> = places.iter().map(|(_, place)| place.position).collect();
@@ -138,6 +146,7 @@ impl Desk {
         let then = Box::new(move |read: Vec<Result<Bytes, ReadError>>| {
             let bodies = bodies_of(&positions, read, &places, queue);
             inbox.post(Batch::one(Command::Bodies { queue, stream, bodies, carry }));
+            drop(memory);
         });
         Arc::clone(&self.journal).read_later(stream, asked, then);
     }
@@ -255,7 +264,14 @@ fn bodies_of(
 fn messages_of(record: Bytes, places: &[(Seq, Place)]) -> Option<Vec<Message>> {
     let ordinals: Option<Vec<u32>> = places.iter().map(|(_, place)| place.ordinal).collect();
     match ordinals {
-        Some(ordinals) => order::message_at(record, &ordinals).ok(),
+        Some(ordinals) => {
+            let record_len = record.len();
+            let messages = order::message_at(record, &ordinals).ok()?;
+            // The cache counts only the messages, so a few must not keep a large record alive.
+            let is_sparse =
+                messages.iter().map(Message::encoded_len).sum::<usize>() < record_len / 2;
+            Some(if is_sparse { messages.iter().map(Message::detach).collect() } else { messages })
+        }
         None => Message::decode(record).ok().map(|message| vec![message]),
     }
 }

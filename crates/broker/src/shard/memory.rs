@@ -2,10 +2,11 @@
 //! is put on a wait list and resumed in a later turn, in FIFO order.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{Context, Waker};
 
-use budget::{MemoryBudget, Pool, Reservation};
+use budget::{MemoryBudget, Pool, Reservation, Reserve};
 use model::id::QueueId;
 
 use super::desk::Desk;
@@ -32,6 +33,8 @@ struct WaitList {
     members: BTreeSet<QueueId>,
     /// The queue that is being resumed, which goes ahead of the list.
     resumed: Option<QueueId>,
+    /// An empty request that wakes the shard when the pool has room.
+    probe: Option<Reserve>,
 }
 
 impl ShardMemory {
@@ -57,7 +60,6 @@ impl std::task::Wake for Inbox {
 impl Desk {
     /// Reserves `bytes` for `queue`. After `None`, the queue's `resume` method is called once the
     /// pool has room.
-    #[allow(dead_code, reason = "no queue reserves yet")]
     pub(crate) fn reserve(
         &mut self,
         purpose: Purpose,
@@ -80,7 +82,12 @@ impl Desk {
         let (pool, list) = self.memory.parts(purpose);
         list.resumed = None;
         let queue = *list.order.front()?;
-        drop(pool.reserve_or_wake(0, &Waker::from(Arc::clone(&self.inbox)))?);
+        let waker = Waker::from(Arc::clone(&self.inbox));
+        let probe = Pin::new(list.probe.get_or_insert_with(|| pool.reserve(0)));
+        if probe.poll(&mut Context::from_waker(&waker)).is_pending() {
+            return None;
+        }
+        list.probe = None;
         list.members.remove(&queue);
         list.resumed = list.order.pop_front();
         list.resumed

@@ -193,6 +193,7 @@ impl Slot {
         let queue_arrival = QueueArrival {
             seq,
             bytes: u32::try_from(message.body().len()).unwrap_or(u32::MAX),
+            properties_bytes: message.properties().len(),
             priority: arrival.priority,
             ttl: arrival.ttl,
         };
@@ -287,6 +288,11 @@ impl Slot {
         self.apply(desk, QueueCommand::Grant { consumer, count });
     }
 
+    /// A consumer's connection has reserved memory for its deliveries up to `last`.
+    pub(crate) fn credit(&mut self, desk: &mut Desk, consumer: ConsumerId, last: Seq) {
+        self.apply(desk, QueueCommand::Credit { consumer, last });
+    }
+
     /// Up to which message it may have handed some out, if it is durable and has messages.
     pub(crate) fn handed_out(&self) -> Option<(QueueId, Seq)> {
         let highest = self.machine.highest_delivered().max(self.handed_out_before);
@@ -299,9 +305,15 @@ impl Slot {
         desk: &mut Desk,
         connection: ConnectionId,
         no_ack: bool,
+        max_bytes: u64,
         answer: oneshot::Sender<Got>,
     ) {
         self.used_at = desk.now;
+        let size = self.machine.next_size(desk.now, &mut desk.effects);
+        if size > max_bytes {
+            command::answer(answer, Got::TooLarge(size));
+            return self.perform(desk, None);
+        }
         let reply = self.machine.apply(desk.now, QueueCommand::Get { no_ack }, &mut desk.effects);
         match reply {
             Reply::Got { seq, redelivered, delivery_count, remaining } => {

@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use amqp::request::Event;
+use amqp::request::{CreditRequest, Event};
 use bytes::Bytes;
 use model::id::{ConnectionId, NodeId, QueueId};
 use tokio::sync::oneshot;
 
+use crate::credit::StandingCredit;
 use crate::origin::{InFlight, Origin};
 use crate::outlet::Outlet;
 use crate::pair::aside;
@@ -95,6 +96,9 @@ impl Way {
                 Some(Item::TimedOut { consumer, code: error.code, text: error.text })
             }
             Event::Demand { consumer, .. } => Some(Item::Demand { consumer }),
+            Event::CreditRequest(CreditRequest { consumer, last, bytes, .. }) => {
+                Some(Item::CreditRequest { consumer, last, bytes })
+            }
             Event::GrantUnused { consumer, count, .. } => {
                 Some(Item::GrantUnused { consumer, count })
             }
@@ -204,6 +208,9 @@ impl Shard {
             Order::Grant { consumer, count } => {
                 self.command(Command::Grant { queue, consumer, count });
             }
+            Order::Credit { consumer, last } => {
+                self.command(Command::Credit { queue, consumer, last });
+            }
             Order::Detach { connection, detach } => {
                 self.command(Command::Detach { queue, connection, detach });
             }
@@ -215,16 +222,17 @@ impl Shard {
                 let answer = ask(way, number, Reply::Cancelled);
                 self.command(Command::Cancel { queue, consumer, answer });
             }
-            Order::Get { connection, no_ack } => {
+            Order::Get { connection, no_ack, max_bytes } => {
                 self.visitors.enter(node, queue, connection);
                 let answer = ask(way, number, |got| match got {
                     Got::Message { seq, redelivered, message, remaining } => {
                         Reply::Got { seq, redelivered, message, remaining }
                     }
+                    Got::TooLarge(bytes) => Reply::TooLarge(bytes),
                     Got::SingleActive => Reply::SingleActive,
                     Got::Empty | Got::NoQueue => Reply::Empty,
                 });
-                self.command(Command::Get { queue, connection, no_ack, answer });
+                self.command(Command::Get { queue, connection, no_ack, max_bytes, answer });
             }
             Order::Left { connection } => {
                 self.with(queue, |slot, desk| {
@@ -284,6 +292,7 @@ impl Shard {
             priority: subscribed.priority,
             timeout: subscribed.timeout,
             flow: subscribed.flow,
+            credit: StandingCredit::remote(subscribed.credit),
             arguments: subscribed.arguments,
             user: subscribed.user.into(),
             answer: ask(way, number, Reply::Consumed),

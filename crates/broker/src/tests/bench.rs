@@ -156,6 +156,7 @@ impl Client {
         let consumer = self.node.next_consumer();
         let (answer, answered) = oneshot::channel();
         let consume = Subscribe {
+            credit: crate::credit::StandingCredit::default(),
             queue,
             consumer,
             origin: Arc::clone(&self.origin),
@@ -174,7 +175,8 @@ impl Client {
     }
 
     pub(super) async fn get(&mut self, queue: &str) -> Option<Delivery> {
-        let get = Request::Get { channel: 1, queue: queue.into(), no_ack: false };
+        let get =
+            Request::Get { channel: 1, queue: queue.into(), no_ack: false, max_bytes: u64::MAX };
         match self.ask(get).await {
             Reply::Got(got) => got.map(|fetched| fetched.delivery),
             other => panic!("{other:?}"),

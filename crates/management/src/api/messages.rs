@@ -1,12 +1,15 @@
 //! Publishing and getting over HTTP: for tests and for people, not for work.
 
+use std::iter::once;
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use metadata::objects::queue::QueueKind;
 use metadata::refusal::Refusal;
 use model::message::Message;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::call::Call;
 use super::queues;
@@ -25,6 +28,10 @@ const COUNT_MAX: i64 = 100_000;
 /// The most bytes of messages that one request gets; the last one may exceed it. All of them are in
 /// memory until the answer is sent.
 const BYTES_MAX: usize = 32 << 20;
+/// Bytes of a payload that are encoded at once; a multiple of three, for base64.
+const PAYLOAD_PIECE: usize = 12 << 10;
+/// A response with large messages is aborted if its client reads nothing for this long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes of a body that are shown of a message that is only looked at.
 const PEEK_BYTES: usize = 1 << 20;
 
@@ -119,8 +126,27 @@ pub(super) async fn get<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) ->
         mode,
         user: call.by().to_owned(),
     };
-    let got = call.node.get(request).await?;
-    Ok(Answer::Json(got.iter().map(|message| show(message, encoding, truncate)).collect()))
+    let mut memory = call.node.memory().http.charge(0);
+    let got = call.node.get(request, &mut memory).await?;
+    if memory.bytes() == 0 {
+        return Ok(Answer::Text(pieces(&got, encoding, truncate).collect::<String>().into_bytes()));
+    }
+    // JSON can be six times as large as a payload, so it is made while it is sent. A task of its
+    // own can free the messages when the client does not read.
+    let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
+    tokio::spawn(async move {
+        for piece in pieces(&got, encoding, truncate).map(Some).chain([None]) {
+            if sender.send_timeout(piece, WRITE_TIMEOUT).await.is_err() {
+                break;
+            }
+        }
+        drop(memory);
+    });
+    let stream = futures_util::stream::poll_fn(move |context| {
+        let piece = receiver.poll_recv(context);
+        piece.map(|piece| piece.ok_or("the client did not read the response in time").transpose())
+    });
+    Ok(Answer::Stream(axum::body::Body::from_stream(stream)))
 }
 
 /// `GET /queues/quorum/VHOST/NAME/peek/POSITION`, counted from 1 in the order of delivery, with
@@ -173,7 +199,19 @@ enum Encoding {
     Base64,
 }
 
-fn show(got: &GotMessage, encoding: Encoding, truncate: usize) -> Value {
+/// The JSON array of messages, in pieces of bounded size.
+fn pieces(
+    got: &[GotMessage],
+    encoding: Encoding,
+    truncate: usize,
+) -> Box<dyn Iterator<Item = String> + Send + '_> {
+    let items = got.iter().enumerate().flat_map(move |(index, message)| {
+        (index > 0).then(|| ",".to_owned()).into_iter().chain(show(message, encoding, truncate))
+    });
+    Box::new(once("[".to_owned()).chain(items).chain(once("]".to_owned())))
+}
+
+fn show(got: &GotMessage, encoding: Encoding, truncate: usize) -> impl Iterator<Item = String> {
     let message = &got.message;
     let whole = message.body();
     let mut body = &whole[..whole.len().min(truncate)];
@@ -184,17 +222,30 @@ fn show(got: &GotMessage, encoding: Encoding, truncate: usize) -> Value {
             body = &body[..body.len() - 1];
         }
     }
-    let (payload, payload_encoding) = payload(body, encoding);
-    json!({
+    let mut text = std::str::from_utf8(body).ok().filter(|_| encoding == Encoding::Auto);
+    let mut head = json!({
         "payload_bytes": whole.len(),
         "redelivered": got.redelivered,
         "exchange": message.exchange(),
         "routing_key": message.routing_key(),
         "message_count": got.message_count,
         "properties": properties::to_json(message.properties()),
-        "payload": payload,
-        "payload_encoding": payload_encoding,
+        "payload_encoding": if text.is_some() { "string" } else { "base64" },
     })
+    .to_string();
+    head.pop();
+    head.push_str(",\"payload\":\"");
+    let mut binary = body.chunks(PAYLOAD_PIECE);
+    let payload = std::iter::from_fn(move || {
+        let Some(rest) = &mut text else {
+            return binary.next().map(|piece| STANDARD.encode(piece));
+        };
+        let (piece, behind) = rest.split_at(rest.floor_char_boundary(PAYLOAD_PIECE));
+        *rest = behind;
+        let quoted = json!(piece).to_string();
+        quoted.get(1..quoted.len() - 1).filter(|inner| !inner.is_empty()).map(str::to_owned)
+    });
+    once(head).chain(payload).chain(once("\"}".to_owned()))
 }
 
 fn payload(body: &[u8], encoding: Encoding) -> (String, &'static str) {
@@ -207,6 +258,8 @@ fn payload(body: &[u8], encoding: Encoding) -> (String, &'static str) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     fn check(body: &[u8], encoding: Encoding, truncate: usize) -> (Value, Value) {
@@ -215,7 +268,8 @@ mod tests {
             redelivered: false,
             message_count: 0,
         };
-        let shown = show(&got, encoding, truncate);
+        let shown: Value =
+            serde_json::from_str(&show(&got, encoding, truncate).collect::<String>()).unwrap();
         assert_eq!(shown["payload_bytes"], body.len());
         assert_eq!(shown["properties"], json!({}));
         (shown["payload"].clone(), shown["payload_encoding"].clone())
@@ -227,6 +281,13 @@ mod tests {
         assert_eq!(check(b"hi", Encoding::Auto, max), (json!("hi"), json!("string")));
         assert_eq!(check(b"hi", Encoding::Base64, max), (json!("aGk="), json!("base64")));
         assert_eq!(check(&[0xff], Encoding::Auto, max), (json!("/w=="), json!("base64")));
+    }
+
+    #[test]
+    fn long_payloads_are_encoded_in_pieces() {
+        let text = "€\"\0".repeat(PAYLOAD_PIECE);
+        assert_eq!(check(text.as_bytes(), Encoding::Auto, usize::MAX).0, text);
+        assert_eq!(check(text.as_bytes(), Encoding::Base64, usize::MAX).0, STANDARD.encode(&text));
     }
 
     #[test]

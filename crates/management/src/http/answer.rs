@@ -15,6 +15,8 @@ pub enum Answer {
     Text(Vec<u8>),
     /// The same, made while it is sent.
     Pieces(Pieces),
+    /// 200 with JSON that is streamed.
+    Stream(axum::body::Body),
     /// 200 with JSON that the browser shall save under a name.
     Download(Value, String),
     /// Another status with JSON.
@@ -49,6 +51,9 @@ impl IntoResponse for Answer {
             }
             Self::Pieces(pieces) => {
                 ([(header::CONTENT_TYPE, "application/json")], pieces.body()).into_response()
+            }
+            Self::Stream(body) => {
+                ([(header::CONTENT_TYPE, "application/json")], body).into_response()
             }
             Self::Download(value, name) => {
                 let mut response = json(StatusCode::OK, &value);

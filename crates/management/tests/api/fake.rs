@@ -523,7 +523,11 @@ impl Node for Fake {
         Ok(if targets.is_empty() { PublishOutcome::Unroutable } else { PublishOutcome::Routed })
     }
 
-    async fn get(&self, request: GetRequest) -> Result<Vec<GotMessage>, Refusal> {
+    async fn get(
+        &self,
+        request: GetRequest,
+        _memory: &mut budget::Reservation,
+    ) -> Result<Vec<GotMessage>, Refusal> {
         let id = self.id(&request.vhost, &request.queue)?;
         let mut inner = self.inner.lock();
         let messages = inner.queues.get_mut(&id).unwrap();

@@ -3,6 +3,7 @@
 //! ```text
 //!  subscriptions ever · number of consumers · for each, in the order of ids:
 //!      id · flags, terms · joined · unsent · held since · number held, runs · number overdue, names
+//!      standing credit and its state, if the consumer has any
 //!  number of priorities · for each, highest first: number in the rotation, ids in their order
 //!  active, if there is one (a flag, and whether it is draining)
 //! ```
@@ -16,6 +17,7 @@ use model::id::{ConsumerId, Seq};
 
 use super::{Consumer, Consumers, Single};
 use crate::command::Subscription;
+use crate::credit::Credit;
 use crate::malformed::Malformed;
 use crate::message::NEVER;
 use crate::reader::{self, Reader};
@@ -29,7 +31,7 @@ const CANCELLED: u8 = 1 << 3;
 const DEMANDED: u8 = 1 << 4;
 const TIMEOUT: u8 = 1 << 5;
 const HOLDS: u8 = 1 << 6;
-const KNOWN: u8 = (1 << 7) - 1;
+const CREDIT: u8 = 1 << 7;
 
 const ACTIVE: u8 = 1;
 const DRAINING: u8 = 1 << 1;
@@ -75,7 +77,7 @@ impl Consumers {
         let mut last = None;
         for _ in 0..reader.take()? {
             let consumer = Consumer::decode(unsettled, reader)?;
-            unsettled -= consumer.held.len() as u64;
+            unsettled -= consumer.assigned() as u64;
             if last >= Some(consumer.terms.consumer) || consumer.joined >= joined {
                 return Err(Malformed::Value("consumers are not in order"));
             }
@@ -140,6 +142,7 @@ impl Consumer {
                 | flag(self.cancelled, CANCELLED)
                 | flag(self.demanded, DEMANDED)
                 | flag(terms.timeout.is_some(), TIMEOUT)
+                | flag(terms.credit_bytes > 0, CREDIT)
                 | flag(self.holds_since != NEVER, HOLDS),
         );
         reader::put(out, terms.prefetch.into());
@@ -160,13 +163,17 @@ impl Consumer {
             reader::put_from(out, before, seq.0);
             before = seq.0;
         }
+        if terms.credit_bytes > 0 {
+            reader::put(out, terms.credit_bytes.into());
+            self.credit.encode(out);
+        }
     }
 
     fn decode(unsettled: u64, reader: &mut Reader<'_>) -> Result<Self, Malformed> {
         let consumer = ConsumerId(reader.take()?);
-        let flags = reader.flags(KNOWN)?;
+        let flags = reader.byte()?;
         let has = |flag| flags & flag != 0;
-        let terms = Subscription {
+        let mut terms = Subscription {
             consumer,
             granted: has(GRANTED),
             no_ack: has(NO_ACK),
@@ -175,6 +182,7 @@ impl Consumer {
             priority: i32::try_from(reader.signed()?)
                 .map_err(|_| Malformed::Value("a priority is too large"))?,
             window_bytes: reader.small()?,
+            credit_bytes: 0,
             timeout: has(TIMEOUT).then(|| reader.millis()).transpose()?,
         };
         let joined = reader.take()?;
@@ -188,6 +196,11 @@ impl Consumer {
             overdue.insert(Seq(before));
         }
         let cancelled = has(CANCELLED);
+        let mut credit = Credit::default();
+        if has(CREDIT) {
+            terms.credit_bytes = reader.small::<u32>()?.max(1);
+            credit = Credit::decode(unsettled - held.len() as u64, reader)?;
+        }
         if unsent > UNSENT_MAX {
             return Err(Malformed::Value("a consumer is sent more than its window"));
         }
@@ -204,6 +217,7 @@ impl Consumer {
             grant: 0,
             demanded: has(DEMANDED),
             unsent,
+            credit,
             cancelled,
             overdue,
             holds_since,

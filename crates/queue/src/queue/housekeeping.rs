@@ -94,7 +94,8 @@ impl Queue {
                 .iter()
                 .filter_map(|consumer| {
                     let timeout = consumer.terms.timeout.or(self.settings.consumer_timeout)?;
-                    Some(consumer.holds_since + timeout)
+                    let waits = !consumer.credit.waiting().is_empty();
+                    Some(consumer.holds_since.min(if waits { now } else { NEVER }) + timeout)
                 })
                 .min()
                 .unwrap_or(NEVER);

@@ -116,6 +116,17 @@ impl Queue {
             let default = self.settings.consumer_timeout;
             let consumer = self.consumers.at_mut(slot);
             let Some(timeout) = consumer.terms.timeout.or(default) else { continue };
+            if !consumer.terms.no_ack && !consumer.credit.waiting().is_empty() {
+                // A stalled connection never grants credit: the first message times out as if
+                // it had been delivered.
+                let since = consumer.credit.progress_at;
+                if since + timeout > now {
+                    self.next_timeout = self.next_timeout.min(since + timeout);
+                } else if let Some(message) = consumer.credit.pop() {
+                    consumer.held.insert(message, since);
+                    consumer.holds_since = consumer.holds_since.min(since);
+                }
+            }
             if consumer.held.is_empty() {
                 continue;
             }
@@ -139,6 +150,7 @@ impl Queue {
             let (id, returned) = (consumer.terms.consumer, late.len() as u64);
             effects.push(Effect::TimedOut { consumer: id, returned });
             self.take_back_late(now, slot, &late, effects);
+            self.unassign(slot);
             let consumer = self.consumers.at(slot);
             if !consumer.held.is_empty() {
                 self.next_timeout = self.next_timeout.min(consumer.holds_since + timeout);
@@ -208,7 +220,7 @@ impl Queue {
         }
     }
 
-    fn no_longer_held(&mut self, message: &Message) {
+    pub(super) fn no_longer_held(&mut self, message: &Message) {
         self.unsettled -= 1;
         self.unsettled_bytes -= u64::from(message.bytes);
     }

@@ -137,6 +137,11 @@ impl Queue {
     /// All that is unsettled.
     fn held(&self) -> Vec<Message> {
         let holders = self.consumers.iter().map(|consumer| &consumer.held).chain([&self.got]);
-        holders.flat_map(Unsettled::deliveries).map(|(message, _)| message).collect()
+        let waiting = self.consumers.iter().flat_map(|consumer| consumer.credit.waiting().iter());
+        holders
+            .flat_map(Unsettled::deliveries)
+            .map(|(message, _)| message)
+            .chain(waiting.copied())
+            .collect()
     }
 }

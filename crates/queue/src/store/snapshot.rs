@@ -68,9 +68,6 @@ impl Ready {
             above = Some(priority);
             let mut level = Level::new(priority);
             let returned = count(&ready, reader)?;
-            if returned > 0 && style != Style::Classic {
-                return Err(Malformed::Value("what comes back to a quorum queue goes first"));
-            }
             runs::take(reader, priority, returned, |(message, _)| {
                 if level.returned.keys().next_back().is_some_and(|last| *last >= message.seq) {
                     return Err(ORDER);

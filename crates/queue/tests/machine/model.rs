@@ -491,6 +491,7 @@ impl Model {
                 }
                 Reply::Done
             }
+            Command::Credit { .. } => Reply::Done,
             Command::Get { no_ack } => self.get(no_ack),
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(consumer, first, last, outcome, more)
@@ -540,6 +541,7 @@ impl Model {
             return Reply::Rejected;
         }
         let head = Head {
+            properties: queue::head::SizeClass::default(),
             bytes: arrival.bytes,
             priority: self.settings.level(arrival.priority),
             expires_at: self.settings.ttl(arrival.ttl).map(|ttl| self.now + ttl),

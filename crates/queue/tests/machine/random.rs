@@ -106,6 +106,7 @@ fn subscription() -> impl Strategy<Value = Subscription> {
                 priority,
                 timeout,
                 window_bytes,
+                credit_bytes: 0,
             }
         })
 }
@@ -200,7 +201,13 @@ impl Pair {
                 let seq = Seq(self.next_seq);
                 // Names need not be dense.
                 self.next_seq += if bytes % 10 == 0 { 3 } else { 1 };
-                Command::Enqueue(Arrival { seq, bytes, priority, ttl: ttl.map(Millis) })
+                Command::Enqueue(Arrival {
+                    seq,
+                    bytes,
+                    properties_bytes: 0,
+                    priority,
+                    ttl: ttl.map(Millis),
+                })
             }
             Step::Consume(terms) => {
                 let consumer = ConsumerId(self.next_consumer);
@@ -426,7 +433,16 @@ fn use_up(mut queue: Queue) {
     let mut effects = Vec::new();
     let mut apply = |now, command| queue.apply(Timestamp(now), command, &mut effects);
     let seq = Seq(u64::MAX - 1);
-    apply(1_000, Command::Enqueue(Arrival { seq, bytes: 9, priority: Some(1), ttl: None }));
+    apply(
+        1_000,
+        Command::Enqueue(Arrival {
+            seq,
+            bytes: 9,
+            properties_bytes: 0,
+            priority: Some(1),
+            ttl: None,
+        }),
+    );
     let (first, last) = (Seq(0), Seq(u64::MAX));
     for outcome in [Outcome::Return, Outcome::Lost, Outcome::Accept] {
         apply(1_000, Command::Get { no_ack: false });

@@ -113,8 +113,13 @@ impl Rig {
     ) -> Vec<Effect> {
         let seq = Seq(self.next);
         self.next += 1;
-        let effects =
-            self.apply(Command::Enqueue(Arrival { seq, bytes, priority, ttl: ttl.map(Millis) }));
+        let effects = self.apply(Command::Enqueue(Arrival {
+            seq,
+            bytes,
+            properties_bytes: 0,
+            priority,
+            ttl: ttl.map(Millis),
+        }));
         assert!(matches!(self.reply, Reply::Enqueued | Reply::Rejected));
         effects
     }

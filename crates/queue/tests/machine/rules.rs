@@ -146,7 +146,8 @@ fn releases_of_one_buffer_are_joined_across_commands() {
     rig.consume(Subscription { no_ack: true, ..terms(1) });
     let mut effects = Vec::new();
     for seq in 1..=3 {
-        let arrival = Arrival { seq: Seq(seq), bytes: 0, priority: None, ttl: None };
+        let arrival =
+            Arrival { seq: Seq(seq), bytes: 0, properties_bytes: 0, priority: None, ttl: None };
         rig.queue.apply(Timestamp(1_000), Command::Enqueue(arrival), &mut effects);
     }
     assert_eq!(effects, [deliver(1, 1), deliver(1, 2), deliver(1, 3), release(1, 3)]);
@@ -813,7 +814,7 @@ fn heads_bring_everything_back_after_a_restart() {
 #[test]
 fn a_restored_message_may_be_flagged_whatever_its_head_says() {
     let mut queue = Queue::restore(classic(), Timestamp(0));
-    let arrival = Arrival { seq: Seq(7), bytes: 1, priority: None, ttl: None };
+    let arrival = Arrival { seq: Seq(7), bytes: 1, properties_bytes: 0, priority: None, ttl: None };
     let head = queue.arrival_head(Timestamp(0), &arrival).encode();
     queue.restore_message(Seq(7), &head, true).unwrap();
     assert!(queue.restore_message(Seq(8), &head[..19], true).is_err());
@@ -827,7 +828,7 @@ fn a_restored_message_may_be_flagged_whatever_its_head_says() {
 fn a_name_that_comes_twice_changes_nothing() {
     let mut rig = Rig::new(classic());
     rig.publish_many(2);
-    let again = Arrival { seq: Seq(1), bytes: 0, priority: None, ttl: None };
+    let again = Arrival { seq: Seq(1), bytes: 0, properties_bytes: 0, priority: None, ttl: None };
     assert_eq!(rig.apply(Command::Enqueue(again)), []);
     assert_eq!((rig.reply, rig.counts()), (Reply::Repeated, (2, 0)));
     let head = rig.queue.arrival_head(Timestamp(0), &again).encode();

@@ -119,6 +119,11 @@ impl Connection {
             priority: 0,
             timeout: None,
             flow: Flow::Prefetch(prefetch),
+            credit: crate::credit::StandingCredit::remote(if consumer.0.is_multiple_of(2) {
+                200
+            } else {
+                1 << 21
+            }),
             arguments: amq_protocol_types::FieldTable::default(),
             user: "guest".into(),
             answer,
@@ -150,6 +155,10 @@ impl Connection {
                     };
                     let seq = delivery.seq;
                     taken.push((Unsettled { queue, seq, consumer: delivery.consumer }, name));
+                }
+                Event::CreditRequest(request) => {
+                    let (consumer, last) = (request.consumer, request.last);
+                    self.post(0, vec![Command::Credit { queue, consumer, last }]);
                 }
                 Event::ConsumerCancelled { .. } => return Err(()),
                 other => world.fail(format!("a consumer got {other:?}")),

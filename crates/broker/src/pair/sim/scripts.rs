@@ -321,7 +321,7 @@ fn consumers_go_on_where_there_is_no_room() {
         let id = consumer.node.consumer();
         assert_eq!(consumer.consume(queue, id, 10).await, Some(Consumed::Done));
         let until = Instant::now() + HEALING;
-        while !flood.open.is_empty() {
+        while !flood.open.is_empty() || node.pressure.is_on() {
             assert!(Instant::now() < until, "{} wait in vain", flood.open.len());
             if let Happened::Events(events) = consumer.wait(Duration::from_millis(10)).await {
                 let taken = consumer.take(&world, queue, id, events, false);

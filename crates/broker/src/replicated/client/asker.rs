@@ -26,6 +26,7 @@ pub(crate) enum Asker {
     Get {
         connection: ConnectionId,
         acks: Acks,
+        max_bytes: u64,
         to: oneshot::Sender<Got>,
     },
     Count(oneshot::Sender<Option<Counts>>),
@@ -53,7 +54,9 @@ impl Asker {
     /// What has to be asked once more if the answer is lost: what it was cannot be told.
     pub(super) fn again(&self) -> Option<Order> {
         match self {
-            Self::Get { connection, acks, .. } => Some(Order::get(*connection, *acks)),
+            Self::Get { connection, acks, max_bytes, .. } => {
+                Some(Order::get(*connection, *acks, *max_bytes))
+            }
             Self::Count(_) => Some(Order::Count),
             Self::Delete(only, _) => Some(Order::Delete(*only)),
             _ => None,

@@ -53,11 +53,11 @@ impl Rig {
     fn getting() -> (Self, oneshot::Receiver<Got>) {
         let mut rig = Self::new();
         let (to, got) = oneshot::channel();
-        let get = Order::get(ConnectionId(1), Acks::Node);
+        let get = Order::get(ConnectionId(1), Acks::Node, u64::MAX);
         rig.client.order(
             NOW,
             get,
-            Asker::Get { connection: ConnectionId(1), acks: Acks::Node, to },
+            Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
         );
         assert!(rig.client.batch().is_some());
         (rig, got)
@@ -66,7 +66,14 @@ impl Rig {
     /// One with a consumer.
     fn consuming(acks: Acks) -> Self {
         let mut rig = Self::new();
-        rig.client.seat(&mut rig.outboxes, CONSUMER, &rig.origin, 1, acks);
+        rig.client.seat(
+            &mut rig.outboxes,
+            CONSUMER,
+            &rig.origin,
+            1,
+            acks,
+            StandingCredit::default(),
+        );
         rig.client.order(NOW, Order::Count, Asker::Nobody);
         rig
     }
@@ -143,8 +150,12 @@ async fn who_reads_does_not_wait_for_a_publish_that_has_no_room() {
     let mut rig = Rig::new();
     rig.publish(1);
     let (to, mut got) = oneshot::channel();
-    let get = Order::get(ConnectionId(1), Acks::Node);
-    rig.client.order(NOW, get, Asker::Get { connection: ConnectionId(1), acks: Acks::Node, to });
+    let get = Order::get(ConnectionId(1), Acks::Node, u64::MAX);
+    rig.client.order(
+        NOW,
+        get,
+        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+    );
     let (to, mut purged) = oneshot::channel();
     rig.client.order(NOW, Order::Purge, Asker::Purge(to));
     assert!(rig.client.batch().is_some());
@@ -441,8 +452,12 @@ async fn a_queue_that_is_deleted_under_a_publisher_answers_all() {
     assert!(rig.client.batch().is_some());
     rig.publish(5);
     let (to, mut got) = oneshot::channel();
-    let get = Order::get(ConnectionId(1), Acks::Node);
-    rig.client.order(NOW, get, Asker::Get { connection: ConnectionId(1), acks: Acks::Node, to });
+    let get = Order::get(ConnectionId(1), Acks::Node, u64::MAX);
+    rig.client.order(
+        NOW,
+        get,
+        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+    );
     let Rig { client, mut outboxes, origin, mailbox } = rig;
     assert_eq!(client.end(&mut outboxes), 3);
     let mut rig = Rig { client: Client::new(QueueId(9), ME), outboxes, origin, mailbox };
@@ -454,16 +469,24 @@ async fn a_queue_that_is_deleted_under_a_publisher_answers_all() {
 #[test]
 fn what_nobody_waits_for_any_more_is_not_done_by_a_later_leader() {
     let mut rig = Rig::new();
-    let get = || Order::get(ConnectionId(1), Acks::Node);
+    let get = || Order::get(ConnectionId(1), Acks::Node, u64::MAX);
     // The leader is lost before it answers.
     let (to, forsaken) = oneshot::channel();
-    rig.client.order(NOW, get(), Asker::Get { connection: ConnectionId(1), acks: Acks::Node, to });
+    rig.client.order(
+        NOW,
+        get(),
+        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+    );
     assert!(rig.client.batch().is_some());
     rig.client.follow(NOW, None);
     let (to, purge) = oneshot::channel();
     rig.client.order(NOW, Order::Purge, Asker::Purge(to));
     let (to, _patient) = oneshot::channel();
-    rig.client.order(NOW, get(), Asker::Get { connection: ConnectionId(1), acks: Acks::Node, to });
+    rig.client.order(
+        NOW,
+        get(),
+        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+    );
     rig.publish(1);
     drop((forsaken, purge));
     rig.client.follow(NOW, Some(NEXT));

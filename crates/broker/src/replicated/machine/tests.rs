@@ -67,6 +67,7 @@ fn consume(at: Sender, consumer: u64, prefetch: u16) -> Order {
         timeout: None,
         flow: Flow::Prefetch(prefetch),
         window: 0,
+        credit: 0,
         arguments: amq_protocol_types::FieldTable::default(),
         user: "guest".into(),
     }))
@@ -91,7 +92,7 @@ fn repeated(outputs: &[Output]) -> Vec<u64> {
 #[test]
 fn a_late_settlement_does_not_touch_what_another_node_has_got_since() {
     let mut rig = Rig::new();
-    let get = || Order::Get { connection: ConnectionId(9), no_ack: false };
+    let get = || Order::Get { connection: ConnectionId(9), no_ack: false, max_bytes: u64::MAX };
     rig.next(A, &[publish(), get()]);
     rig.own(Order::Lost { node: A.node });
     rig.next(B, &[get()]);
@@ -106,9 +107,9 @@ fn a_late_settlement_does_not_touch_what_another_node_has_got_since() {
 fn a_late_detach_does_not_requeue_a_message_that_another_node_fetched() {
     let mut rig = Rig::new();
     let connection = ConnectionId(9);
-    rig.next(A, &[publish(), Order::get(connection, Acks::Client)]);
+    rig.next(A, &[publish(), Order::get(connection, Acks::Client, u64::MAX)]);
     rig.own(Order::Lost { node: A.node });
-    rig.next(B, &[Order::get(ConnectionId(10), Acks::Client)]);
+    rig.next(B, &[Order::get(ConnectionId(10), Acks::Client, u64::MAX)]);
     let detach = Box::new(Detach { gets: [Seq(1)].into(), ..Detach::default() });
     rig.next(A, &[Order::Detach { connection, detach }]);
     assert_eq!(rig.machine.queue().unsettled(), 1);

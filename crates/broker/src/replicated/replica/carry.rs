@@ -12,9 +12,11 @@ use journal::op::Payload;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 
+use super::read::READ_BYTES;
 use super::{Leading, Replica, body_name};
 use crate::replicated::containers::Place;
 use crate::shard::desk::Desk;
+use crate::shard::memory::Purpose;
 
 /// Messages that move out of a container into records of their own.
 #[derive(Debug)]
@@ -28,7 +30,7 @@ pub(crate) struct Carried {
 
 impl Replica {
     /// Starts to move the last messages out of a container that is mostly dead.
-    pub(super) fn carry(&mut self, desk: &Desk, queue: QueueId) {
+    pub(crate) fn carry(&mut self, desk: &mut Desk, queue: QueueId) {
         if self.carrying.is_some() {
             return;
         }
@@ -38,8 +40,9 @@ impl Replica {
         let places: Vec<(Seq, Place)> =
             places.filter_map(|seq| containers.place(seq).map(|place| (seq, place))).collect();
         drop(containers);
+        let Some(memory) = desk.reserve(Purpose::Reads, queue, READ_BYTES) else { return };
         self.carrying = Some(first);
-        desk.read_places(queue, self.stream, places, true);
+        desk.read_places(queue, self.stream, places, true, memory);
     }
 
     /// Which of a container's messages are alive.
@@ -86,7 +89,7 @@ impl Replica {
     /// Carried bodies are durable in their new records.
     pub(crate) fn on_stored(
         &mut self,
-        desk: &Desk,
+        desk: &mut Desk,
         queue: QueueId,
         carried: &Carried,
         positions: &[Seq],

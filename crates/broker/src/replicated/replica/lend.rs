@@ -16,8 +16,8 @@ use model::id::{NodeId, Seq};
 use model::message::Message;
 use model::time::Timestamp;
 
+use super::read::{READ_BYTES, ReadBatch};
 use super::{Kept, Outgoing, READ_MESSAGES, Replica};
-use crate::replicated::containers::Place;
 use crate::replicated::loan::Lent;
 use crate::replicated::order::{Order, Run};
 use crate::shard::command::Settlement;
@@ -164,17 +164,22 @@ impl Replica {
         let is_behind = seqs.iter().any(|seq| *seq > self.machine.last())
             || desk.journal.durable() < self.applied;
         let mut here: Vec<(Seq, Option<Message>)> = Vec::new();
-        let mut places: Vec<(Seq, Place)> = Vec::new();
+        let mut batch = ReadBatch::default();
         let containers = self.containers.lock();
         for seq in seqs {
             match (self.bodies.get(seq), containers.place(seq)) {
                 (Some(body), _) => here.push((seq, Some(body.message.clone()))),
-                (None, Some(place)) => places.push((seq, place)),
+                (None, Some(_)) => {
+                    // The leader asks again for what does not fit.
+                    let size =
+                        self.machine.queue().head(seq).map_or(READ_BYTES, |head| head.size());
+                    batch.add(&containers, seq, size, READ_BYTES);
+                }
                 (None, None) => here.push((seq, None)),
             }
         }
         drop(containers);
-        places.sort_unstable_by_key(|(_, place)| *place);
+        let (places, _) = batch.finish();
         desk.lend_places(profile.id, self.stream, to, here, places, !is_behind);
     }
 

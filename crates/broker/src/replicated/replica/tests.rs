@@ -22,6 +22,7 @@ fn consume(at: Sender, consumer: u64) -> Order {
         timeout: None,
         flow: Flow::Prefetch(1),
         window: 1 << 20,
+        credit: 0,
         arguments: amq_protocol_types::FieldTable::default(),
         user: "guest".into(),
     }))

@@ -90,12 +90,19 @@ impl Connection {
 
     pub(super) async fn wait(&mut self, most: Duration) -> Happened {
         let mailbox = self.mailbox.clone();
-        tokio::select! {
+        let mut events = tokio::select! {
             biased;
-            _ = self.dead.wait_for(|dead| *dead) => Happened::Died,
-            events = mailbox.next() => Happened::Events(events),
-            () = tokio::time::sleep(most) => Happened::Nothing,
-        }
+            _ = self.dead.wait_for(|dead| *dead) => return Happened::Died,
+            events = mailbox.next() => events,
+            () = tokio::time::sleep(most) => return Happened::Nothing,
+        };
+        events.retain(|event| {
+            let Event::CreditRequest(request) = event else { return true };
+            let (queue, consumer, last) = (request.queue, request.consumer, request.last);
+            self.post(0, vec![Command::Credit { queue, consumer, last }]);
+            false
+        });
+        Happened::Events(events)
     }
 
     /// Asks something; `None`: the node has died, or there was no answer for a long time.
@@ -129,6 +136,11 @@ impl Connection {
                 priority: 0,
                 timeout: None,
                 flow: Flow::Prefetch(prefetch),
+                credit: crate::credit::StandingCredit::remote(if consumer.0.is_multiple_of(2) {
+                    200
+                } else {
+                    1 << 21
+                }),
                 arguments: amq_protocol_types::FieldTable::default(),
                 user: "guest".into(),
                 answer,
@@ -466,7 +478,13 @@ pub(super) async fn getter(world: Arc<World>, queue: QueueId, mut rng: Rng, stop
             if no_ack {
                 world.book.lock().careless(origin.0);
             }
-            let get = |answer| Command::Get { queue, connection: origin, no_ack, answer };
+            let get = |answer| Command::Get {
+                queue,
+                connection: origin,
+                no_ack,
+                max_bytes: u64::MAX,
+                answer,
+            };
             match connection.ask(get).await {
                 None if no_ack => world.book.lock().excuse(origin.0),
                 Some(Got::Message { seq, redelivered, message, .. }) => {

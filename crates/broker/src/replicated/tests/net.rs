@@ -685,6 +685,7 @@ impl Client {
         let origin = Arc::clone(&self.origin);
         self.ask(|answer| {
             Command::Consume(Box::new(Consume {
+                credit: crate::credit::StandingCredit::default(),
                 queue,
                 consumer,
                 origin,
@@ -737,7 +738,14 @@ impl Client {
 
     pub(super) async fn get(&self, queue: QueueId) -> Got {
         let connection = self.origin.id;
-        self.ask(|answer| Command::Get { queue, connection, no_ack: false, answer }).await
+        self.ask(|answer| Command::Get {
+            queue,
+            connection,
+            no_ack: false,
+            max_bytes: u64::MAX,
+            answer,
+        })
+        .await
     }
 
     pub(super) async fn purge(&self, queue: QueueId) -> Option<u64> {

@@ -16,6 +16,7 @@ use crate::death;
 use crate::shard::bodies::Body;
 use crate::shard::command::{Got, Settlement};
 use crate::shard::desk::Desk;
+use crate::shard::memory::Purpose;
 
 /// Most messages, and bytes of bodies, that one read brings back from the journal.
 const READ_MESSAGES: usize = 512;
@@ -140,11 +141,11 @@ impl Slot {
             }
             if self.bodies.get(seq).is_none() {
                 seqs.push(seq);
-                bytes += self.machine.head(seq).map_or(0, |head| u64::from(head.bytes));
+                bytes += self.machine.head(seq).map_or(0, |head| head.size());
             }
         }
         // What will be delivered next lies next to it in the journal.
-        let room = desk.budget.cached.saturating_sub(desk.weight.cached).min(READ_BYTES);
+        let room = desk.cache_room().min(READ_BYTES);
         if let Some(next) = self.machine.oldest_ready() {
             let ahead = next.0..self.next_seq.0.min(next.0 + READ_MESSAGES as u64);
             for seq in ahead.map(Seq) {
@@ -155,17 +156,21 @@ impl Slot {
                     && let Some(head) = self.machine.head(seq)
                     && !seqs.contains(&seq)
                 {
+                    if bytes + head.size() > room {
+                        break;
+                    }
                     seqs.push(seq);
-                    bytes += u64::from(head.bytes);
+                    bytes += head.size();
                 }
             }
         }
         if seqs.is_empty() {
             return;
         }
+        let Some(memory) = desk.reserve(Purpose::Reads, self.profile.id, bytes) else { return };
         self.reading = true;
         self.counters.disk_reads += seqs.len() as u64;
-        desk.read(self.profile.id, seqs);
+        desk.read(self.profile.id, seqs, memory);
     }
 
     /// Bodies have come from the journal; `None`: it cannot be read.

@@ -1,6 +1,6 @@
 //! The effects of the machine, performed in order.
 
-use amqp::request::Event;
+use amqp::request::{CreditRequest, Event};
 use model::message::Message;
 use queue::effect::Effect;
 
@@ -53,6 +53,18 @@ impl Slot {
                 Effect::Noted { seq } => self.notes.push(seq),
                 Effect::Demand { consumer } => {
                     self.tell(desk, consumer, |channel| Event::Demand { channel, consumer });
+                }
+                Effect::CreditRequest { consumer, last, bytes } => {
+                    let queue = self.profile.id;
+                    self.tell(desk, consumer, |channel| {
+                        Event::CreditRequest(CreditRequest {
+                            channel,
+                            consumer,
+                            queue,
+                            last,
+                            bytes,
+                        })
+                    });
                 }
                 Effect::GrantUnused { consumer, count } => self.tell(desk, consumer, |channel| {
                     Event::GrantUnused { channel, consumer, count }

@@ -8,6 +8,7 @@ use queue::command::{Command as QueueCommand, Detach, Reply, Subscription};
 use tokio::sync::oneshot;
 
 use super::Slot;
+use crate::credit::StandingCredit;
 use crate::shard::command::{self, Consume, Consumed, OnlyIf, Settlement};
 use crate::shard::desk::{Chore, Desk};
 use crate::shard::outboxes::OutboxId;
@@ -22,6 +23,7 @@ pub(super) struct Consumer {
     /// It was cancelled, and still gets what was assigned to it.
     /// The answer says whether the queue must be auto-deleted.
     pub(super) ending: Option<oneshot::Sender<bool>>,
+    _credit: StandingCredit,
 }
 
 impl Slot {
@@ -41,6 +43,7 @@ impl Slot {
             priority: consume.priority,
             timeout: consume.timeout,
             window_bytes: desk.consumer_window,
+            credit_bytes: consume.credit.bytes,
         };
         let reply =
             self.machine.apply(desk.now, QueueCommand::Consume(subscription), &mut desk.effects);
@@ -63,7 +66,8 @@ impl Slot {
             timeout: timeout.map(|timeout| timeout.0),
         };
         let outbox = desk.outboxes.join(&consume.origin);
-        let entry = Consumer { id: consume.consumer, outbox, view, ending: None };
+        let entry =
+            Consumer { id: consume.consumer, outbox, view, ending: None, _credit: consume.credit };
         let at = self.consumers.partition_point(|one| one.id < entry.id);
         self.consumers.insert(at, entry);
         desk.consumers.fetch_add(1, Ordering::Relaxed);

@@ -1,0 +1,71 @@
+//! The memory that a session holds outside queues.
+
+use super::{Failure, Phase, Session};
+use crate::error::code;
+use crate::request::{ChannelId, CreditRequest, Error};
+
+/// Room for the route and properties of a message of the maximum size, beyond one frame.
+const MESSAGE_MARGIN: u64 = 1 << 20;
+
+impl Session {
+    /// Bytes of open transactions and announced bytes of partial messages.
+    pub(crate) fn input_held(&self) -> u64 {
+        self.channels.input_held
+    }
+
+    /// The sum of all decreases of [`Session::input_held`].
+    pub(crate) fn input_released(&self) -> u64 {
+        self.channels.input_released
+    }
+
+    /// Bytes of memory that unwritten output keeps alive.
+    pub(crate) fn output_held(&self) -> u64 {
+        self.outbox.retained()
+    }
+
+    /// Detaches stalled output from the larger buffers that it is part of. Call it periodically.
+    pub(crate) fn compact_output(&mut self) {
+        self.outbox.compact_if_stalled();
+    }
+
+    /// Whether an alarm keeps the socket from being read.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.alarm.blocks
+    }
+
+    /// Whether the consumer of a request is still subscribed.
+    pub(crate) fn has_consumer(&mut self, request: &CreditRequest) -> bool {
+        let channel = self.channels.get(request.channel);
+        channel.is_some_and(|channel| channel.consumers.get(request.consumer).is_some())
+    }
+
+    /// Frees what the session holds, and closes the connection with 506.
+    pub(crate) fn evict(&mut self, text: &str) {
+        self.outbox.discard();
+        if self.phase == Phase::Running {
+            self.close_connection(&Error::new(code::RESOURCE_ERROR, text), (0, 0));
+        } else {
+            self.close_now(text);
+        }
+    }
+
+    /// Refuses a channel's last publish if the connection now holds more than its share.
+    pub(super) fn check_input_held(&mut self, channel: ChannelId) -> Result<(), Failure> {
+        self.channels.count_input(channel);
+        let (config, held) = (&self.config, self.input_held());
+        let margin = MESSAGE_MARGIN + u64::from(config.frame_max);
+        let one_message = config.message_size_max.saturating_add(margin);
+        if held <= one_message {
+            return Ok(());
+        }
+        let limit = one_message.max(config.memory.incoming.capacity() / 4 * 3);
+        if held <= limit {
+            return Ok(());
+        }
+        let error = Error::precondition_failed(format!(
+            "uncommitted transactions and incomplete messages of this connection exceed {limit} \
+             bytes; commit more often or raise memory.limit"
+        ));
+        Err(Failure { channel, ids: wire::publish::IDS, error })
+    }
+}

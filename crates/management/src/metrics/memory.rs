@@ -1,0 +1,19 @@
+//! Use of the node's memory budget.
+
+use budget::MemoryBudget;
+
+use super::family::{Families, float};
+
+/// Writes the use and capacity of each pool.
+pub fn node(families: &mut Families, budget: &MemoryBudget) {
+    families.gauges(
+        "leveret_memory_budget_used_bytes",
+        "Bytes reserved from a pool of the memory budget",
+        budget.pools().map(|(name, pool)| (vec![("pool", name)], float(pool.used()))),
+    );
+    families.gauges(
+        "leveret_memory_budget_capacity_bytes",
+        "Capacity of a pool of the memory budget, derived from memory.limit",
+        budget.pools().map(|(name, pool)| (vec![("pool", name)], float(pool.capacity()))),
+    );
+}
