@@ -22,6 +22,8 @@ use crate::state::{CompiledPolicy, State};
 const DEPTH_MAX: usize = 64;
 /// Maximum parsed size of an argument table, a policy definition or a parameter, in bytes.
 const VALUE_MAX: usize = 256 << 10;
+/// The same for tables that do not count towards the capacity of the topology.
+const SESSION_TABLE_MAX: usize = 16 << 10;
 /// Maximum length of a name that AMQP does not limit to a short string, in bytes.
 pub(crate) const NAME_MAX: usize = 1024;
 /// Maximum size of an encoded command from a client, in bytes.
@@ -176,16 +178,22 @@ impl Footprint for Parameter {
     }
 }
 
-/// Checks the arguments of a queue, an exchange, a binding or a consumer.
+/// Checks a table that lives with a connection: client properties or consumer arguments.
 ///
 /// # Errors
-/// 406 if they are too large or nested too deeply.
-pub fn check_arguments(arguments: &FieldTable) -> Result<(), Refusal> {
-    table_size(arguments).check("the argument table").map_err(Refusal::precondition)
+/// 406 if it is too large or nested too deeply; the text begins with `what`.
+pub fn check_session_table(what: &str, table: &FieldTable) -> Result<(), Refusal> {
+    table_size(table).check(what, SESSION_TABLE_MAX).map_err(Refusal::precondition)
+}
+
+fn check_arguments(arguments: &FieldTable) -> Result<(), Refusal> {
+    table_size(arguments).check("the argument table", VALUE_MAX).map_err(Refusal::precondition)
 }
 
 fn check_json<'a>(values: impl IntoIterator<Item = &'a Value>) -> Result<(), Refusal> {
-    Size::of(values.into_iter().map(json_size)).check("the value").map_err(Refusal::invalid)
+    Size::of(values.into_iter().map(json_size))
+        .check("the value", VALUE_MAX)
+        .map_err(Refusal::invalid)
 }
 
 fn check_name(name: &str) -> Result<(), Refusal> {
@@ -220,12 +228,12 @@ impl Size {
         if size.depth == 0 { size } else { Self { bytes: size.bytes + MAP_BYTES, ..size } }
     }
 
-    fn check(self, what: &str) -> Result<(), String> {
+    fn check(self, what: &str, max: usize) -> Result<(), String> {
         let Self { bytes, depth } = self;
         if depth > DEPTH_MAX {
             Err(format!("{what} is nested deeper than {DEPTH_MAX}"))
-        } else if bytes > VALUE_MAX {
-            Err(format!("{what} takes {bytes} bytes when parsed, at most {VALUE_MAX} are allowed"))
+        } else if bytes > max {
+            Err(format!("{what} takes {bytes} bytes when parsed, at most {max} are allowed"))
         } else {
             Ok(())
         }

@@ -4,6 +4,7 @@ use std::io::Read as _;
 use std::net::TcpStream;
 use std::time::Duration;
 
+use e2e::client::connect::Options;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Setup, channel, quorum};
 use e2e::content::Properties;
@@ -68,4 +69,12 @@ fn silent_sockets_are_evicted_and_logged_in_clients_are_not() {
     assert_eq!(silent[0].read(&mut [0]).unwrap(), 0);
     client.sync(1).unwrap();
     channel(node.amqp).unwrap();
+}
+
+#[test]
+fn oversized_client_properties_are_rejected() {
+    let node = node::Setup::new().start();
+    let options =
+        Options { properties: table! { "k" => vec![""; 1000] }, ..Options::new(node.amqp) };
+    assert_eq!(options.connect().unwrap_err().reply().unwrap().0, 530);
 }

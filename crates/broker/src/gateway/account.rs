@@ -8,7 +8,7 @@ use amqp::request::{Error, Mechanism, Reply};
 use metadata::command::Command;
 use metadata::objects::Name;
 use metadata::objects::limit::{UserLimit, VhostLimit};
-use metadata::{access, arguments};
+use metadata::{access, arguments, limits};
 
 use crate::accounts::{Counter, Permit};
 use crate::gateway::{Gateway, Place, error};
@@ -23,6 +23,7 @@ impl Gateway {
     ) -> Result<Reply, Error> {
         let client_name = arguments::string(&client_properties, "connection_name");
         self.client_name = client_name.map(|name| login::for_log(&name).to_owned());
+        let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);
         let (name, user, password) = match &mechanism {
@@ -44,6 +45,7 @@ impl Gateway {
                 "Login was refused using authentication mechanism {name}. For details see the broker logfile."
             ),
         })?;
+        within_limits.map_err(|refusal| Error::not_allowed(refusal.text))?;
         self.user = Some(Arc::clone(&user.name));
         self.record.set_user(&user);
         Ok(Reply::Authenticated { user: user.name.to_string() })

@@ -155,7 +155,8 @@ impl Gateway {
         }
         let id = self.readable(&consume.queue)?;
         let place = self.place()?;
-        metadata::limits::check_arguments(&consume.arguments).map_err(error)?;
+        metadata::limits::check_session_table("the argument table", &consume.arguments)
+            .map_err(error)?;
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,
             Some(value) => arguments::integer_of(value).ok_or_else(|| Error {

@@ -216,6 +216,12 @@ impl Bodies {
     }
 }
 
+/// The message in a buffer that holds nothing else. Copies only if it is not in one already.
+pub(crate) fn detached(message: &Message) -> Message {
+    let is_alone = message.buffer_len() == message.encoded_len() - Message::OVERHEAD;
+    if is_alone { message.clone() } else { message.detach() }
+}
+
 /// Whether a message keeps much more in memory than itself alive.
 fn is_attached(message: &Message) -> bool {
     let length = message.encoded_len();
@@ -234,6 +240,14 @@ mod tests {
 
     fn in_memory(bodies: &Bodies) -> Vec<u64> {
         (0..100).filter(|position| bodies.get(Seq(*position)).is_some()).collect()
+    }
+
+    #[test]
+    fn the_queues_of_a_wide_fan_out_share_one_detached_copy() {
+        let read = Message::from_spans(Bytes::from(vec![0; 100]), 0..2, 2..4, 4..50).unwrap();
+        let content = crate::shard::command::Content::for_targets(read, 100);
+        let (one, other) = (detached(content.message()), detached(content.message()));
+        assert_eq!((one.body().as_ptr(), one.buffer_len()), (other.body().as_ptr(), 50));
     }
 
     #[test]

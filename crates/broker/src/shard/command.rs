@@ -220,6 +220,8 @@ pub(crate) enum Content {
 impl Content {
     /// A message for so many queues.
     pub(crate) fn for_targets(message: Message, count: usize) -> Self {
+        // Otherwise each queue would make its own copy to release the read buffer.
+        let message = if count > 4 { super::bodies::detached(&message) } else { message };
         if count > 1 {
             Self::Shared(Arc::new(journal::op::Shared::new(message)))
         } else {

@@ -119,7 +119,11 @@ impl Slot {
 
     pub(super) fn keep(&mut self, fresh: Fresh<'_>) {
         // A message that is only here would pin the whole read buffer that it came in.
-        let message = if fresh.journalled { fresh.message.clone() } else { fresh.message.detach() };
+        let message = if fresh.journalled {
+            fresh.message.clone()
+        } else {
+            crate::shard::bodies::detached(fresh.message)
+        };
         self.bodies.insert(fresh.seq, Body { message, journalled: fresh.journalled });
     }
 }
