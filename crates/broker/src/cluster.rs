@@ -69,6 +69,7 @@ use crate::cluster::lanes::Lanes;
 use crate::cluster::member::Part;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::transport::Road;
+use crate::discards::{DiscardReason, Discards};
 use crate::limits::alarms::Alarms;
 use crate::pair::registry::Pairs;
 use crate::pressure::Pressure;
@@ -119,6 +120,7 @@ pub(crate) struct Cluster {
     pub(crate) pairs: Arc<Pairs>,
     /// Who waits for replies on this node.
     pub(crate) reply_to: ReplyTo,
+    discards: Arc<Discards>,
     /// Connection and channel counts of this node.
     pub(crate) accounts: Accounts,
     /// Wakes the reconciler.
@@ -170,6 +172,7 @@ pub(crate) struct HostParts {
     pub(crate) starts: Vec<u64>,
     /// The data set that its topology is of; `None`: it has none of a cluster yet.
     pub(crate) data_set: Option<u64>,
+    pub(crate) discards: Arc<Discards>,
 }
 
 /// The metadata group on this node.
@@ -225,6 +228,7 @@ impl Cluster {
             pressure,
             starts,
             data_set,
+            discards,
         } = parts;
         let log = Arc::clone(&journal) as Arc<dyn Log>;
         let transport = Arc::new(road.clone());
@@ -249,6 +253,7 @@ impl Cluster {
             bell: Bell::default(),
             unfinished: Notify::new(),
             reply_to: ReplyTo::default(),
+            discards,
             leads: Mutex::default(),
             heard: Mutex::default(),
             patience,
@@ -665,8 +670,8 @@ impl Cluster {
 
     fn on_reply(&self, from: NodeId, reply: Bytes) {
         match Message::decode(reply) {
-            // Who has asked may be gone.
-            Ok(message) => drop(self.reply_to.deliver(message.routing_key(), &message)),
+            Ok(message) if self.reply_to.deliver(message.routing_key(), &message) => {}
+            Ok(_) => self.discards.add(DiscardReason::DirectReply, 1),
             Err(error) => tracing::warn!(%from, ?error, "a reply"),
         }
     }

@@ -7,12 +7,12 @@
 //! has replaced them all. `CC` stays for consumers to see; that it counts no more is said by a `BCC`
 //! that is `false`, which no publisher can write: theirs is a list or is refused.
 
-use std::collections::BTreeMap;
-
-use amq_protocol_types::{AMQPValue, FieldTable, ShortString};
+use amq_protocol_types::AMQPValue;
 use model::message::Message;
 use wire::properties::Properties;
-use wire::table;
+use wire::table::{self, Value};
+
+use crate::death;
 
 const CARBON: &str = "CC";
 const BLIND: &str = "BCC";
@@ -28,19 +28,19 @@ pub(crate) struct Copies {
 
 impl Copies {
     /// Reads them from the headers of a message that lies in a queue.
-    pub(crate) fn of(headers: &FieldTable) -> Self {
-        match headers.inner().get(BLIND) {
-            Some(AMQPValue::Boolean(false)) => Self::default(),
-            blind => Self { carbon: strings(headers.inner().get(CARBON)), blind: strings(blind) },
+    pub(crate) fn of(headers: &[u8]) -> Self {
+        match table::get(headers, BLIND) {
+            Some(Value { tag: b't', .. }) => Self::default(),
+            blind => Self { carbon: strings(table::get(headers, CARBON)), blind: strings(blind) },
         }
     }
 }
 
 /// Notes in the headers of a dead message that a queue's own key has replaced all that it had.
-pub(crate) fn replace(headers: &mut BTreeMap<ShortString, AMQPValue>) {
-    headers.remove(BLIND);
-    if headers.contains_key(CARBON) {
-        headers.insert(BLIND.into(), AMQPValue::Boolean(false));
+pub(crate) fn replace(headers: &mut Vec<u8>) {
+    *headers = table::without(headers, BLIND);
+    if table::get(headers, CARBON).is_some() {
+        death::put(headers, BLIND, AMQPValue::Boolean(false));
     }
 }
 
@@ -57,14 +57,7 @@ pub(crate) fn hide(message: Message) -> Message {
 }
 
 /// The texts in a header; anything else in it counts for nothing.
-fn strings(value: Option<&AMQPValue>) -> Vec<String> {
-    let Some(AMQPValue::FieldArray(array)) = value else { return Vec::new() };
-    array
-        .as_slice()
-        .iter()
-        .filter_map(|item| match item {
-            AMQPValue::LongString(item) => String::from_utf8(item.as_bytes().to_vec()).ok(),
-            _ => None,
-        })
-        .collect()
+fn strings(value: Option<Value<'_>>) -> Vec<String> {
+    let items = value.and_then(|value| value.items()).into_iter().flatten();
+    items.filter_map(|item| String::from_utf8(item.string()?.to_vec()).ok()).collect()
 }

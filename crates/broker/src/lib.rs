@@ -35,6 +35,7 @@ mod connections;
 mod copies;
 mod credit;
 mod death;
+mod discards;
 mod exchange_counts;
 mod inbox;
 mod login;

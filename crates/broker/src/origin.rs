@@ -4,12 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
 use amqp::request::{ChannelId, Event};
-use model::id::{ConnectionId, QueueId, Seq};
+use model::id::ConnectionId;
 use tokio::sync::{Notify, oneshot};
 
-use crate::inbox::Inbox;
 use crate::outlet::Outlet;
-use crate::shard::command::{Batch, Command};
 use crate::totals::{Counters, Totals};
 
 /// A connection as the shards know it.
@@ -80,9 +78,6 @@ pub(crate) enum Then {
     Confirm { origin: Arc<Origin>, channel: ChannelId, number: u64 },
     /// A waiting task is told: `true` if every queue took it.
     Wake(oneshot::Sender<bool>),
-    /// The queue that gave the message up is told: it may forget it, unless it keeps what was not
-    /// taken.
-    Forget { inbox: Arc<Inbox>, queue: QueueId, seq: Seq },
 }
 
 impl Group {
@@ -120,9 +115,6 @@ impl Group {
             }
             // The receiver is gone when its connection is: nobody is left to be told.
             Some(Then::Wake(sender)) => drop(sender.send(accepted)),
-            Some(Then::Forget { inbox, queue, seq }) => {
-                inbox.post(Batch::one(Command::DeadLettered { queue, seq, accepted }));
-            }
             None => {}
         }
     }

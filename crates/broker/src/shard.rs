@@ -19,6 +19,7 @@ pub(crate) mod slot;
 pub(crate) mod bodies;
 pub(crate) mod confirms;
 pub(crate) mod desk;
+pub(crate) mod forwarder;
 pub(crate) mod ground;
 pub(crate) mod memory;
 pub(crate) mod outboxes;
@@ -36,6 +37,7 @@ use model::time::Timestamp;
 use tokio::sync::oneshot;
 
 use crate::clock;
+use crate::discards::DiscardReason;
 use crate::pair::backfill::Survey;
 use crate::replicated::order::Order;
 use crate::replicated::queue::ClusterQueue;
@@ -196,10 +198,19 @@ impl Shard {
                     let (accepted, durable) = match self.slots.get_mut(&arrival.queue) {
                         Some(slot) => {
                             touch(&mut self.touched, slot);
-                            slot.publish(&mut self.desk, &arrival)
+                            let (accepted, durable) = slot.publish(&mut self.desk, &arrival);
+                            if !accepted && !arrival.is_dead_letter() {
+                                self.desk.discards.add_refused(&slot.profile.settings, 1);
+                            }
+                            (accepted, durable)
                         }
+                        // Its source routes it again.
+                        None if arrival.is_dead_letter() => continue,
                         // Deleted meanwhile: as if it had been deleted just after.
-                        None => (true, false),
+                        None => {
+                            self.desk.discards.add(DiscardReason::QueueDeleted, 1);
+                            (true, false)
+                        }
                     };
                     match (arrival.done, accepted) {
                         (Done::Nothing, _) => {}
@@ -211,6 +222,8 @@ impl Shard {
                         }
                         (Done::Group(group), true) => owed.groups.push(group),
                         (Done::Group(group), false) => group.answer(false),
+                        (Done::DeadLetter(receipt), true) => owed.dead_letters.push(*receipt),
+                        (Done::DeadLetter(receipt), false) => receipt.answer(false),
                     }
                     needs_disk |= durable;
                 }
@@ -222,7 +235,11 @@ impl Shard {
         {
             origin.outlet.post(&mut now_events);
         }
-        if owed.bytes > 0 || !owed.confirms.is_empty() || !owed.groups.is_empty() {
+        if owed.bytes > 0
+            || !owed.confirms.is_empty()
+            || !owed.groups.is_empty()
+            || !owed.dead_letters.is_empty()
+        {
             self.owed.push((owed, needs_disk));
         }
     }
@@ -286,7 +303,7 @@ impl Shard {
             Command::Orders { batch, .. } => queue.orders(desk, batch),
             Command::Notice(notice) => queue.notice(desk, *notice),
             Command::Leads { leader, .. } => queue.leads(now, leader),
-            Command::DeadLettered { seq, accepted, .. } => queue.dead_lettered(desk, seq, accepted),
+            Command::DeadLettered { answer, .. } => queue.dead_lettered(desk, answer),
             Command::View { answer, .. } => command::answer(answer, Some(queue.view())),
             Command::Peek { peek, .. } => queue.peek(desk, peek),
             Command::Touch { .. } => queue.touch(now),
@@ -401,13 +418,12 @@ impl Shard {
             Command::Delete { queue, only, answer } => {
                 let deleted = self.with(queue, |slot, desk| slot.delete(desk, only));
                 if let Some(Deleted::Done(_)) = deleted {
-                    if let Some(mut gone) = self.slots.remove(&queue) {
+                    if let Some(gone) = self.slots.remove(&queue) {
                         if let Some(deadline) = gone.deadline {
                             self.deadlines.remove(&(deadline, queue));
                         }
-                        if !gone.leave(&mut self.desk) {
-                            self.leaving.insert(queue, gone);
-                        }
+                        self.leaving.insert(queue, gone);
+                        self.follow_up(queue, |_, _| ());
                     }
                     self.touched.retain(|touched| *touched != queue);
                 }
@@ -427,8 +443,8 @@ impl Shard {
                 self.read = true;
                 self.follow_up(queue, |slot, desk| slot.on_read(desk, bodies));
             }
-            Command::DeadLettered { queue, seq, .. } => {
-                self.follow_up(queue, |slot, desk| slot.on_dead_lettered(desk, seq));
+            Command::DeadLettered { queue, answer } => {
+                self.follow_up(queue, |slot, desk| slot.on_dead_lettered(desk, answer));
             }
             Command::View { queue, answer } => {
                 command::answer(answer, self.slots.get(&queue).map(|slot| slot.view()));
@@ -489,6 +505,8 @@ impl Shard {
         work(slot, &mut self.desk);
         if slot.leave(&mut self.desk) {
             self.leaving.remove(&queue);
+        } else if let Some(deadline) = slot.dead_letter_deadline() {
+            self.deadlines.insert((deadline, queue));
         }
     }
 
@@ -517,6 +535,8 @@ impl Shard {
             } else if let Some(known) = busy(&mut self.cluster, &mut self.busy, queue) {
                 known.deadline = None;
                 known.tick(&self.desk);
+            } else {
+                self.follow_up(queue, |_, _| ());
             }
         }
     }
@@ -546,6 +566,7 @@ impl Shard {
         let mut puts = false;
         for queue in &self.touched {
             if let Some(slot) = self.slots.get_mut(queue) {
+                slot.flush_dead_letters(&mut self.desk);
                 puts |= slot.hand_over(&mut ops);
             }
         }

@@ -353,6 +353,7 @@ impl Opened {
 
     fn host_parts(&self) -> crate::cluster::HostParts {
         crate::cluster::HostParts {
+            discards: Arc::clone(&self.totals.discards),
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
             shards: Arc::clone(&self.shards),
@@ -468,6 +469,7 @@ impl Opened {
         for (index, slots) in restored.into_iter().enumerate() {
             let desk = Desk {
                 now: shard::now(),
+                discards: Arc::clone(&totals.discards),
                 outboxes: Outboxes::default(),
                 ops: Vec::new(),
                 effects: Vec::new(),

@@ -627,9 +627,7 @@ impl Topology {
                 message_ttl: effective.ttl,
                 expires: effective.expires,
                 dead_letter: dead_letter.is_some(),
-                // A copy of its journal must have what is still on its way.
-                keeps_dead: effective.dead_letters_at_least_once
-                    || (queue.kind == QueueKind::Classic && queue.journal.is_some()),
+                at_least_once: effective.dead_letters_at_least_once,
                 delivery_limit: effective
                     .delivery_limit
                     .map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),

@@ -1,6 +1,9 @@
 //! Counters, in RabbitMQ's families.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::discards::{DiscardReason, Discards};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
@@ -21,6 +24,7 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub(crate) struct Totals {
             $($name: AtomicU64,)*
+            pub(crate) discards: Arc<Discards>,
         }
 
         impl Totals {
@@ -29,6 +33,7 @@ macro_rules! counters {
                 $(if counted.$name != 0 {
                     self.$name.fetch_add(counted.$name, Ordering::Relaxed);
                 })*
+                self.discards.add(DiscardReason::Unroutable, counted.unroutable_dropped);
                 *counted = Counters::default();
             }
 
@@ -75,14 +80,6 @@ counters! {
     disk_reads,
     /// Messages written to the journal.
     disk_writes,
-    /// Dead-lettered because a consumer discarded it.
-    dead_rejected,
-    /// Dead-lettered because it waited too long.
-    dead_expired,
-    /// Dead-lettered because of a length limit.
-    dead_maxlen,
-    /// Dead-lettered because it failed too often.
-    dead_delivery_limit,
     /// Bytes of published bodies.
     published_bytes,
     connections_opened,

@@ -7,6 +7,7 @@ pub mod connection;
 pub mod consumer;
 pub mod copy;
 pub mod counters;
+pub mod discards;
 pub mod message;
 pub mod node;
 pub mod part;

@@ -86,17 +86,19 @@ pub enum Command {
         /// in order.
         more: bool,
     },
-    /// The targets of a message that is dead and was kept have it: it is gone. Answered by
+    /// Releases a pending dead letter that was forwarded or dropped. Answered by
     /// [`Reply::Done`], also if it is unknown.
     Bury {
         /// Which message.
         seq: Seq,
     },
-    /// Removes what is ready or delayed; what is unsettled, or dead and kept, stays. Answered by [`Reply::Count`].
+    /// Removes ready and delayed messages and pending dead letters. Answered by [`Reply::Count`],
+    /// without the dead letters: only the driver knows which of them have been sent already.
     Purge,
     /// Ends the queue. Answered by [`Reply::Count`] (ready messages), [`Reply::NotEmpty`] or
     /// [`Reply::InUse`], checked in this order. When it is done the machine is empty and without
     /// consumers, and the driver forgets both it and its stream: nothing is released one by one.
+    /// Only pending dead letters remain, so that the driver can finish forwarding them.
     Delete {
         /// Refuse if there are consumers.
         if_unused: bool,
@@ -208,8 +210,8 @@ pub enum Reply {
     Done,
     /// The message was taken.
     Enqueued,
-    /// There is no room: the publisher is nacked. The queue never had the message, so no
-    /// `Effect::Release` follows; with `reject-publish-dlx` there is an `Effect::DeadLetter`.
+    /// There is no room: the publisher is nacked. With `reject-publish-dlx` the message becomes a
+    /// pending dead letter; otherwise the queue never had it, and no `Effect::Release` follows.
     Rejected,
     /// The arrival's name is not above all before it: the queue has, or had, it or one that came
     /// after it. Nothing changed.

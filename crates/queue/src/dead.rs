@@ -1,8 +1,6 @@
-//! Messages that are dead and stay until their targets have them.
+//! Pending dead letters: messages that stay in their source queue until they are forwarded.
 //!
-//! In a quorum queue that is at-least-once dead-lettering, and they count as long as they are here: a
-//! queue whose targets take nothing fills up to its limits and then refuses publishes. In a classic
-//! queue they are out of the way, and only their heads are still asked for.
+//! Only the size and the reason are kept, because a whole backlog can expire at once.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +8,7 @@ use model::id::Seq;
 use model::time::Timestamp;
 
 use crate::effect::Reason;
+use crate::head::{Head, SizeClass};
 use crate::malformed::Malformed;
 use crate::message::Message;
 use crate::reader::{self, Reader};
@@ -18,7 +17,7 @@ use crate::runs;
 /// See the module head.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Dead {
-    by_seq: BTreeMap<Seq, (Message, Reason)>,
+    by_seq: BTreeMap<Seq, (u32, SizeClass, Reason)>,
     bytes: u64,
 }
 
@@ -34,28 +33,32 @@ impl Dead {
 
     pub(crate) fn push(&mut self, message: Message, reason: Reason) {
         self.bytes += u64::from(message.bytes);
-        let before = self.by_seq.insert(message.seq, (message, reason));
+        let before = self.by_seq.insert(message.seq, (message.bytes, message.properties, reason));
         debug_assert!(before.is_none(), "a message dies once");
     }
 
     /// Takes one out whose targets have it; tells whether it was here.
     pub(crate) fn remove(&mut self, seq: Seq) -> bool {
-        let Some((message, _)) = self.by_seq.remove(&seq) else { return false };
-        self.bytes -= u64::from(message.bytes);
+        let Some((bytes, ..)) = self.by_seq.remove(&seq) else { return false };
+        self.bytes -= u64::from(bytes);
         true
     }
 
-    pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
-        self.by_seq.get(&seq).map(|(message, _)| *message)
+    pub(crate) fn head(&self, seq: Seq) -> Option<Head> {
+        self.by_seq
+            .get(&seq)
+            .map(|&(bytes, properties, reason)| Head::dead_letter(bytes, properties, reason))
     }
 
     pub(crate) fn death(&self, seq: Seq) -> Option<Reason> {
-        self.by_seq.get(&seq).map(|(_, reason)| *reason)
+        self.by_seq.get(&seq).map(|(.., reason)| *reason)
     }
 
     /// All, and why they died, by name.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Message, Reason)> + '_ {
-        self.by_seq.values().copied()
+        self.by_seq.iter().map(|(&seq, &(bytes, properties, reason))| {
+            (Message::from_head(seq, &Head::dead_letter(bytes, properties, reason)), reason)
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -64,7 +67,7 @@ impl Dead {
 
     /// Writes all, those of one reason together.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        for wanted in REASONS {
+        for wanted in Reason::ALL {
             let of_reason = || self.iter().filter(|(_, reason)| *reason == wanted);
             reader::put(out, of_reason().count() as u64);
             runs::put(out, 0, of_reason().map(|(message, _)| (message, Timestamp(0))));
@@ -74,10 +77,10 @@ impl Dead {
     /// Reads what [`Dead::encode`] wrote.
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
         let mut dead = Self::default();
-        for reason in REASONS {
+        for reason in Reason::ALL {
             let count = reader.take()?;
             runs::take(reader, 0, count, |(message, _)| {
-                if dead.find(message.seq).is_some() {
+                if dead.death(message.seq).is_some() {
                     return Err(Malformed::Value("a message is dead twice"));
                 }
                 dead.push(message, reason);
@@ -87,7 +90,3 @@ impl Dead {
         Ok(dead)
     }
 }
-
-/// In the order of the stored form.
-const REASONS: [Reason; 4] =
-    [Reason::Rejected, Reason::Expired, Reason::MaxLen, Reason::DeliveryLimit];

@@ -28,15 +28,16 @@ pub enum Effect {
         /// The last message.
         last: Seq,
     },
-    /// Publish this message to the dead letter exchange and release it then. It has left the
-    /// queue, unless dead messages are kept: then say `Command::Bury` once its targets have it, and
-    /// release nothing before. They come in the order of the queue.
+    /// Forward this message to the dead letter exchange. It stays in the queue as a pending dead
+    /// letter until `Command::Bury` or a purge releases it.
     DeadLetter {
-        /// Which message. After `Reply::Rejected` it is the arrival, which was never stored.
+        /// Which message. After `Reply::Rejected` it may be the arrival, which must be stored.
         seq: Seq,
         /// Why.
         reason: Reason,
     },
+    /// A purge removed every pending dead letter: stop forwarding them. Their releases follow.
+    DeadLettersPurged,
     /// The persistent part of a message changed (its delivery count, which only matters and is
     /// only noted if there is a delivery limit): record `Queue::head` of it before the next
     /// command is applied. If there is none the message has left the queue meanwhile. Only classic
@@ -95,6 +96,19 @@ pub enum Effect {
     LastConsumerGone,
 }
 
+/// Counts of messages that left a queue without being consumed, from `Queue::take_removals`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Removals {
+    /// Dropped because the queue has no dead letter exchange, indexed like [`Reason::ALL`].
+    pub dropped: [u64; 4],
+    /// Turned into dead letters, indexed like [`Reason::ALL`].
+    pub dead_lettered: [u64; 4],
+    /// Ready and delayed messages removed by a purge.
+    pub purged: u64,
+    /// Ready, delayed and unsettled messages removed by deleting the queue.
+    pub deleted: u64,
+}
+
 /// Why a message is dead-lettered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
@@ -109,6 +123,9 @@ pub enum Reason {
 }
 
 impl Reason {
+    /// Every reason, in the order of the discriminants. Stored formats depend on this order.
+    pub const ALL: [Self; 4] = [Self::Rejected, Self::Expired, Self::MaxLen, Self::DeliveryLimit];
+
     /// The word in the `x-death` header.
     pub fn name(self) -> &'static str {
         match self {

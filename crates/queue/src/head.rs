@@ -4,11 +4,13 @@
 //!  version  flags   priority  class  bytes   delivery count   expires at
 //!   u8       u8      u8        u8     u32     u32              u64         little-endian, 20 bytes
 //!            bit 0: expires at counts      bit 1: was handed out
+//!            bits 2-4: 0, or for a pending dead letter 1 + the index of its reason in `Reason::ALL`
 //! ```
 
 use model::time::Timestamp;
 
 use crate::command::Subscription;
+use crate::effect::Reason;
 use crate::malformed::Malformed;
 
 /// A length rounded up to a power of two, so that it takes five bits. Lengths up to 256 bytes
@@ -46,6 +48,8 @@ pub struct Head {
     pub delivery_count: u32,
     /// Whether it was ever handed out.
     pub delivered: bool,
+    /// Why it was dead-lettered, if it is a pending dead letter.
+    pub dead: Option<Reason>,
 }
 
 impl Head {
@@ -54,6 +58,22 @@ impl Head {
     const VERSION: u8 = 1;
     const EXPIRES: u8 = 1;
     const DELIVERED: u8 = 2;
+    const DEAD_SHIFT: u8 = 2;
+
+    /// The head of a pending dead letter with a body of `bytes`.
+    #[must_use]
+    pub fn dead_letter(bytes: u32, properties: SizeClass, reason: Reason) -> Self {
+        let dead = Some(reason);
+        Self {
+            bytes,
+            properties,
+            priority: 0,
+            expires_at: None,
+            delivery_count: 0,
+            delivered: false,
+            dead,
+        }
+    }
 
     /// The approximate memory that a delivery of the message takes, in bytes.
     pub fn size(&self) -> u64 {
@@ -63,7 +83,7 @@ impl Head {
     /// The stored form.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::LEN] {
-        let mut flags = 0;
+        let mut flags = self.dead.map_or(0, |reason| reason as u8 + 1) << Self::DEAD_SHIFT;
         if self.expires_at.is_some() {
             flags |= Self::EXPIRES;
         }
@@ -95,7 +115,8 @@ impl Head {
         }
         let expires_at = u64::from_le_bytes(expires);
         let expires = flags & Self::EXPIRES != 0;
-        if flags & !(Self::EXPIRES | Self::DELIVERED) != 0 || (!expires && expires_at != 0) {
+        let dead = flags >> Self::DEAD_SHIFT;
+        if usize::from(dead) > Reason::ALL.len() || (!expires && expires_at != 0) {
             return Err(Malformed::Flags(flags));
         }
         Ok(Self {
@@ -105,6 +126,7 @@ impl Head {
             expires_at: expires.then_some(Timestamp(expires_at)),
             delivery_count: u32::from_le_bytes([c0, c1, c2, c3]),
             delivered: flags & Self::DELIVERED != 0,
+            dead: dead.checked_sub(1).map(|index| Reason::ALL[usize::from(index)]),
         })
     }
 }
@@ -121,6 +143,7 @@ mod tests {
             expires_at: Some(Timestamp(0x1122_3344_5566_7788)),
             delivery_count: 5,
             delivered: true,
+            dead: None,
         }
     }
 
@@ -136,6 +159,9 @@ mod tests {
 
     #[test]
     fn every_combination_round_trips() {
+        for head in Reason::ALL.map(|reason| Head::dead_letter(7, SizeClass(9), reason)) {
+            assert_eq!(Head::decode(&head.encode()), Ok(head));
+        }
         for expires_at in [None, Some(Timestamp(0)), Some(Timestamp(u64::MAX))] {
             for delivered in [false, true] {
                 let head = Head { expires_at, delivered, ..head() };

@@ -54,6 +54,7 @@ impl Message {
             expires_at: (self.expires_at != NEVER).then_some(self.expires_at),
             delivery_count: self.delivery_count,
             delivered: self.delivered,
+            dead: None,
         }
     }
 }

@@ -40,7 +40,7 @@ use crate::command::{Arrival, Command, Detach, Reply, Subscription};
 use crate::consumers::{Consumer, Consumers, Single, Slot};
 use crate::dead::Dead;
 use crate::delayed::Delayed;
-use crate::effect::{Effect, Reason};
+use crate::effect::{Effect, Reason, Removals};
 use crate::head::{Head, SizeClass};
 use crate::malformed::Malformed;
 use crate::message::{Message, NEVER};
@@ -86,6 +86,8 @@ pub struct Queue {
     next_timeout: Timestamp,
     /// Spare room for messages on their way back.
     returning: Vec<Message>,
+    /// For metrics only; not part of the snapshot.
+    removals: Option<Box<Removals>>,
 }
 
 impl Queue {
@@ -110,6 +112,7 @@ impl Queue {
             expired: false,
             next_timeout: NEVER,
             returning: Vec::new(),
+            removals: None,
         }
     }
 
@@ -118,7 +121,8 @@ impl Queue {
         Self::new(settings, now)
     }
 
-    /// Puts back a message as ready, in ascending order of `seq`. `redelivered`: it may have been
+    /// Puts back a message as ready or as a pending dead letter, in ascending order of `seq`.
+    /// `redelivered`: it may have been
     /// handed out, whatever the head says. Nothing expires or is dropped before the first command.
     ///
     /// # Errors
@@ -137,7 +141,10 @@ impl Queue {
         self.newest = Some(seq);
         let mut message = Message::from_head(seq, &head);
         message.delivered |= redelivered;
-        self.ready.push(message);
+        match head.dead {
+            Some(reason) => self.dead.push(message, reason),
+            None => self.ready.push(message),
+        }
         Ok(())
     }
 
@@ -218,14 +225,12 @@ impl Queue {
             let message = self.got.find(seq).or_else(by_consumer)?;
             Some(Message { delivered: true, ..message })
         };
-        let elsewhere = || self.delayed.find(seq).or_else(|| self.dead.find(seq));
         let assigned = || self.consumers.iter().find_map(|one| one.credit.waiting().find(seq));
-        self.ready
-            .find(seq)
-            .or_else(elsewhere)
-            .or_else(held)
-            .or_else(assigned)
-            .map(|message| message.head())
+        let live = self.ready.find(seq).or_else(|| self.delayed.find(seq));
+        let head = |message: Message| message.head();
+        live.map(head)
+            .or_else(|| self.dead.head(seq))
+            .or_else(|| held().or_else(assigned).map(head))
     }
 
     /// Messages that wait.
@@ -347,6 +352,11 @@ impl Queue {
         self.highest_delivered
     }
 
+    /// Takes the counts of messages removed since the last call; `None` if nothing removed any.
+    pub fn take_removals(&mut self) -> Option<Box<Removals>> {
+        self.removals.take()
+    }
+
     /// The effective arguments.
     pub fn settings(&self) -> &Settings {
         &self.settings
@@ -368,8 +378,9 @@ impl Queue {
         self.expire(now, effects);
         let burst_consumer = self.absorb_burst(now, &message, effects);
         if self.settings.overflow != Overflow::DropHead && self.is_over(Some(&message)) {
-            if self.settings.overflow == Overflow::RejectPublishDlx && self.settings.dead_letter {
-                effects.push(Effect::DeadLetter { seq: arrival.seq, reason: Reason::MaxLen });
+            if self.settings.dead_letters_refusals() {
+                self.newest = Some(arrival.seq);
+                self.drop(message, Reason::MaxLen, effects);
             }
             return Reply::Rejected;
         }
@@ -624,7 +635,7 @@ impl Queue {
         let (more, more_bytes) = arrival.map_or((0, 0), |message| (1, u64::from(message.bytes)));
         let mut len = self.ready.len() + self.delayed.len() + more;
         let mut bytes = self.ready.bytes() + self.delayed.bytes() + more_bytes;
-        if self.settings.style == Style::Quorum {
+        if self.settings.at_least_once {
             len += self.dead.len();
             bytes += self.dead.bytes();
         }
@@ -635,12 +646,15 @@ impl Queue {
     /// A message that left the queue goes to the dead letter exchange, or for good.
     fn drop(&mut self, message: Message, reason: Reason, effects: &mut Vec<Effect>) {
         let seq = message.seq;
+        let removals = self.removals.get_or_insert_default();
         if self.settings.dead_letter {
-            if self.settings.keeps_dead {
-                self.dead.push(message, reason);
-            }
+            removals.dead_lettered[reason as usize] += 1;
+            self.dead.push(message, reason);
+            // A deletion that is already requested must wait for this dead letter too.
+            self.expired = false;
             effects.push(Effect::DeadLetter { seq, reason });
         } else {
+            removals.dropped[reason as usize] += 1;
             release(effects, seq);
         }
     }

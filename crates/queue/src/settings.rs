@@ -23,16 +23,15 @@ pub struct Settings {
     /// delivered at once or expires. A change does not touch messages that are already here.
     pub message_ttl: Option<Millis>,
     /// How long the queue may be idle before it goes (`x-expires`): without consumers, `Get`,
-    /// `Touch` and, for quorum queues, without anything unsettled.
+    /// `Touch` and, for quorum queues, without anything unsettled. Pending dead letters postpone it.
     pub expires: Option<Millis>,
     /// Whether there is a dead letter exchange: what expires, is discarded, dropped or fails too
     /// often leaves by `Effect::DeadLetter` instead of `Effect::Release`.
     pub dead_letter: bool,
-    /// A message that is dead-lettered stays until `Command::Bury` says that its targets have it.
-    /// Only with a dead letter exchange. A quorum queue that does not refuse what is over its limits
-    /// takes it as false: for it this is `x-dead-letter-strategy: at-least-once`. A classic queue
-    /// only goes on to know their heads.
-    pub keeps_dead: bool,
+    /// `x-dead-letter-strategy: at-least-once`: pending dead letters count towards the length limits,
+    /// and the driver retries those that are unroutable or refused. Taken as false unless this is a
+    /// quorum queue with a dead letter exchange and [`Overflow::RejectPublish`].
+    pub at_least_once: bool,
     /// How often a message may come back as failed and still be delivered again
     /// (`x-delivery-limit`): with 3, the fourth failure ends it. `None`: no limit.
     pub delivery_limit: Option<u32>,
@@ -115,7 +114,7 @@ pub enum Overflow {
 /// | length limit after a return | applies before redelivery | applies to what is left after it |
 /// | single active consumer | the one that came first | highest priority, then first; a better newcomer takes over when the active one holds nothing more |
 /// | a changed delivery count | `Effect::Noted` | is in the snapshot |
-/// | dead messages that are kept | do not count | count towards the limits |
+/// | at-least-once dead-lettering | no | optional |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
     /// As RabbitMQ's classic queues.
@@ -135,7 +134,7 @@ impl Settings {
             message_ttl: None,
             expires: None,
             dead_letter: false,
-            keeps_dead: false,
+            at_least_once: false,
             delivery_limit: None,
             delayed_retry: None,
             max_priority: None,
@@ -155,9 +154,15 @@ impl Settings {
         if self.style == Style::Classic {
             self.delayed_retry = None;
         }
-        let may_keep = self.style == Style::Classic || self.overflow == Overflow::RejectPublish;
-        self.keeps_dead &= self.dead_letter && may_keep;
+        let supported = self.style == Style::Quorum && self.overflow == Overflow::RejectPublish;
+        self.at_least_once &= self.dead_letter && supported;
         self
+    }
+
+    /// Whether a publish that exceeds the length limits is dead-lettered as well as refused.
+    #[must_use]
+    pub fn dead_letters_refusals(&self) -> bool {
+        self.dead_letter && self.overflow == Overflow::RejectPublishDlx
     }
 
     /// The level at which a message with this `priority` property waits.
@@ -217,7 +222,7 @@ impl Settings {
                 reader::put(&mut out, number);
             }
         }
-        out[2] |= u8::from(self.keeps_dead) << 7;
+        out[2] |= u8::from(self.at_least_once) << 7;
         if let Some(retry) = self.delayed_retry {
             reader::put(&mut out, retry.min.0);
             reader::put(&mut out, retry.max.0);
@@ -248,7 +253,7 @@ impl Settings {
                 (true, true) => return Err(Malformed::Flags(flags)),
             },
             dead_letter: flag(3),
-            keeps_dead: has(7),
+            at_least_once: has(7),
             single_active_consumer: flag(4),
             auto_delete: flag(5),
             max_length: has(0).then(|| reader.take()).transpose()?,
@@ -296,7 +301,7 @@ mod tests {
                 message_ttl: bit(4).then_some(Millis(large)),
                 expires: bit(5).then_some(Millis(60_000)),
                 dead_letter: bit(6),
-                keeps_dead: bit(6) && bit(8),
+                at_least_once: bit(6) && bit(8),
                 delivery_limit: bit(7).then_some(u32::MAX),
                 max_priority: bit(8).then_some(u8::MAX),
                 single_active_consumer: bit(9),

@@ -15,6 +15,7 @@ mod bad_input;
 mod classic_queues;
 mod confirms;
 mod consumers;
+mod dead_letter_safety;
 mod dead_letters;
 mod durability;
 mod extensions;

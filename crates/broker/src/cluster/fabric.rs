@@ -60,6 +60,10 @@ impl Fabric for Cluster {
         alarms.disk
     }
 
+    fn has_alarm(&self) -> bool {
+        self.pressure.is_on()
+    }
+
     fn halt(&self, queue: QueueId) {
         self.leads.lock().remove(&queue);
         self.bell.leads(queue, false);

@@ -18,7 +18,16 @@ fn message(headers: Vec<(&str, AMQPValue)>, expiration: Option<&str>) -> Message
 }
 
 fn headers(message: &Message) -> FieldTable {
-    header_table(&Properties::scan(message.properties()).unwrap())
+    table::parse(Properties::headers_of(message.properties()).unwrap()).unwrap()
+}
+
+fn tables(value: Option<&AMQPValue>) -> Vec<FieldTable> {
+    let items = value.unwrap().as_array().unwrap().as_slice();
+    items.iter().map(|item| item.as_field_table().unwrap().clone()).collect()
+}
+
+fn string<'a>(fields: &'a FieldTable, name: &str) -> &'a [u8] {
+    fields.inner()[name].as_long_string().unwrap().as_bytes()
 }
 
 fn death(queue: &str, reason: Reason) -> Death<'_> {
@@ -47,11 +56,11 @@ fn a_first_death_is_recorded_whole() {
     assert_eq!(deaths.len(), 1);
     assert_eq!(deaths[0].inner().get("count"), Some(&AMQPValue::LongLongInt(1)));
     assert_eq!(deaths[0].inner().get("time"), Some(&AMQPValue::Timestamp(1_700_000_000)));
-    assert_eq!(long_text(&deaths[0], "original-expiration"), b"50");
-    assert_eq!(long_text(&deaths[0], "exchange"), b"source");
+    assert_eq!(string(&deaths[0], "original-expiration"), b"50");
+    assert_eq!(string(&deaths[0], "exchange"), b"source");
     assert_eq!(texts(deaths[0].inner().get("routing-keys")), ["key"]);
-    assert_eq!(long_text(&headers, "x-first-death-queue"), b"q");
-    assert_eq!(long_text(&headers, "x-last-death-reason"), b"expired");
+    assert_eq!(string(&headers, "x-first-death-queue"), b"q");
+    assert_eq!(string(&headers, "x-last-death-reason"), b"expired");
     let properties = Properties::scan(dead.properties()).unwrap();
     assert_eq!(properties.expiration, None);
     assert_eq!(properties.delivery_mode, Some(2));
@@ -66,10 +75,10 @@ fn the_same_death_counts_up_and_moves_to_the_front() {
     let headers = headers(&thrice);
     let deaths = tables(headers.inner().get("x-death"));
     assert_eq!(deaths.len(), 2);
-    assert_eq!(long_text(&deaths[0], "queue"), b"a");
+    assert_eq!(string(&deaths[0], "queue"), b"a");
     assert_eq!(deaths[0].inner().get("count"), Some(&AMQPValue::LongLongInt(2)));
-    assert_eq!(long_text(&headers, "x-first-death-queue"), b"a");
-    assert_eq!(long_text(&headers, "x-last-death-queue"), b"a");
+    assert_eq!(string(&headers, "x-first-death-queue"), b"a");
+    assert_eq!(string(&headers, "x-last-death-queue"), b"a");
 }
 
 #[test]
@@ -123,13 +132,13 @@ fn a_dead_message_goes_by_all_its_keys_until_a_queue_has_one_of_its_own() {
 #[test]
 fn case_039_cycles_without_a_rejection_are_cut() {
     let in_q1 = dead_letter(&message(vec![], None), "", death("q1", Reason::Expired)).message;
-    assert!(!is_cycle(&in_q1, "q2", Reason::Expired));
+    assert!(!is_cycle(&in_q1, "q2"));
     let in_q2 = dead_letter(&in_q1, "", death("q2", Reason::Expired)).message;
-    assert!(is_cycle(&in_q2, "q1", Reason::Expired));
+    assert!(is_cycle(&in_q2, "q1"));
     let rejected = dead_letter(&in_q1, "", death("q2", Reason::Rejected)).message;
-    assert!(!is_cycle(&rejected, "q1", Reason::Rejected));
+    assert!(!is_cycle(&rejected, "q1"));
     let later = dead_letter(&rejected, "", death("q3", Reason::Expired)).message;
-    assert!(!is_cycle(&later, "q1", Reason::Expired), "a rejection lies between");
+    assert!(!is_cycle(&later, "q1"), "a rejection lies between");
 }
 
 #[test]
@@ -140,4 +149,22 @@ fn names_longer_than_a_route_has_room_for_are_cut() {
     assert_eq!(dead.message.exchange(), "x".repeat(255));
     assert_eq!(dead.message.routing_key(), "\u{fc}".repeat(127));
     assert_eq!(dead.routing_keys, [key], "it is routed by the whole key");
+}
+
+#[test]
+fn entry_fields_keep_rabbitmqs_order() {
+    let order =
+        ["original-expiration", "count", "reason", "queue", "time", "exchange", "routing-keys"];
+    for (expiration, expected) in [(None, &order[1..]), (Some("5"), &order[..])] {
+        let once =
+            dead_letter(&message(vec![], expiration), "x", death("a", Reason::Expired)).message;
+        let twice = dead_letter(&once, "x", death("a", Reason::Expired)).message;
+        let redelivered = with_header(&twice, "x-delivery-count", AMQPValue::LongLongInt(1));
+        for dead in [once, twice, redelivered] {
+            let entry = deaths(Properties::headers_of(dead.properties()).unwrap()).next().unwrap();
+            let names: Vec<_> =
+                table::entries(entry).map(|(name, _)| String::from_utf8_lossy(name)).collect();
+            assert_eq!(names, expected);
+        }
+    }
 }

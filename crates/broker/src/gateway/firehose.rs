@@ -93,8 +93,7 @@ fn text(text: &[u8]) -> AMQPValue {
 
 /// All keys that it was routed by, but for those that nobody may see.
 fn keys(message: &Message, properties: &Properties<'_>) -> AMQPValue {
-    let headers = properties.headers.and_then(|headers| table::parse(headers).ok());
-    let carbon = headers.map(|headers| Copies::of(&headers).carbon).unwrap_or_default();
+    let carbon = Copies::of(properties.headers.unwrap_or_default()).carbon;
     let keys = std::iter::once(message.routing_key()).chain(carbon.iter().map(String::as_str));
     let keys: Vec<AMQPValue> = keys.map(|key| text(key.as_bytes())).collect();
     AMQPValue::FieldArray(FieldArray::from(keys))

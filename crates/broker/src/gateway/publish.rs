@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use wire::properties::Properties;
 
 use crate::copies;
+use crate::discards::DiscardReason;
 use crate::gateway::{Gateway, ROUTING_STEPS_PER_TURN, Staged, error};
 use crate::origin::{Group, Then};
 use crate::reply_to;
@@ -245,6 +246,8 @@ impl Gateway {
         let taken = self.may_reply_to(message.routing_key()) && self.node.cluster.reply(&message);
         if !taken && publish.mandatory {
             self.give_back(publish);
+        } else if !taken {
+            self.node.totals.discards.add(DiscardReason::DirectReply, 1);
         }
         self.answer_now(audience);
     }

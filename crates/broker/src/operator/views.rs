@@ -8,8 +8,7 @@ use std::time::Duration;
 use amqp::server::ConnectionStatus;
 use management::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
 use management::view::counters::{
-    AuthCounters, ChurnCounters, DeadLetterCounters, ExchangeCounters, GlobalCounters,
-    MessageCounters, MessageSizes,
+    AuthCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters, MessageSizes,
 };
 use management::view::node::{JournalStats, Listener, NodeStats, OtherNode};
 use management::view::part::ExchangePart;
@@ -214,12 +213,7 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
         messages: message_counters(&counters, counters.published),
         received_confirm: counters.published_confirm,
         routed: counters.routed,
-        dead_lettered: DeadLetterCounters {
-            delivery_limit: counters.dead_delivery_limit,
-            expired: counters.dead_expired,
-            maxlen: counters.dead_maxlen,
-            rejected: counters.dead_rejected,
-        },
+        discards: node.totals.discards.get(),
         churn: ChurnCounters {
             connection_created: counters.connections_opened,
             connection_closed: counters.connections_closed,

@@ -45,6 +45,10 @@ impl Fabric for PairFabric {
         self.fabric.has_no_room(node)
     }
 
+    fn has_alarm(&self) -> bool {
+        self.fabric.has_alarm()
+    }
+
     fn patience(&self) -> Millis {
         self.fabric.patience()
     }

@@ -614,6 +614,7 @@ mod tests {
             expires_at: None,
             delivery_count: 0,
             delivered: false,
+            dead: None,
         };
         Head::new(&head.encode())
     }

@@ -218,6 +218,7 @@ impl Stage {
         };
         let desk = Desk {
             now: shard::now(),
+            discards: Arc::clone(&yard.totals.discards),
             outboxes: Outboxes::default(),
             ops: Vec::new(),
             effects: Vec::new(),

@@ -22,7 +22,9 @@ use model::time::Timestamp;
 pub(crate) use crate::replicated::client::asker::Asker;
 
 use crate::credit::StandingCredit;
+use crate::discards::DiscardReason;
 use crate::origin::Origin;
+use crate::replicated::client::asker::{fail, refuse};
 use crate::replicated::notice::{Item, Notice, Reply};
 use crate::replicated::numbered::{Courier, Sender};
 use crate::replicated::order::{self, Acks, Order, Run, Subscribed};
@@ -96,6 +98,7 @@ pub(crate) struct Client {
     /// Publishes that reached the queue after its deletion, oldest first. They are confirmed when
     /// the queue leaves the topology, or time out if it stays visible there.
     after_deletion: Vec<Pending>,
+    refused: u64,
 }
 
 impl Client {
@@ -116,6 +119,7 @@ impl Client {
             excused: Timestamp(0),
             parked: Vec::new(),
             after_deletion: Vec::new(),
+            refused: 0,
         }
     }
 
@@ -133,6 +137,17 @@ impl Client {
     /// Who leads.
     pub(crate) fn leader(&self) -> Option<Leader> {
         self.leader
+    }
+
+    /// Whether the queue has a leader and no order is overdue.
+    pub(crate) fn is_responsive(&self, now: Timestamp) -> bool {
+        let oldest = self.courier.waiting().next();
+        self.leader.is_some() && oldest.is_none_or(|pending| now.0 < pending.since.0 + RESEND)
+    }
+
+    /// Takes the number of publishes of clients that the queue has refused.
+    pub(crate) fn take_refused(&mut self) -> u64 {
+        std::mem::take(&mut self.refused)
     }
 
     /// Whether orders wait for a leader to be there.
@@ -417,6 +432,7 @@ impl Client {
                     }
                     owed.bytes += bytes;
                     if refused.contains(&number) {
+                        self.refused += u64::from(owed.origin.is_some());
                         refuse(owed.origin.as_deref(), done);
                         continue;
                     }
@@ -426,6 +442,7 @@ impl Client {
                             owed.confirms.push((channel, number));
                         }
                         Done::Group(group) => owed.groups.push(group),
+                        Done::DeadLetter(receipt) => receipt.answer(true),
                     }
                 }
                 asker => {
@@ -618,10 +635,7 @@ impl Client {
             if let Asker::Publisher { origin, bytes, done } =
                 std::mem::replace(&mut pending.asker, Asker::Nobody)
             {
-                refuse(origin.as_deref(), done);
-                if let Some(origin) = &origin {
-                    origin.in_flight.settle(bytes);
-                }
+                fail(origin.as_deref(), bytes, done);
                 // Its number stays, so that those behind it have theirs.
                 pending.order = Order::Nothing;
                 refused += 1;
@@ -652,10 +666,7 @@ impl Client {
         for pending in self.courier.give_up() {
             match pending.asker {
                 Asker::Publisher { origin, bytes, done } => {
-                    refuse(origin.as_deref(), done);
-                    if let Some(origin) = &origin {
-                        origin.in_flight.settle(bytes);
-                    }
+                    fail(origin.as_deref(), bytes, done);
                 }
                 asker => self.no_queue(outboxes, asker),
             }
@@ -703,10 +714,7 @@ impl Client {
             pending.order = Order::Nothing;
             match std::mem::replace(&mut pending.asker, Asker::Nobody) {
                 Asker::Publisher { origin, bytes, done } => {
-                    refuse(origin.as_deref(), done);
-                    if let Some(origin) = &origin {
-                        origin.in_flight.settle(bytes);
-                    }
+                    fail(origin.as_deref(), bytes, done);
                 }
                 asker => askers.push(asker),
             }
@@ -833,11 +841,16 @@ impl Client {
         {
             match pending.asker {
                 Asker::Publisher { origin, bytes, done } => {
+                    if let Some(origin) = &origin {
+                        origin.totals.discards.add(DiscardReason::QueueDeleted, 1);
+                    }
                     let mut owed = Owed { origin, bytes, ..Owed::default() };
                     match done {
                         Done::Nothing => {}
                         Done::Confirm { channel, number } => owed.confirms.push((channel, number)),
                         Done::Group(group) => owed.groups.push(group),
+                        // Its source routes it again.
+                        Done::DeadLetter(_) => {}
                     }
                     confirmed += Confirms::pay_now(owed);
                 }
@@ -850,18 +863,6 @@ impl Client {
         }
         self.cancel_all(outboxes);
         confirmed
-    }
-}
-
-fn refuse(origin: Option<&Origin>, done: Done) {
-    match done {
-        Done::Nothing => {}
-        Done::Confirm { channel, number } => {
-            if let Some(origin) = origin {
-                origin.outlet.post_one(Event::Confirmed { channel, number, accepted: false });
-            }
-        }
-        Done::Group(group) => group.answer(false),
     }
 }
 

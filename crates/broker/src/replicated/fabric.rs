@@ -38,6 +38,11 @@ pub(crate) trait Fabric: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Whether any node of the cluster has a memory or disk alarm.
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
     /// This node's member of a queue cannot go on: its group ends here until the next start.
     fn halt(&self, _queue: QueueId) {}
 

@@ -22,7 +22,7 @@ use model::time::{Millis, Timestamp};
 use queue::command::{
     Arrival, Command, Detach, Outcome as QueueOutcome, Reply as QueueReply, Subscription,
 };
-use queue::effect::Effect;
+use queue::effect::{Effect, Removals};
 use queue::queue::Queue;
 use queue::settings::{Settings, Style};
 
@@ -156,6 +156,11 @@ impl Machine {
     /// The queue machine, to look at.
     pub(crate) fn queue(&self) -> &Queue {
         &self.queue
+    }
+
+    /// See [`Queue::take_removals`].
+    pub(crate) fn take_removals(&mut self) -> Option<Box<Removals>> {
+        self.queue.take_removals()
     }
 
     /// The name of the last publish.

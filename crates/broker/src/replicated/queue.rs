@@ -31,6 +31,7 @@ use crate::shard::command::{
     Arrival, Batch, Command, Consume, Counts, Deleted, Got, OnlyIf, Settlement,
 };
 use crate::shard::desk::{Chore, Desk};
+use crate::shard::forwarder::Answer;
 use crate::shard::profile::Profile;
 use crate::shard::view::{ConsumerView, QueueView};
 
@@ -133,6 +134,15 @@ impl ClusterQueue {
         arrival: Arrival,
     ) {
         self.used_at = now;
+        if arrival.is_dead_letter() && !self.client.is_responsive(now) {
+            // It waits on disk in its source queue instead of in memory here. A hibernating group
+            // elects a leader only for a waiting order.
+            if self.home.is_none() && self.client.leader().is_none() && !self.client.wants_leader()
+            {
+                self.cast(now, Order::Nothing);
+            }
+            return;
+        }
         let Arrival { content, persistent, priority, ttl, done, .. } = arrival;
         let message = content.message().clone();
         let order = Order::Publish(Published { persistent, priority, ttl, message });
@@ -562,9 +572,9 @@ impl ClusterQueue {
         }
     }
 
-    pub(crate) fn dead_lettered(&mut self, desk: &mut Desk, seq: Seq, accepted: bool) {
+    pub(crate) fn dead_lettered(&mut self, desk: &Desk, answer: Answer) {
         if let Some(replica) = &mut self.replica {
-            replica.dead_lettered(desk, &self.profile, seq, accepted);
+            replica.dead_lettered(desk, &self.profile, answer);
         }
     }
 
@@ -612,6 +622,7 @@ impl ClusterQueue {
                 break;
             }
         }
+        desk.discards.add_refused(&self.profile.settings, self.client.take_refused());
         if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
             let free = replica.take_free();
             if !free.is_empty() {
@@ -692,6 +703,9 @@ impl ClusterQueue {
 
     /// The queue is gone.
     pub(crate) fn end(mut self, desk: &mut Desk) {
+        if let Some(replica) = &mut self.replica {
+            replica.count_deleted(desk, &self.profile);
+        }
         self.leave(desk);
         desk.counted.confirmed += self.client.end(&mut desk.outboxes);
     }

@@ -29,7 +29,7 @@ use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
-use queue::effect::{Effect, Reason};
+use queue::effect::Effect;
 use quorum::member::Committed;
 
 use crate::copies;
@@ -43,6 +43,7 @@ use crate::replicated::version::{self, Unreadable};
 use crate::shard::bodies::{Bodies, Body as Kept, Weight};
 use crate::shard::command::{OnlyIf, Settlement};
 use crate::shard::desk::{Chore, Desk};
+use crate::shard::forwarder::Forwarder;
 use crate::shard::memory::Purpose;
 use crate::shard::profile::Profile;
 use crate::totals::Counters;
@@ -94,12 +95,7 @@ struct Leading {
     /// What this turn has to tell.
     notices: BTreeMap<Sender, Notice>,
     outgoing: VecDeque<Outgoing>,
-    dead: VecDeque<(Seq, Reason)>,
-    dead_in_flight: usize,
-    /// Dead messages that are kept and were not taken: when they are sent again.
-    dead_later: BTreeSet<(Timestamp, Seq)>,
-    /// Dead messages that were kept and are where they go.
-    buried: Vec<Seq>,
+    dead: Forwarder,
     /// Messages that are gone for the machine and wait in `outgoing`: released when they are sent.
     held: BTreeSet<Seq>,
     /// By how much the clock of a former leader was ahead of this one's: time goes on from there, and
@@ -123,6 +119,8 @@ pub(crate) struct Replica {
     containers: Arc<Mutex<Containers>>,
     bodies: Bodies,
     leading: Option<Leading>,
+    /// The last term in which it led since the node started.
+    last_led: Option<u64>,
     outputs: Vec<Output>,
     /// Where consumers were that the entry being performed ends: what comes before their end is for them.
     leaving: BTreeMap<ConsumerId, (Sender, bool)>,
@@ -154,6 +152,7 @@ impl Replica {
             containers,
             bodies: Bodies::default(),
             leading: None,
+            last_led: None,
             outputs: Vec::new(),
             leaving: BTreeMap::new(),
             reading: None,
@@ -221,7 +220,10 @@ impl Replica {
         }
         let consumers = self.machine.subscribed().values();
         leading.unattached = consumers.map(|one| one.at).collect();
-        leading.inherit_dead(self.machine.queue().deaths());
+        for (seq, reason) in self.machine.queue().deaths() {
+            leading.dead.push(seq, reason);
+        }
+        self.last_led = Some(term);
         leading.ahead = self.machine.ahead_of(now);
         self.leading = Some(leading);
     }
@@ -232,9 +234,7 @@ impl Replica {
         let Some(leading) = self.leading.take() else { return };
         self.wanted = lend::Wanted::default();
         let waiting = leading.outgoing.iter().filter_map(Outgoing::seq);
-        let dead = leading.dead.iter().map(|(seq, _)| *seq).filter(|seq| !self.is_kept(*seq));
-        let gone: BTreeSet<Seq> =
-            waiting.filter(|seq| leading.held.contains(seq)).chain(dead).collect();
+        let gone: BTreeSet<Seq> = waiting.filter(|seq| leading.held.contains(seq)).collect();
         for seq in gone {
             self.release(seq, seq);
         }
@@ -404,6 +404,12 @@ impl Replica {
                 self.stopped = Some(error.to_string());
             })?;
             self.containers.lock().entry(index, position, first, count);
+            // Only the node that proposed an entry counts it: not followers, and not a replay.
+            if let Some(removals) = self.machine.take_removals()
+                && self.last_led == Some(term)
+            {
+                desk.discards.add_removals(self.machine.queue().settings(), &removals);
+            }
             self.perform(desk, profile, &mut outputs);
             self.outputs = outputs;
         }
@@ -420,6 +426,7 @@ impl Replica {
             Output::Unsubscribed { consumer, was } => Some((*consumer, (*was)?)),
             _ => None,
         }));
+        let mut purged_dead = 0;
         for output in outputs.drain(..) {
             match output {
                 Output::Malformed(error) => {
@@ -432,12 +439,18 @@ impl Replica {
                     }
                 }
                 Output::Dropped { seq } => self.release(seq, seq),
+                Output::Effect(Effect::DeadLettersPurged) => {
+                    purged_dead = self.purge_dead(desk, profile);
+                }
                 Output::Effect(effect) => self.effect(desk, profile, effect),
                 Output::Refused { sender, number } => {
                     self.counters.refused += 1;
                     self.tell(profile.id, sender, Item::Refused { number });
                 }
-                Output::Reply { sender, number, reply } => {
+                Output::Reply { sender, number, mut reply } => {
+                    if let Reply::Purged(count) = &mut reply {
+                        *count += std::mem::take(&mut purged_dead);
+                    }
                     self.tell(profile.id, sender, Item::Reply { number, reply });
                 }
                 Output::Got(got) => {
@@ -494,7 +507,9 @@ impl Replica {
             }
             Effect::Release { first, last } => self.release(first, last),
             Effect::DeadLetter { seq, reason } => {
-                self.died(profile, seq, reason);
+                if let Some(leading) = &mut self.leading {
+                    leading.dead.push(seq, reason);
+                }
             }
             // The state itself is what is kept.
             Effect::Noted { .. } => {}
@@ -524,7 +539,8 @@ impl Replica {
                 let Error { code, text } = Error::ack_timeout(channel, timeout);
                 self.tell_consumer(queue, consumer, Item::TimedOut { consumer, code, text });
             }
-            Effect::ActiveChanged { .. } | Effect::LastConsumerGone => {}
+            Effect::ActiveChanged { .. } | Effect::LastConsumerGone | Effect::DeadLettersPurged => {
+            }
             Effect::Expired => {
                 if self.leading.is_some() {
                     desk.chore(Chore::DeleteQueue { queue, only: OnlyIf::EXPIRED });
@@ -721,7 +737,7 @@ impl Replica {
         }
         let containers = self.containers.lock();
         let waiting = leading.outgoing.iter().filter_map(Outgoing::seq);
-        let dead = leading.dead.iter().map(|(seq, _)| *seq);
+        let dead = leading.dead.wanted();
         let ahead = self.machine.queue().oldest_ready().map_or(0..0, |next| {
             next.0..(next.0 + READ_MESSAGES as u64).min(self.machine.last().0 + 1)
         });

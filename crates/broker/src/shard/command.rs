@@ -19,6 +19,7 @@ use crate::replicated::notice::Notice;
 use crate::replicated::numbered::Sender;
 use crate::replicated::queue::Input;
 use crate::replicated::replica::peek::Peek;
+use crate::shard::forwarder::{Answer, Receipt};
 use crate::shard::profile::Profile;
 use crate::shard::view::{QueueView, ShardView};
 
@@ -110,8 +111,8 @@ pub(crate) enum Command {
     Lost { node: NodeId },
     /// A node is lost for too long: its consumers are gone. Goes to every shard.
     LostForLong { node: NodeId },
-    /// A dead-lettered message has reached its targets, or was refused by some of them.
-    DeadLettered { queue: QueueId, seq: Seq, accepted: bool },
+    /// A target queue has answered a dead letter of `queue`.
+    DeadLettered { queue: QueueId, answer: Answer },
     /// A queue of a journal that is served here, new or known already.
     Keep(Box<Profile>),
     /// A look at the stored messages of a queue from a position on, at the end of a turn.
@@ -200,6 +201,10 @@ pub(crate) struct Arrival {
 }
 
 impl Arrival {
+    pub(crate) fn is_dead_letter(&self) -> bool {
+        matches!(self.done, Done::DeadLetter(_))
+    }
+
     /// What it counts among its connection's bytes in flight.
     pub(crate) fn weight(&self) -> usize {
         self.content.message().encoded_len() + Self::OVERHEAD
@@ -246,6 +251,8 @@ pub(crate) enum Done {
     Confirm { channel: ChannelId, number: u64 },
     /// One answer of several.
     Group(Arc<Group>),
+    /// The source queue of a dead letter.
+    DeadLetter(Box<Receipt>),
 }
 
 /// What becomes of a message that a session held.

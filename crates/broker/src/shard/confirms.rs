@@ -7,6 +7,7 @@ use amqp::request::{ChannelId, Event};
 use journal::op::Lsn;
 
 use crate::origin::{Group, Origin};
+use crate::shard::forwarder::Receipt;
 use crate::shard::visitors::Visit;
 
 /// What one batch of one connection waits for.
@@ -17,6 +18,7 @@ pub(crate) struct Owed {
     pub(crate) bytes: usize,
     pub(crate) confirms: Vec<(ChannelId, u64)>,
     pub(crate) groups: Vec<Arc<Group>>,
+    pub(crate) dead_letters: Vec<Receipt>,
     /// Another node's orders.
     pub(crate) visit: Option<Visit>,
 }
@@ -26,6 +28,9 @@ impl Owed {
     fn pay(self) -> u64 {
         for group in &self.groups {
             group.answer(true);
+        }
+        for receipt in self.dead_letters {
+            receipt.answer(true);
         }
         if let Some(visit) = self.visit {
             visit.pay();

@@ -12,22 +12,20 @@ use journal::op::Op;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::time::Timestamp;
-use queue::effect::{Effect, Reason};
+use queue::effect::Effect;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::death::{self, Death};
+use crate::discards::Discards;
 use crate::inbox::Inbox;
-use crate::origin::{Group, Then};
 use crate::replicated::containers::Place;
 use crate::replicated::fabric::Fabric;
 use crate::replicated::{loan, order};
 use crate::router::Router;
 use crate::shard::bodies::{self, Weight};
-use crate::shard::command::{Arrival, Batch, Command, Content, Done, OnlyIf};
+use crate::shard::command::{Batch, Command, OnlyIf};
 use crate::shard::ground::Ground;
 use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
-use crate::shard::profile::Profile;
 use crate::shards::Shards;
 use crate::totals::Counters;
 
@@ -46,6 +44,7 @@ pub(crate) enum Chore {
 pub(crate) struct Desk {
     /// The time of this turn.
     pub(crate) now: Timestamp,
+    pub(crate) discards: Arc<Discards>,
     pub(crate) outboxes: Outboxes,
     /// The journal's next batch.
     pub(crate) ops: Vec<Op>,
@@ -192,48 +191,6 @@ impl Desk {
             lend(here);
         });
         Arc::clone(&self.journal).read_later(stream, asked, then);
-    }
-
-    /// Sends a dead message on. Returns whether it is under way: then
-    /// [`Command::DeadLettered`] follows. Otherwise it had no target and is gone.
-    pub(crate) fn dead_letter(
-        &self,
-        profile: &Profile,
-        message: &Message,
-        reason: Reason,
-        seq: Option<Seq>,
-    ) -> bool {
-        let Some(target) = &profile.dead_letter else { return false };
-        let death = Death {
-            queue: &profile.name,
-            reason,
-            time: self.now.0 / 1000,
-            routing_key: target.routing_key.as_deref(),
-        };
-        let dead = death::dead_letter(message, &target.exchange, death);
-        let mut targets = self.router.dead_letter_targets(&profile.vhost, &target.exchange, &dead);
-        targets.retain(|(_, name)| !death::is_cycle(&dead.message, name, reason));
-        if targets.is_empty() {
-            return false;
-        }
-        let facts = Router::facts(&dead.message);
-        let group = seq.map(|seq| {
-            let then = Then::Forget { inbox: Arc::clone(&self.inbox), queue: profile.id, seq };
-            Group::new(u32::try_from(targets.len()).unwrap_or(u32::MAX), then)
-        });
-        let content = Content::for_targets(dead.message, targets.len());
-        for (queue, _) in targets {
-            let arrival = Arrival {
-                queue,
-                content: content.clone(),
-                persistent: facts.persistent,
-                priority: facts.priority,
-                ttl: None,
-                done: group.as_ref().map_or(Done::Nothing, |group| Done::Group(Arc::clone(group))),
-            };
-            self.shards.post(queue, Batch::one(Command::Publish(arrival)));
-        }
-        true
     }
 }
 

@@ -10,7 +10,6 @@
 //! Order: while something waits in `outgoing`, everything that follows waits behind it.
 
 mod dead_lettering;
-mod dead_letters;
 mod delivery;
 mod gaps;
 mod outgoing;
@@ -33,11 +32,12 @@ use queue::command::{
 use queue::queue::Queue;
 use tokio::sync::oneshot;
 
+use crate::discards::DiscardReason;
 use crate::shard::bodies::{Bodies, Weight};
 use crate::shard::command::{self, Arrival, Content, Deleted, Got, OnlyIf, Settlement};
 use crate::shard::desk::Desk;
+use crate::shard::forwarder::Forwarder;
 use crate::shard::profile::Profile;
-use crate::shard::slot::dead_letters::DeadLetters;
 use crate::shard::slot::gaps::Gaps;
 use crate::shard::slot::outgoing::{Going, Outgoing};
 use crate::shard::slot::storage::stored_head;
@@ -45,6 +45,9 @@ use crate::shard::slot::subscriptions::Consumer;
 use crate::shard::spilled::Spilled;
 use crate::shard::view::QueueView;
 use crate::totals::Counters;
+
+/// The body cache of a deleted queue that still forwards dead letters.
+const DELETED_CACHE_BYTES: u64 = 2 << 20;
 
 /// A message that has just arrived and is not among the bodies yet.
 #[derive(Clone, Copy)]
@@ -79,7 +82,11 @@ pub(crate) struct Slot {
     /// What an earlier run of the node may have handed out.
     handed_out_before: Option<Seq>,
     outgoing: Outgoing,
-    dead: DeadLetters,
+    dead: Forwarder,
+    /// Dead letters whose journal records do not say so yet.
+    unmarked: Vec<Seq>,
+    /// Messages dropped as unreadable since the last report.
+    unreadable: u64,
     /// Bodies are being read.
     reading: bool,
     /// Of this turn.
@@ -148,7 +155,9 @@ impl Slot {
             active: None,
             handed_out_before: None,
             outgoing: Outgoing::default(),
-            dead: DeadLetters::default(),
+            dead: Forwarder::default(),
+            unmarked: Vec::new(),
+            unreadable: 0,
             reading: false,
             puts: Vec::new(),
             releases: Vec::new(),
@@ -172,8 +181,14 @@ impl Slot {
             return false;
         }
         match self.machine.restore_message(seq, head, maybe_delivered) {
-            Ok(()) => true,
+            Ok(()) => {
+                if let Some(reason) = self.machine.death(seq) {
+                    self.dead.push(seq, reason);
+                }
+                true
+            }
             Err(error) => {
+                self.unreadable += 1;
                 tracing::error!(queue = %self.profile.name, %seq, ?error, "head of a stored message is damaged; it is dropped");
                 false
             }
@@ -199,14 +214,16 @@ impl Slot {
         };
         let reply =
             self.machine.apply(desk.now, QueueCommand::Enqueue(queue_arrival), &mut desk.effects);
-        if reply == Reply::Rejected {
-            self.counters.refused += 1;
-            self.perform_rejected(desk, message);
+        let accepted = reply != Reply::Rejected;
+        self.counters.refused += u64::from(!accepted);
+        // With `reject-publish-dlx`, a refused message is stored as a pending dead letter.
+        if !accepted && self.machine.death(seq).is_none() {
+            self.perform(desk, None);
             return (false, false);
         }
         tracing::trace!(target: "walk", "turn");
         self.next_seq = seq.next();
-        self.counters.enqueued += 1;
+        self.counters.enqueued += u64::from(accepted);
         let durable = arrival.persistent && self.profile.durable;
         let spilled = !durable && desk.must_spill();
         let journalled = durable || spilled;
@@ -222,7 +239,7 @@ impl Slot {
             }
         }
         self.perform(desk, Some(Fresh { seq, message, journalled }));
-        (true, journalled)
+        (accepted, journalled)
     }
 
     /// Messages are settled.
@@ -344,13 +361,15 @@ impl Slot {
         self.pump_outgoing(desk);
     }
 
-    /// Removes what is ready.
+    /// Removes ready messages and pending dead letters, and returns how many.
     pub(crate) fn purge(&mut self, desk: &mut Desk) -> u64 {
         self.used_at = desk.now;
+        let (forwarder, source) = self.forwarder();
+        let dead = forwarder.abandon(desk, source, DiscardReason::Purged);
         let reply = self.machine.apply(desk.now, QueueCommand::Purge, &mut desk.effects);
         self.perform(desk, None);
         match reply {
-            Reply::Count(count) => count,
+            Reply::Count(count) => count + dead,
             _ => 0,
         }
     }
@@ -394,9 +413,6 @@ impl Slot {
                     command::answer(answer, false);
                 }
             }
-            self.report(desk);
-            desk.weight.follow(self.counted, Weight::default());
-            self.counted = Weight::default();
             self.puts.clear();
             self.releases.clear();
             self.notes.clear();
@@ -408,8 +424,16 @@ impl Slot {
     /// Lets the journal forget a deleted queue once its dead messages are where they go; returns
     /// whether that is so. Until then [`Slot::on_read`] and [`Slot::on_dead_lettered`] are called.
     pub(crate) fn leave(&mut self, desk: &mut Desk) -> bool {
+        self.unmarked.clear();
+        self.flush_dead_letters(desk);
         self.releases.clear();
-        let done = self.dead.is_done();
+        let done = self.dead.is_idle();
+        if done {
+            self.bodies = Bodies::default();
+        } else {
+            self.synced(desk.journal.durable(), DELETED_CACHE_BYTES);
+        }
+        self.report(desk);
         if done && std::mem::take(&mut self.in_journal) {
             desk.ops.push(Op::Drop { stream: self.stream() });
         }
@@ -437,7 +461,8 @@ impl Slot {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
-        self.machine.next_deadline()
+        let marking = (!self.unmarked.is_empty()).then_some(Timestamp(0));
+        [self.machine.next_deadline(), self.dead.deadline(), marking].into_iter().flatten().min()
     }
 
     pub(crate) fn ready(&self) -> u64 {
@@ -455,6 +480,10 @@ impl Slot {
 
     /// Reports to the desk what has changed since the last report.
     pub(crate) fn report(&mut self, desk: &mut Desk) {
+        if let Some(removals) = self.machine.take_removals() {
+            desk.discards.add_removals(self.machine.settings(), &removals);
+        }
+        desk.discards.add(DiscardReason::Unreadable, std::mem::take(&mut self.unreadable));
         let weight = self.bodies.weight();
         desk.weight.follow(self.counted, weight);
         self.counted = weight;
@@ -465,7 +494,7 @@ impl Slot {
     }
 
     pub(crate) fn view(&self) -> QueueView {
-        let messages = self.machine.ready() + self.machine.unsettled();
+        let messages = self.machine.ready() + self.machine.unsettled() + self.machine.dead();
         QueueView {
             id: self.profile.id,
             ready: self.machine.ready(),
@@ -474,8 +503,8 @@ impl Slot {
             unsettled_bytes: self.machine.unsettled_bytes(),
             delayed: 0,
             delayed_bytes: 0,
-            dead: 0,
-            dead_bytes: 0,
+            dead: self.machine.dead(),
+            dead_bytes: self.machine.dead_bytes(),
             in_memory: self.bodies.len() as u64,
             in_memory_bytes: self.bodies.weight().total(),
             persistent: if self.profile.durable { messages } else { 0 },
@@ -491,4 +520,4 @@ impl Slot {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -14,6 +14,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 use tokio::sync::oneshot;
 
 use crate::credit::StandingCredit;
+use crate::discards::DiscardReason;
 use crate::origin::{InFlight, Origin};
 use crate::outlet::Outlet;
 use crate::pair::aside;
@@ -191,7 +192,10 @@ impl Shard {
         let content = Content::Own(message);
         let arrival = Arrival { queue, content, persistent, priority, ttl, done: Done::Nothing };
         // Deleted meanwhile: as if it had been deleted just after.
-        self.with(queue, |slot, desk| slot.publish(desk, &arrival)).unwrap_or((true, false))
+        self.with(queue, |slot, desk| slot.publish(desk, &arrival)).unwrap_or_else(|| {
+            self.desk.discards.add(DiscardReason::QueueDeleted, 1);
+            (true, false)
+        })
     }
 
     fn perform_for(&mut self, way: &Way, number: u64, order: Order) {

@@ -3,6 +3,7 @@
 use super::detailed::DELIVERY;
 use super::family::{Families, float};
 use crate::view::counters::GlobalCounters;
+use crate::view::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 use crate::view::node::NodeStats;
 use crate::view::queue::QueueStats;
 
@@ -342,38 +343,34 @@ pub fn globals(families: &mut Families, counters: &GlobalCounters) {
             [(vec![PROTOCOL, queue_type], value)],
         );
     }
-    let dead = &counters.dead_lettered;
-    let reasons = [
-        ("confirmed", "Total number of messages dead-lettered and confirmed by target queues", 0),
-        (
-            "delivery_limit",
-            "Total number of messages dead-lettered due to delivery-limit exceeded",
-            dead.delivery_limit,
-        ),
-        (
-            "expired",
-            "Total number of messages dead-lettered due to message TTL exceeded",
-            dead.expired,
-        ),
-        (
-            "maxlen",
-            "Total number of messages dead-lettered due to overflow drop-head or reject-publish-dlx",
-            dead.maxlen,
-        ),
-        (
-            "rejected",
-            "Total number of messages dead-lettered due to basic.reject or basic.nack",
-            dead.rejected,
-        ),
-    ];
-    for (reason, help, value) in reasons {
+    discards(families, &counters.discards);
+    families.message_sizes(&[PROTOCOL], &counters.sizes);
+}
+
+fn discards(families: &mut Families, counters: &DiscardCounters) {
+    families.counters(
+        "leveret_messages_discarded_total",
+        "Total number of messages discarded by the broker",
+        DiscardReason::ALL
+            .map(|reason| (vec![("reason", reason.label())], counters.discarded[reason as usize])),
+    );
+    for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
+        // At-least-once needs `reject-publish`, which never dead-letters.
+        let possible = |source: &DeadLetterSource| {
+            (*source, reason) != (DeadLetterSource::QuorumAtLeastOnce, DiscardReason::MaxLen)
+        };
+        let sources = DeadLetterSource::ALL.into_iter().filter(possible);
         families.counters(
-            &format!("rabbitmq_global_messages_dead_lettered_{reason}_total"),
-            help,
-            [(vec![queue_type, ("dead_letter_strategy", "at_most_once")], value)],
+            &format!("rabbitmq_global_messages_dead_lettered_{}_total", reason.label()),
+            &format!("Total number of messages dead-lettered with reason {}", reason.label()),
+            sources.map(|source| (source.labels(), counters.dead_lettered[source as usize][index])),
         );
     }
-    families.message_sizes(&[PROTOCOL], &counters.sizes);
+    families.counters(
+        "rabbitmq_global_messages_dead_lettered_confirmed_total",
+        "Total number of messages dead-lettered and confirmed by target queues",
+        [(DeadLetterSource::QuorumAtLeastOnce.labels(), counters.confirmed)],
+    );
 }
 
 /// Comings and goings.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::discards::DiscardCounters;
 use super::part::is_zero;
 
 /// What happened to messages on a channel, in a queue, in a virtual host or on the whole node.
@@ -141,19 +142,6 @@ impl ChurnCounters {
     }
 }
 
-/// Dead-lettered messages by reason.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DeadLetterCounters {
-    /// `x-delivery-limit` reached.
-    pub delivery_limit: u64,
-    /// Time to live over.
-    pub expired: u64,
-    /// Length limit reached.
-    pub maxlen: u64,
-    /// Rejected by a consumer without requeue.
-    pub rejected: u64,
-}
-
 /// Attempts to log in, over one protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AuthCounters {
@@ -186,8 +174,8 @@ pub struct GlobalCounters {
     pub received_confirm: u64,
     /// Of `messages.publish`, those that at least one queue took.
     pub routed: u64,
-    /// Dead-lettered messages.
-    pub dead_lettered: DeadLetterCounters,
+    /// Discarded and dead-lettered messages.
+    pub discards: DiscardCounters,
     /// Comings and goings.
     pub churn: ChurnCounters,
     /// AMQP logins.

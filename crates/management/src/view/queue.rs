@@ -29,7 +29,7 @@ pub struct QueueStats {
     /// Body bytes of `delayed`.
     #[serde(skip_serializing_if = "is_zero")]
     pub delayed_bytes: u64,
-    /// Messages that are dead and stay until their targets have them (at-least-once dead-lettering).
+    /// Pending dead letters: they stay until their target queues have confirmed them.
     #[serde(skip_serializing_if = "is_zero")]
     pub dead: u64,
     /// Body bytes of `dead`.

@@ -6,7 +6,6 @@ use model::time::Timestamp;
 use super::{Queue, release};
 use crate::command::Reply;
 use crate::consumers::Consumers;
-use crate::dead::Dead;
 use crate::delayed::Delayed;
 use crate::effect::Effect;
 use crate::message::NEVER;
@@ -28,6 +27,13 @@ impl Queue {
 
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
+        self.removals.get_or_insert_default().purged += count;
+        if !self.dead.is_empty() {
+            effects.push(Effect::DeadLettersPurged);
+            for (message, _) in std::mem::take(&mut self.dead).iter() {
+                release(effects, message.seq);
+            }
+        }
         if self.delayed.is_empty() {
             self.ready.clear(|seq| release(effects, seq));
         } else {
@@ -60,7 +66,7 @@ impl Queue {
         }
         self.ready.clear(|_| {});
         self.delayed = Delayed::default();
-        self.dead = Dead::default();
+        self.removals.get_or_insert_default().deleted += count + self.unsettled;
         self.consumers = Consumers::default();
         self.consumers.set_single(Self::single(&self.settings));
         self.got = Unsettled::default();
@@ -119,11 +125,12 @@ impl Queue {
         }
     }
 
-    /// Nobody consumes, and nobody may still settle if that matters.
+    /// No dead letter is pending, nobody consumes, and nobody may still settle if that matters.
     fn is_unused(&self) -> bool {
-        match self.settings.style {
-            Style::Classic => self.consumers.live() == 0,
-            Style::Quorum => self.consumers.is_empty() && self.got.is_empty(),
-        }
+        self.dead.is_empty()
+            && match self.settings.style {
+                Style::Classic => self.consumers.live() == 0,
+                Style::Quorum => self.consumers.is_empty() && self.got.is_empty(),
+            }
     }
 }

@@ -128,9 +128,15 @@ impl Queue {
         }
         let mut elsewhere = held;
         elsewhere.extend(queue.delayed.iter());
-        elsewhere.extend(queue.dead.iter().map(|(message, _)| message));
         elsewhere.sort_unstable_by_key(|message| message.seq);
         queue.ready.checks(&elsewhere, newest)?;
+        let is_live = |seq| {
+            queue.ready.find(seq).is_some()
+                || elsewhere.binary_search_by_key(&seq, |message| message.seq).is_ok()
+        };
+        if queue.deaths().any(|(seq, _)| Some(seq) > newest || is_live(seq)) {
+            return Err(Malformed::Value("a dead letter is also live, or was never enqueued"));
+        }
         Ok(queue)
     }
 

@@ -1,7 +1,7 @@
-//! At-least-once dead-lettering: what is dead stays until its targets have it.
+//! Pending dead letters stay in their queue until they are forwarded.
 
 use model::id::Seq;
-use model::time::Timestamp;
+use model::time::Millis;
 use queue::command::{Command, Outcome, Reply};
 use queue::effect::{Effect, Reason};
 use queue::queue::Queue;
@@ -12,7 +12,7 @@ use crate::rig::{Rig, classic, dead, deliver, quorum, release};
 fn keeping() -> Settings {
     Settings {
         dead_letter: true,
-        keeps_dead: true,
+        at_least_once: true,
         overflow: Overflow::RejectPublish,
         max_length: Some(2),
         delivery_limit: Some(0),
@@ -65,52 +65,40 @@ fn the_dead_are_in_the_snapshot() {
     }
 }
 
-#[test]
-fn a_purge_leaves_them_and_a_deletion_does_not() {
-    let mut rig = Rig::new(keeping());
-    rig.publish_many(2);
-    rig.consume_prefetch(1, 1);
-    rig.settle(1, 1, Outcome::Discard);
-    rig.gone(1);
-    assert_eq!(rig.queue.dead(), 2);
-    assert_eq!(rig.apply(Command::Purge), []);
-    assert_eq!(rig.queue.dead(), 2);
-    rig.apply(Command::Delete { if_unused: true, if_empty: true });
-    assert_eq!((rig.reply, rig.queue.dead()), (Reply::Count(0), 0));
+/// Queues with the default strategy that dead-letter all but their newest message.
+fn default_strategy() -> [Settings; 2] {
+    [classic(), quorum()].map(|base| Settings { dead_letter: true, max_length: Some(1), ..base })
 }
 
 #[test]
-fn others_keep_no_dead() {
-    let without_exchange = Settings { dead_letter: false, ..keeping() };
-    let dropping = Settings { overflow: Overflow::DropHead, ..keeping() };
-    for settings in [without_exchange, dropping] {
+fn the_default_strategy_keeps_dead_letters_outside_the_length_limit() {
+    for settings in default_strategy() {
         let mut rig = Rig::new(settings);
-        rig.publish();
-        rig.consume_prefetch(1, 1);
-        rig.settle(1, 1, Outcome::Discard);
-        assert_eq!((rig.queue.dead(), rig.queue.head(Seq(1))), (0, None));
+        rig.publish_many(3);
+        assert_eq!((rig.counts(), rig.queue.dead()), ((1, 0), 2));
+        rig.restart();
+        assert!(rig.queue.deaths().eq([(Seq(1), Reason::MaxLen), (Seq(2), Reason::MaxLen)]));
+        assert_eq!(rig.tick(), [], "they are not dead-lettered a second time");
     }
 }
 
 #[test]
-fn in_a_classic_queue_they_do_not_count_and_a_restart_brings_them_back_in_order() {
-    let dropping = Settings { overflow: Overflow::DropHead, ..keeping() };
-    let settings = Settings { style: classic().style, ..dropping };
-    let mut rig = Rig::new(settings.clone());
-    rig.publish_many(3);
-    rig.consume_prefetch(1, 1);
-    rig.settle(1, 2, Outcome::Discard);
-    let deaths = [(Seq(1), Reason::MaxLen), (Seq(2), Reason::Rejected)];
-    assert!(rig.queue.deaths().eq(deaths));
-    assert_eq!(rig.publish(), [], "there is room");
-    let mut restored = Queue::restore(settings, Timestamp(rig.now));
-    for seq in 1..=4 {
-        let head = rig.queue.head(Seq(seq)).expect("it is here").encode();
-        restored.restore_message(Seq(seq), &head, false).unwrap();
+fn a_purge_removes_pending_dead_letters() {
+    let mut rig = Rig::new(keeping());
+    rig.publish_ttl(0);
+    rig.publish_ttl(0);
+    assert_eq!(rig.apply(Command::Purge), [Effect::DeadLettersPurged, release(1, 2)]);
+    rig.publish();
+    assert_eq!((rig.reply, rig.queue.dead()), (Reply::Enqueued, 0));
+}
+
+#[test]
+fn pending_dead_letters_postpone_queue_expiry() {
+    for settings in default_strategy() {
+        let mut rig = Rig::new(Settings { expires: Some(Millis(10)), ..settings });
+        rig.publish_ttl(0);
+        assert_eq!(rig.pass(100), []);
+        bury(&mut rig, 1);
+        assert_eq!(rig.pass(0), [Effect::Expired]);
     }
-    let mut effects = Vec::new();
-    restored.apply(Timestamp(rig.now), Command::Tick, &mut effects);
-    assert_eq!(effects, [dead(1, Reason::MaxLen), dead(2, Reason::MaxLen)]);
-    assert_eq!(bury(&mut rig, 2), [release(2, 2)]);
-    assert_eq!(rig.queue.head(Seq(2)), None);
 }

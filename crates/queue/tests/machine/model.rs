@@ -80,8 +80,8 @@ impl Model {
         }
     }
 
-    /// Quorum queues do not know `reject-publish-dlx`, classic ones no delayed retry. Dead messages
-    /// are kept if there is an exchange for them, by quorum queues only with `reject-publish`.
+    /// Quorum queues do not know `reject-publish-dlx`, classic ones no delayed retry. At-least-once
+    /// dead-lettering needs a quorum queue with an exchange and `reject-publish`.
     fn understood(mut settings: Settings) -> Settings {
         if settings.style == Style::Classic {
             settings.delayed_retry = None;
@@ -90,8 +90,8 @@ impl Model {
             settings.overflow = Overflow::DropHead;
         }
         let refuses = settings.overflow == Overflow::RejectPublish;
-        if (settings.style == Style::Quorum && !refuses) || !settings.dead_letter {
-            settings.keeps_dead = false;
+        if settings.style == Style::Classic || !refuses || !settings.dead_letter {
+            settings.at_least_once = false;
         }
         settings
     }
@@ -150,8 +150,12 @@ impl Model {
 
     fn drop(&mut self, seq: Seq, reason: Reason) {
         let message = self.remove(seq);
-        if self.settings.keeps_dead {
-            self.dead.push(message);
+        if self.settings.dead_letter {
+            self.dead.push(Message {
+                head: Head::dead_letter(message.head.bytes, message.head.properties, reason),
+                ..message
+            });
+            self.expired = false;
         }
         self.effects.push(if self.settings.dead_letter {
             Effect::DeadLetter { seq, reason }
@@ -175,7 +179,7 @@ impl Model {
     }
 
     fn over(&self, more: u64, more_bytes: u64) -> bool {
-        let dead = self.dead.iter().filter(|_| self.settings.style == Style::Quorum);
+        let dead = self.dead.iter().filter(|_| self.settings.at_least_once);
         let counted: Vec<_> = self.ready().chain(self.delayed()).chain(dead).collect();
         let count = counted.len() as u64 + more;
         let bytes = counted.iter().map(|message| u64::from(message.head.bytes)).sum::<u64>();
@@ -407,7 +411,7 @@ impl Model {
     /// Nobody consumes; with a quorum queue, nobody holds anything either.
     fn is_unused(&self) -> bool {
         let quorum = self.settings.style == Style::Quorum;
-        self.live() == 0 && !(quorum && self.held().next().is_some())
+        self.dead.is_empty() && self.live() == 0 && !(quorum && self.held().next().is_some())
     }
 
     fn used(&mut self) {
@@ -446,7 +450,7 @@ impl Model {
         let fresh = Self::new(self.settings.clone(), now);
         let before = std::mem::replace(self, fresh);
         let mut messages = before.messages;
-        messages.extend(before.dead);
+        self.dead = before.dead;
         messages.sort_unstable_by_key(|message| message.seq);
         for message in &mut messages {
             message.place = Place::Ready;
@@ -504,6 +508,13 @@ impl Model {
                 Reply::Done
             }
             Command::Purge => {
+                if !self.dead.is_empty() {
+                    self.effects.push(Effect::DeadLettersPurged);
+                }
+                self.dead.sort_unstable_by_key(|message| message.seq);
+                for Message { seq, .. } in self.dead.drain(..) {
+                    self.effects.push(Effect::Release { first: seq, last: seq });
+                }
                 let waiting = self.ready().chain(self.delayed());
                 let mut seqs: Vec<Seq> = waiting.map(|message| message.seq).collect();
                 seqs.sort_unstable();
@@ -534,10 +545,11 @@ impl Model {
 
     fn enqueue(&mut self, arrival: Arrival) -> Reply {
         self.expire();
-        if self.settings.overflow != Overflow::DropHead && self.over(1, arrival.bytes.into()) {
-            if self.settings.overflow == Overflow::RejectPublishDlx && self.settings.dead_letter {
-                self.effects.push(Effect::DeadLetter { seq: arrival.seq, reason: Reason::MaxLen });
-            }
+        let refused =
+            self.settings.overflow != Overflow::DropHead && self.over(1, arrival.bytes.into());
+        let forwards =
+            self.settings.overflow == Overflow::RejectPublishDlx && self.settings.dead_letter;
+        if refused && !forwards {
             return Reply::Rejected;
         }
         let head = Head {
@@ -547,6 +559,7 @@ impl Model {
             expires_at: self.settings.ttl(arrival.ttl).map(|ttl| self.now + ttl),
             delivery_count: 0,
             delivered: false,
+            dead: None,
         };
         let alone = self.ready().next().is_none();
         self.messages.push(Message {
@@ -555,6 +568,10 @@ impl Model {
             place: Place::Ready,
             delivery: (0, false),
         });
+        if refused {
+            self.drop(arrival.seq, Reason::MaxLen);
+            return Reply::Rejected;
+        }
         if alone && let Some(place) = self.next() {
             self.deliver(place, arrival.seq);
             return Reply::Enqueued;
@@ -738,7 +755,6 @@ impl Model {
         let cancelled = |consumer| Effect::ConsumerCancelled { consumer };
         self.effects.extend(live.into_iter().map(cancelled));
         self.messages.clear();
-        self.dead.clear();
         self.consumers.clear();
         self.active = None;
         self.draining = false;

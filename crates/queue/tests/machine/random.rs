@@ -79,7 +79,7 @@ fn settings(style: Style) -> impl Strategy<Value = Settings> {
         delivery_limit: rest.1,
         max_priority: rest.2,
         dead_letter: rest.0 != rest.3,
-        keeps_dead: rest.2.is_some(),
+        at_least_once: rest.2.is_some(),
         single_active_consumer: rest.4,
         style,
     })
@@ -296,6 +296,7 @@ impl Pair {
         assert_eq!(released(&effects), released(&self.model.effects), "releases of {command:?}");
         if let (Command::Enqueue(arrival), Some(head)) = (command, head)
             && let Some(found) = self.queue.head(arrival.seq)
+            && found.dead.is_none()
         {
             let delivered = found.delivered;
             assert_eq!(found, queue::head::Head { delivered, ..head });
@@ -337,20 +338,13 @@ impl Pair {
                 }
                 Effect::DeadLetter { seq, .. } => {
                     let refused = reply == Reply::Rejected && seq.0 >= newest;
-                    // A message that expires with a command may be buried by it.
-                    let is_buried = effects.contains(&Effect::Release { first: seq, last: seq })
-                        && matches!(command, Command::Bury { seq: one } if *one == seq);
-                    if self.queue.death(seq).is_some() || is_buried {
-                        assert!(self.here.contains(&seq), "{seq} is no longer here");
-                        continue;
-                    }
-                    assert!(self.here.remove(&seq) != refused, "{seq} left twice");
+                    assert_eq!(self.here.insert(seq), refused, "{seq} is no longer here");
                 }
                 _ => {}
             }
         }
         if let (Command::Delete { .. }, Reply::Count(_)) = (command, reply) {
-            self.here.clear();
+            self.here.retain(|seq| self.queue.death(*seq).is_some());
         }
         let queue = &self.queue;
         let here = queue.ready() + queue.delayed() + queue.unsettled() + queue.dead();
@@ -368,10 +362,7 @@ impl Pair {
             dead
         }));
         for message in &model.dead {
-            // Whether it was handed out is of no use where it goes.
-            let delivered = message.head.delivered;
-            let head = queue.head(message.seq).map(|head| queue::head::Head { delivered, ..head });
-            assert_eq!(head, Some(message.head));
+            assert_eq!(queue.head(message.seq), Some(message.head));
         }
         assert_eq!(queue.delayed_bytes(), model.delayed().map(bytes).sum::<u64>());
         assert_eq!(queue.unsettled(), model.held().count() as u64);
@@ -411,7 +402,9 @@ impl Pair {
     fn restart(&mut self) {
         let mut restored = Queue::restore(self.model.settings.clone(), self.now);
         self.model.restart(self.now);
-        for message in &self.model.messages {
+        let mut stored: Vec<_> = self.model.messages.iter().chain(&self.model.dead).collect();
+        stored.sort_unstable_by_key(|message| message.seq);
+        for message in stored {
             let head = self.queue.head(message.seq).expect("it was here a moment ago");
             let delivered = message.head.delivered;
             restored.restore_message(message.seq, &head.encode(), delivered).unwrap();

@@ -212,6 +212,7 @@ impl Node {
         let bodies = Weight { cached: plan.cache, only: 1 << 20 };
         let desk = Desk {
             now: crate::shard::now(),
+            discards: Arc::default(),
             outboxes: Outboxes::default(),
             ops: Vec::new(),
             effects: Vec::new(),

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use amqp::request::Event;
 use model::id::{ConnectionId, ConsumerId};
 use tokio::sync::oneshot;
 
+use crate::discards::DiscardReason;
 use crate::origin::Origin;
 use crate::replicated::order::{Acks, Order};
 use crate::shard::command::{Consumed, Counts, Deleted, Done, Got, OnlyIf};
@@ -61,5 +63,31 @@ impl Asker {
             Self::Delete(only, _) => Some(Order::Delete(*only)),
             _ => None,
         }
+    }
+}
+
+/// Answers a publish that the queue has refused.
+pub(super) fn refuse(origin: Option<&Origin>, done: Done) {
+    match done {
+        Done::Nothing => {}
+        Done::Confirm { channel, number } => {
+            if let Some(origin) = origin {
+                origin.outlet.post_one(Event::Confirmed { channel, number, accepted: false });
+            }
+        }
+        Done::Group(group) => group.answer(false),
+        Done::DeadLetter(receipt) => receipt.answer(false),
+    }
+}
+
+/// Answers a publish whose queue is unavailable.
+pub(super) fn fail(origin: Option<&Origin>, bytes: usize, done: Done) {
+    // Dropping the receipt of a dead letter makes its source retry.
+    if !matches!(done, Done::DeadLetter(_)) {
+        refuse(origin, done);
+    }
+    if let Some(origin) = origin {
+        origin.totals.discards.add(DiscardReason::QueueUnavailable, 1);
+        origin.in_flight.settle(bytes);
     }
 }

@@ -51,9 +51,7 @@ impl Replica {
     }
 
     pub(super) fn is_alive(&self, seq: Seq) -> bool {
-        let leaves = |leading: &Leading| {
-            leading.held.contains(&seq) || leading.dead.iter().any(|(dead, _)| *dead == seq)
-        };
+        let leaves = |leading: &Leading| leading.held.contains(&seq);
         self.machine.queue().head(seq).is_some() || self.leading.as_ref().is_some_and(leaves)
     }
 

@@ -18,6 +18,7 @@ use model::time::Timestamp;
 
 use super::read::{READ_BYTES, ReadBatch};
 use super::{Kept, Outgoing, READ_MESSAGES, Replica};
+use crate::discards::DiscardReason;
 use crate::replicated::loan::Lent;
 use crate::replicated::order::{Order, Run};
 use crate::shard::command::Settlement;
@@ -84,11 +85,9 @@ impl Replica {
         }
         // What is gone meanwhile is not wanted any more.
         let (machine, wanted) = (&self.machine, &mut self.wanted);
-        wanted.bodies.retain(|seq, _| {
-            machine.queue().head(*seq).is_some()
-                || leading.held.contains(seq)
-                || leading.dead.iter().any(|(dead, _)| dead == seq)
-        });
+        wanted
+            .bodies
+            .retain(|seq, _| machine.queue().head(*seq).is_some() || leading.held.contains(seq));
         let me = desk.fabric.me().node;
         let members = profile.quorum.iter().flatten().map(|member| member.node);
         let others: BTreeSet<NodeId> = members.filter(|node| *node != me).collect();
@@ -100,7 +99,7 @@ impl Replica {
             .collect();
         if !lost.is_empty() {
             wanted.bodies.retain(|seq, _| !lost.contains(seq));
-            self.give_up(profile, &lost);
+            self.give_up(desk, profile, &lost);
         }
         let wanted = &mut self.wanted;
         if wanted.asking.is_some() || wanted.due.is_some() || wanted.bodies.is_empty() {
@@ -184,7 +183,7 @@ impl Replica {
     }
 
     /// No member has these.
-    fn give_up(&mut self, profile: &Profile, lost: &BTreeSet<Seq>) {
+    fn give_up(&mut self, desk: &Desk, profile: &Profile, lost: &BTreeSet<Seq>) {
         let Some(leading) = &mut self.leading else { return };
         let mut runs = Vec::new();
         leading.outgoing.retain(|one| match one.seq() {
@@ -200,10 +199,11 @@ impl Replica {
             queue = %profile.name, vhost = %profile.vhost, count = lost.len(),
             "stored messages cannot be read back on any member and are dropped"
         );
+        let dropped = runs.len() + leading.dead.drop_unreadable(lost);
+        desk.discards.add(DiscardReason::Unreadable, dropped as u64);
         if !runs.is_empty() {
             let outcome = Settlement::Client(amqp::request::Outcome::Accept);
             leading.own.push(Order::Settle { runs, outcome });
         }
-        self.lose_dead(|seq| lost.contains(&seq));
     }
 }

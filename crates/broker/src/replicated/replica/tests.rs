@@ -135,7 +135,7 @@ fn keeping() -> Profile {
         journal: None,
         settings: Settings {
             dead_letter: true,
-            keeps_dead: true,
+            at_least_once: true,
             overflow: queue::settings::Overflow::RejectPublish,
             ..Settings::new(Style::Quorum)
         },
@@ -146,8 +146,9 @@ fn keeping() -> Profile {
 }
 
 #[test]
-fn the_next_leader_sends_on_what_is_dead_and_kept() {
-    let profile = keeping();
+fn a_new_leader_takes_over_pending_dead_letters() {
+    let profile =
+        Profile { settings: Settings { at_least_once: false, ..keeping().settings }, ..keeping() };
     let mut replica = Replica::new(StreamId(1), Arc::default());
     let message = Message::from_parts("", "key", &[0, 0], b"body");
     let discarded = Run { holder: Some(ConsumerId(1)), first: Seq(1), last: Seq(1) };
@@ -166,19 +167,15 @@ fn the_next_leader_sends_on_what_is_dead_and_kept() {
     order::write_batch(&mut entry, DEAD, 1, orders.iter());
     replica.machine.apply(entry.freeze(), &mut Vec::new()).expect("it was just written");
     replica.lead(Timestamp(1), 2, &profile);
-    let leading = replica.leading.as_mut().expect("it leads");
-    assert_eq!(leading.dead, [(Seq(1), Reason::Rejected)]);
-    assert!(replica.is_kept(Seq(1)) && replica.is_alive(Seq(1)));
-    // A follower releases nothing of it, and a leader that steps down neither.
     replica.step_down();
-    replica.died(&profile, Seq(1), Reason::Rejected);
+    assert!(replica.is_alive(Seq(1)));
     replica.lead(Timestamp(1), 3, &profile);
     let leading = replica.leading.as_mut().expect("it leads");
-    leading.buried.push(Seq(1));
+    assert_eq!(leading.dead.drop_unreadable(&[Seq(1)].into()), 1);
     let entry = replica.proposal(Timestamp(2)).expect("there is something to say");
     let mut outputs = Vec::new();
     replica.machine.apply(entry, &mut outputs).expect("it was just written");
-    assert!(!replica.is_kept(Seq(1)));
+    assert!(!replica.is_alive(Seq(1)));
     let released =
         |output: &Output| matches!(output, Output::Effect(Effect::Release { first: Seq(1), .. }));
     assert!(outputs.iter().any(released), "{outputs:?}");

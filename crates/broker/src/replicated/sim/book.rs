@@ -377,8 +377,9 @@ impl Book {
                     let Some(name) = ledger.by_seq.get(&seq).copied() else {
                         return Err(format!("{seq} is released and was never stored"));
                     };
-                    if self.queues.entry(id).or_default().dying.remove(&seq) {
-                        if !self.is_inherited(name, id) {
+                    if ledger.dying.remove(&seq) {
+                        let has_target = ledger.machine.queue().settings().at_least_once;
+                        if has_target && !self.is_inherited(name, id) && !self.may_be_purged(name) {
                             return Err(format!("{name:?} is buried, and the next has it not"));
                         }
                         continue;
@@ -396,10 +397,8 @@ impl Book {
                 let Some(name) = ledger.by_seq.get(&seq).copied() else {
                     return Err(format!("{seq} is dead and was never stored"));
                 };
-                let stays = ledger.machine.queue().settings().keeps_dead;
-                let is_first =
-                    if stays { ledger.dying.insert(seq) } else { ledger.gone.insert(seq) };
-                if !is_first || (stays && ledger.gone.contains(&seq)) {
+                let stays = ledger.machine.queue().settings().at_least_once;
+                if !ledger.dying.insert(seq) || ledger.gone.contains(&seq) {
                     return Err(format!("{seq} dies twice"));
                 }
                 let discarded = self.fates.get(&name).is_some_and(|fate| fate.discarded);

@@ -123,6 +123,7 @@ impl Node {
         let (chores, _) = mpsc::unbounded_channel();
         let desk = Desk {
             now: ground.now(),
+            discards: Arc::default(),
             outboxes: Outboxes::default(),
             ops: Vec::new(),
             effects: Vec::new(),
@@ -187,7 +188,7 @@ impl Node {
             delivery_limit: (plan.limit > 0).then_some(plan.limit),
             // So that the reason of a death is seen, also if nobody takes what is dead.
             dead_letter: plan.limit > 0 || heir.is_some(),
-            keeps_dead: heir.is_some(),
+            at_least_once: heir.is_some(),
             overflow: Overflow::RejectPublish,
             delayed_retry: (plan.delay > 0).then_some(DelayedRetry {
                 which: Retried::All,

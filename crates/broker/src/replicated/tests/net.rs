@@ -491,6 +491,7 @@ impl Node {
         let totals = Arc::new(Totals::default());
         let desk = Desk {
             now: crate::shard::now(),
+            discards: Arc::default(),
             outboxes: Outboxes::default(),
             ops: Vec::new(),
             effects: Vec::new(),

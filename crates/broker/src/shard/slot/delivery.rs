@@ -181,9 +181,7 @@ impl Slot {
             let message = bytes.and_then(|bytes| Message::decode(bytes).ok());
             match message {
                 Some(message) => {
-                    let wanted = self.machine.head(seq).is_some()
-                        || self.outgoing.is_held(seq)
-                        || self.dead.contains(seq);
+                    let wanted = self.machine.head(seq).is_some() || self.outgoing.is_held(seq);
                     if wanted && self.bodies.get(seq).is_none() {
                         self.bodies.insert(seq, Body { message, journalled: true });
                     }
@@ -208,13 +206,14 @@ impl Slot {
     /// Messages whose bodies are damaged on disk cannot be delivered. What waited for them goes on.
     pub(super) fn lose(&mut self, desk: &mut Desk, unreadable: &BTreeSet<Seq>) {
         let going = self.outgoing.take(unreadable);
-        let mut waiting: BTreeSet<Seq> = going.iter().map(Going::seq).collect();
-        waiting.extend(self.dead.take(unreadable));
-        if waiting.is_empty() {
+        let waiting: BTreeSet<Seq> = going.iter().map(Going::seq).collect();
+        let count = waiting.len() + self.dead.drop_unreadable(unreadable);
+        self.unreadable += count as u64;
+        if count == 0 {
             return; // read ahead of time; it is tried again when it is needed
         }
         tracing::error!(
-            queue = %self.profile.name, vhost = %self.profile.vhost, count = waiting.len(),
+            queue = %self.profile.name, vhost = %self.profile.vhost, count,
             "stored messages cannot be read back and are dropped"
         );
         let queue = self.profile.id;
@@ -236,7 +235,9 @@ impl Slot {
             );
             self.perform(desk, None);
         }
-        self.bury(desk, &waiting.into_iter().collect::<Vec<_>>());
+        for seq in waiting {
+            self.release(seq, seq);
+        }
     }
 }
 

@@ -1,10 +1,8 @@
 //! The effects of the machine, performed in order.
 
 use amqp::request::{CreditRequest, Event};
-use model::message::Message;
 use queue::effect::Effect;
 
-use super::dead_letters::Departed;
 use super::outgoing::Going;
 use super::{Fresh, Slot};
 use crate::shard::bodies::Body;
@@ -22,6 +20,7 @@ impl Slot {
         }
         let mut effects = std::mem::take(&mut desk.effects);
         let mut keep = fresh;
+        let was_caught_up = self.dead.is_caught_up();
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
@@ -47,9 +46,12 @@ impl Slot {
                         self.keep(arrived);
                         keep = None;
                     }
-                    self.count_death(reason);
-                    self.dead.push(Departed::Stored(seq), reason);
+                    self.dead.push(seq, reason);
+                    if self.profile.durable {
+                        self.unmarked.push(seq);
+                    }
                 }
+                Effect::DeadLettersPurged => self.unmarked = Vec::new(),
                 Effect::Noted { seq } => self.notes.push(seq),
                 Effect::Demand { consumer } => {
                     self.tell(desk, consumer, |channel| Event::Demand { channel, consumer });
@@ -93,26 +95,8 @@ impl Slot {
         if let Some(fresh) = keep {
             self.keep(fresh);
         }
-        if !self.dead.is_empty() {
-            self.pump_dead(desk);
-        }
-    }
-
-    /// The effects of an arrival that was refused: all it can bring is its own dead-lettering.
-    pub(super) fn perform_rejected(&mut self, desk: &mut Desk, message: &Message) {
-        let refused = self.next_seq;
-        let mut own = None;
-        desk.effects.retain(|effect| match effect {
-            Effect::DeadLetter { seq, reason } if *seq == refused => {
-                own = Some(*reason);
-                false
-            }
-            _ => true,
-        });
-        self.perform(desk, None);
-        if let Some(reason) = own {
-            self.count_death(reason);
-            self.dead.push(Departed::Refused(message.clone()), reason);
+        // Sent at once, so that the target has it before the next request of the same client.
+        if was_caught_up && !self.dead.is_caught_up() {
             self.pump_dead(desk);
         }
     }

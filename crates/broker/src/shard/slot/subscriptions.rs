@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::Slot;
 use crate::credit::StandingCredit;
+use crate::discards::DiscardReason;
 use crate::shard::command::{self, Consume, Consumed, OnlyIf, Settlement};
 use crate::shard::desk::{Chore, Desk};
 use crate::shard::outboxes::OutboxId;
@@ -149,6 +150,7 @@ impl Slot {
         self.ended.retain(|(ended, _)| !detach.consumers.contains(ended));
         // What settles on delivery is lost with its channel; the journal lets go of it.
         for (seq, _) in unsent.into_iter().filter(|(_, held)| *held) {
+            desk.discards.add(DiscardReason::ConsumerGone, 1);
             self.release(seq, seq);
         }
     }

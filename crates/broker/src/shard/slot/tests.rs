@@ -92,7 +92,7 @@ impl Fabric for Nowhere {
 }
 
 /// Of a node with one queue, `dlq`; what is posted to queues comes into the inbox.
-fn desk() -> (Desk, Arc<Inbox>) {
+pub(crate) fn desk() -> (Desk, Arc<Inbox>) {
     let mut state = State::new();
     let user = DefaultUser {
         name: "guest".into(),
@@ -120,6 +120,7 @@ fn desk() -> (Desk, Arc<Inbox>) {
     let inbox = Arc::clone(shards.inbox(0));
     let desk = Desk {
         now: Timestamp(1000),
+        discards: Arc::default(),
         outboxes: Outboxes::default(),
         ops: Vec::new(),
         effects: Vec::new(),
@@ -141,8 +142,8 @@ fn desk() -> (Desk, Arc<Inbox>) {
     (desk, inbox)
 }
 
-/// A queue of a journal that may have two copies, which drops what is over its limit.
-fn profile(exchange: &str) -> Profile {
+/// A queue that dead-letters what is over its limit.
+pub(crate) fn profile(exchange: &str) -> Profile {
     Profile {
         id: QueueId(100),
         vhost: "/".into(),
@@ -153,7 +154,6 @@ fn profile(exchange: &str) -> Profile {
         settings: Settings {
             max_length: Some(LIMIT),
             dead_letter: true,
-            keeps_dead: true,
             ..Settings::new(Style::Classic)
         },
         dead_letter: Some(DeadLetterTarget {
@@ -177,6 +177,7 @@ fn publish(slot: &mut Slot, desk: &mut Desk, count: u64) {
         };
         assert_eq!(slot.publish(desk, &arrival), (true, true));
     }
+    slot.flush_dead_letters(desk);
     let mut ops = Vec::new();
     slot.hand_over(&mut ops);
 }
@@ -196,13 +197,21 @@ fn a_copy_gets_dead_messages_that_are_not_where_they_go() {
     assert!(matches!(posted[..], [Command::Publish(_), Command::Publish(_)]), "{posted:?}");
     assert_eq!(surveyed(&slot), [1, 2, 3, 4], "both are under way");
     assert_eq!(slot.ready(), LIMIT);
-    // A node that opens the copy, and one that starts again, has them in their old places.
+    // A node that opens the copy, and one that starts again, has them as pending dead letters.
     let mut copy = Slot::restored(profile(""), Seq(5), None, desk.now);
     for (seq, head) in slot.survey(Seq(1), 100).records {
         assert!(copy.restore(seq, head.as_slice()));
     }
-    assert_eq!(copy.ready(), LIMIT + 2);
-    slot.on_dead_lettered(&mut desk, Seq(1));
+    assert_eq!((copy.ready(), copy.view().dead), (LIMIT, 2));
+    let first = batches.pop_front().unwrap().commands.remove(0);
+    let Command::Publish(Arrival { done: Done::DeadLetter(receipt), .. }) = first else {
+        panic!("{first:?}")
+    };
+    receipt.answer(true);
+    inbox.take(&mut batches);
+    let Command::DeadLettered { answer, .. } = batches[1].commands[0] else { panic!("no answer") };
+    slot.on_dead_lettered(&desk, answer);
+    slot.flush_dead_letters(&mut desk);
     assert_eq!(surveyed(&slot), [2, 3, 4]);
     let mut ops = Vec::new();
     slot.hand_over(&mut ops);
@@ -210,23 +219,8 @@ fn a_copy_gets_dead_messages_that_are_not_where_they_go() {
     assert!(ops.len() == 1 && ops.iter().all(released), "{ops:?}");
 }
 
-/// Nobody copies the queues of the node's own journal, so theirs cost nothing more.
 #[test]
-fn queues_that_are_not_copied_do_not_know_their_dead() {
-    let (mut desk, _inbox) = desk();
-    let settings = Settings { keeps_dead: false, ..profile("").settings };
-    let mut slot = Slot::new(Profile { settings, ..profile("") }, desk.now);
-    publish(&mut slot, &mut desk, LIMIT + 2);
-    assert_eq!(surveyed(&slot), [3, 4]);
-    slot.on_dead_lettered(&mut desk, Seq(1));
-    let mut ops = Vec::new();
-    slot.hand_over(&mut ops);
-    let released = |op: &Op| matches!(op, Op::Release { first: Seq(1), last: Seq(1), .. });
-    assert!(ops.len() == 1 && ops.iter().all(released), "{ops:?}");
-}
-
-#[test]
-fn dead_messages_that_have_no_target_are_gone_at_once_however_many_there_are() {
+fn dead_messages_that_have_no_target_are_released_however_many_there_are() {
     const MANY: u64 = 50_000;
     let (mut desk, _inbox) = desk();
     let mut slot = Slot::new(profile("no such exchange"), desk.now);
@@ -234,6 +228,9 @@ fn dead_messages_that_have_no_target_are_gone_at_once_however_many_there_are() {
     publish(&mut slot, &mut desk, MANY);
     slot.configure(&mut desk, profile("no such exchange"));
     assert_eq!(slot.ready(), LIMIT);
+    while slot.next_deadline().is_some() {
+        slot.flush_dead_letters(&mut desk);
+    }
     assert_eq!(surveyed(&slot), [MANY - 1, MANY]);
     let mut ops = Vec::new();
     slot.hand_over(&mut ops);

@@ -1,0 +1,66 @@
+//! Node-wide counters of discarded and dead-lettered messages.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+pub(crate) use management::view::discards::DiscardReason;
+use management::view::discards::{DeadLetterSource, DiscardCounters};
+use queue::effect::{Reason, Removals};
+use queue::settings::{Settings, Style};
+
+/// The live form of [`DiscardCounters`].
+#[derive(Debug, Default)]
+pub(crate) struct Discards {
+    discarded: [AtomicU64; DiscardReason::ALL.len()],
+    dead_lettered: [[AtomicU64; Reason::ALL.len()]; DeadLetterSource::ALL.len()],
+    confirmed: AtomicU64,
+}
+
+impl Discards {
+    pub(crate) fn add(&self, reason: DiscardReason, count: u64) {
+        add(&self.discarded[reason as usize], count);
+    }
+
+    /// Counts publishes of clients that a queue with these settings has refused.
+    pub(crate) fn add_refused(&self, settings: &Settings, count: u64) {
+        if !settings.dead_letters_refusals() {
+            self.add(DiscardReason::PublishRefused, count);
+        }
+    }
+
+    /// Counts an at-least-once dead letter that all its targets have confirmed.
+    pub(crate) fn add_confirmed(&self) {
+        add(&self.confirmed, 1);
+    }
+
+    /// Counts what the state machine of a queue with these settings has removed.
+    pub(crate) fn add_removals(&self, settings: &Settings, removals: &Removals) {
+        use DeadLetterSource as Source;
+        let (disabled, enabled) = match (settings.style, settings.at_least_once) {
+            (Style::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
+            (Style::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
+            (Style::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
+        };
+        for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
+            self.add(reason, removals.dropped[index]);
+            add(&self.dead_lettered[disabled as usize][index], removals.dropped[index]);
+            add(&self.dead_lettered[enabled as usize][index], removals.dead_lettered[index]);
+        }
+        self.add(DiscardReason::Purged, removals.purged);
+        self.add(DiscardReason::QueueDeleted, removals.deleted);
+    }
+
+    pub(crate) fn get(&self) -> DiscardCounters {
+        let load = |counter: &AtomicU64| counter.load(Relaxed);
+        DiscardCounters {
+            discarded: self.discarded.each_ref().map(load),
+            dead_lettered: self.dead_lettered.each_ref().map(|row| row.each_ref().map(load)),
+            confirmed: load(&self.confirmed),
+        }
+    }
+}
+
+fn add(counter: &AtomicU64, count: u64) {
+    if count > 0 {
+        counter.fetch_add(count, Relaxed);
+    }
+}

@@ -1,0 +1,129 @@
+//! The dead letters of one source queue for one target queue: order, window and backoff.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use model::id::Seq;
+use model::time::{Millis, Timestamp};
+
+use super::{BATCH, Letter};
+
+/// The delay after a failure doubles from the first of these values to the second.
+const BACKOFF_MIN: u64 = 50;
+const BACKOFF_MAX: u64 = 2_000;
+/// A target that settles nothing for this long no longer holds up the other targets.
+const STALL: Millis = Millis(1_000);
+
+#[derive(Debug)]
+struct InFlight {
+    /// Position in the order of sending.
+    position: u64,
+    letter: Letter,
+    bytes: u64,
+}
+
+/// Exists only while it has dead letters.
+#[derive(Debug)]
+pub(super) struct Lane {
+    /// Not sent yet, or to be sent again.
+    pub(super) backlog: VecDeque<Letter>,
+    in_flight: BTreeMap<Seq, InFlight>,
+    bytes: u64,
+    sent: u64,
+    /// By position. They rejoin the backlog once nothing is in flight, which preserves their order.
+    failed: BTreeMap<u64, Letter>,
+    /// Most messages in flight: 1 after a failure, and one more for each success.
+    window: usize,
+    window_bytes: u64,
+    backoff: u64,
+    pub(super) retry_at: Timestamp,
+    /// When the lane was created or last settled a message.
+    pub(super) progress_at: Timestamp,
+    /// It has failed or stalled, and has not worked off its backlog since.
+    catching_up: bool,
+}
+
+impl Lane {
+    pub(super) fn new(now: Timestamp, window_bytes: u64) -> Self {
+        Self {
+            backlog: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            bytes: 0,
+            sent: 0,
+            failed: BTreeMap::new(),
+            window: BATCH,
+            window_bytes,
+            backoff: 0,
+            retry_at: Timestamp(0),
+            progress_at: now,
+            catching_up: false,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.backlog.is_empty() && self.in_flight.is_empty() && self.failed.is_empty()
+    }
+
+    pub(super) fn can_send(&self, now: Timestamp) -> bool {
+        self.failed.is_empty()
+            && self.retry_at <= now
+            && self.in_flight.len() < self.window
+            && self.bytes < self.window_bytes
+    }
+
+    /// The first dead letter of the backlog, if it may be sent now.
+    pub(super) fn next(&self, now: Timestamp) -> Option<Letter> {
+        self.backlog.front().copied().filter(|_| self.can_send(now))
+    }
+
+    /// The dead letters whose bodies are worth reading: only one while the target keeps failing.
+    pub(super) fn upcoming(&self) -> impl Iterator<Item = &Letter> {
+        self.backlog.iter().take(self.window)
+    }
+
+    fn is_lagging(&self, now: Timestamp) -> bool {
+        self.catching_up || self.progress_at + STALL <= now
+    }
+
+    /// Whether routing should wait for this lane. Running ahead of a healthy target would only
+    /// read every body twice.
+    pub(super) fn is_congested(&self, now: Timestamp) -> bool {
+        let has_room = self.backlog.is_empty() && self.can_send(now);
+        !has_room && !self.is_lagging(now)
+    }
+
+    /// Its dead letters, except those in flight to a healthy target.
+    pub(super) fn undelivered(&self, now: Timestamp) -> impl Iterator<Item = &Letter> {
+        let doubtful = self.in_flight.values().filter(move |_| self.is_lagging(now));
+        self.backlog.iter().chain(self.failed.values()).chain(doubtful.map(|sent| &sent.letter))
+    }
+
+    pub(super) fn on_sent(&mut self, letter: Letter, bytes: u64) {
+        self.sent += 1;
+        self.bytes += bytes;
+        self.in_flight.insert(letter.seq, InFlight { position: self.sent, letter, bytes });
+    }
+
+    /// Ends an attempt. Returns `false` if the message is not in flight.
+    pub(super) fn on_answer(&mut self, now: Timestamp, seq: Seq, retry: bool) -> bool {
+        let Some(sent) = self.in_flight.remove(&seq) else { return false };
+        self.bytes -= sent.bytes;
+        if retry {
+            self.failed.insert(sent.position, sent.letter);
+            self.catching_up = true;
+        } else {
+            self.catching_up = self.is_lagging(now) && self.backlog.len() + self.failed.len() > 0;
+            self.progress_at = now;
+            self.backoff = 0;
+            self.window = BATCH.min(self.window + 1);
+        }
+        if self.in_flight.is_empty() && !self.failed.is_empty() {
+            while let Some((_, letter)) = self.failed.pop_last() {
+                self.backlog.push_front(letter);
+            }
+            self.window = 1;
+            self.backoff = (self.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            self.retry_at = now + Millis(self.backoff);
+        }
+        true
+    }
+}

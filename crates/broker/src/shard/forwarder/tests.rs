@@ -1,0 +1,214 @@
+use amq_protocol_types::FieldTable;
+use budget::Pool;
+use metadata::command::{Command as MetadataCommand, DeclareQueue};
+use model::id::NodeId;
+use model::message::Message;
+use queue::command::{Arrival as Enqueue, Command as QueueCommand};
+use queue::settings::{Overflow, Settings, Style};
+use wire::properties::Properties;
+
+use super::*;
+use crate::shard::bodies::Body;
+use crate::shard::profile::DeadLetterTarget;
+use crate::shard::slot::tests::{desk, profile};
+
+/// A forwarder whose targets are played by the test.
+struct Fixture {
+    desk: Desk,
+    profile: Profile,
+    queue: Queue,
+    bodies: Bodies,
+    forwarder: Forwarder,
+    last: Seq,
+    unanswered: Vec<Receipt>,
+}
+
+impl Fixture {
+    fn new(at_least_once: bool) -> Self {
+        let (desk, _) = desk();
+        let settings = Settings {
+            dead_letter: true,
+            at_least_once,
+            overflow: Overflow::RejectPublish,
+            ..Settings::new(Style::Quorum)
+        };
+        let dead_letter = Some(DeadLetterTarget { exchange: "".into(), routing_key: None });
+        Self {
+            queue: Queue::new(settings, desk.now),
+            desk,
+            profile: Profile { dead_letter, ..profile("") },
+            bodies: Bodies::default(),
+            forwarder: Forwarder::default(),
+            last: Seq(0),
+            unanswered: Vec::new(),
+        }
+    }
+
+    fn declare(&self, name: &str) -> QueueId {
+        let mut state = (*self.desk.router.state()).clone();
+        let declare = DeclareQueue {
+            vhost: "/".into(),
+            name: name.into(),
+            generated: false,
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: FieldTable::default(),
+            user: "guest".into(),
+            home: NodeId(0),
+            members: Vec::new(),
+            away: Vec::new(),
+        };
+        state.apply(MetadataCommand::DeclareQueue(declare)).unwrap();
+        let id = state.queue("/", name).unwrap().id;
+        self.desk.router.publish(state);
+        id
+    }
+
+    /// Adds dead letters that are routed to the queues `a` and `b`, as far as these exist.
+    fn expire(&mut self, count: u64, bytes: u32) {
+        let headers = b"\x02CCA\0\0\0\x06S\0\0\0\x01b";
+        let properties = Properties { headers: Some(headers), ..Properties::default() }.encode();
+        let message = Message::from_parts("", "a", &properties, &vec![0; bytes as usize]);
+        for _ in 0..count {
+            self.last = self.last.next();
+            let enqueue = Enqueue {
+                seq: self.last,
+                bytes,
+                properties_bytes: 0,
+                priority: None,
+                ttl: Some(Millis(0)),
+            };
+            self.queue.apply(self.desk.now, QueueCommand::Enqueue(enqueue), &mut Vec::new());
+            self.bodies.insert(self.last, Body { message: message.clone(), journalled: true });
+            self.forwarder.push(self.last, Reason::Expired);
+        }
+    }
+
+    /// Runs one turn, `millis` after the last one.
+    fn turn(&mut self, millis: u64) {
+        self.desk.now = self.desk.now + Millis(millis);
+        let source = Source { profile: &self.profile, queue: &self.queue, bodies: &self.bodies };
+        self.forwarder.pump(&mut self.desk, source);
+        let mut batches = VecDeque::new();
+        self.desk.inbox.take(&mut batches);
+        for command in batches.into_iter().flat_map(|batch| batch.commands) {
+            match command {
+                Command::DeadLettered { answer, .. } => {
+                    self.forwarder.on_answer(&self.desk, source, answer);
+                }
+                Command::Publish(Arrival { done: Done::DeadLetter(receipt), .. }) => {
+                    self.unanswered.push(*receipt);
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        for seq in self.forwarder.take_finished() {
+            self.queue.apply(self.desk.now, QueueCommand::Bury { seq }, &mut Vec::new());
+        }
+    }
+
+    /// Runs ten seconds in which only `target` answers. Returns what it was sent.
+    fn serve(&mut self, target: QueueId, accepted: Option<bool>) -> Vec<u64> {
+        let mut seen = Vec::new();
+        for _ in 0..100 {
+            self.turn(100);
+            for mut receipt in self.unanswered.extract_if(.., |sent| sent.answer.target == target) {
+                seen.push(receipt.answer.seq.0);
+                receipt.answer.accepted = accepted;
+            }
+        }
+        seen
+    }
+
+    fn discarded(&self, reason: DiscardReason) -> u64 {
+        self.desk.discards.get().discarded[reason as usize]
+    }
+}
+
+#[test]
+fn an_unavailable_target_is_probed_with_one_message_and_then_gets_all_in_order() {
+    for at_least_once in [false, true] {
+        let mut fixture = Fixture::new(at_least_once);
+        let a = fixture.declare("a");
+        fixture.expire(600, 1);
+        let probes = fixture.serve(a, None).split_off(BATCH);
+        assert!(probes.len() < 12 && probes.iter().all(|seq| *seq == 1), "{probes:?}");
+        assert_eq!(fixture.desk.memory.budget.dead_letters.used(), 0);
+        assert!(fixture.serve(a, Some(true)).into_iter().eq(1..=600));
+        assert_eq!((fixture.queue.dead(), fixture.forwarder.deadline()), (0, None));
+    }
+}
+
+#[test]
+fn a_refusing_target_causes_no_duplicates_in_the_others() {
+    for (at_least_once, pending) in [(false, 0), (true, 3)] {
+        let mut fixture = Fixture::new(at_least_once);
+        let (a, b) = (fixture.declare("a"), fixture.declare("b"));
+        fixture.expire(3, 1);
+        assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
+        fixture.serve(b, Some(false));
+        assert_eq!(fixture.queue.dead(), pending);
+        assert_eq!(fixture.discarded(DiscardReason::DeadLetterRefused), 3 - pending);
+        assert!(fixture.serve(b, Some(true)).into_iter().eq(1..=pending));
+        assert!(fixture.unanswered.is_empty());
+        assert_eq!(fixture.queue.dead(), 0);
+    }
+}
+
+#[test]
+fn a_silent_target_holds_bounded_memory_and_does_not_block_the_others() {
+    let mut fixture = Fixture::new(false);
+    fixture.desk.memory.budget.dead_letters = Pool::new(1_000_000);
+    let (a, b) = (fixture.declare("a"), fixture.declare("b"));
+    fixture.expire(20, 100_000);
+    assert!(fixture.serve(a, Some(true)).into_iter().eq(1..=20));
+    assert_eq!(fixture.unanswered.len(), 1);
+    assert!(fixture.serve(b, Some(true)).into_iter().eq(1..=20));
+    assert_eq!(fixture.queue.dead(), 0);
+}
+
+#[test]
+fn every_copy_waits_for_the_memory_budget() {
+    let mut fixture = Fixture::new(false);
+    fixture.desk.memory.budget.dead_letters = Pool::new(1_000);
+    fixture.declare("a");
+    fixture.declare("b");
+    fixture.expire(5, 1_000);
+    fixture.turn(0);
+    fixture.turn(5_000);
+    assert_eq!(fixture.unanswered.len(), 1);
+}
+
+#[test]
+fn unroutable_dead_letters_are_not_read_again_until_the_routes_change() {
+    let mut fixture = Fixture::new(true);
+    fixture.expire(3, 1);
+    fixture.turn(0);
+    let bodies = std::mem::take(&mut fixture.bodies);
+    fixture.turn(100_000);
+    assert_eq!(fixture.forwarder.wanted().count(), 0);
+    let a = fixture.declare("a");
+    fixture.turn(0);
+    assert_eq!(fixture.forwarder.wanted().count(), 3);
+    fixture.bodies = bodies;
+    assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
+}
+
+#[test]
+fn waiting_dead_letters_follow_a_changed_route() {
+    let mut fixture = Fixture::new(false);
+    let (a, c) = (fixture.declare("a"), fixture.declare("c"));
+    fixture.expire(3, 1);
+    fixture.serve(a, None);
+    fixture.profile.dead_letter.as_mut().unwrap().routing_key = Some("c".into());
+    assert_eq!(fixture.serve(c, Some(true)), [1, 2, 3]);
+    assert!(fixture.forwarder.is_idle());
+}
+
+#[test]
+fn only_large_fanout_loops_are_cut() {
+    assert!((0..=6).all(|visited| !route::is_runaway(visited, 6 - visited)));
+    assert!(!route::is_runaway(0, 5_000) && !route::is_runaway(1, 5_000));
+    assert!(route::is_runaway(2, 10));
+}

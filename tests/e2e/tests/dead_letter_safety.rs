@@ -1,0 +1,185 @@
+//! Dead letters under faults, and the counters of discarded messages.
+
+use std::collections::BTreeSet;
+
+use e2e::client::Client;
+use e2e::client::topology::DURABLE;
+use e2e::cluster::{Cluster, Setup};
+use e2e::codec::Table;
+use e2e::http::Api;
+use e2e::wait::{until, until_equal};
+use e2e::{pair, table};
+use serde_json::json;
+
+fn declare(client: &mut Client, queue: &str, arguments: &[&Table]) {
+    let arguments = Table(arguments.iter().flat_map(|part| part.0.clone()).collect());
+    client.queue(1, queue, DURABLE, &arguments).unwrap();
+}
+
+fn to(queue: &str) -> Table {
+    table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => queue }
+}
+
+fn at_least_once() -> Table {
+    table! {
+        "x-queue-type" => "quorum", "x-overflow" => "reject-publish",
+        "x-dead-letter-strategy" => "at-least-once",
+    }
+}
+
+/// Publishes one message, whose body is the name of its queue, and waits for the ack or nack.
+fn publish(cluster: &Cluster, node: usize, queue: &str) {
+    let mut client = cluster.channel(node);
+    client.confirm_select(1).unwrap();
+    client.put(1, queue, queue).unwrap();
+    client.confirms(1, 1).unwrap();
+}
+
+fn reject(client: &mut Client, queue: &str, requeue: bool) {
+    let message = client.get_soon_unsettled(1, queue);
+    client.reject(1, message.tag, requeue).unwrap();
+    client.sync(1).unwrap();
+}
+
+fn await_pending(cluster: &Cluster, node: usize, queue: &str, count: u64) {
+    until_equal(queue, &Some(count), || {
+        let queues = cluster.api(node).json("queues");
+        queues.as_array()?.iter().find(|row| row["name"] == queue)?["messages_dlx"].as_u64()
+    });
+}
+
+/// The sum over all nodes of the samples whose lines contain all of `parts`.
+fn metric(cluster: &mut Cluster, parts: &[&str]) -> u64 {
+    let mut sum = 0;
+    for node in cluster.reachable() {
+        let text =
+            Api::new(cluster.node(node).metrics).request("GET", "/metrics", None).unwrap().text();
+        for line in text.lines().filter(|line| parts.iter().all(|part| line.contains(part))) {
+            sum += line.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+        }
+    }
+    sum
+}
+
+#[test]
+fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
+    let mut cluster = Setup::new().start();
+    let made = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
+    assert_eq!(made.status, 201, "{}", made.text());
+    pair::await_in_sync(&cluster, 0);
+    declare(&mut cluster.channel(2), "dead", &[]);
+    let sources = [
+        ("classic", table! {}),
+        ("refusing", table! { "x-max-length" => 0, "x-overflow" => "reject-publish-dlx" }),
+        ("pair", table! { "x-journal" => "j" }),
+        ("quorum", table! { "x-queue-type" => "quorum" }),
+        ("at-least-once", at_least_once()),
+    ];
+    let mut client = cluster.channel(0);
+    for (name, arguments) in &sources {
+        declare(&mut client, name, &[arguments, &to("dead")]);
+    }
+    cluster.kill(2);
+    for purge in [true, false] {
+        for (name, _) in &sources {
+            publish(&cluster, 0, name);
+            if *name != "refusing" {
+                reject(&mut client, name, false);
+            }
+            await_pending(&cluster, 0, name, 1);
+            if purge {
+                client.purge(1, name).unwrap();
+                await_pending(&cluster, 0, name, 0);
+            }
+        }
+    }
+    until("the node warns", || {
+        cluster.node(0).log().contains("target queue 'dead' is unavailable")
+    });
+    drop(client);
+    cluster.node(0).stop();
+    cluster.run(0);
+    cluster.start(2);
+    cluster.await_depth(2, "dead", 5);
+    let arrived = cluster.channel(2).take_ready(1, "dead").unwrap();
+    let arrived: BTreeSet<String> = arrived.iter().map(e2e::content::Delivery::text).collect();
+    assert_eq!(arrived, sources.map(|(name, _)| name.to_owned()).into());
+}
+
+#[test]
+fn a_fanout_loop_ends() {
+    let mut cluster = Setup::new().size(1).start();
+    let mut client = cluster.channel(0);
+    let arguments = table! { "x-message-ttl" => 0, "x-dead-letter-exchange" => "amq.fanout" };
+    for name in (0..12).map(|number| format!("q{number}")) {
+        declare(&mut client, &name, &[&arguments]);
+        client.bind(1, &name, "amq.fanout", "", &table! {}).unwrap();
+    }
+    publish(&cluster, 0, "q0");
+    until_equal("the copies are dropped", &11, || metric(&mut cluster, &["dead_letter_cycle"]));
+}
+
+#[test]
+fn discarded_messages_are_counted_once_per_cluster() {
+    let mut cluster = Setup::new().start();
+    let mut client = cluster.channel(0);
+    let expiring = table! { "x-message-ttl" => 0 };
+    for (total, kind) in [(1, "classic"), (2, "quorum")] {
+        let name = |reason: &str| format!("{kind}-{reason}");
+        let cases: [(&str, &[&Table]); 11] = [
+            ("expired", &[&expiring]),
+            ("maxlen", &[&table! { "x-max-length" => 0 }]),
+            ("rejected", &[]),
+            ("delivery_limit", &[&table! { "x-delivery-limit" => 0 }]),
+            ("purged", &[]),
+            ("queue_deleted", &[]),
+            ("unroutable", &[]),
+            (
+                "publish_refused",
+                &[&table! { "x-max-length" => 0, "x-overflow" => "reject-publish" }],
+            ),
+            ("dead_letter_refused", &[&expiring, &to(&name("publish_refused"))]),
+            ("dead_letter_unroutable", &[&expiring, &to("missing")]),
+            ("dead_letter_cycle", &[&expiring, &to(&name("dead_letter_cycle"))]),
+        ];
+        for (reason, arguments) in cases {
+            let queue = name(reason);
+            if reason != "unroutable" {
+                declare(
+                    &mut client,
+                    &queue,
+                    &[arguments, &[&table! { "x-queue-type" => kind }]].concat(),
+                );
+            }
+            publish(&cluster, 0, &queue);
+            match reason {
+                "rejected" => reject(&mut client, &queue, false),
+                "delivery_limit" => reject(&mut client, &queue, true),
+                "purged" => assert_eq!(client.purge(1, &queue).unwrap(), 1),
+                "queue_deleted" => assert_eq!(client.delete_queue(1, &queue).unwrap(), 1),
+                _ => {}
+            }
+        }
+        for (reason, _) in cases {
+            let sample = format!("leveret_messages_discarded_total{{reason=\"{reason}\"");
+            until_equal(&name(reason), &total, || metric(&mut cluster, &[&sample]));
+        }
+        for (strategy, count) in [("disabled", 1), ("at_most_once", 3)] {
+            until_equal(strategy, &count, || {
+                metric(&mut cluster, &["lettered_expired", kind, strategy])
+            });
+        }
+    }
+    publish(&cluster, 0, "amq.rabbitmq.reply-to.nobody");
+    assert_eq!(metric(&mut cluster, &["discarded_total{", "direct_reply"]), 1);
+    declare(&mut client, "safe", &[&at_least_once(), &expiring, &to("classic-purged")]);
+    publish(&cluster, 0, "safe");
+    until_equal("it is confirmed", &1, || metric(&mut cluster, &["lettered_confirmed_total{"]));
+
+    drop(client);
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.await_served(0, "quorum-rejected");
+    let replayed = metric(&mut cluster, &["discarded_total{", "rejected"]);
+    assert_eq!(replayed, 0, "neither followers nor a replay of the log count");
+}
