@@ -140,8 +140,8 @@ struct Group {
 /// Who is the single active consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Single {
-    /// The priority decides before the order of subscription, and a better newcomer takes over.
-    pub(crate) by_priority: bool,
+    /// Whether a new consumer of higher priority takes over from the active one.
+    pub(crate) preempts: bool,
 }
 
 /// All consumers of a queue.
@@ -372,12 +372,11 @@ impl Consumers {
         let eligible = |slot: Slot| self.is_eligible(slot);
         let rank = |slot: Slot| {
             let consumer = self.at(slot);
-            let priority = if single.by_priority { consumer.terms.priority } else { 0 };
-            (std::cmp::Reverse(priority), consumer.joined)
+            (std::cmp::Reverse(consumer.terms.priority), consumer.joined)
         };
         let incumbent = self.active.filter(|slot| eligible(*slot));
         let best = match incumbent {
-            Some(slot) if !single.by_priority => Some(slot),
+            Some(slot) if !single.preempts => Some(slot),
             _ => self.slots().filter(|slot| eligible(*slot)).min_by_key(|slot| rank(*slot)),
         };
         let (next, draining) = match (incumbent, best) {

@@ -711,7 +711,7 @@ impl Queue {
     fn single(settings: &Settings) -> Option<Single> {
         settings
             .single_active_consumer
-            .then_some(Single { by_priority: settings.style == Style::Quorum })
+            .then_some(Single { preempts: settings.style == Style::Quorum })
     }
 }
 

@@ -112,7 +112,7 @@ pub enum Overflow {
 /// | delayed retry | no | yes |
 /// | unsettled messages keep the queue from expiring | no | yes |
 /// | length limit after a return | applies before redelivery | applies to what is left after it |
-/// | single active consumer | the one that came first | highest priority, then first; a better newcomer takes over when the active one holds nothing more |
+/// | single active consumer | highest priority, then first; stays active until it ends | highest priority, then first; a better newcomer takes over when the active one holds nothing more |
 /// | a changed delivery count | `Effect::Noted` | is in the snapshot |
 /// | at-least-once dead-lettering | no | optional |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

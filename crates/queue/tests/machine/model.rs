@@ -337,10 +337,7 @@ impl Model {
             .iter()
             .filter(|consumer| !consumer.cancelled && consumer.overdue.is_empty())
             .collect();
-        let rank = |consumer: &&Consumer| {
-            let priority = if quorum { -i64::from(consumer.terms.priority) } else { 0 };
-            (priority, consumer.joined)
-        };
+        let rank = |consumer: &&Consumer| (-i64::from(consumer.terms.priority), consumer.joined);
         let best = able.iter().copied().min_by_key(rank);
         let incumbent =
             able.iter().copied().find(|consumer| Some(consumer.terms.consumer) == self.active);

@@ -1,12 +1,12 @@
 //! Order and counters of messages that are requeued when their holders go away.
 
 use model::id::{ConsumerId, Seq};
-use queue::command::Outcome;
+use queue::command::{Outcome, Subscription};
 use queue::effect::Effect;
 use queue::queue::Queue;
 use queue::settings::Settings;
 
-use crate::rig::{Rig, classic, detach, quorum};
+use crate::rig::{Rig, classic, detach, quorum, terms};
 
 fn delivered(effects: &[Effect]) -> Vec<u64> {
     let seq = |effect: &Effect| match effect {
@@ -89,4 +89,16 @@ fn every_requeue_raises_the_acquired_count_and_snapshots_keep_it() {
     rig.queue = Queue::decode(&snapshot).unwrap();
     rig.get();
     assert_eq!(rig.queue.acquired_count(None, Seq(1)), 3);
+}
+
+#[test]
+fn the_waiting_consumer_with_the_highest_priority_becomes_active() {
+    for settings in [classic(), quorum()] {
+        let mut rig = Rig::new(Settings { single_active_consumer: true, ..settings });
+        for (consumer, priority) in [(1, 9), (2, 1), (3, 5), (4, 5)] {
+            rig.consume(Subscription { priority, ..terms(consumer) });
+        }
+        rig.gone(1);
+        assert_eq!(rig.queue.active(), Some(ConsumerId(3)));
+    }
 }
