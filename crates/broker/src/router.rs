@@ -60,27 +60,31 @@ impl Router {
         }
     }
 
-    /// The queues that a dead message goes to, with their names. None if its exchange is gone.
+    /// The queues that a dead message goes to, with their names, and the routing steps used. No
+    /// queues if its exchange is gone or routing is too expensive.
     pub(crate) fn dead_letter_targets(
         &self,
         vhost: &str,
         exchange: &str,
         dead: &DeadLetter,
-    ) -> Vec<(QueueId, Name)> {
+    ) -> (Vec<(QueueId, Name)>, usize) {
         let state = self.state.load();
-        let Some(routes) = state.routes().vhost(vhost) else { return Vec::new() };
-        let Some(exchange) = routes.exchange(exchange) else { return Vec::new() };
+        let Some(routes) = state.routes().vhost(vhost) else { return (Vec::new(), 0) };
+        let Some(exchange) = routes.exchange(exchange) else { return (Vec::new(), 0) };
         let properties = Properties::scan(dead.message.properties()).unwrap_or_default();
         let keys: Vec<&str> = dead.routing_keys.iter().map(String::as_str).collect();
         let mut set = RouteSet::new();
-        routes.route_keys(exchange, &keys, &MessageContent::new(&properties), &mut set);
-        set.targets()
+        let routed =
+            routes.route_keys(exchange, &keys, &MessageContent::new(&properties), &mut set);
+        let targets = set
+            .targets()
             .iter()
             .filter_map(|target| {
                 let queue = state.queue_by_id(target.id)?;
                 Some((target.id, Arc::clone(&queue.name)))
             })
-            .collect()
+            .collect();
+        (targets, routed.steps)
     }
 }
 

@@ -39,6 +39,8 @@ use crate::shard::profile::Profile;
 
 /// Most messages handled by one pump, in flight to one target, or finished and not yet taken.
 const BATCH: usize = 512;
+/// Routing steps that count as one more message of a pump, so that it cannot stall the shard.
+const ROUTING_STEPS_PER_MESSAGE: usize = 1000;
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
 const LANE_SHARE: u64 = 16;
 /// Milliseconds between checks for stalled lanes and changed routes while dead letters are pending.
@@ -319,7 +321,7 @@ impl Forwarder {
         letter: Letter,
         pass: &'p mut Pass,
     ) -> Result<Option<&'p Routed>, Blocked> {
-        if pass.steps == BATCH {
+        if pass.steps >= BATCH {
             self.deadline = Some(desk.now + Millis(1));
             return Err(Blocked::Later);
         }
@@ -331,7 +333,9 @@ impl Forwarder {
         drop(desk.reserve(Purpose::DeadLetters, source.profile.id, 0).ok_or(Blocked::Later)?);
         if pass.routed.as_ref().is_none_or(|routed| routed.seq != letter.seq) {
             let body = source.bodies.get(letter.seq).ok_or(Blocked::Body)?;
-            pass.routed = Some(Routed::new(desk, source.profile, to, letter, &body.message));
+            let routed = Routed::new(desk, source.profile, to, letter, &body.message);
+            pass.steps += routed.routing_steps / ROUTING_STEPS_PER_MESSAGE;
+            pass.routed = Some(routed);
         }
         pass.steps += 1;
         Ok(pass.routed.as_ref())

@@ -23,6 +23,7 @@ const LOOP_COPIES_MAX: usize = 1_000;
 #[derive(Debug)]
 pub(super) struct Routed {
     pub(super) seq: Seq,
+    pub(super) routing_steps: usize,
     pub(super) content: Content,
     pub(super) facts: Facts,
     pub(super) targets: Vec<QueueId>,
@@ -44,7 +45,8 @@ impl Routed {
         let routing_key = to.routing_key.as_deref();
         let death = Death { queue: &profile.name, reason, time: desk.now.0 / 1000, routing_key };
         let dead = death::dead_letter(message, &to.exchange, death);
-        let matched = desk.router.dead_letter_targets(&profile.vhost, &to.exchange, &dead);
+        let (matched, routing_steps) =
+            desk.router.dead_letter_targets(&profile.vhost, &to.exchange, &dead);
         let acyclic = matched.iter().filter(|(_, name)| !death::is_cycle(&dead.message, name));
         let mut targets: Vec<QueueId> = acyclic.map(|(id, _)| *id).collect();
         let visited = matched.len() - targets.len();
@@ -57,6 +59,7 @@ impl Routed {
         }
         Self {
             seq,
+            routing_steps,
             facts: Router::facts(&dead.message),
             content: Content::for_targets(dead.message, targets.len()),
             no_target: if visited > 0 {
