@@ -83,6 +83,8 @@ pub(crate) struct Shard {
     read: bool,
     totals: Arc<Totals>,
     visitors: Visitors,
+    /// The highest id of a classic queue that this shard has hosted. Ids ascend with declaration.
+    newest_queue: QueueId,
     /// It has the queues of a journal that may move: what it does not know it does not answer for.
     of_journal: bool,
     /// Looks that wait for the end of the turn.
@@ -93,6 +95,7 @@ pub(crate) struct Shard {
 impl Shard {
     /// A shard with the queues that were restored.
     pub(crate) fn new(desk: Desk, totals: Arc<Totals>, restored: Vec<Slot>) -> Self {
+        let newest_queue = restored.iter().map(|slot| slot.profile.id).max().unwrap_or(QueueId(0));
         let touched = restored.iter().map(|slot| slot.profile.id).collect();
         let slots = restored.into_iter().map(|slot| (slot.profile.id, Box::new(slot))).collect();
         Self {
@@ -109,6 +112,7 @@ impl Shard {
             read: false,
             totals,
             visitors: Visitors::default(),
+            newest_queue,
             of_journal: false,
             surveys: Vec::new(),
             stopping: None,
@@ -402,6 +406,7 @@ impl Shard {
                 let id = profile.id;
                 let slot = Box::new(Slot::new(*profile, self.desk.now));
                 self.slots.insert(id, slot);
+                self.newest_queue = self.newest_queue.max(id);
                 self.with(id, |_, _| ());
             }
             Command::Keep(profile) => {
@@ -426,6 +431,7 @@ impl Shard {
                         self.follow_up(queue, |_, _| ());
                     }
                     self.touched.retain(|touched| *touched != queue);
+                    self.visitors.remove_queue(queue);
                 }
                 command::answer(answer, deleted.unwrap_or(Deleted::NoQueue));
             }

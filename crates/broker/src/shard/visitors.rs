@@ -5,7 +5,7 @@
 //! node's connections held comes back, there publishes are refused and consumers cancelled. On one
 //! link a batch may be overtaken by a later one, which is then asked for again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use amqp::request::{CreditRequest, Event};
@@ -26,12 +26,13 @@ use crate::shard::Shard;
 use crate::shard::command::{Arrival, Command, Consume, Content, Done, Got};
 use crate::shard::confirms::Owed;
 
-/// Connections of other nodes that have, or had, something of a queue.
+/// State kept for each remote node that uses a local queue.
 #[derive(Debug, Default)]
 pub(crate) struct Visitors {
-    of: BTreeMap<(NodeId, QueueId), BTreeSet<ConnectionId>>,
+    /// The [`ConnectionId::node`] of its connections, once one has consumed or fetched.
+    of: BTreeMap<(QueueId, NodeId), u16>,
     /// The last number of a node that was performed, since it was connected.
-    last: BTreeMap<(NodeId, QueueId), u64>,
+    last: BTreeMap<(QueueId, NodeId), u64>,
 }
 
 impl Visitors {
@@ -44,7 +45,7 @@ impl Visitors {
         first: u64,
         anew: bool,
     ) -> Result<u64, u64> {
-        let last = self.last.entry((sender.node, queue)).or_insert(first - 1);
+        let last = self.last.entry((queue, sender.node)).or_insert(first - 1);
         if anew {
             *last = first - 1;
         }
@@ -53,11 +54,18 @@ impl Visitors {
     }
 
     fn performed(&mut self, sender: Sender, queue: QueueId, number: u64) {
-        self.last.insert((sender.node, queue), number);
+        self.last.insert((queue, sender.node), number);
     }
 
     fn enter(&mut self, node: NodeId, queue: QueueId, connection: ConnectionId) {
-        self.of.entry((node, queue)).or_default().insert(connection);
+        self.of.insert((queue, node), connection.node());
+    }
+
+    /// Drops the state of a deleted queue.
+    pub(super) fn remove_queue(&mut self, queue: QueueId) {
+        let all = (queue, NodeId(0))..=(queue, NodeId(u64::MAX));
+        self.of.extract_if(all.clone(), |_, _| true).for_each(drop);
+        self.last.extract_if(all, |_, _| true).for_each(drop);
     }
 }
 
@@ -139,12 +147,19 @@ impl Shard {
             Ok(batches) => batches,
             Err(error) => return tracing::error!(%queue, %error, "orders of another node"),
         };
+        // The sender can apply a declaration before this node does. Treating the queue as deleted
+        // would confirm and drop its messages, so the commands stay unanswered and are sent again.
+        let is_undeclared = queue > self.newest_queue && !self.slots.contains_key(&queue);
         for mut batch in batches {
             let way = Way { fabric: Arc::clone(&self.desk.fabric), queue, to: batch.sender };
             let mut visit = Visit { way, upto: 0, items: Vec::new() };
             let mut needs_disk = false;
             let anew = batch.begins_anew();
-            let mut repeats = match self.visitors.judge(batch.sender, queue, batch.first, anew) {
+            let sequence = self.visitors.judge(batch.sender, queue, batch.first, anew);
+            if is_undeclared {
+                continue;
+            }
+            let mut repeats = match sequence {
                 Ok(repeats) => repeats,
                 Err(expected) => {
                     visit.way.tell(0, expected, Vec::new());
@@ -183,6 +198,9 @@ impl Shard {
             if visit.upto > 0 {
                 self.owed.push((Owed { visit: Some(visit), ..Owed::default() }, needs_disk));
             }
+        }
+        if !is_undeclared && !self.slots.contains_key(&queue) {
+            self.visitors.remove_queue(queue);
         }
     }
 
@@ -306,22 +324,26 @@ impl Shard {
 
     /// What a node's connections have of a queue comes back.
     fn leave(&mut self, node: NodeId, queue: QueueId) {
-        if let Some(gone) = self.visitors.of.remove(&(node, queue)) {
+        if let Some(gone) = self.visitors.of.remove(&(queue, node)) {
             self.with(queue, |slot, desk| {
-                slot.connections_gone(desk, |id| gone.contains(&id), false);
+                slot.connections_gone(desk, |id| id.node() == gone, false);
             });
         }
     }
 
     /// A node is lost, and with it all of its connections.
     pub(super) fn visitors_lost(&mut self, node: NodeId) {
-        let all = (node, QueueId(0))..=(node, QueueId(u64::MAX));
-        let queues: Vec<QueueId> =
-            self.visitors.of.range(all).map(|((_, queue), _)| *queue).collect();
+        let queues: Vec<QueueId> = self
+            .visitors
+            .of
+            .keys()
+            .filter(|(_, of)| *of == node)
+            .map(|(queue, _)| *queue)
+            .collect();
         for queue in queues {
             self.leave(node, queue);
         }
-        self.visitors.last.retain(|(of, _), _| *of != node);
+        self.visitors.last.retain(|(_, of), _| *of != node);
     }
 }
 
@@ -354,7 +376,46 @@ mod tests {
     use super::*;
     use crate::replicated::client::Leader;
     use crate::replicated::fabric::Berth;
+    use crate::shard::command::OnlyIf;
     use crate::shard::confirms::Confirms;
+    use crate::shard::slot::tests::{desk, profile};
+
+    fn send(shard: &mut Shard, first: u64, orders: &[Order]) {
+        let mut batch = bytes::BytesMut::new();
+        order::write_batch(&mut batch, Sender { node: NodeId(2), boot: 1 }, first, orders.iter());
+        shard.visit(profile("").id, batch.freeze());
+    }
+
+    #[tokio::test]
+    async fn closed_connections_and_deleted_queues_leave_no_state() {
+        let mut shard = Shard::new(desk().0, Arc::default(), Vec::new());
+        shard.command(Command::Create(Box::new(profile(""))));
+        for number in 1..=100 {
+            let connection = ConnectionId::new(2, 1, number);
+            send(&mut shard, number, &[Order::Get { connection, no_ack: true, max_bytes: 1 }]);
+        }
+        assert_eq!((shard.visitors.of.len(), shard.visitors.last.len()), (1, 1));
+        let (answer, _deleted) = oneshot::channel();
+        shard.command(Command::Delete { queue: profile("").id, only: OnlyIf::default(), answer });
+        assert!(shard.visitors.of.is_empty() && shard.visitors.last.is_empty());
+        send(&mut shard, 101, &[Order::Touch]);
+        assert!(shard.visitors.last.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_publish_that_overtakes_the_declaration_is_confirmed_only_once_stored() {
+        let publish = || {
+            let message = model::message::Message::from_parts("", "q", &[0, 0], b"x");
+            Order::Publish(Published { persistent: true, priority: None, ttl: None, message })
+        };
+        let mut shard = Shard::new(desk().0, Arc::default(), Vec::new());
+        send(&mut shard, 1, &[Order::Hello, publish()]);
+        shard.command(Command::Create(Box::new(profile(""))));
+        send(&mut shard, 3, &[publish()]);
+        assert!(shard.owed.is_empty());
+        send(&mut shard, 1, &[Order::Hello, publish(), publish()]);
+        assert_eq!((shard.owed.len(), shard.slots[&profile("").id].ready()), (1, 2));
+    }
 
     /// Hears up to which order another node is told that all is done.
     #[derive(Debug, Default)]

@@ -355,7 +355,7 @@ impl Node {
     /// A number that nobody of this start has had, of this node alone.
     pub(super) fn name(&self) -> u64 {
         let number = self.last_name.fetch_add(1, Ordering::Relaxed) + 1;
-        (self.me.node.0 << 40) | (self.me.boot << 24) | number
+        model::id::unique(u16::try_from(self.me.node.0).unwrap(), self.me.boot, number)
     }
 
     pub(super) fn consumer(&self) -> ConsumerId {
