@@ -16,6 +16,20 @@ mod tests;
 /// A socket, plain or with TLS.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
+/// Makes room for a read while `missing` bytes of the current frame have not arrived.
+fn make_room(input: &mut BytesMut, missing: usize) {
+    if input.capacity() - input.len() < missing.max(READ_MIN) {
+        input.reserve(missing.max(READ));
+    }
+    // `reserve` reuses the buffer of an earlier large frame. Frames are slices of the buffer, and a
+    // small one that stays in a Raft log would keep all of it alive.
+    let needed = input.len() + missing.max(READ);
+    if input.capacity() > 8 * needed {
+        let large = std::mem::replace(input, BytesMut::with_capacity(needed));
+        input.extend_from_slice(&large);
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Payloads up to that are copied next to their headers: the copy costs less than one more slice.
@@ -184,10 +198,7 @@ impl Connection {
             // Told to the one who cuts.
             Ok(Front::Whole(_)) | Err(_) => 0,
         };
-        let room = self.input.capacity() - self.input.len();
-        if room < missing.max(READ_MIN) {
-            self.input.reserve(missing.max(READ));
-        }
+        make_room(&mut self.input, missing);
         let reading = pin!(self.stream.read_buf(&mut self.input));
         match reading.poll(context)? {
             Poll::Pending => Poll::Pending,

@@ -35,6 +35,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+mod cache;
 pub(crate) mod storage;
 
 /// What the logs of a node share.
@@ -562,19 +563,9 @@ impl GroupLog {
 
     /// Entries up to this one were applied: those that are durable too need not stay in memory.
     /// Tells whether it is time for a checkpoint.
-    pub(crate) fn applied(&self, index: u64) -> bool {
-        let durable = self.disk.watermark.durable();
-        let slack = self.disk.tail.slack();
+    pub(crate) fn applied(self: &Arc<Self>, index: u64) -> bool {
+        self.evict(index);
         let mut state = self.state.lock();
-        while state.held_from <= index && state.held_bytes > slack {
-            let Some(at) = state.held_from.checked_sub(state.first) else { break };
-            let at = usize::try_from(at).expect("slots are in memory");
-            if state.slots.get(at).is_none_or(|slot| slot.lsn > durable) {
-                break;
-            }
-            state.let_go(at, &self.disk.tail);
-            state.held_from += 1;
-        }
         let limits = &self.disk.limits;
         let is_due = index.saturating_sub(state.asked) >= limits.checkpoint_entries
             // A large state is not written more often than as much again has come in.

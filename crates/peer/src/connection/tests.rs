@@ -94,3 +94,12 @@ async fn nothing_is_read_while_a_frame_is_held() {
     drop(far);
     assert!(poll_fn(|context| connection.poll(context)).await.is_err());
 }
+
+#[test]
+fn small_frames_do_not_reuse_the_buffer_of_a_large_frame() {
+    let mut input = BytesMut::zeroed(16 << 20);
+    drop(input.split_to((16 << 20) - 2));
+    make_room(&mut input, 10);
+    assert_eq!(input.len(), 2);
+    assert!(input.capacity() < 1 << 20);
+}

@@ -239,3 +239,32 @@ async fn a_gap_is_damage() {
     recovered.check();
     assert_eq!(recovered.damage(), Some("entry 5 is missing before 6"));
 }
+
+#[tokio::test]
+async fn a_large_entry_applied_before_it_is_durable_is_evicted_afterwards() {
+    let log = MemoryLog::new();
+    let tail = Arc::new(Tail::new(0));
+    let disk = Disk {
+        log: Arc::clone(&log) as _,
+        watermark: log.watermark(),
+        tail: Arc::clone(&tail),
+        limits: LIMITS,
+    };
+    let seat =
+        Arc::new(Seat::new(NodeId(1), Recorder::new(), 0, Ballot::new(GROUP, Arc::default())));
+    let recovered = log.recovered(GROUP.stream());
+    let mut store =
+        Store(Arc::new(GroupLog::new(GROUP.stream(), Class::Bulk, disk, seat, recovered)));
+    log.hold(true);
+    let payload = Payload::Normal(Data(Bytes::from(vec![0; 1 << 20])));
+    store.append([Entry { log_id: log_id(1, 0), payload }], Flushed::noop()).await.unwrap();
+    store.0.applied(0);
+    assert!(tail.held() > 0);
+    log.hold(false);
+    let evicted = async {
+        while tail.held() > 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(20), evicted).await.unwrap();
+}
