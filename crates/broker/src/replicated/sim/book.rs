@@ -59,7 +59,8 @@ struct Ledger {
     foreign: BTreeSet<Seq>,
     /// The last message of each publisher: stored, and delivered for the first time.
     last_stored: BTreeMap<u64, u64>,
-    last_delivered: BTreeMap<u64, u64>,
+    /// Per consumer: one that waits for credit receives its messages later than the others.
+    last_delivered: BTreeMap<(ConsumerId, u64), u64>,
     assigned: BTreeSet<(ConsumerId, Seq)>,
     /// How often each message was handed out, and when last.
     handed: BTreeMap<Seq, (u32, Timestamp)>,
@@ -358,13 +359,13 @@ impl Book {
             }
             Output::Effect(Effect::Deliver { consumer, seq, redelivered, .. }) => {
                 ledger.assigned.insert((consumer, seq));
-                Self::delivers(ledger, seq, redelivered, delay)?;
+                Self::delivers(ledger, seq, (!redelivered).then_some(consumer), delay)?;
                 let name = ledger.by_seq.get(&seq).copied();
                 self.hands(consumer.0, name);
             }
             Output::Got(got) if !ledger.gone.contains(&got.seq) => {
                 // The answer may be one that was given before.
-                Self::delivers(ledger, got.seq, true, 0)?;
+                Self::delivers(ledger, got.seq, None, 0)?;
                 let name = ledger.by_seq.get(&got.seq).copied();
                 self.hands(got.connection.0, name);
             }
@@ -426,7 +427,7 @@ impl Book {
     fn delivers(
         ledger: &mut Ledger,
         seq: Seq,
-        redelivered: bool,
+        first_to: Option<ConsumerId>,
         delay: u64,
     ) -> Result<(), String> {
         let now = ledger.stamp;
@@ -441,8 +442,10 @@ impl Book {
         let Some(name) = ledger.by_seq.get(&seq).copied() else {
             return Err(format!("{seq} is delivered and was never stored"));
         };
-        if !redelivered && !ledger.foreign.contains(&seq) {
-            let last = ledger.last_delivered.insert(name.0, name.1);
+        if let Some(consumer) = first_to
+            && !ledger.foreign.contains(&seq)
+        {
+            let last = ledger.last_delivered.insert((consumer, name.0), name.1);
             if last.is_some_and(|last| last >= name.1) {
                 return Err(format!("{name:?} is delivered after {last:?} of its publisher"));
             }
