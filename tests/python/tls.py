@@ -1,8 +1,10 @@
 """TLS steps with pika: tls.py PORT STEP, run in a folder with ca.pem, client.pem and client.key."""
 
+import base64
 import socket
 import ssl
 import sys
+from http.client import HTTPConnection
 
 import pika
 from pika.credentials import ExternalCredentials, PlainCredentials
@@ -64,6 +66,12 @@ elif STEP == "plaintext-on-the-tls-port":
         pass
     assert not answer.startswith(b"AMQP"), answer
     round_trip(connect(PlainCredentials("guest", "guest")))
+elif STEP.startswith("list-connections="):
+    with connect(ExternalCredentials(), certificate=True):
+        api = HTTPConnection(STEP.partition("=")[2])
+        login = "Basic " + base64.b64encode(b"guest:guest").decode()
+        api.request("GET", "/api/connections/username/somebody", headers={"Authorization": login})
+        print(api.getresponse().read().decode())
 elif STEP == "serial":
     print(ssl.get_server_certificate(("127.0.0.1", PORT)))
 else:

@@ -1,7 +1,7 @@
 //! What the server needs of the broker, for one connection.
 
 use crate::outbox::Written;
-use crate::request::{CreditRequest, Delivery, Error, Publish, Reply, Request};
+use crate::request::{ChannelId, CreditRequest, Delivery, Error, Publish, Reply, Request};
 use crate::session::Failure;
 use std::future::Future;
 
@@ -36,6 +36,17 @@ pub trait Broker: Send {
     /// A message is on its way to a consumer, which its session has not seen yet. What that leads to may
     /// be gathered until [`Broker::end_of_batch`].
     fn delivering(&mut self, _: &Delivery) {}
+
+    /// For statistics: the session has sent a message to a consumer.
+    fn delivered(&mut self, _: &Delivery, _no_ack: bool) {}
+
+    /// For statistics: a publish is being confirmed to the client.
+    fn confirmed(&mut self) {}
+
+    /// For statistics: how many messages of an open channel were dropped as unroutable.
+    fn dropped(&self, _: ChannelId) -> u64 {
+        0
+    }
 
     /// Deliveries have been given to the operating system, so their queue may send more.
     fn written(&mut self, written: Written);

@@ -1,4 +1,4 @@
-//! The subject of an X.509 certificate, from its DER.
+//! The subject, issuer and validity of an X.509 certificate, from its DER.
 //!
 //! ```text
 //!  Certificate  SEQUENCE { TBSCertificate, … }
@@ -8,6 +8,8 @@
 //!
 //! The certificate has been verified before, so this only has to find its way; whatever it does
 //! not expect makes it give up.
+
+use chrono::{DateTime, NaiveDateTime, Utc};
 
 /// Who a certificate is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,19 +24,53 @@ const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const OID: u8 = 0x06;
 const VERSION: u8 = 0xa0;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 
 /// The subject; `None` if the bytes are not a certificate as expected.
 pub(crate) fn subject(certificate: &[u8]) -> Option<Subject> {
+    parse_name(field(certificate, 4)?)
+}
+
+/// The distinguished name of the issuer.
+pub(crate) fn issuer(certificate: &[u8]) -> Option<String> {
+    Some(parse_name(field(certificate, 2)?)?.distinguished_name)
+}
+
+/// `notBefore` and `notAfter` of a DER certificate; `None` if it is malformed.
+pub fn validity(certificate: &[u8]) -> Option<(DateTime<Utc>, DateTime<Utc>)> {
+    let (not_before, rest) = time(field(certificate, 3)?)?;
+    Some((not_before, time(rest)?.0))
+}
+
+/// A time as in RFC 5280, section 4.1.2.5, and the bytes that follow it.
+fn time(der: &[u8]) -> Option<(DateTime<Utc>, &[u8])> {
+    let (tag, content, rest) = next(der)?;
+    let century = match (tag, content.first()?) {
+        (UTC_TIME, b'0'..=b'4') => "20",
+        (UTC_TIME, _) => "19",
+        (GENERALIZED_TIME, _) => "",
+        _ => return None,
+    };
+    let text = format!("{century}{}", str::from_utf8(content).ok()?);
+    Some((NaiveDateTime::parse_from_str(&text, "%Y%m%d%H%M%SZ").ok()?.and_utc(), rest))
+}
+
+/// The content of a sequence in the `TBSCertificate`. The serial number has index 0.
+fn field(certificate: &[u8], index: usize) -> Option<&[u8]> {
     let (certificate, _) = take(certificate, SEQUENCE)?;
     let (mut rest, _) = take(certificate, SEQUENCE)?;
     if let Some((_, after)) = take(rest, VERSION) {
         rest = after;
     }
-    for _ in ["serial", "algorithm", "issuer", "validity"] {
+    for _ in 0..index {
         (_, _, rest) = next(rest)?;
     }
-    let (mut names, _) = take(rest, SEQUENCE)?;
+    Some(take(rest, SEQUENCE)?.0)
+}
+
+fn parse_name(mut names: &[u8]) -> Option<Subject> {
     let mut parts = Vec::new();
     let mut common_name = None;
     while !names.is_empty() {
@@ -183,7 +219,8 @@ mod tests {
         tbs.extend(der(2, &[1; 20]));
         tbs.extend(der(SEQUENCE, &[]));
         tbs.extend(name(&[(&[0x55, 4, 3], "issuer")]));
-        tbs.extend(der(SEQUENCE, &[0; 30]));
+        let times = [der(UTC_TIME, b"500101000000Z"), der(GENERALIZED_TIME, b"20500228123456Z")];
+        tbs.extend(der(SEQUENCE, &times.concat()));
         tbs.extend(subject);
         tbs.extend(der(SEQUENCE, &[0; 200]));
         der(SEQUENCE, &der(SEQUENCE, &tbs))
@@ -197,6 +234,14 @@ mod tests {
             assert_eq!(subject.common_name.as_deref(), Some("bob"));
             assert_eq!(subject.distinguished_name, "CN=bob,O=A\\, B,C=DE");
         }
+    }
+
+    #[test]
+    fn issuer_and_both_time_formats_are_read() {
+        let certificate = certificate(&name(&[]), true);
+        assert_eq!(issuer(&certificate).unwrap(), "CN=issuer");
+        let validity = format!("{:?}", validity(&certificate).unwrap());
+        assert_eq!(validity, "(1950-01-01T00:00:00Z, 2050-02-28T12:34:56Z)");
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub struct ChannelCounts {
     pub confirmed: u64,
     /// Of these, returned since no queue took them.
     pub returned: u64,
+    /// Of these, dropped as unroutable. Only the broker knows; the server fills it in.
+    pub dropped: u64,
     /// Messages that its consumers have got and had to settle.
     pub delivered: u64,
     /// The same for consumers that do not settle.

@@ -4,7 +4,7 @@
 //! broker in the words of [`request`].
 
 pub mod broker;
-mod certificate;
+pub mod certificate;
 mod channel;
 pub mod config;
 mod confirms;

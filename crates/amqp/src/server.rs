@@ -283,6 +283,13 @@ where
                 Event::Deliver(delivery) => {
                     self.memory.on_delivery(delivery);
                     self.broker.delivering(delivery);
+                    if let Some(no_ack) = self.session.on_delivery(delivery) {
+                        self.broker.delivered(delivery, no_ack);
+                    }
+                    continue;
+                }
+                Event::Confirmed { accepted: true, .. } | Event::ConfirmedUnrouted { .. } => {
+                    self.broker.confirmed();
                 }
                 Event::CreditRequest(request) => self.memory.on_request(*request),
                 _ => {}
@@ -292,8 +299,12 @@ where
     }
 
     fn status(&mut self) -> ConnectionStatus {
+        let mut session = self.session.status();
+        for channel in &mut session.channels {
+            channel.counts.dropped = self.broker.dropped(channel.number);
+        }
         ConnectionStatus {
-            session: self.session.status(),
+            session,
             bytes_in: self.read_total,
             bytes_out: self.socket.written_total,
             bytes_pending: self.session.output().remaining() as u64,

@@ -44,6 +44,12 @@ pub struct TlsPeer {
     pub common_name: Option<String>,
     /// The distinguished name of its verified certificate, most specific part first: `CN=a,O=b`.
     pub distinguished_name: Option<String>,
+    /// The distinguished name of that certificate's issuer.
+    pub issuer: Option<String>,
+    /// That certificate's validity, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
+    pub validity: Option<String>,
+    /// The key exchange group, such as `X25519`.
+    pub key_exchange: Option<String>,
 }
 
 /// The TLS side of a listener.
@@ -53,8 +59,12 @@ pub struct Tls {
     current: Mutex<Current>,
 }
 
+/// The certificate chain of a listener, and the authorities that it trusts.
+pub type Certificates = [Vec<CertificateDer<'static>>; 2];
+
 struct Current {
     acceptor: TlsAcceptor,
+    certificates: Certificates,
     stamps: Vec<Option<SystemTime>>,
     looked: Instant,
 }
@@ -72,8 +82,9 @@ impl Tls {
     /// If a file cannot be read or used; the text names it.
     pub fn load(files: TlsFiles) -> io::Result<Self> {
         let stamps = stamps(&files);
-        let acceptor = acceptor(&files)?;
-        let current = Mutex::new(Current { acceptor, stamps, looked: Instant::now() });
+        let (acceptor, certificates) = acceptor(&files)?;
+        let current =
+            Mutex::new(Current { acceptor, certificates, stamps, looked: Instant::now() });
         Ok(Self { files, current })
     }
 
@@ -87,10 +98,8 @@ impl Tls {
     {
         let stream = self.acceptor().accept(stream).await?;
         let (_, session) = stream.get_ref();
-        let subject = session
-            .peer_certificates()
-            .and_then(<[_]>::first)
-            .and_then(|certificate| certificate::subject(certificate));
+        let leaf = session.peer_certificates().and_then(<[_]>::first).map(|leaf| &leaf[..]);
+        let subject = leaf.and_then(certificate::subject);
         let peer = TlsPeer {
             protocol: match session.protocol_version() {
                 Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2".to_owned(),
@@ -103,6 +112,13 @@ impl Tls {
                 .unwrap_or_default(),
             common_name: subject.as_ref().and_then(|subject| subject.common_name.clone()),
             distinguished_name: subject.map(|subject| subject.distinguished_name),
+            issuer: leaf.and_then(certificate::issuer),
+            validity: leaf
+                .and_then(certificate::validity)
+                .map(|(from, to)| format!("{from:?} - {to:?}")),
+            key_exchange: session
+                .negotiated_key_exchange_group()
+                .map(|group| format!("{:?}", group.name())),
         };
         Ok((stream, peer))
     }
@@ -114,6 +130,13 @@ impl Tls {
     pub fn look_again(&self) -> bool {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         self.look(&mut current)
+    }
+
+    /// The certificates that a new connection would use. Blocks on the disk.
+    pub fn certificates(&self) -> Certificates {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        self.look(&mut current);
+        current.certificates.clone()
     }
 
     fn acceptor(&self) -> TlsAcceptor {
@@ -132,8 +155,8 @@ impl Tls {
         }
         current.stamps = now;
         match acceptor(&self.files) {
-            Ok(acceptor) => {
-                current.acceptor = acceptor;
+            Ok(loaded) => {
+                (current.acceptor, current.certificates) = loaded;
                 tracing::info!("TLS certificate read again: {}", self.files.certificate.display());
                 true
             }
@@ -156,7 +179,9 @@ fn stamps(files: &TlsFiles) -> Vec<Option<SystemTime>> {
         .collect()
 }
 
-fn acceptor(files: &TlsFiles) -> io::Result<TlsAcceptor> {
+fn acceptor(files: &TlsFiles) -> io::Result<(TlsAcceptor, Certificates)> {
+    let chain = certificates(&files.certificate)?;
+    let mut authorities = Vec::new();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -165,7 +190,8 @@ fn acceptor(files: &TlsFiles) -> io::Result<TlsAcceptor> {
         None => builder.with_no_client_auth(),
         Some(path) => {
             let mut roots = RootCertStore::empty();
-            for certificate in certificates(path)? {
+            authorities = certificates(path)?;
+            for certificate in authorities.clone() {
                 roots.add(certificate).map_err(|error| bad(path, &error))?;
             }
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
@@ -178,9 +204,9 @@ fn acceptor(files: &TlsFiles) -> io::Result<TlsAcceptor> {
         }
     };
     let config = builder
-        .with_single_cert(certificates(&files.certificate)?, key(&files.key)?)
+        .with_single_cert(chain.clone(), key(&files.key)?)
         .map_err(|error| bad(&files.key, &error))?;
-    Ok(TlsAcceptor::from(Arc::new(config)))
+    Ok((TlsAcceptor::from(Arc::new(config)), [chain, authorities]))
 }
 
 fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {

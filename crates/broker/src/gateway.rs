@@ -28,6 +28,7 @@ use amqp::request::{
 use amqp::session::Failure;
 use amqp::tls::TlsPeer;
 use journal::op::Lsn;
+use management::view::counters::MessageCounters;
 use metadata::access::Access;
 use metadata::objects::Name;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -47,6 +48,7 @@ use crate::origin::Origin;
 use crate::reply_to;
 use crate::shard::command::{Batch, Command, Settlement};
 use crate::totals::Counters;
+use crate::traffic::Meter;
 use crate::{exchange_counts, sizes};
 
 /// Where a connection comes from, as its listener knows it.
@@ -119,10 +121,12 @@ pub(crate) struct Gateway {
     /// This connection's share of the standing credit of the node.
     consumer_credit: budget::Pool,
     counted: Counters,
+    meter: Meter,
     sizes: sizes::Counting,
     exchange: exchange_counts::Counting,
-    /// Channels that have published, and the last one that did.
-    publishers: BTreeSet<ChannelId>,
+    /// Channels that have published, with the number of their messages dropped as unroutable.
+    publishers: BTreeMap<ChannelId, u64>,
+    /// The channel that published last.
     publisher: Option<ChannelId>,
     /// Replies wait until the journal has synced this.
     unsynced: Option<Lsn>,
@@ -152,7 +156,6 @@ impl Gateway {
     pub(crate) fn new(node: Arc<Node>, record: Arc<Record>) -> Self {
         let (origin, peer) = (Arc::clone(&record.origin), record.peer.clone());
         let staged = (0..node.shards.len()).map(|_| Staged::default()).collect();
-        let counted = Counters { connections_opened: 1, ..Counters::default() };
         Self {
             consumer_credit: budget::Pool::new(node.memory.consumer_credit.capacity() / 4),
             node,
@@ -171,10 +174,11 @@ impl Gateway {
             last: LastRoute::default(),
             last_timeout: None,
             replies: BTreeMap::new(),
-            counted,
+            counted: Counters::default(),
+            meter: Meter::default(),
             sizes: sizes::Counting::default(),
             exchange: exchange_counts::Counting::default(),
-            publishers: BTreeSet::new(),
+            publishers: BTreeMap::new(),
             publisher: None,
             unsynced: None,
             internal: false,
@@ -195,7 +199,7 @@ impl Gateway {
         let access = state.access(user, vhost)?;
         let record = Arc::new(node.connections.internal());
         let mut gateway = Self::new(node, record);
-        gateway.counted = Counters::default();
+        gateway.meter.open(&gateway.node.totals.traffic, vhost);
         gateway.internal = true;
         gateway.user = Some(Arc::clone(&access.user.name));
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
@@ -211,6 +215,10 @@ impl Gateway {
     fn stage(&mut self, queue: QueueId, command: Command) {
         let index = self.node.shards.index_of(queue);
         self.staged[index].commands.push(command);
+    }
+
+    fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
+        self.meter.deliveries(queue, || Some(self.place.as_ref()?.state.queue_by_id(queue)?.kind))
     }
 
     /// Requests that have no answer.
@@ -242,6 +250,11 @@ impl Gateway {
         let outcome = Settlement::Client(outcome);
         let Some(first) = unsettled.first() else { return };
         let queue = first.queue;
+        if outcome == Settlement::Client(Outcome::Accept) {
+            for run in unsettled.chunk_by(|one, next| one.queue == next.queue) {
+                self.delivery_counters(run[0].queue).ack += run.len() as u64;
+            }
+        }
         if unsettled.iter().all(|one| one.queue == queue) {
             self.stage(queue, Command::Settle { queue, unsettled, outcome });
             return;
@@ -265,7 +278,7 @@ impl Gateway {
         unsettled: Vec<Unsettled>,
     ) {
         self.counted.channels_closed += 1;
-        if self.publishers.remove(&channel) {
+        if self.publishers.remove(&channel).is_some() {
             self.publisher = None;
             self.node.publishers.fetch_sub(1, Ordering::Relaxed);
         }
@@ -322,6 +335,7 @@ impl Gateway {
             self.origin.outlet.post(&mut self.events);
         }
         self.node.totals.add(&mut self.counted);
+        self.meter.flush(&self.node.totals.traffic);
         self.node.sizes.add(&mut self.sizes);
         self.exchange.report();
     }
@@ -473,6 +487,21 @@ impl amqp::broker::Broker for Gateway {
         self.trace_delivery(delivery);
     }
 
+    fn delivered(&mut self, delivery: &Delivery, no_ack: bool) {
+        let counters = self.delivery_counters(delivery.queue);
+        counters.deliver += u64::from(!no_ack);
+        counters.deliver_no_ack += u64::from(no_ack);
+        counters.redeliver += u64::from(delivery.redelivered);
+    }
+
+    fn confirmed(&mut self) {
+        self.meter.publishes().confirm += 1;
+    }
+
+    fn dropped(&self, channel: ChannelId) -> u64 {
+        self.publishers.get(&channel).copied().unwrap_or(0)
+    }
+
     fn written(&mut self, written: Written) {
         let Written { consumer, queue, count, bytes } = written;
         if queue != reply_to::QUEUE {
@@ -520,7 +549,7 @@ impl Drop for Gateway {
             return;
         }
         self.node.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
-        self.counted.connections_closed += 1;
+        self.counted.connections_closed += u64::from(self.meter.is_open());
         self.node.totals.add(&mut self.counted);
         self.node.connections.remove(self.record.id);
     }

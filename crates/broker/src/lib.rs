@@ -51,6 +51,7 @@ mod revocation;
 mod sizes;
 mod slots;
 mod totals;
+mod traffic;
 mod vital;
 
 #[cfg(test)]

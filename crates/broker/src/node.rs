@@ -84,11 +84,11 @@ pub(crate) struct Node {
     pub(crate) sizes: Sizes,
     /// Channels that have published.
     pub(crate) publishers: AtomicU64,
-    /// Subscriptions.
-    pub(crate) consumers: Arc<AtomicU64>,
     pub(crate) pressure: Arc<Pressure>,
     pub(crate) usage: watch::Receiver<Usage>,
     pub(crate) listening: parking_lot::Mutex<Vec<Listening>>,
+    /// The TLS configuration of the `amqps` listener, once that has been opened.
+    pub(crate) amqps: parking_lot::Mutex<Option<Arc<amqp::tls::Tls>>>,
     pub(crate) stopping: AtomicBool,
     /// It is in maintenance mode.
     pub(crate) maintenance: watch::Sender<bool>,
@@ -188,7 +188,7 @@ impl Node {
         self.look(true).await
     }
 
-    /// A look at every queue that this node keeps or leads.
+    /// A look at every queue that this node keeps or leads, and at its replicas without a leader.
     pub(crate) async fn own_views(&self) -> Vec<QueueView> {
         self.look(false).await
     }

@@ -30,7 +30,7 @@ use management::view::counters::GlobalCounters;
 use management::view::message::{
     GetMode, GetRequest, GotMessage, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
 };
-use management::view::node::{NodeStats, OtherNode, TopologyVotes};
+use management::view::node::{ListenerCertificates, NodeStats, OtherNode, TopologyVotes};
 use management::view::part::Part;
 use management::view::raft::{MemberReport, RaftMember};
 use management::view::reconciliation::{PlanReport, ReconciliationReport};
@@ -492,6 +492,10 @@ impl ManagedNode for Operator {
 
     fn stats(&self) -> NodeStats {
         views::node_stats(&self.node)
+    }
+
+    fn certificates(&self) -> Vec<ListenerCertificates> {
+        views::certificates(&self.node)
     }
 
     fn topology_votes(&self) -> TopologyVotes {

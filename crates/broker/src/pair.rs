@@ -37,6 +37,7 @@ pub(crate) mod quorum;
 pub(crate) mod registry;
 pub(crate) mod stage;
 pub(crate) mod standby;
+mod stats;
 pub(crate) mod works;
 
 #[cfg(test)]

@@ -211,14 +211,10 @@ async fn open_clients_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>,
     }
     if let Some(address) = &listeners.amqps {
         let tls = Tls::load(tls_files(&node.config)?).map_err(|error| format!("tls: {error}"))?;
+        let tls = Arc::clone(node.amqps.lock().insert(Arc::new(tls)));
         let listener = bind(node, "listeners.amqps", "amqp/ssl", address).await?;
         let front = Arc::new(Front::new(Arc::clone(node), true));
-        tasks.push(tokio::spawn(listen(
-            listener,
-            Some(Arc::new(tls)),
-            front,
-            node.sockets.clone(),
-        )));
+        tasks.push(tokio::spawn(listen(listener, Some(tls), front, node.sockets.clone())));
     }
     Ok(tasks)
 }

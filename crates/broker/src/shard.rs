@@ -17,10 +17,12 @@ pub(crate) mod view;
 pub(crate) mod slot;
 
 pub(crate) mod bodies;
+pub(crate) mod capacity;
 pub(crate) mod confirms;
 pub(crate) mod desk;
 pub(crate) mod forwarder;
 pub(crate) mod ground;
+pub(crate) mod head_timestamp;
 pub(crate) mod memory;
 pub(crate) mod outboxes;
 pub(crate) mod spilled;
@@ -453,7 +455,7 @@ impl Shard {
                 self.follow_up(queue, |slot, desk| slot.on_dead_lettered(desk, answer));
             }
             Command::View { queue, answer } => {
-                command::answer(answer, self.slots.get(&queue).map(|slot| slot.view()));
+                command::answer(answer, self.slots.get(&queue).map(|slot| slot.view(&self.desk)));
             }
             // The queue is gone, or is no quorum queue.
             Command::Peek { peek, .. } => peek.answer(Err(Unseen::NotLeader)),
@@ -470,14 +472,18 @@ impl Shard {
             Command::Lost { node } => self.lost(node),
             Command::LostForLong { node } => self.all_cluster(|queue, _| queue.lost_for_long(node)),
             Command::ViewAll { copies, answer } => {
-                let shown = |queue: &ClusterQueue| copies || queue.led_in().is_some();
+                let shown = |queue: &ClusterQueue| {
+                    copies || queue.led_in().is_some() || queue.is_leaderless()
+                };
                 let cluster = self.cluster.iter().filter(|(_, queue)| shown(queue));
                 let ids = self.slots.keys().chain(cluster.map(|(id, _)| id));
                 // Views are large: the numbers are sorted.
                 let mut ids: Vec<QueueId> = ids.copied().collect();
                 ids.sort_unstable();
                 let cluster = |id| self.cluster.get(id).map(|queue| queue.view());
-                let view = |id| self.slots.get(id).map(|slot| slot.view()).or_else(|| cluster(id));
+                let view = |id| {
+                    self.slots.get(id).map(|slot| slot.view(&self.desk)).or_else(|| cluster(id))
+                };
                 let mut queues = Vec::with_capacity(ids.len());
                 queues.extend(ids.iter().filter_map(view));
                 command::answer(answer, ShardView { queues });

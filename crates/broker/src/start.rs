@@ -443,10 +443,10 @@ impl Opened {
             exchange_counts,
             sizes: crate::sizes::Sizes::default(),
             publishers: AtomicU64::new(0),
-            consumers: Arc::default(),
             pressure: Arc::clone(&pressure),
             usage,
             listening: parking_lot::Mutex::default(),
+            amqps: parking_lot::Mutex::default(),
             stopping: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
             consumer_ids: crate::cluster::unique::Unique::default(),
@@ -486,7 +486,6 @@ impl Opened {
                 fabric: Arc::clone(&node.cluster) as Arc<dyn Fabric>,
                 publish_timeout: millis(node.config.quorum_queues.publish_timeout),
                 chores: chores.clone(),
-                consumers: Arc::clone(&node.consumers),
             };
             let shard = Shard::new(desk, Arc::clone(&totals), slots).run();
             shard_tasks.push(vital::spawn("a shard", &failed_sender, shard));
@@ -501,7 +500,6 @@ impl Opened {
             shards: Arc::clone(&shards),
             pairs,
             totals: Arc::clone(&totals),
-            consumers: Arc::clone(&node.consumers),
             chores,
             failed: failed_sender.clone(),
             pressure: Arc::clone(&pressure),

@@ -526,9 +526,12 @@ impl Topology {
     /// Tells the shards what has changed; `now`: by a command that is applied in this moment, and not
     /// by all that a checkpoint comes to.
     fn act(&self, state: &State, outcome: &Outcome, now: bool) {
+        // Every node applies the change, but the sum over nodes must count it once.
+        let proposer = self.place.proposer.as_ref();
+        let leads = proposer.is_none_or(|proposer| proposer.leader() == Some(self.place.me.node));
         let mut counted = Counters::default();
         for queue in &outcome.queues_created {
-            counted.queues_created += 1;
+            counted.queues_created += u64::from(leads);
             let mut profile = Box::new(self.profile(state, queue));
             profile.led_by = profile
                 .founders()
@@ -541,7 +544,7 @@ impl Topology {
             self.post(queue.id, ShardCommand::Create(profile));
         }
         for queue in &outcome.queues_deleted {
-            counted.queues_deleted += 1;
+            counted.queues_deleted += u64::from(leads);
             let delete = || {
                 let (answer, _) = tokio::sync::oneshot::channel();
                 ShardCommand::Delete { queue: queue.id, only: OnlyIf::default(), answer }
@@ -574,6 +577,9 @@ impl Topology {
             || !outcome.bindings_deleted.is_empty();
         if declared && state.journals().next().is_some() {
             self.pairs.mark_redeclared();
+        }
+        if !now || !outcome.exchanges_deleted.is_empty() {
+            self.totals.traffic.prune(state);
         }
         for exchange in &outcome.exchanges_deleted {
             self.exchange_counts.forget(&exchange.vhost, &exchange.name);

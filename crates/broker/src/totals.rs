@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::discards::{DiscardReason, Discards};
+use crate::traffic::Traffic;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
@@ -25,6 +26,7 @@ macro_rules! counters {
         pub(crate) struct Totals {
             $($name: AtomicU64,)*
             pub(crate) discards: Arc<Discards>,
+            pub(crate) traffic: Traffic,
         }
 
         impl Totals {
@@ -46,9 +48,7 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Messages that clients published.
-    published,
-    /// Of these, on channels in confirm mode.
+    /// Messages published on channels in confirm mode.
     published_confirm,
     /// Messages that reached a queue (each queue counts).
     routed,
@@ -60,8 +60,6 @@ counters! {
     refused,
     /// Messages without a queue, dropped.
     unroutable_dropped,
-    /// Messages without a queue, returned.
-    unroutable_returned,
     /// Deliveries to consumers that settle.
     delivered,
     /// Deliveries to consumers that do not.

@@ -83,7 +83,10 @@ pub(crate) fn rows(
     };
     let paths: Vec<String> = columns.iter().map(|column| path(column)).collect();
     for (column, path) in columns.iter().zip(&paths) {
-        let known = items.is_empty() || items.iter().any(|item| at(item, path).is_some());
+        // Unavailable queues have no statistics, so they do not tell which columns exist.
+        let is_unavailable = |item: &Value| item["state"] == "down" || item["state"] == "minority";
+        let known =
+            items.iter().all(is_unavailable) || items.iter().any(|item| at(item, path).is_some());
         let optional = ["policy", "operator_policy", "owner_pid_details.name", "idle_since"];
         if !known && !optional.contains(&path.as_str()) && column != "source_kind" {
             return Err(Failed::new(Exit::Usage, format!("unknown column: {column}")));

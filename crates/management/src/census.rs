@@ -40,6 +40,8 @@ pub struct Census {
 pub struct NodeSight {
     /// What happened to messages on it.
     pub messages: MessageCounters,
+    /// What its clients did, by virtual host.
+    pub vhosts: BTreeMap<String, MessageCounters>,
     /// Comings and goings on it.
     pub churn: ChurnCounters,
     /// The node itself, if that was asked about.
@@ -77,6 +79,8 @@ impl IntoIterator for Sights {
 pub struct QueueSight {
     /// What it holds and does; nothing if who knows it does not answer.
     pub stats: QueueStats,
+    /// Whether the numbers in `stats` are known. If not, they must not be shown as zeros.
+    pub has_stats: bool,
     /// Its consumers whose connection's node has answered.
     pub consumers: Vec<ConsumerInfo>,
     /// Where it is. There are few places and many queues.
@@ -132,13 +136,6 @@ impl Names {
     /// The node of that name.
     pub fn find(&self, name: &str) -> Option<NodeId> {
         self.all.iter().find(|(_, known)| *known == name).map(|(node, _)| *node)
-    }
-}
-
-impl Place {
-    /// Where a queue was put when it was declared, without asking anybody.
-    pub fn declared(queue: &Queue, names: &Names) -> Self {
-        Standing::declared(queue).named(names)
     }
 }
 
@@ -202,7 +199,7 @@ pub fn merge(state: &State, names: &Names, wanted: &Wanted, parts: Vec<Part>) ->
     let mut census = Census::default();
     for part in &parts {
         let (messages, churn, stats) = (part.messages, part.churn, part.node.clone());
-        let sight = NodeSight { messages, churn, stats };
+        let sight = NodeSight { messages, vhosts: part.vhosts.clone(), churn, stats };
         census.nodes.insert(names.of(part.id).to_owned(), sight);
     }
     let mut homes = BTreeMap::new();
@@ -237,8 +234,11 @@ pub fn merge(state: &State, names: &Names, wanted: &Wanted, parts: Vec<Part>) ->
             QueueKind::Classic => classic(queue, &words),
             QueueKind::Quorum => quorum(queue, &words),
         };
-        let mut stats = kept.map(|kept| kept.stats.clone()).unwrap_or_default();
-        stats.state = state_of(queue.kind, stats.state, &standing);
+        let own_state = kept.map(|kept| kept.stats.state).unwrap_or_default();
+        let state = state_of(queue.kind, own_state, &standing);
+        let kept = kept.or_else(|| last_known(&words).filter(|_| state == QueueState::Minority));
+        let has_stats = kept.is_some() || state == QueueState::Running;
+        let stats = QueueStats { state, ..kept.map(|kept| kept.stats.clone()).unwrap_or_default() };
         let consumers = kept.map_or(&[][..], |kept| kept.consumers.as_slice());
         let single_active = !consumers.is_empty() && queue.is_single_active();
         let consumer = |consumer: &ConsumerPart| {
@@ -253,7 +253,7 @@ pub fn merge(state: &State, names: &Names, wanted: &Wanted, parts: Vec<Part>) ->
             let place = Arc::new(standing.named(names));
             Arc::clone(places.entry(standing).or_insert(place))
         };
-        queues.push((queue.id, QueueSight { stats, consumers, place }));
+        queues.push((queue.id, QueueSight { stats, has_stats, consumers, place }));
     }
     census.queues = Sights(queues);
     for part in parts {
@@ -285,6 +285,7 @@ fn asked<'a>(state: &'a State, wanted: &Wanted) -> Box<dyn Iterator<Item = &'a A
 struct Reader<'a> {
     node: NodeId,
     queues: &'a [QueuePart],
+    leaderless: &'a [QueuePart],
     members: &'a [MemberPart],
 }
 
@@ -293,6 +294,8 @@ struct Word<'a> {
     node: NodeId,
     /// It keeps or leads it.
     claim: Option<&'a QueuePart>,
+    /// The state of its replica, if that has no leader.
+    leaderless: Option<&'a QueuePart>,
     /// It has a member of it.
     seat: Option<&'a MemberPart>,
 }
@@ -302,7 +305,12 @@ type Words<'a> = SmallVec<[Word<'a>; 5]>;
 
 impl<'a> Reader<'a> {
     fn new(part: &'a Part) -> Self {
-        Self { node: part.id, queues: &part.queues, members: &part.members }
+        Self {
+            node: part.id,
+            queues: &part.queues,
+            leaderless: &part.leaderless,
+            members: &part.members,
+        }
     }
 
     /// Later queues are asked for later.
@@ -310,6 +318,7 @@ impl<'a> Reader<'a> {
         Word {
             node: self.node,
             claim: next(&mut self.queues, queue, |one| one.id),
+            leaderless: next(&mut self.leaderless, queue, |one| one.id),
             seat: next(&mut self.members, queue, |one| one.queue),
         }
     }
@@ -328,10 +337,20 @@ fn next<'a, T>(rest: &mut &'a [T], queue: QueueId, id: fn(&T) -> QueueId) -> Opt
     None
 }
 
+/// The most advanced replica of a quorum queue that has no leader.
+fn last_known<'a>(words: &Words<'a>) -> Option<&'a QueuePart> {
+    words.iter().filter_map(|word| word.leaderless).max_by_key(|replica| {
+        let counters = &replica.stats.counters;
+        counters.publish + counters.deliver_get() + counters.ack
+    })
+}
+
 fn classic<'a>(queue: &Queue, words: &Words<'a>) -> (Option<&'a QueuePart>, Standing) {
     // A queue of a node on its own names no home.
     let home = words.iter().find(|word| word.node == queue.home);
     let home = home.or_else(|| words.first().filter(|_| queue.home == NodeId(0)));
+    // A running node does not necessarily serve the named journal that it served last.
+    let home = home.filter(|home| queue.journal.is_none() || home.claim.is_some());
     let mut standing = Standing::declared(queue);
     if home.is_none() {
         standing.online.clear();
@@ -402,6 +421,7 @@ fn join(
         prefetch_count: consumer.prefetch_count,
         arguments: consumer.arguments.clone(),
         activity: match (single_active, consumer.has_turn) {
+            _ if consumer.timed_out => ConsumerActivity::TimedOut,
             (false, _) => ConsumerActivity::Up,
             (true, true) => ConsumerActivity::SingleActive,
             (true, false) => ConsumerActivity::Waiting,

@@ -139,6 +139,9 @@ pub struct Wanted {
     /// What went through exchanges.
     #[serde(default)]
     pub exchanges: bool,
+    /// Read the oldest message of classic queues from disk if their timestamp needs it.
+    #[serde(default)]
+    pub head_timestamps: bool,
 }
 
 /// Who does not say that it does not want something does.
@@ -156,6 +159,7 @@ impl Wanted {
         clients: true,
         nodes: true,
         exchanges: false,
+        head_timestamps: false,
     };
     /// Everything that is counted.
     pub const TOTALS: Self = Self { members: false, exchanges: true, ..Self::ALL };
@@ -163,7 +167,8 @@ impl Wanted {
     pub const EXCHANGES: Self =
         Self { queues: false, clients: false, nodes: false, ..Self::TOTALS };
     /// Queues and consumers.
-    pub const QUEUES: Self = Self { clients: false, nodes: false, ..Self::ALL };
+    pub const QUEUES: Self =
+        Self { clients: false, nodes: false, head_timestamps: true, ..Self::ALL };
     /// Connections and channels.
     pub const CLIENTS: Self = Self { queues: false, nodes: false, ..Self::ALL };
     /// The nodes themselves.

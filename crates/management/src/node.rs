@@ -26,7 +26,7 @@ use crate::view::counters::GlobalCounters;
 use crate::view::message::{
     GetRequest, GotMessage, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
 };
-use crate::view::node::{NodeStats, OtherNode, TopologyVotes};
+use crate::view::node::{ListenerCertificates, NodeStats, OtherNode, TopologyVotes};
 use crate::view::part::Part;
 use crate::view::raft::{MemberReport, RaftMember};
 use crate::view::reconciliation::{PlanReport, ReconciliationReport};
@@ -347,6 +347,9 @@ pub trait Node: Send + Sync + 'static {
 
     /// The node itself.
     fn stats(&self) -> NodeStats;
+
+    /// The certificates of the open TLS listeners.
+    fn certificates(&self) -> Vec<ListenerCertificates>;
 
     /// The other nodes of the cluster, by name.
     fn other_nodes(&self) -> Vec<OtherNode> {

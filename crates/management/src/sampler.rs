@@ -25,6 +25,7 @@ use crate::census::{self, Names, NodeSight};
 use crate::clock::now_ms;
 use crate::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
 use crate::view::part::{Part, QueuePart};
+use crate::view::queue::QueueStats;
 
 /// Time between two samples.
 pub const INTERVAL: Duration = Duration::from_secs(5);
@@ -78,7 +79,7 @@ impl Sample {
         let mut claims = Vec::new();
         for part in parts {
             claims.extend(part.queues.iter().map(|QueuePart { id, term, stats, .. }| {
-                let depth = Depth { ready: stats.ready, unsettled: stats.unsettled };
+                let depth = Depth::of(stats);
                 ((*id, *term), (stats.counters, depth))
             }));
             let connections = part.connections.iter();
@@ -90,14 +91,16 @@ impl Sample {
                 .channels
                 .extend(channels.map(|one| ((one.connection, one.number), one.counters)));
             let (messages, churn, stats) = (part.messages, part.churn, part.node);
-            sample.nodes.insert(names.of(part.id).to_owned(), NodeSight { messages, churn, stats });
+            sample.nodes.insert(
+                names.of(part.id).to_owned(),
+                NodeSight { messages, vhosts: part.vhosts, churn, stats },
+            );
         }
         claims.sort_unstable_by_key(|(claim, _)| *claim);
         // Of equal keys the last one stays.
         sample.queues = claims.into_iter().map(|((id, _), totals)| (id, totals)).collect();
         for (_, depth) in sample.queues.values() {
-            sample.depth.ready += depth.ready;
-            sample.depth.unsettled += depth.unsettled;
+            sample.depth.add(*depth);
         }
         sample
     }
@@ -110,6 +113,22 @@ pub struct Depth {
     pub ready: u64,
     /// Held by clients.
     pub unsettled: u64,
+    /// All messages, including delayed ones and pending dead letters.
+    pub total: u64,
+}
+
+impl Depth {
+    /// The depth of one queue.
+    pub fn of(stats: &QueueStats) -> Self {
+        Self { ready: stats.ready, unsettled: stats.unsettled, total: stats.messages() }
+    }
+
+    /// Adds the depth of another queue.
+    pub fn add(&mut self, other: Self) {
+        self.ready += other.ready;
+        self.unsettled += other.unsettled;
+        self.total += other.total;
+    }
 }
 
 /// The totals at one moment, for charts.
@@ -268,7 +287,6 @@ pub fn details(rate: f64) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::queue::QueueStats;
     use model::id::NodeId;
 
     fn published(publish: u64) -> NodeSight {

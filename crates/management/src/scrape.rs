@@ -14,7 +14,7 @@ use crate::http::uri::Query;
 use crate::inquiry::Wanted;
 use crate::metrics::aggregated::{self, ObjectCounts, QueueSums};
 use crate::metrics::detailed::{self, Selection};
-use crate::metrics::family::Families;
+use crate::metrics::family::{Families, float};
 use crate::metrics::identity::Identity;
 use crate::metrics::{clients, journals, memory, raft, reconciliation};
 use crate::node::Node;
@@ -116,15 +116,22 @@ async fn common<N: Node>(node: &N, families: &mut Families, with_sums: bool) {
     aggregated::objects(families, &counts);
     aggregated::node(families, &stats, now_ms);
     aggregated::journal(families, &stats);
+    let unreachable = node.other_nodes().iter().filter(|other| !other.running).count();
+    families.gauge(
+        "rabbitmq_unreachable_cluster_peers_count",
+        "Cluster members that this node is not connected to",
+        float(unreachable as u64),
+    );
     let counters = node.counters();
-    aggregated::globals(families, &counters);
+    let consumers = own.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
+    aggregated::globals(families, &counters, consumers);
     aggregated::churn(families, &counters);
     aggregated::auth(families, &counters);
     if with_sums {
         let mut sums = QueueSums::default();
         own.queues.iter().for_each(|queue| sums.add(&queue.stats));
-        aggregated::queues(families, &sums, now_ms);
-        clients::sums(families, &own.connections, &own.channels, &counters.messages);
+        aggregated::queues(families, &sums, &counters.queues, now_ms);
+        clients::sums(families, &own.connections, &own.channels, &counters.messages());
     }
     let members = node.raft_members();
     raft::node(families, &members, node.hibernations());
@@ -132,6 +139,8 @@ async fn common<N: Node>(node: &N, families: &mut Families, with_sums: bool) {
     journals::node(families, &state, &node.journal_copies());
     if with_sums {
         raft::sums(families, &members);
+        let latencies = own.queues.iter().filter_map(|queue| queue.stats.commit_latency);
+        raft::commit_latency(families, latencies.reduce(f64::max).map(|max| (Vec::new(), max)));
     }
 }
 
@@ -156,7 +165,8 @@ fn whole_node<N: Node>(node: &N, families: &mut Families, selection: &Selection)
 async fn objects<N: Node>(node: &N, families: &mut Families, selection: &Selection) {
     let wants = |family: &str| selection.families.iter().any(|name| name.starts_with(family));
     let wanted = Wanted {
-        queues: wants("queue_"),
+        queues: wants("queue_") || wants("ra_metrics"),
+        head_timestamps: wants("queue_metrics"),
         clients: wants("connection_coarse_metrics")
             || wants("connection_metrics")
             || wants("channel_"),
@@ -212,7 +222,7 @@ fn cluster<N: Node>(node: &N, families: &mut Families, selection: &Selection) {
                 ("type", exchange.kind.as_str()),
             ];
             let count = state.bindings_from(&exchange.vhost, &exchange.name).count();
-            (labels, crate::metrics::family::float(count as u64))
+            (labels, float(count as u64))
         });
         families.gauges(
             "rabbitmq_cluster_exchange_bindings",

@@ -7,7 +7,7 @@ use crate::identity::{Claim, Identity};
 use crate::options::{Options, OutOfRange, SILENCE_TIMEOUT_MIN};
 use crate::outbox::{NotSent, Outbox, Outcome, Unanswered};
 use crate::shared::{PeerState, Shared};
-use crate::tls::Tls;
+use crate::tls::{Certificates, Tls};
 use bytes::Bytes;
 use model::id::NodeId;
 use parking_lot::Mutex;
@@ -222,6 +222,11 @@ impl Links {
     /// All peers, by name.
     pub fn peers(&self) -> Vec<PeerState> {
         self.shared.peers()
+    }
+
+    /// The certificates that a new connection would use; `None` without TLS. Blocks on the disk.
+    pub fn certificates(&self) -> Option<Certificates> {
+        self.shared.tls.as_ref().map(Tls::certificates)
     }
 
     /// Closes everything. What waits to be written is lost; the handler hears nothing more once this

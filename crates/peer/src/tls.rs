@@ -36,6 +36,9 @@ pub struct TlsFiles {
     pub mutual: bool,
 }
 
+/// The certificate chain of this node, and the authorities that it trusts.
+pub type Certificates = [Vec<CertificateDer<'static>>; 2];
+
 /// What the files make possible.
 #[derive(Debug)]
 pub(crate) struct Tls {
@@ -53,6 +56,7 @@ struct Current {
 struct Ends {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
+    certificates: Certificates,
 }
 
 impl std::fmt::Debug for Current {
@@ -86,6 +90,10 @@ impl Tls {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = self.ends().connector.connect(name, stream).await?;
         Ok(Box::new(stream))
+    }
+
+    pub(crate) fn certificates(&self) -> Certificates {
+        self.ends().certificates
     }
 
     /// What new connections use: what the files held when they were last good.
@@ -122,7 +130,9 @@ impl Ends {
     fn load(files: &TlsFiles) -> io::Result<Self> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(&files.authorities)? {
+        let authorities = certificates(&files.authorities)?;
+        let chain = certificates(&files.certificate)?;
+        for certificate in authorities.clone() {
             roots.add(certificate).map_err(|error| bad(&files.authorities, &error))?;
         }
         let roots = Arc::new(roots);
@@ -140,18 +150,19 @@ impl Ends {
             server.with_no_client_auth()
         };
         let server = server
-            .with_single_cert(certificates(&files.certificate)?, key(&files.key)?)
+            .with_single_cert(chain.clone(), key(&files.key)?)
             .map_err(|error| bad(&files.key, &error))?;
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(io::Error::other)?
             .with_root_certificates(roots)
             // Shown only to those who ask.
-            .with_client_auth_cert(certificates(&files.certificate)?, key(&files.key)?)
+            .with_client_auth_cert(chain.clone(), key(&files.key)?)
             .map_err(|error| bad(&files.key, &error))?;
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
             connector: TlsConnector::from(Arc::new(client)),
+            certificates: [chain, authorities],
         })
     }
 }

@@ -23,6 +23,8 @@ pub mod malformed;
 
 pub mod queue;
 
+mod arrivals;
+
 mod message;
 
 mod dead;

@@ -25,6 +25,8 @@
 //! - `DropHead`: what is ready is within the limits, or nothing is ready.
 //! - Everything unsettled is held by a consumer that is known here, or by `basic.get`.
 
+mod ages;
+
 mod flow;
 
 mod settle;
@@ -36,6 +38,7 @@ mod snapshot;
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
+use crate::arrivals::Arrivals;
 use crate::command::{Arrival, Command, Detach, Reply, Subscription};
 use crate::consumers::{Consumer, Consumers, Single, Slot};
 use crate::dead::Dead;
@@ -64,6 +67,7 @@ pub struct Held {
 pub struct Queue {
     settings: Settings,
     ready: Ready,
+    arrivals: Arrivals,
     /// What came back and is not ready yet.
     delayed: Delayed,
     /// What is dead and stays until its targets have it.
@@ -98,6 +102,7 @@ impl Queue {
         consumers.set_single(Self::single(&settings));
         Self {
             ready: Ready::new(settings.style),
+            arrivals: Arrivals::default(),
             delayed: Delayed::default(),
             dead: Dead::default(),
             settings,
@@ -385,6 +390,7 @@ impl Queue {
             return Reply::Rejected;
         }
         self.newest = Some(arrival.seq);
+        self.record_arrival(arrival.seq, now);
         if let Some(slot) = burst_consumer {
             self.assign(now, slot, message, effects);
             return Reply::Enqueued;

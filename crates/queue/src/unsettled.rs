@@ -104,6 +104,18 @@ impl Unsettled {
         }
     }
 
+    /// The lowest sequence number.
+    pub(crate) fn oldest(&self) -> Option<Seq> {
+        let front = self.line.front().map(|held| held.message.seq);
+        front.into_iter().chain(self.strays.keys().next().copied()).min()
+    }
+
+    /// The time of the earliest delivery, assuming that time has not run backwards.
+    pub(crate) fn first_delivery(&self) -> Option<Timestamp> {
+        let strays = self.strays.values().map(|stray| &stray.held);
+        strays.chain(self.line.front()).map(|held| held.since).min()
+    }
+
     /// When the one that is held for longest was delivered. Looks at all.
     pub(crate) fn oldest_since(&self) -> Timestamp {
         let strays = self.strays.values().map(|stray| &stray.held);

@@ -110,6 +110,7 @@ fn the_preferred_node_gets_the_journal_back_once() {
     load.await_more(300);
     assert_eq!((sequence(&cluster, 0), sequence(&cluster, 1)), ((3, 3), (3, 3)));
     assert_eq!((counted(&cluster, 1, "failbacks"), counted(&cluster, 1, "hand_overs")), (1, 1));
+    assert_eq!(crate::statistics::metric(&cluster, 1, "leveret_journal_failbacks_total", ""), 1);
     // The other one is in sync all the time now, and is not preferred.
     let more = load.confirmed() + 2000;
     until("there is no ping-pong", || {
@@ -391,6 +392,9 @@ fn a_reload_says_how_many_old_copies_are_kept() {
     let folder = fs::read_dir(journals).unwrap().next().unwrap().unwrap().path();
     let saved = || fs::read_dir(folder.join("saved")).map_or(0, Iterator::count);
     assert_eq!(saved(), 1);
+    until("the saved copy is listed", || {
+        journal(&cluster, 1).unwrap()["here"]["saved"][0].is_object()
+    });
     cluster.node(1).configure("journal.max_saved_copies = 0\n");
     cluster.node(1).reload();
     until("it is read again", || {

@@ -43,5 +43,6 @@ mod reconciliation;
 mod reconciliation_table;
 mod requeue;
 mod routing;
+mod statistics;
 mod tls;
 mod tour;

@@ -12,6 +12,8 @@ use e2e::pair::{
 use e2e::wait::{count, until};
 use serde_json::json;
 
+use crate::statistics::metric;
+
 /// How long what is left over may take.
 const DRAIN: Duration = Duration::from_secs(30);
 fn load(cluster: &Cluster, publisher: &[usize], consumer: &[usize]) -> Plan {
@@ -150,6 +152,7 @@ fn artemis_3430_a_claim_that_its_node_never_wrote_is_repaired_by_the_other_one()
     transcript(&cluster, 1, &list);
     let counts = &journal(&cluster, 1).unwrap()["here"]["counts"];
     assert_eq!((&counts["auto_repairs"], &counts["self_repairs"]), (&1.into(), &0.into()));
+    assert_eq!(metric(&cluster, 1, "leveret_journal_auto_repairs_total", ""), 1);
     publish(&mut cluster, 1, "with n1 alone");
     // The first one comes back with sequence 1.
     std::fs::remove_dir(&in_the_way).unwrap();
@@ -322,6 +325,7 @@ fn an_operator_goes_on_with_an_older_copy() {
     // The newer one has another history, whatever its number is.
     cluster.start(1);
     await_state(&cluster, 1, &["held"]);
+    assert_eq!(metric(&cluster, 1, "leveret_journal_is_held", ""), 1);
     let held = journal(&cluster, 1).unwrap()["here"]["reason"].clone();
     assert_eq!(held, "the copy is newer than the coordinated sequence");
     // It is in use by nobody, so its sequence can be set; that changes nothing about its history.

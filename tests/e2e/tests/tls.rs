@@ -51,6 +51,21 @@ fn script(python: &std::ffi::OsStr, directory: &Path, port: u16, step: &str) -> 
         .expect("python can be started")
 }
 
+/// The certificates of these tests are valid for two days.
+fn assert_expires_within_a_week(api: &e2e::http::Api, protocol: &str, certificate: &str) {
+    assert_eq!(api.get("health/checks/certificate-expiration/1/days").status, 200);
+    let answer = api.get("health/checks/certificate-expiration/1/weeks");
+    assert_eq!((answer.status, &*answer.reason()), (503, "Certificates expiring"));
+    let expired = &answer.json()["expired"][0];
+    assert_eq!(expired["protocol"], protocol);
+    let listeners = api.json("overview")["listeners"].take();
+    let is_encrypted = |one: &serde_json::Value| one["protocol"] == protocol && one["tls"] == true;
+    assert!(listeners.as_array().unwrap().iter().any(is_encrypted), "{listeners}");
+    assert_eq!(expired["certfile"], certificate);
+    assert!(expired["certfile_expires_on"][0].is_string(), "{expired}");
+    assert!(expired["cacertfile_expires_on"][0].is_string(), "{expired}");
+}
+
 #[test]
 fn tls_with_client_certificates_and_reload() {
     let python = e2e::node::python();
@@ -85,7 +100,18 @@ fn tls_with_client_certificates_and_reload() {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
     works("plain");
+    assert_expires_within_a_week(&broker.api, "amqp/ssl", &path("server.pem"));
     assert_eq!(works("external"), "somebody");
+    let listed = works(&format!("list-connections={}", broker.api.address));
+    let connection = &serde_json::from_str::<serde_json::Value>(&listed).unwrap()[0];
+    assert_eq!(connection["ssl"], true);
+    assert_eq!(connection["peer_cert_subject"], "CN=somebody");
+    assert_eq!(connection["peer_cert_issuer"], "CN=authority");
+    for field in
+        ["peer_cert_validity", "ssl_protocol", "ssl_cipher", "ssl_hash", "ssl_key_exchange"]
+    {
+        assert!(connection[field].is_string(), "{field}");
+    }
     works("external-without-certificate");
     works("plaintext-on-the-tls-port");
     // A new certificate is used without a restart; connections that stand are left alone.
@@ -128,6 +154,7 @@ fn nodes_talk_over_tls_and_only_to_nodes_with_a_certificate() {
     assert_eq!(cluster.channel(2).get_soon(1, "q").text(), "x");
     // The node acknowledges after get-ok; this count is ordered behind that acknowledgement.
     assert_eq!(cluster.channel(2).depth(1, "q").unwrap().messages, 0);
+    assert_expires_within_a_week(&cluster.api(0), "clustering", &path("node.pem"));
     // The third one comes back with a certificate that it has made itself. It knows the secret.
     cluster.kill(2);
     openssl(

@@ -12,7 +12,9 @@ impl Session {
     /// Takes one event. May make requests, so [`Session::next_request`] is to be called after.
     pub fn on_event(&mut self, event: Event) {
         match event {
-            Event::Deliver(delivery) => self.on_delivery(&delivery),
+            Event::Deliver(delivery) => {
+                self.on_delivery(&delivery);
+            }
             Event::Confirmed { channel, number, accepted } => {
                 self.on_confirmed(channel, number, accepted);
             }
@@ -79,11 +81,12 @@ impl Session {
     }
 
     /// A delivery for a consumer that ended is ignored: its queue took the message back then.
+    /// Otherwise returns the consumer's `no_ack` flag.
     #[inline]
-    fn on_delivery(&mut self, delivery: &Delivery) {
-        let Some(id) = delivery.consumer else { return };
-        let Some(channel) = self.channels.get(delivery.channel) else { return };
-        let Some(consumer) = channel.consumers.get(id) else { return };
+    pub(crate) fn on_delivery(&mut self, delivery: &Delivery) -> Option<bool> {
+        let id = delivery.consumer?;
+        let channel = self.channels.get(delivery.channel)?;
+        let consumer = channel.consumers.get(id)?;
         channel.tag += 1;
         let tag = channel.tag;
         channel.counts.redelivered += u64::from(delivery.redelivered);
@@ -109,6 +112,7 @@ impl Session {
             redelivered: delivery.redelivered,
         };
         self.outbox.deliver(delivery.channel, &deliver, id, delivery.queue, &delivery.message);
+        Some(consumer.no_ack)
     }
 
     #[inline]

@@ -87,6 +87,8 @@ impl Gateway {
         self.connection_permits = [on_node, in_vhost, of_user].map(Permit::commit).into();
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
         self.place = Some(Place { vhost: vhost.into(), access, state, routes, is_traced });
+        self.counted.connections_opened += 1;
+        self.meter.open(&self.node.totals.traffic, vhost);
         tracing::info!(
             peer = %self.peer.remote, connection_name = self.client_name, user = &*user, vhost,
             "connection opened"

@@ -129,12 +129,19 @@ impl Gateway {
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
+                let counters = self.delivery_counters(id);
+                counters.get += u64::from(!no_ack);
+                counters.get_no_ack += u64::from(no_ack);
+                counters.redeliver += u64::from(redelivered);
                 let remaining = u32::try_from(remaining).unwrap_or(u32::MAX);
                 let timeout = if no_ack { None } else { self.consumer_timeout(id) };
                 Ok(Reply::Got(Some(Fetched { delivery, remaining, timeout })))
             }
             Got::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
-            Got::Empty => Ok(Reply::Got(None)),
+            Got::Empty => {
+                self.delivery_counters(id).get_empty += 1;
+                Ok(Reply::Got(None))
+            }
             Got::NoQueue => Err(self.no_queue(queue)),
             Got::SingleActive => {
                 let vhost = &self.place()?.vhost;

@@ -117,7 +117,7 @@ impl Gateway {
         if declare.queue == reply_to::NAME || declare.queue.starts_with(reply_to::PREFIX) {
             return self.declare_reply_to(&declare).await;
         }
-        self.counted.queues_declared += 1;
+        self.counted.queues_declared += u64::from(!declare.passive);
         let id = self.id();
         let place = self.place()?;
         if declare.passive {

@@ -1,5 +1,6 @@
 //! `basic.publish`: the checks in RabbitMQ's order, routing, and the way into the queues.
 
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -42,18 +43,20 @@ impl Gateway {
             Some(number) => Audience::Confirm { channel: publish.channel, number },
             None => Audience::Nobody,
         };
-        if self.publisher != Some(publish.channel) {
-            self.publisher = Some(publish.channel);
-            if self.publishers.insert(publish.channel) {
-                self.node.publishers.fetch_add(1, Ordering::Relaxed);
-            }
-        }
         self.publish_for(publish, &mut audience)
     }
 
     fn publish_for(&mut self, publish: Publish, audience: &mut Audience) -> Result<(), Error> {
         tracing::trace!(target: "walk", "route");
         self.refresh();
+        if self.publisher != Some(publish.channel) && !self.internal {
+            self.publisher = Some(publish.channel);
+            if let Entry::Vacant(entry) = self.publishers.entry(publish.channel) {
+                entry.insert(0);
+                self.node.publishers.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        self.meter.publishes().publish += 1;
         let size = publish.message.body().len() as u64;
         self.counted.published_bytes += size;
         self.sizes.count(size);
@@ -260,7 +263,6 @@ impl Gateway {
         targets: &[Target],
         audience: &mut Audience,
     ) {
-        self.counted.published += 1;
         self.exchange.published_in += 1;
         self.exchange.published_out += targets.len() as u64;
         self.exchange.confirm_wanted += u64::from(publish.confirm.is_some());
@@ -270,6 +272,8 @@ impl Gateway {
                 self.exchange.returned += 1;
                 self.give_back(&publish);
             } else {
+                self.publishers.entry(publish.channel).and_modify(|dropped| *dropped += 1);
+                self.meter.publishes().drop_unroutable += 1;
                 self.exchange.dropped += 1;
                 self.counted.unroutable_dropped += 1;
             }
@@ -341,7 +345,7 @@ impl Gateway {
     }
 
     fn give_back(&mut self, publish: &Publish) {
-        self.counted.unroutable_returned += 1;
+        self.meter.publishes().return_unroutable += 1;
         self.events.push(Event::Returned {
             channel: publish.channel,
             reply_code: 312,

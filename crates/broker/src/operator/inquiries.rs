@@ -67,7 +67,7 @@ impl Inquirer {
     pub(super) async fn quorum_status(&self, node: &Node, queue: QueueId) -> Vec<MemberReport> {
         let names = parts::names(node);
         let me = node.cluster.me.node;
-        let mut found = vec![(me, Ok(parts::raft_member_of(node, queue)))];
+        let mut found = vec![(me, Ok(parts::member_status(node, queue).await))];
         for (from, answer) in ask_all(node, &Inquiry::Member(queue)).await {
             let member = answer.and_then(|bytes| inquiry::decode(&bytes).ok());
             found.push((from, member.ok_or("nodedown")));
@@ -277,7 +277,7 @@ async fn perform(node: &Arc<Node>, question: Inquiry) -> Vec<u8> {
             // Ten thousand queues take a while to write down.
             tokio::task::spawn_blocking(move || part.encode()).await.unwrap_or_default()
         }
-        Inquiry::Member(queue) => inquiry::encode(&parts::raft_member_of(node, queue)),
+        Inquiry::Member(queue) => inquiry::encode(&parts::member_status(node, queue).await),
         Inquiry::Transfer { queue, to } => inquiry::encode(&transfer(node, queue, to).await),
         Inquiry::AddMember { queue, node: member } => {
             inquiry::encode(&node.members.add_here(queue, member).await)

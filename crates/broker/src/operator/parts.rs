@@ -1,6 +1,7 @@
 //! What this node says of what it keeps, leads and serves.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use management::census::Names;
 use management::inquiry::Wanted;
@@ -11,51 +12,78 @@ use model::id::{NodeId, QueueId};
 use quorum::group::GroupId;
 use quorum::member::Role;
 use quorum::status::{Brief, Status};
+use tokio::sync::oneshot;
 
 use crate::node::{Node, tool_name};
 use crate::operator::views;
-use crate::shard::command::Command;
+use crate::shard::command::{Batch, Command};
 use crate::shard::view::{ConsumerView, QueueView};
+
+/// How long one request waits for optional details: head timestamps on disk and machine versions.
+const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What is wanted of this node.
 pub(super) async fn part(node: &Node, wanted: Wanted) -> Part {
     let queues = async {
         match wanted.only.map(QueueId) {
             _ if !wanted.queues => Vec::new(),
-            Some(queue) => {
-                let view = node.ask(queue, |answer| Command::View { queue, answer }).await;
-                view.flatten().into_iter().filter(|view| is_own(node, view)).collect()
-            }
+            Some(queue) => own_view(node, queue).await.into_iter().collect(),
             None => node.own_views().await,
         }
     };
     let clients = async {
         if wanted.clients { views::clients(node).await } else { (Vec::new(), Vec::new()) }
     };
-    let (queues, (connections, channels)) = tokio::join!(queues, clients);
+    let (mut queues, (connections, channels)) = tokio::join!(queues, clients);
+    if wanted.head_timestamps {
+        let load = async {
+            for view in &mut queues {
+                view.head_timestamp.load(view.id).await;
+            }
+        };
+        // Results are cached, so the next request continues where this one stops.
+        drop(tokio::time::timeout(DETAILS_TIMEOUT, load).await);
+    }
+    let leaderless = queues.extract_if(.., |view| view.is_leaderless && view.term.is_none());
+    let leaderless = leaderless.map(queue).collect();
     let totals = views::counters(node);
     Part {
         id: node.cluster.me.node,
         queues: queues.into_iter().map(queue).collect(),
+        leaderless,
         members: members(node, wanted),
         connections,
         channels,
         clients: if wanted.queues && !wanted.clients { owners(node) } else { Vec::new() },
         exchanges: if wanted.exchanges { views::exchanges(node) } else { Vec::new() },
-        messages: totals.messages,
+        messages: totals.messages(),
+        vhosts: if wanted.clients { node.totals.traffic.by_vhost() } else { BTreeMap::new() },
         churn: totals.churn,
         node: wanted.nodes.then(|| views::node_stats(node)),
     }
 }
 
-/// Whether this node keeps or leads what it has looked at.
-fn is_own(node: &Node, view: &QueueView) -> bool {
+/// The entry of [`Node::own_views`] for one queue.
+async fn own_view(node: &Node, queue: QueueId) -> Option<QueueView> {
     let state = node.router.state();
-    let Some(queue) = state.queue_by_id(view.id) else { return false };
-    match queue.kind {
-        QueueKind::Quorum => view.term.is_some(),
-        QueueKind::Classic => queue.home == NodeId(0) || queue.home == node.cluster.me.node,
+    let record = state.queue_by_id(queue)?;
+    if record.journal.is_some() {
+        // The node's ordinary shard only has a client of this queue.
+        for inbox in node.cluster.pairs.inboxes() {
+            let (answer, answered) = oneshot::channel();
+            inbox.post(Batch::one(Command::View { queue, answer }));
+            if let Ok(Some(view)) = answered.await {
+                return Some(view);
+            }
+        }
+        return None;
     }
+    let view = node.ask(queue, |answer| Command::View { queue, answer }).await??;
+    let is_own = match record.kind {
+        QueueKind::Quorum => view.term.is_some() || view.is_leaderless,
+        QueueKind::Classic => record.home == NodeId(0) || record.home == node.cluster.me.node,
+    };
+    is_own.then_some(view)
 }
 
 fn queue(view: QueueView) -> QueuePart {
@@ -81,6 +109,7 @@ fn consumer(queue: &QueueView, consumer: &ConsumerView) -> ConsumerPart {
         user: consumer.user.to_string(),
         timeout_ms: consumer.timeout,
         has_turn: queue.active == Some(consumer.id),
+        timed_out: queue.timed_out.contains(&consumer.id),
     }
 }
 
@@ -151,7 +180,16 @@ pub(super) fn raft_member_of(node: &Node, queue: QueueId) -> Option<RaftMember> 
         snapshot: 0,
         log_bytes: 0,
         hibernated: false,
+        machine_version: None,
     })
+}
+
+/// [`raft_member_of`] with the machine version, which only the queue's shard knows.
+pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMember> {
+    let view = node.ask(queue, |answer| Command::View { queue, answer });
+    let view = tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().flatten().flatten();
+    let machine_version = view.and_then(|view| view.machine_version);
+    Some(RaftMember { machine_version, ..raft_member_of(node, queue)? })
 }
 
 fn raft_member(me: NodeId, queue: QueueId, status: &Status) -> RaftMember {
@@ -172,6 +210,7 @@ fn raft_member(me: NodeId, queue: QueueId, status: &Status) -> RaftMember {
         snapshot: status.checkpoint.unwrap_or(0),
         log_bytes: status.log_bytes,
         hibernated: status.is_asleep,
+        machine_version: None,
     }
 }
 

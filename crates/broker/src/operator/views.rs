@@ -10,13 +10,15 @@ use management::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState,
 use management::view::counters::{
     AuthCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters, MessageSizes,
 };
-use management::view::node::{JournalStats, Listener, NodeStats, OtherNode};
+use management::view::node::{
+    CertificateFile, Listener, ListenerCertificates, NodeStats, OtherNode,
+};
 use management::view::part::ExchangePart;
 use management::view::queue::{QueueState, QueueStats};
 
 use crate::connections::Record;
 use crate::limits::usage;
-use crate::node::{Node, tool_name};
+use crate::node::{Listening, Node, tool_name};
 use crate::shard;
 use crate::shard::view::QueueView;
 use crate::totals::Counters;
@@ -27,7 +29,11 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const IDLE_MS: u64 = 10_000;
 
 pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
-    let idle = shard::now().0.saturating_sub(view.used_at) >= IDLE_MS;
+    let now = shard::now();
+    let messages = view.ready + view.unsettled + view.delayed + view.dead;
+    let bytes = view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_bytes;
+    let persistent = messages.saturating_sub(view.transient.messages);
+    let idle = now.0.saturating_sub(view.used_at) >= IDLE_MS;
     QueueStats {
         ready: view.ready,
         unsettled: view.unsettled,
@@ -37,30 +43,30 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         delayed_bytes: view.delayed_bytes,
         dead: view.dead,
         dead_bytes: view.dead_bytes,
-        persistent: view.persistent,
-        persistent_bytes: if view.persistent > 0 {
-            view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_bytes
+        persistent,
+        persistent_bytes: if persistent > 0 {
+            bytes.saturating_sub(view.transient.bytes)
         } else {
             0
         },
         in_memory: view.in_memory,
         in_memory_bytes: view.in_memory_bytes,
         consumers: view.consumers.len() as u64,
-        consumer_capacity: if view.consumers.is_empty() || view.ready > 0 { 0.0 } else { 1.0 },
+        consumer_capacity: (view.capacity.at(now) * 1000.0).round() / 1000.0,
         memory: view.ready * 9 + (view.unsettled + view.delayed + view.dead) * 40 + 1024,
         idle_since_ms: idle.then_some(view.used_at),
         state: QueueState::Running,
-        counters: message_counters(&view.counters, view.counters.enqueued),
-        ..QueueStats::default()
+        counters: queue_counters(&view.counters),
+        head_message_timestamp: view.head_timestamp.get(),
+        oldest_ready_ms: view.oldest_ready_at,
+        oldest_unsettled_ms: view.oldest_unsettled_at,
+        commit_latency: view.commit_latency.map(|latency| latency.as_secs_f64()),
     }
 }
 
-fn message_counters(counters: &Counters, publish: u64) -> MessageCounters {
+fn queue_counters(counters: &Counters) -> MessageCounters {
     MessageCounters {
-        publish,
-        confirm: counters.confirmed,
-        return_unroutable: counters.unroutable_returned,
-        drop_unroutable: counters.unroutable_dropped,
+        publish: counters.enqueued,
         deliver: counters.delivered,
         deliver_no_ack: counters.delivered_no_ack,
         get: counters.got,
@@ -70,6 +76,7 @@ fn message_counters(counters: &Counters, publish: u64) -> MessageCounters {
         ack: counters.acknowledged,
         disk_reads: counters.disk_reads,
         disk_writes: counters.disk_writes,
+        ..MessageCounters::default()
     }
 }
 
@@ -148,7 +155,9 @@ fn connection(own: &str, record: &Record, status: ConnectionStatus) -> Connectio
             protocol: tls.protocol.clone(),
             cipher: tls.cipher.clone(),
             peer_subject: tls.distinguished_name.clone(),
-            ..TlsInfo::default()
+            peer_issuer: tls.issuer.clone(),
+            peer_validity: tls.validity.clone(),
+            key_exchange: tls.key_exchange.clone(),
         }),
         auth_mechanism: session.mechanism.to_owned(),
         state,
@@ -190,11 +199,11 @@ fn channels_of(
         unconfirmed: channel.unconfirmed,
         uncommitted: channel.uncommitted as u64,
         acks_uncommitted: channel.uncommitted_settlements as u64,
-        idle_since_ms: None,
         counters: MessageCounters {
             publish: channel.counts.published,
             confirm: channel.counts.confirmed,
             return_unroutable: channel.counts.returned,
+            drop_unroutable: channel.counts.dropped,
             deliver: channel.counts.delivered,
             deliver_no_ack: channel.counts.delivered_no_ack,
             get: channel.counts.got,
@@ -210,7 +219,8 @@ fn channels_of(
 pub(super) fn counters(node: &Node) -> GlobalCounters {
     let counters = node.totals.get();
     GlobalCounters {
-        messages: message_counters(&counters, counters.published),
+        clients: node.totals.traffic.of_node(),
+        queues: queue_counters(&counters),
         received_confirm: counters.published_confirm,
         routed: counters.routed,
         discards: node.totals.discards.get(),
@@ -234,7 +244,6 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
         },
         sizes: MessageSizes { buckets: node.sizes.get(), sum: counters.published_bytes },
         publishers: node.publishers.load(Ordering::Relaxed),
-        consumers: node.consumers.load(Ordering::Relaxed),
     }
 }
 
@@ -242,9 +251,9 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
     let config = &node.config;
     let usage = *node.usage.borrow();
     let alarms = node.pressure.alarms();
-    let journal = node.journal.stats();
     let stopping = node.stopping.load(Ordering::Acquire);
     let connections = node.connections.count() as u64;
+    let GlobalCounters { auth, http_auth, .. } = counters(node);
     NodeStats {
         name: tool_name(&config.node.name),
         cluster_name: node.cluster_name(),
@@ -266,16 +275,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         data_dir: config.data_dir.clone(),
         config_files: node.config_file.iter().cloned().collect(),
         log_files: vec!["<stderr>".to_owned()],
-        listeners: node
-            .listening
-            .lock()
-            .iter()
-            .map(|listening| Listener {
-                protocol: listening.protocol.to_owned(),
-                address: listening.address.ip().to_string(),
-                port: listening.address.port(),
-            })
-            .collect(),
+        listeners: node.listening.lock().iter().map(|one| listener(node, one)).collect(),
         auth_mechanisms: config
             .auth
             .mechanisms
@@ -295,22 +295,59 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         .map(str::to_owned)
         .to_vec(),
         default_queue_type: "classic".to_owned(),
-        certificates: Vec::new(),
         journal_loss: crate::loss_log::unacknowledged(&config.data_dir),
         foreign: node.cluster.is_foreign(),
-        journal: JournalStats {
-            segments: journal.segments,
-            disk_bytes: journal.disk_bytes,
-            live_bytes: journal.live_bytes,
-            written_bytes: journal.written_bytes,
-            writes: journal.writes,
-            live_records: journal.live_records,
-            syncs: journal.syncs,
-            sync_micros: journal.sync_us,
-            reads: journal.reads,
-            read_bytes: journal.read_bytes,
+        auth,
+        http_auth,
+        journal: node.cluster.pairs.journals.total_with(&node.journal),
+    }
+}
+
+fn listener(node: &Node, listening: &Listening) -> Listener {
+    Listener {
+        protocol: listening.protocol.to_owned(),
+        address: listening.address.ip().to_string(),
+        port: listening.address.port(),
+        tls: match listening.protocol {
+            "clustering" => node.config.cluster.tls.is_some(),
+            protocol => protocol == "amqp/ssl",
         },
     }
+}
+
+/// The certificates that the open TLS listeners use. These differ from the files after a failed
+/// reload.
+pub(super) fn certificates(node: &Node) -> Vec<ListenerCertificates> {
+    let config = &node.config;
+    let describe = |listening: &Listening| {
+        let ([chain, authorities], chain_path, authorities_path) = match listening.protocol {
+            "amqp/ssl" => {
+                let tls = node.amqps.lock().clone()?;
+                (tls.certificates(), config.tls.certificate.as_ref(), config.tls.ca.as_ref())
+            }
+            "clustering" => {
+                let (links, files) = (node.cluster.road.links()?, config.cluster.tls.as_ref()?);
+                (links.certificates()?, Some(&files.certificate), Some(&files.authorities))
+            }
+            _ => return None,
+        };
+        let [chain, authorities] =
+            [(chain, chain_path), (authorities, authorities_path)].map(|(all, path)| {
+                CertificateFile {
+                    path: path.cloned(),
+                    expires_at_ms: all.iter().map(|der| expires_at_ms(der)).collect(),
+                }
+            });
+        Some(ListenerCertificates { listener: listener(node, listening), chain, authorities })
+    };
+    let listening = node.listening.lock().clone();
+    listening.iter().filter_map(describe).collect()
+}
+
+/// A certificate without a readable date counts as expired.
+fn expires_at_ms(der: &[u8]) -> u64 {
+    let validity = amqp::certificate::validity(der);
+    validity.and_then(|(_, end)| end.timestamp_millis().try_into().ok()).unwrap_or(0)
 }
 
 /// The other nodes: those that the cluster knows, and those that are configured and have not joined.

@@ -28,6 +28,7 @@ pub(crate) struct Pairs {
     is_redeclared: AtomicBool,
     /// Woken when a journal has changed, once everybody can see it.
     pub(crate) changed: Notify,
+    pub(crate) journals: super::stats::OpenJournals,
 }
 
 #[derive(Debug, Default)]

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use activation::file::JournalUid;
@@ -67,7 +66,6 @@ pub(crate) struct Yard {
     pub(crate) shards: Arc<Shards>,
     pub(crate) pairs: Arc<Pairs>,
     pub(crate) totals: Arc<Totals>,
-    pub(crate) consumers: Arc<AtomicU64>,
     pub(crate) chores: UnboundedSender<Chore>,
     pub(crate) failed: watch::Sender<Option<String>>,
     pub(crate) pressure: Arc<Pressure>,
@@ -235,7 +233,6 @@ impl Stage {
             fabric: Arc::new(fabric),
             publish_timeout: yard.publish_timeout,
             chores: yard.chores.clone(),
-            consumers: Arc::clone(&yard.consumers),
         };
         let mut slots = std::mem::take(&mut self.slots);
         for slot in &mut slots {

@@ -239,6 +239,6 @@ impl Shelf for Folder {
             return Err(Unopened { incomplete: true, ..Unopened::because("it has lost data") });
         }
         let (journal, recovery, ear) = stage::open_journal(yard, name, self.data(), pulse)?;
-        Ok((Box::new(journal), recovery, ear))
+        Ok((Box::new(yard.pairs.journals.register(journal)), recovery, ear))
     }
 }

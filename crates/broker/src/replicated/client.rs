@@ -398,7 +398,7 @@ impl Client {
     fn accept(&mut self, now: Timestamp) {
         if !self.arrived.is_empty() {
             let runs = std::mem::take(&mut self.arrived);
-            let outcome = Settlement::Client(Outcome::Accept);
+            let outcome = Settlement::AutoAck;
             self.order(now, Order::Settle { runs, outcome }, Asker::Nobody);
         }
     }
@@ -602,7 +602,7 @@ impl Client {
             (Asker::Get { to, acks, .. }, Reply::Got { seq, redelivered, message, remaining }) => {
                 let got = Got::Message { seq, redelivered, message, remaining };
                 let outcome = match to.send(got) {
-                    Ok(()) if acks == Acks::Node => Settlement::Client(Outcome::Accept),
+                    Ok(()) if acks == Acks::Node => Settlement::AutoAck,
                     Ok(()) => return,
                     // Its connection is gone: nobody will settle it.
                     Err(_) => Settlement::Lost,

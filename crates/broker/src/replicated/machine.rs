@@ -12,6 +12,7 @@
 //! a name and its place in the log follow from each other.
 
 mod state;
+mod stats;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,7 @@ use queue::effect::{Effect, Removals};
 use queue::queue::Queue;
 use queue::settings::{Settings, Style};
 
+use crate::replicated::machine::stats::Stats;
 use crate::replicated::notice::Reply;
 use crate::replicated::numbered::{Ledger, Sender, Verdict};
 use crate::replicated::order::{self, Acks, Malformed, OWN, Order, Published, Run, Subscribed};
@@ -89,6 +91,7 @@ pub(crate) struct Machine {
     queue: Queue,
     ledger: Ledger,
     refusals: Refusals,
+    stats: Stats,
     /// The name of the last publish.
     last: Seq,
     /// The highest stamp: time never runs backwards here.
@@ -117,6 +120,7 @@ impl Machine {
             queue: Queue::new(Settings::new(Style::Quorum), Timestamp(0)),
             ledger: Ledger::default(),
             refusals: Refusals::default(),
+            stats: Stats::default(),
             last: Seq(0),
             stamp: Timestamp(0),
             is_new: true,
@@ -151,6 +155,15 @@ impl Machine {
     /// By how much the time that has been reached here is ahead of a clock.
     pub(crate) fn ahead_of(&self, now: Timestamp) -> Millis {
         Millis(self.stamp.0.saturating_sub(now.0))
+    }
+
+    /// The time of the last entry.
+    pub(crate) fn stamp(&self) -> Timestamp {
+        self.stamp
+    }
+
+    pub(crate) fn stats(&self) -> &Stats {
+        &self.stats
     }
 
     /// The queue machine, to look at.
@@ -359,13 +372,13 @@ impl Machine {
                 outputs.push(Output::Unsubscribed { consumer, was });
                 reply(outputs, Reply::Cancelled(false));
             }
-            Order::Get { connection, no_ack, max_bytes } => {
+            Order::Get { connection, acks, max_bytes } => {
                 let size = self.queue.next_size(self.stamp, &mut self.effects);
-                outputs.extend(self.effects.drain(..).map(Output::Effect));
+                self.emit_effects(outputs);
                 if size > max_bytes {
                     return reply(outputs, Reply::TooLarge(size));
                 }
-                self.get(sender, number, connection, no_ack, outputs);
+                self.get(sender, number, connection, acks, outputs);
             }
             Order::Left { connection } => {
                 self.leave(|at, by| at == sender && by == connection, true, outputs);
@@ -433,8 +446,20 @@ impl Machine {
 
     fn queue_does(&mut self, command: Command, outputs: &mut Vec<Output>) -> QueueReply {
         let reply = self.queue.apply(self.stamp, command, &mut self.effects);
-        outputs.extend(self.effects.drain(..).map(Output::Effect));
+        self.emit_effects(outputs);
         reply
+    }
+
+    fn emit_effects(&mut self, outputs: &mut Vec<Output>) {
+        for effect in &self.effects {
+            if let Effect::Deliver { consumer, redelivered, .. } = effect {
+                let no_ack = self.subscribed.get(consumer).is_some_and(|one| one.acks.no_ack());
+                self.stats.delivered += u64::from(!no_ack);
+                self.stats.delivered_no_ack += u64::from(no_ack);
+                self.stats.redelivered += u64::from(*redelivered);
+            }
+        }
+        outputs.extend(self.effects.drain(..).map(Output::Effect));
     }
 
     fn publish(
@@ -464,9 +489,10 @@ impl Machine {
             outputs.push(Output::Refused { sender, number });
             self.refuse(sender, number);
         } else {
+            self.stats.enqueued += 1;
             outputs.push(Output::Stored { seq, published });
         }
-        outputs.extend(self.effects.drain(..).map(Output::Effect));
+        self.emit_effects(outputs);
     }
 
     /// Remembers that an order was refused: the answer may be lost.
@@ -484,8 +510,15 @@ impl Machine {
         outcome: Settlement,
         outputs: &mut Vec<Output>,
     ) {
+        if outcome == Settlement::Client(Outcome::Accept) && sender != OWN {
+            // Runs come from other nodes: whatever they claim, the sum must not overflow.
+            let held = self.queue.unsettled();
+            let lengths =
+                runs.iter().map(|run| run.last.0.saturating_sub(run.first.0).min(held) + 1);
+            self.stats.acknowledged += lengths.sum::<u64>().min(held);
+        }
         let outcome = match outcome {
-            Settlement::Client(Outcome::Accept) => QueueOutcome::Accept,
+            Settlement::Client(Outcome::Accept) | Settlement::AutoAck => QueueOutcome::Accept,
             Settlement::Client(Outcome::Return) => QueueOutcome::Return,
             Settlement::Client(Outcome::Retry) => QueueOutcome::Retry,
             Settlement::Client(Outcome::Discard) => QueueOutcome::Discard,
@@ -564,7 +597,7 @@ impl Machine {
         if reply != QueueReply::ExclusiveUse {
             self.subscribed.insert(consumer, subscribed);
         }
-        outputs.extend(self.effects.drain(..).map(Output::Effect));
+        self.emit_effects(outputs);
         if reply == QueueReply::ExclusiveUse { Consumed::ExclusiveUse } else { Consumed::Done }
     }
 
@@ -573,9 +606,10 @@ impl Machine {
         sender: Sender,
         number: u64,
         connection: ConnectionId,
-        no_ack: bool,
+        acks: Acks,
         outputs: &mut Vec<Output>,
     ) {
+        let no_ack = acks == Acks::Nobody;
         let reply = self.queue.apply(self.stamp, Command::Get { no_ack }, &mut self.effects);
         match reply {
             QueueReply::Got { seq, redelivered, delivery_count, remaining } => {
@@ -592,15 +626,21 @@ impl Machine {
                 if !no_ack {
                     self.gets.insert(seq, got);
                 }
+                self.stats.got += u64::from(!acks.no_ack());
+                self.stats.got_no_ack += u64::from(acks.no_ack());
+                self.stats.redelivered += u64::from(redelivered);
                 // Before the release of its body.
                 outputs.push(Output::Got(got));
             }
             QueueReply::SingleActive => {
                 outputs.push(Output::Reply { sender, number, reply: Reply::SingleActive });
             }
-            _ => outputs.push(Output::Reply { sender, number, reply: Reply::Empty }),
+            _ => {
+                self.stats.got_empty += 1;
+                outputs.push(Output::Reply { sender, number, reply: Reply::Empty });
+            }
         }
-        outputs.extend(self.effects.drain(..).map(Output::Effect));
+        self.emit_effects(outputs);
     }
 
     fn delete(&mut self, only: OnlyIf, outputs: &mut Vec<Output>) -> Deleted {

@@ -47,8 +47,8 @@ pub(crate) enum Order {
     Consume(Box<Subscribed>),
     /// The end of one, whose messages stay with it.
     Cancel { consumer: ConsumerId },
-    /// `basic.get`. `no_ack`: nobody settles the message.
-    Get { connection: ConnectionId, no_ack: bool, max_bytes: u64 },
+    /// `basic.get`. `acks` says who settles the message.
+    Get { connection: ConnectionId, acks: Acks, max_bytes: u64 },
     /// A connection has ended without a word: its consumers are gone, what it got comes back.
     Left { connection: ConnectionId },
     /// How much there is.
@@ -360,7 +360,7 @@ mod kind {
 impl Order {
     /// `basic.get` of a connection.
     pub(crate) fn get(connection: ConnectionId, acks: Acks, max_bytes: u64) -> Self {
-        Self::Get { connection, no_ack: acks == Acks::Nobody, max_bytes }
+        Self::Get { connection, acks, max_bytes }
     }
 
     /// Whether it is a message.
@@ -409,6 +409,7 @@ impl Order {
                 out.put_u8(kind::SETTLE);
                 out.put_u8(match outcome {
                     Settlement::Client(Outcome::Accept) => 0,
+                    Settlement::AutoAck => 8,
                     Settlement::Client(Outcome::Return) => 1,
                     Settlement::Client(Outcome::Retry) => 2,
                     Settlement::Client(Outcome::Discard) => 3,
@@ -446,10 +447,10 @@ impl Order {
                 out.put_u8(kind::LEFT);
                 out.put_u64_le(connection.0);
             }
-            Self::Get { connection, no_ack, max_bytes } => {
+            Self::Get { connection, acks, max_bytes } => {
                 out.put_u8(kind::GET);
                 out.put_u64_le(connection.0);
-                out.put_u8(u8::from(*no_ack));
+                out.put_u8(acks.bits());
                 out.put_u64_le(*max_bytes);
             }
             Self::Count => out.put_u8(kind::COUNT),
@@ -518,6 +519,7 @@ impl Order {
             kind::SETTLE => {
                 let outcome = match u8_of(&mut bytes)? {
                     0 => Settlement::Client(Outcome::Accept),
+                    8 => Settlement::AutoAck,
                     1 => Settlement::Client(Outcome::Return),
                     2 => Settlement::Client(Outcome::Retry),
                     3 => Settlement::Client(Outcome::Discard),
@@ -549,7 +551,7 @@ impl Order {
             kind::LEFT => Self::Left { connection: ConnectionId(u64_of(&mut bytes)?) },
             kind::GET => Self::Get {
                 connection: ConnectionId(u64_of(&mut bytes)?),
-                no_ack: u8_of(&mut bytes)? != 0,
+                acks: Acks::from_bits(u8_of(&mut bytes)?),
                 max_bytes: u64_of(&mut bytes)?,
             },
             kind::COUNT => Self::Count,

@@ -27,6 +27,7 @@ use crate::replicated::order::{self, Acks, Order, Published, Subscribed};
 use crate::replicated::replica::Replica;
 use crate::replicated::replica::carry::Carried;
 use crate::replicated::replica::peek::{Peek, Unseen};
+use crate::shard::capacity::Capacity;
 use crate::shard::command::{
     Arrival, Batch, Command, Consume, Counts, Deleted, Got, OnlyIf, Settlement,
 };
@@ -80,6 +81,7 @@ pub(crate) struct ClusterQueue {
     /// The deadline that the shard has on its list.
     pub(crate) deadline: Option<Timestamp>,
     used_at: Timestamp,
+    capacity: Capacity,
     /// Publishes wait at most this long for a leader.
     patience: Millis,
     /// Nodes that were lost for too long, and are not back.
@@ -118,6 +120,7 @@ impl ClusterQueue {
             touched: false,
             deadline: None,
             used_at: now,
+            capacity: Capacity::default(),
             patience,
             gone: BTreeSet::new(),
             absent: BTreeMap::new(),
@@ -624,6 +627,7 @@ impl ClusterQueue {
         }
         desk.discards.add_refused(&self.profile.settings, self.client.take_refused());
         if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
+            self.capacity.observe(desk.now, replica.machine().queue());
             let free = replica.take_free();
             if !free.is_empty() {
                 records.release(&free);
@@ -740,26 +744,26 @@ impl ClusterQueue {
             })
             .collect();
         QueueView {
-            ready: queue.ready(),
-            unsettled: queue.unsettled(),
-            ready_bytes: queue.ready_bytes(),
-            unsettled_bytes: queue.unsettled_bytes(),
-            delayed: queue.delayed(),
-            delayed_bytes: queue.delayed_bytes(),
-            dead: queue.dead(),
-            dead_bytes: queue.dead_bytes(),
             in_memory,
             in_memory_bytes,
-            persistent: queue.ready() + queue.unsettled() + queue.delayed() + queue.dead(),
-            consumers,
+            capacity: self.capacity,
+            is_leaderless: self.is_leaderless(),
+            machine_version: Some(machine.version()),
+            commit_latency: replica.commit_latency(),
             active: queue.active(),
             term: self.led_in(),
             voters: self.voters.clone(),
             learners: self.learners.clone(),
             counters: replica.counters(),
-            used_at: self.used_at.0,
-            ..QueueView::empty(self.profile.id)
+            used_at: self.used_at.max(machine.stamp()).0,
+            ..QueueView::of(self.profile.id, queue, consumers)
         }
+    }
+
+    /// Whether this node's replica has applied entries and knows of no leader.
+    pub(crate) fn is_leaderless(&self) -> bool {
+        let has_state = self.replica.as_ref().is_some_and(|replica| !replica.machine().is_new());
+        has_state && self.client.leader().is_none()
     }
 
     /// The term in which this node leads it, if it does.

@@ -21,6 +21,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use amq_protocol_types::AMQPValue;
 use amqp::request::Error;
@@ -80,8 +81,9 @@ impl Outgoing {
 #[derive(Debug, Default)]
 struct Leading {
     term: u64,
-    /// Entries proposed and not committed.
-    in_flight: usize,
+    /// When each uncommitted entry was proposed.
+    in_flight: VecDeque<Instant>,
+    commit_latency: Option<Duration>,
     /// An entry that the host had no room for.
     refused: Option<Bytes>,
     /// Encoded batches for the next entry.
@@ -196,17 +198,24 @@ impl Replica {
     }
 
     pub(crate) fn counters(&self) -> Counters {
-        self.counters
+        self.machine.stats().with(&self.counters)
     }
 
-    /// Bodies in memory, and their weight.
+    /// Time from proposal to commit of this leader's last entry.
+    pub(crate) fn commit_latency(&self) -> Option<Duration> {
+        self.leading.as_ref()?.commit_latency
+    }
+
+    /// Bodies in memory, and their size.
     pub(crate) fn in_memory(&self) -> (u64, u64) {
-        (self.bodies.len() as u64, self.bodies.weight().total())
+        (self.bodies.len() as u64, self.bodies.bytes())
     }
 
     /// It leads from now on.
     pub(crate) fn lead(&mut self, now: Timestamp, term: u64, profile: &Profile) {
         self.step_down();
+        // Earlier entries are in the totals of the node that led then.
+        self.reported = self.counters();
         let mut leading = Leading { term, ..Leading::default() };
         let configure = Order::Configure(profile.settings.encode().into());
         if self.machine.is_new() && profile.settings.expires.is_none() {
@@ -272,7 +281,9 @@ impl Replica {
     /// Whether orders are on their way into the state, whose effects cannot be seen in it yet.
     fn is_busy(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| {
-            leading.in_flight > 0 || leading.refused.is_some() || !leading.waiting.is_empty()
+            !leading.in_flight.is_empty()
+                || leading.refused.is_some()
+                || !leading.waiting.is_empty()
         })
     }
 
@@ -334,11 +345,11 @@ impl Replica {
     /// The next entry to propose, if there is something to say and few enough are under way.
     pub(crate) fn proposal(&mut self, now: Timestamp) -> Option<Bytes> {
         let leading = self.leading.as_mut()?;
-        if leading.in_flight >= IN_FLIGHT || self.stopped.is_some() {
+        if leading.in_flight.len() >= IN_FLIGHT || self.stopped.is_some() {
             return None;
         }
         if let Some(refused) = leading.refused.take() {
-            leading.in_flight += 1;
+            leading.in_flight.push_back(Instant::now());
             return Some(refused);
         }
         leading.bury();
@@ -360,7 +371,7 @@ impl Replica {
         {
             entry.put_slice(&batch);
         }
-        leading.in_flight += 1;
+        leading.in_flight.push_back(Instant::now());
         Some(entry.freeze())
     }
 
@@ -368,7 +379,7 @@ impl Replica {
     pub(crate) fn not_proposed(&mut self, entry: Bytes) {
         if let Some(leading) = &mut self.leading {
             leading.refused = Some(entry);
-            leading.in_flight -= 1;
+            leading.in_flight.pop_back();
         }
     }
 
@@ -396,7 +407,7 @@ impl Replica {
             if let Some(leading) = &mut self.leading
                 && leading.term == term
             {
-                leading.in_flight = leading.in_flight.saturating_sub(1);
+                leading.commit_latency = leading.in_flight.pop_front().map(|at| at.elapsed());
                 leading.ticking = leading.own.iter().any(|order| matches!(order, Order::Tick));
             }
             let mut outputs = std::mem::take(&mut self.outputs);
@@ -433,7 +444,6 @@ impl Replica {
                     tracing::error!(queue = %profile.name, %error, "rejected a malformed command");
                 }
                 Output::Stored { seq, published: Published { message, .. } } => {
-                    self.counters.enqueued += 1;
                     if self.leading.is_some() {
                         self.bodies.insert(seq, Kept { message, journalled: true });
                     }
@@ -454,7 +464,6 @@ impl Replica {
                     self.tell(profile.id, sender, Item::Reply { number, reply });
                 }
                 Output::Got(got) => {
-                    self.counters.got += 1;
                     self.send(desk, profile, Outgoing::Got(got));
                 }
                 Output::Attaching { sender, number } => {
@@ -639,15 +648,9 @@ impl Replica {
             ) => {
                 tracing::trace!(target: "walk", "deliver");
                 let known = self.leaving.get(&consumer).copied();
-                let Some((at, no_ack)) = known.or_else(|| self.machine.place_of(consumer)) else {
+                let Some((at, _)) = known.or_else(|| self.machine.place_of(consumer)) else {
                     return;
                 };
-                if no_ack {
-                    self.counters.delivered_no_ack += 1;
-                } else {
-                    self.counters.delivered += 1;
-                }
-                self.counters.redelivered += u64::from(redelivered);
                 let message = self.shown(message, Some(consumer), seq, redelivered, delivery_count);
                 self.tell(
                     profile.id,
@@ -857,9 +860,9 @@ impl Replica {
         desk.weight.follow(before, self.weighed);
         self.containers.lock().weigh(self.machine.queue().body_bytes());
         if self.leading.is_some() {
-            desk.counted.add_difference(&self.counters, &self.reported);
+            desk.counted.add_difference(&self.counters(), &self.reported);
         }
-        self.reported = self.counters;
+        self.reported = self.counters();
     }
 
     /// A node is connected with this start: earlier ones hold nothing any more.

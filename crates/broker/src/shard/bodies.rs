@@ -14,6 +14,7 @@ use journal::op::Lsn;
 use model::id::Seq;
 use model::message::Message;
 
+use crate::shard::view::Tally;
 use crate::slots::Slots;
 
 /// A body with what its owner needs to know of it.
@@ -25,6 +26,10 @@ pub(crate) struct Body {
 }
 
 impl Body {
+    fn size(&self) -> u64 {
+        self.message.body().len() as u64
+    }
+
     /// What it costs to keep.
     fn cost(&self) -> u64 {
         (self.message.encoded_len() + size_of::<Body>()) as u64
@@ -57,11 +62,6 @@ impl Weight {
         if journalled { &mut self.cached } else { &mut self.only }
     }
 
-    /// All of them.
-    pub(crate) fn total(self) -> u64 {
-        self.cached + self.only
-    }
-
     /// Follows what somebody reported `before` and reports `now`.
     pub(crate) fn follow(&mut self, before: Self, now: Self) {
         self.cached = self.cached + now.cached - before.cached;
@@ -74,6 +74,8 @@ impl Weight {
 pub(crate) struct Bodies {
     slots: Slots<Body>,
     weight: Weight,
+    /// Indexed by [`Body::journalled`].
+    tallies: [Tally; 2],
     /// Everything up to the position is durable when the journal has synced the number.
     marks: VecDeque<(Lsn, u64)>,
     /// Journalled bodies at or below this position may go.
@@ -96,9 +98,20 @@ impl Bodies {
         self.weight
     }
 
+    /// The size of all bodies, without properties and overhead.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.tallies[0].bytes + self.tallies[1].bytes
+    }
+
+    /// The messages that are not in the journal.
+    pub(crate) fn memory_only(&self) -> Tally {
+        self.tallies[0]
+    }
+
     /// Adds one.
     pub(crate) fn insert(&mut self, seq: Seq, body: Body) {
         *self.weight.part(body.journalled) += body.cost();
+        self.tallies[usize::from(body.journalled)].add(1, body.size());
         if body.journalled {
             self.kept = self.kept.min(seq.0.saturating_sub(1));
             if is_attached(&body.message) {
@@ -107,6 +120,7 @@ impl Bodies {
         }
         if let Some(old) = self.slots.insert(seq.0, body) {
             *self.weight.part(old.journalled) -= old.cost();
+            self.tallies[usize::from(old.journalled)].remove(1, old.size());
         }
     }
 
@@ -149,6 +163,7 @@ impl Bodies {
     pub(crate) fn remove(&mut self, seq: Seq) -> bool {
         let Some(body) = self.slots.take(seq.0) else { return true };
         *self.weight.part(body.journalled) -= body.cost();
+        self.tallies[usize::from(body.journalled)].remove(1, body.size());
         body.journalled
     }
 
@@ -157,10 +172,11 @@ impl Bodies {
         if first == last {
             return self.remove(first);
         }
-        let Self { slots, weight, .. } = self;
+        let Self { slots, weight, tallies, .. } = self;
         let mut transient = 0;
         slots.take_range(first.0, last.0, |_, body| {
             *weight.part(body.journalled) -= body.cost();
+            tallies[usize::from(body.journalled)].remove(1, body.size());
             transient += u64::from(!body.journalled);
         });
         transient <= last.0 - first.0

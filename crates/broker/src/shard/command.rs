@@ -260,6 +260,8 @@ pub(crate) enum Done {
 pub(crate) enum Settlement {
     /// The client said so.
     Client(Outcome),
+    /// The node accepts it on behalf of a `no_ack` client, which does not count as an ack.
+    AutoAck,
     /// Its channel or connection is gone.
     Lost,
 }

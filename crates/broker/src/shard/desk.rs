@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use budget::Reservation;
 use bytes::Bytes;
@@ -69,8 +68,6 @@ pub(crate) struct Desk {
     /// How long a publish may wait for the leader of a quorum queue.
     pub(crate) publish_timeout: model::time::Millis,
     pub(crate) chores: UnboundedSender<Chore>,
-    /// Subscriptions of the node.
-    pub(crate) consumers: Arc<AtomicU64>,
 }
 
 impl Desk {

@@ -19,7 +19,6 @@ pub(crate) mod subscriptions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use amqp::request::Unsettled;
 use journal::op::{Head, Op, Payload};
@@ -34,13 +33,15 @@ use tokio::sync::oneshot;
 
 use crate::discards::DiscardReason;
 use crate::shard::bodies::{Bodies, Weight};
+use crate::shard::capacity::Capacity;
 use crate::shard::command::{self, Arrival, Content, Deleted, Got, OnlyIf, Settlement};
 use crate::shard::desk::Desk;
 use crate::shard::forwarder::Forwarder;
+use crate::shard::head_timestamp::{self, HeadTimestamp};
 use crate::shard::profile::Profile;
 use crate::shard::slot::gaps::Gaps;
 use crate::shard::slot::outgoing::{Going, Outgoing};
-use crate::shard::slot::storage::stored_head;
+use crate::shard::slot::storage::{split_stored_head, stored_head};
 use crate::shard::slot::subscriptions::Consumer;
 use crate::shard::spilled::Spilled;
 use crate::shard::view::QueueView;
@@ -105,6 +106,8 @@ pub(crate) struct Slot {
     /// What the desk has been told of them.
     reported: Counters,
     used_at: Timestamp,
+    capacity: Capacity,
+    head_timestamp: head_timestamp::Cache,
 }
 
 impl Slot {
@@ -169,6 +172,8 @@ impl Slot {
             counters: Counters::default(),
             reported: Counters::default(),
             used_at: now,
+            capacity: Capacity::default(),
+            head_timestamp: Arc::default(),
         }
     }
 
@@ -176,8 +181,8 @@ impl Slot {
     pub(crate) fn restore(&mut self, seq: Seq, head: &[u8]) -> bool {
         self.gaps.used(seq);
         let maybe_delivered = Some(seq) <= self.handed_out_before;
-        let Some((&spilled, head)) = head.split_last() else { return false };
-        if spilled != 0 {
+        let Some((head, spilled, arrived_at)) = split_stored_head(head) else { return false };
+        if spilled {
             return false;
         }
         match self.machine.restore_message(seq, head, maybe_delivered) {
@@ -185,6 +190,7 @@ impl Slot {
                 if let Some(reason) = self.machine.death(seq) {
                     self.dead.push(seq, reason);
                 }
+                self.machine.record_arrival(seq, arrived_at);
                 true
             }
             Err(error) => {
@@ -233,9 +239,9 @@ impl Slot {
                 Content::Own(message) => Payload::Message(message.clone()),
                 Content::Shared(shared) => Payload::Shared(Arc::clone(shared)),
             };
-            self.puts.push((seq, stored_head(head, spilled), payload));
+            self.puts.push((seq, stored_head(head, spilled, desk.now), payload));
             if spilled {
-                self.spilled.insert(seq);
+                self.spilled.insert(seq, queue_arrival.bytes.into());
             }
         }
         self.perform(desk, Some(Fresh { seq, message, journalled }));
@@ -246,7 +252,9 @@ impl Slot {
     pub(crate) fn settle(&mut self, desk: &mut Desk, unsettled: &[Unsettled], how: Settlement) {
         self.used_at = desk.now;
         let outcome = match how {
-            Settlement::Client(amqp::request::Outcome::Accept) => QueueOutcome::Accept,
+            Settlement::Client(amqp::request::Outcome::Accept) | Settlement::AutoAck => {
+                QueueOutcome::Accept
+            }
             Settlement::Client(amqp::request::Outcome::Return) => QueueOutcome::Return,
             Settlement::Client(amqp::request::Outcome::Retry) => QueueOutcome::Retry,
             Settlement::Client(amqp::request::Outcome::Discard) => QueueOutcome::Discard,
@@ -407,7 +415,6 @@ impl Slot {
                 }
             }
             for consumer in std::mem::take(&mut self.consumers) {
-                desk.consumers.fetch_sub(1, Ordering::Relaxed);
                 desk.outboxes.leave(consumer.outbox);
                 if let Some(answer) = consumer.ending {
                     command::answer(answer, false);
@@ -491,30 +498,28 @@ impl Slot {
         desk.attached.extend(std::iter::repeat_n(id, self.bodies.take_begun()));
         desk.counted.add_difference(&self.counters, &self.reported);
         self.reported = self.counters;
+        self.capacity.observe(desk.now, &self.machine);
     }
 
-    pub(crate) fn view(&self) -> QueueView {
-        let messages = self.machine.ready() + self.machine.unsettled() + self.machine.dead();
+    pub(crate) fn view(&self, desk: &Desk) -> QueueView {
+        let consumers = self.consumers.iter().map(|one| one.view.clone()).collect();
+        let (mut transient, spilled) = (self.bodies.memory_only(), self.spilled.tally());
+        transient.add(spilled.messages, spilled.bytes);
+        let head_timestamp = match self.machine.oldest().map(|seq| (seq, self.bodies.get(seq))) {
+            None => HeadTimestamp::Known(None),
+            Some((_, Some(body))) => HeadTimestamp::of(&body.message),
+            Some((seq, None)) => HeadTimestamp::on_disk(seq, &desk.journal, &self.head_timestamp),
+        };
         QueueView {
-            id: self.profile.id,
-            ready: self.machine.ready(),
-            unsettled: self.machine.unsettled(),
-            ready_bytes: self.machine.ready_bytes(),
-            unsettled_bytes: self.machine.unsettled_bytes(),
-            delayed: 0,
-            delayed_bytes: 0,
-            dead: self.machine.dead(),
-            dead_bytes: self.machine.dead_bytes(),
             in_memory: self.bodies.len() as u64,
-            in_memory_bytes: self.bodies.weight().total(),
-            persistent: if self.profile.durable { messages } else { 0 },
-            consumers: self.consumers.iter().map(|one| one.view.clone()).collect(),
+            in_memory_bytes: self.bodies.bytes(),
+            transient,
+            head_timestamp,
+            capacity: self.capacity,
             active: self.active,
-            term: None,
-            voters: Vec::new(),
-            learners: Vec::new(),
             counters: self.counters,
             used_at: self.used_at.0,
+            ..QueueView::of(self.profile.id, &self.machine, consumers)
         }
     }
 }

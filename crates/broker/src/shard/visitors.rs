@@ -244,7 +244,8 @@ impl Shard {
                 let answer = ask(way, number, Reply::Cancelled);
                 self.command(Command::Cancel { queue, consumer, answer });
             }
-            Order::Get { connection, no_ack, max_bytes } => {
+            Order::Get { connection, acks, max_bytes } => {
+                let no_ack = acks.no_ack();
                 self.visitors.enter(node, queue, connection);
                 let answer = ask(way, number, |got| match got {
                     Got::Message { seq, redelivered, message, remaining } => {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::call::Call;
-use super::{consumers, overview, stats};
+use super::{consumers, stats};
 use crate::http::answer::Answer;
 use crate::http::failure::{Failure, Outcome};
 use crate::http::{list, table};
@@ -177,6 +177,8 @@ fn show(connection: &ConnectionInfo, rates: &Rates) -> Value {
     if let Some(tls) = &connection.tls {
         item["ssl_protocol"] = json!(tls.protocol);
         item["ssl_cipher"] = json!(tls.cipher);
+        item["ssl_hash"] = json!(tls.cipher.rsplit('_').next().map(str::to_ascii_lowercase));
+        item["ssl_key_exchange"] = json!(tls.key_exchange);
         item["peer_cert_subject"] = json!(tls.peer_subject);
         item["peer_cert_issuer"] = json!(tls.peer_issuer);
         item["peer_cert_validity"] = json!(tls.peer_validity);
@@ -187,7 +189,7 @@ fn show(connection: &ConnectionInfo, rates: &Rates) -> Value {
 
 fn show_channel(channel: &ChannelInfo, rates: &Rates) -> Value {
     let key = (channel.connection, channel.number);
-    let mut item = json!({
+    json!({
         "name": channel.name(),
         "number": channel.number,
         "node": channel.node,
@@ -216,9 +218,5 @@ fn show_channel(channel: &ChannelInfo, rates: &Rates) -> Value {
         "reductions": 0,
         "reductions_details": details(0.0),
         "garbage_collection": stats::NO_GARBAGE,
-    });
-    if let Some(idle) = channel.idle_since_ms {
-        item["idle_since"] = Value::from(overview::date(idle));
-    }
-    item
+    })
 }

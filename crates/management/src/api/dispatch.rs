@@ -186,7 +186,7 @@ pub(super) async fn dispatch<N: Node>(
 
         (R::Whoami, Get) => Ok(users::whoami(call)),
         (R::HashPassword(password), Get | Put) => users::hash_password(call, password),
-        (R::AuthAttempts(node), Get) => nodes::auth_attempts(call, node),
+        (R::AuthAttempts(node), Get) => nodes::auth_attempts(call, node).await,
         (R::FeatureFlags, Get) => features::flags(call),
         (R::EnableFeatureFlag(name), Put) => features::enable(call, name),
         (R::DeprecatedFeatures, Get) => features::deprecated(call),

@@ -19,7 +19,7 @@ use crate::inquiry::Wanted;
 use crate::journals::{Seat, Service, Sight};
 use crate::node::Node;
 use crate::version;
-use crate::view::node::{NodeStats, OtherNode};
+use crate::view::node::{CertificateFile, ListenerCertificates, NodeStats, OtherNode};
 use crate::view::raft::RaftRole;
 
 /// How long the runtime that serves clients may take to run a task before probes fail.
@@ -58,7 +58,7 @@ pub(super) fn open<N: Node>(node: &N, resource: &Resource) -> Outcome<Answer> {
         }),
         ["ready-to-serve-clients"] => Ok(ready(&stats)),
         ["below-node-connection-limit"] => Ok(below_limit(&stats)),
-        ["reached-target-cluster-size"] => Ok(cluster_size(node)),
+        ["reached-target-cluster-size"] => Ok(cluster_size(node, &stats)),
         _ => Err(Failure::not_found()),
     }
 }
@@ -74,7 +74,9 @@ pub(super) async fn check<N: Node>(call: &Call<'_, N>, path: &[String]) -> Outco
         ["local-alarms"] => alarms(&stats, &[], "There are alarms in effect on the node"),
         ["port-listener", port] => port_listener(&stats, port)?,
         ["protocol-listener", protocols] => protocol_listener(&stats, protocols),
-        ["certificate-expiration", within, unit] => certificates(&stats, within, unit)?,
+        ["certificate-expiration", within, unit] => {
+            certificates(&stats.name, &call.node.certificates(), within, unit)?
+        }
         ["virtual-hosts"] => ok(json!({})),
         ["node-is-quorum-critical"] => quorum_critical(call).await,
         ["new-quorum-queue-replicas-have-finished-initial-sync"] => initial_sync(call),
@@ -119,13 +121,15 @@ fn running<N: Node>(node: &N) -> (usize, usize) {
     (1 + others.iter().filter(|other| other.running).count(), 1 + others.len())
 }
 
-fn cluster_size<N: Node>(node: &N) -> Answer {
+/// Whether the cluster has formed and this node has joined it. This is a startup probe, so it must
+/// not fail because another node is down.
+fn cluster_size<N: Node>(node: &N, stats: &NodeStats) -> Answer {
     let (online, target) = running(node);
     let counts = json!({"online": online, "target": target});
-    if online < target {
-        failed("not all nodes of the cluster are online", counts)
-    } else {
+    if stats.serving {
         ok(counts)
+    } else {
+        failed("this node has not joined a formed cluster yet", counts)
     }
 }
 
@@ -405,7 +409,12 @@ fn protocol(alias: &str) -> String {
     .to_owned()
 }
 
-fn certificates(stats: &NodeStats, within: &str, unit: &str) -> Outcome<Answer> {
+fn certificates(
+    node: &str,
+    listeners: &[ListenerCertificates],
+    within: &str,
+    unit: &str,
+) -> Outcome<Answer> {
     let within: u64 = within
         .parse()
         .map_err(|_| Failure::bad_request(format!("Invalid expiration value: {within}")))?;
@@ -421,19 +430,27 @@ fn certificates(stats: &NodeStats, within: &str, unit: &str) -> Outcome<Answer> 
         }
     };
     let until = now_ms().saturating_add(within.saturating_mul(days).saturating_mul(86_400_000));
-    let expired: Vec<Value> = stats
-        .certificates
-        .iter()
-        .filter(|certificate| certificate.expires_at_ms <= until)
-        .map(|certificate| {
-            json!({
-                "node": stats.name,
-                "port": certificate.port,
-                "cert_path": certificate.path.to_string_lossy(),
-                "cert_expires_on": super::overview::date(certificate.expires_at_ms),
-            })
-        })
-        .collect();
+    let expiring = |file: &CertificateFile| -> Vec<String> {
+        let dates = file.expires_at_ms.iter().copied().filter(|at| *at <= until);
+        dates.map(super::overview::date).collect()
+    };
+    let path = |file: &CertificateFile| file.path.as_ref().map(|path| path.display().to_string());
+    let mut expired = Vec::new();
+    for ListenerCertificates { listener, chain, authorities } in listeners {
+        let (own, trusted) = (expiring(chain), expiring(authorities));
+        if !own.is_empty() || !trusted.is_empty() {
+            expired.push(json!({
+                "node": node,
+                "protocol": listener.protocol,
+                "interface": listener.address,
+                "port": listener.port,
+                "certfile": path(chain),
+                "certfile_expires_on": own,
+                "cacertfile": path(authorities),
+                "cacertfile_expires_on": trusted,
+            }));
+        }
+    }
     Ok(if expired.is_empty() {
         ok(json!({}))
     } else {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
+use metadata::objects::queue::QueueKind;
 use serde_json::{Map, Value, json};
 
 use super::call::Call;
@@ -52,12 +53,15 @@ pub(super) async fn memory<N: Node>(
     let is_own = call.node.stats().name == name;
     let wanted = if is_own { Wanted::QUEUES.here() } else { Wanted::QUEUES };
     let queues = call.node.census(wanted).await.queues;
-    let its = || queues.values().filter(|queue| queue.place.node == name);
-    let queue_procs: u64 = its().map(|queue| queue.stats.memory).sum();
-    let bodies: u64 = its().map(|queue| queue.stats.in_memory_bytes).sum();
+    let (mut classic, mut quorum, mut bodies) = (0, 0, 0);
+    for (id, queue) in queues.into_iter().filter(|(_, queue)| queue.place.node == name) {
+        match call.state.queue_by_id(id).map(|queue| queue.kind) {
+            Some(QueueKind::Quorum) => quorum += queue.stats.memory,
+            _ => classic += queue.stats.memory,
+        }
+        bodies += queue.stats.in_memory_bytes;
+    }
     let total = stats.memory_used;
-    let queue_procs = queue_procs.min(total);
-    let bodies = bodies.min(total - queue_procs);
     let mut parts = Map::new();
     // Tools require every key; what does not exist here is 0.
     for key in [
@@ -65,7 +69,6 @@ pub(super) async fn memory<N: Node>(
         "connection_writers",
         "connection_channels",
         "connection_other",
-        "quorum_queue_procs",
         "quorum_queue_dlx_procs",
         "stream_queue_procs",
         "stream_queue_replica_reader_procs",
@@ -88,9 +91,10 @@ pub(super) async fn memory<N: Node>(
         parts.insert(key.to_owned(), json!(0));
     }
     let known = [
-        ("queue_procs", queue_procs),
+        ("queue_procs", classic),
+        ("quorum_queue_procs", quorum),
         ("binary", bodies),
-        ("other_system", total - queue_procs - bodies),
+        ("other_system", total.saturating_sub(classic + quorum + bodies)),
     ];
     for (key, bytes) in known {
         let value = if relative { percent(bytes, total) } else { bytes };
@@ -131,21 +135,19 @@ pub(super) async fn rename_cluster<N: Node>(call: &Call<'_, N>) -> Outcome<Answe
 }
 
 /// `GET /auth/attempts/NODE`.
-pub(super) fn auth_attempts<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
+pub(super) async fn auth_attempts<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
     call.monitor()?;
-    if call.node.stats().name != name {
-        return Err(Failure::not_found());
-    }
-    let counters = call.node.counters();
-    let rows =
-        [("amqp091", counters.auth), ("http", counters.http_auth)].map(|(protocol, auth)| {
-            json!({
-                "protocol": protocol,
-                "auth_attempts": auth.succeeded + auth.failed,
-                "auth_attempts_failed": auth.failed,
-                "auth_attempts_succeeded": auth.succeeded,
-            })
-        });
+    let Named::Answers(stats) = named(call, name).await? else {
+        return Err(Failure::unavailable(format!("node {name} does not answer")));
+    };
+    let rows = [("amqp091", stats.auth), ("http", stats.http_auth)].map(|(protocol, auth)| {
+        json!({
+            "protocol": protocol,
+            "auth_attempts": auth.succeeded + auth.failed,
+            "auth_attempts_failed": auth.failed,
+            "auth_attempts_succeeded": auth.succeeded,
+        })
+    });
     Ok(Answer::Json(json!(rows)))
 }
 
@@ -182,8 +184,8 @@ pub(super) fn listeners(nodes: &[&NodeStats]) -> Value {
             "protocol": listener.protocol,
             "ip_address": listener.address,
             "port": listener.port,
-            "socket_opts": {"backlog": 128, "nodelay": true},
-            "tls": listener.protocol.ends_with("/ssl") || listener.protocol == "https",
+            "socket_opts": {},
+            "tls": listener.tls,
         })
     };
     each_listener(nodes).map(show).collect()
@@ -241,13 +243,10 @@ const NUMBERS: [Number; 9] = [
     ("io_sync_count", |node| node.journal.syncs),
 ];
 
-/// A node that does not answer: what only it knows itself is 0.
+/// A node that does not answer. As in RabbitMQ, its statistics are omitted: zeros would look like
+/// a full disk.
 fn show_silent(other: &OtherNode) -> Value {
-    let stats =
-        NodeStats { name: other.name.clone(), started_at_ms: now_ms(), ..NodeStats::default() };
-    let mut item = show(&stats, &Rates::default());
-    item["running"] = json!(other.running);
-    item["os_pid"] = json!("");
+    let mut item = json!({"name": other.name, "type": "disc", "running": other.running});
     if let Some(error) = &other.error {
         item["link_error"] = json!(error);
     }

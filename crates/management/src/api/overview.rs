@@ -49,11 +49,12 @@ pub(super) async fn get<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
         churned.add(&of_node.churn);
     }
     let mut totals = Totals::default();
+    totals.add_clients(&census.nodes, &vhosts);
     for (id, queue) in census.queues {
         let queue = queue.stats;
         let Some(entry) = call.state.queue_by_id(id) else { continue };
         if call.watches(&entry.vhost) {
-            totals.add(&queue.counters, Depth { ready: queue.ready, unsettled: queue.unsettled });
+            totals.add(&queue.counters, Depth::of(&queue));
         }
     }
     if sees_all {
@@ -82,7 +83,7 @@ pub(super) async fn get<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
         "product_name": version::PRODUCT,
         "product_version": version::OWN,
         "rates_mode": "basic",
-        "sample_retention_policies": {"global": [600], "basic": [600], "detailed": [600]},
+        "sample_retention_policies": {"global": [600], "basic": [], "detailed": []},
         "cluster_name": node.cluster_name,
         "cluster_tags": cluster_tags(call),
         "node_tags": {},
@@ -125,7 +126,7 @@ fn cluster_tags<N: Node>(call: &Call<'_, N>) -> Value {
 fn queue_totals(depth: Depth, sampled: &Pair<Totals>, rates: &Rates, age_s: Option<u64>) -> Value {
     type Field = (&'static str, fn(&Depth) -> u64);
     let fields: [Field; 3] = [
-        ("messages", |depth| depth.ready + depth.unsettled),
+        ("messages", |depth| depth.total),
         ("messages_ready", |depth| depth.ready),
         ("messages_unacknowledged", |depth| depth.unsettled),
     ];

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use self::row::{Definition, Lister};
 use super::call::Call;
 use super::consumers;
-use crate::census::Place;
 use crate::http::answer::Answer;
 use crate::http::failure::{Failure, Outcome};
 use crate::http::object::Item;
@@ -25,9 +24,11 @@ pub(super) async fn list<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Ou
     let vhosts = call.vhosts(vhost)?;
     let queues = vhosts.iter().flat_map(|vhost| call.state.queues(&vhost.name));
     if call.query.is_true("disable_stats") && !call.query.is_true("enable_queue_totals") {
-        let names = call.node.names();
-        let items = queues.map(|queue| {
-            Definition::of(&call.state, queue, Arc::new(Place::declared(queue, &names)))
+        // The topology does not know which node leads a queue or which members are online.
+        let census = call.node.census(Wanted { head_timestamps: false, ..Wanted::QUEUES }).await;
+        let items = queues.filter_map(|queue| {
+            let place = Arc::clone(&census.queues.get(&queue.id)?.place);
+            Some(Definition::of(&call.state, queue, place))
         });
         return list::respond(items, &call.query);
     }

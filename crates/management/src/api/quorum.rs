@@ -12,9 +12,6 @@ use crate::http::list;
 use crate::node::Node;
 use crate::view::raft::MemberReport;
 
-/// The version of the machine of quorum queues.
-const MACHINE_VERSION: u64 = 1;
-
 /// `GET /queues/quorum/VHOST/NAME/status`.
 pub(super) async fn status<N: Node>(
     call: &Call<'_, N>,
@@ -95,7 +92,7 @@ fn show(report: &MemberReport) -> Value {
             "Commit Index": member.committed,
             "Snapshot Index": member.snapshot,
             "Term": member.term,
-            "Machine Version": MACHINE_VERSION,
+            "Machine Version": member.machine_version,
             "Hibernated": member.hibernated,
         }),
         Err(why) => json!({

@@ -64,13 +64,13 @@ pub(super) const NO_GARBAGE: NoGarbage = NoGarbage {
     minor_gcs: 0,
 };
 
-/// `message_stats` of something whose totals `sampled` finds in a sample.
+/// `message_stats` of a channel: all totals except the last two, which concern the disk.
 pub(super) fn messages(
     counters: &MessageCounters,
     rates: &Rates,
     sampled: impl Fn(&Sample) -> Option<&MessageCounters>,
 ) -> Value {
-    fields(&MESSAGES, counters, rates, sampled)
+    fields(&MESSAGES[..MESSAGES.len() - 2], counters, rates, sampled)
 }
 
 /// `message_stats` of an exchange.

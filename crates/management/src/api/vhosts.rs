@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::call::Call;
 use super::stats;
+use crate::census::NodeSight;
 use crate::http::answer::Answer;
 use crate::http::body::Body;
 use crate::http::failure::{Failure, Outcome};
@@ -169,7 +170,10 @@ impl Totals {
             let Some(entry) = call.state.queue_by_id(id) else { continue };
             let queue = queue.stats;
             let total = totals.entry(entry.vhost.to_string()).or_default();
-            total.add(&queue.counters, Depth { ready: queue.ready, unsettled: queue.unsettled });
+            total.add(&queue.counters, Depth::of(&queue));
+        }
+        for (vhost, counters) in census.nodes.into_values().flat_map(|node| node.vhosts) {
+            totals.entry(vhost).or_default().messages.add(&counters);
         }
         for connection in census.connections {
             let total = totals.entry(connection.vhost).or_default();
@@ -184,13 +188,14 @@ impl Totals {
         Self { depth: sample.depth, messages: sample.messages, ..Self::default() }
     }
 
-    /// The sums over the queues of these virtual hosts in a sample.
+    /// The sums over the clients and queues of these virtual hosts in a sample.
     pub(super) fn of_sample<N: Node>(
         call: &Call<'_, N>,
         vhosts: &[&Vhost],
         sample: &Sample,
     ) -> Self {
         let mut total = Self::default();
+        total.add_clients(&sample.nodes, vhosts);
         for queue in vhosts.iter().flat_map(|vhost| call.state.queues(&vhost.name)) {
             if let Some((counters, depth)) = sample.queues.get(&queue.id) {
                 total.add(counters, *depth);
@@ -199,11 +204,20 @@ impl Totals {
         total
     }
 
-    /// Adds a queue.
+    /// Adds the depth and the disk activity of a queue.
     pub(super) fn add(&mut self, own: &MessageCounters, depth: Depth) {
-        self.depth.ready += depth.ready;
-        self.depth.unsettled += depth.unsettled;
-        self.messages.add(own);
+        self.depth.add(depth);
+        self.messages.disk_reads += own.disk_reads;
+        self.messages.disk_writes += own.disk_writes;
+    }
+
+    /// Adds what the clients of these virtual hosts did.
+    pub(super) fn add_clients(&mut self, nodes: &BTreeMap<String, NodeSight>, vhosts: &[&Vhost]) {
+        for node in nodes.values() {
+            for counters in vhosts.iter().filter_map(|vhost| node.vhosts.get(&*vhost.name)) {
+                self.messages.add(counters);
+            }
+        }
     }
 }
 
@@ -231,7 +245,7 @@ fn show<N: Node>(call: &Call<'_, N>, vhost: &Vhost, totals: &BTreeMap<String, To
     };
     object.extend(added);
     let depths: [Field; 3] = [
-        ("messages", |depth| depth.ready + depth.unsettled),
+        ("messages", |depth| depth.total),
         ("messages_ready", |depth| depth.ready),
         ("messages_unacknowledged", |depth| depth.unsettled),
     ];

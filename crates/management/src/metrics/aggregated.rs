@@ -1,8 +1,8 @@
 //! `/metrics`: one line per family and node, whatever the number of queues.
 
-use super::detailed::DELIVERY;
+use super::detailed::{DELIVERY, age};
 use super::family::{Families, float};
-use crate::view::counters::GlobalCounters;
+use crate::view::counters::{GlobalCounters, MessageCounters};
 use crate::view::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 use crate::view::node::NodeStats;
 use crate::view::queue::QueueStats;
@@ -28,7 +28,7 @@ pub struct ObjectCounts {
 /// All queues of one type together.
 #[derive(Debug, Clone, Default)]
 pub struct QueueSums {
-    /// Their sum; times and states mean nothing here.
+    /// Their sum; times, states and counters mean nothing here.
     pub sum: QueueStats,
     /// When the oldest ready message of all came.
     pub oldest_ready_ms: Option<u64>,
@@ -54,7 +54,6 @@ impl QueueSums {
         sum.in_memory_bytes += queue.in_memory_bytes;
         sum.consumers += queue.consumers;
         sum.memory += queue.memory;
-        sum.counters.add(&queue.counters);
         let oldest = |a: Option<u64>, b: Option<u64>| [a, b].into_iter().flatten().min();
         self.oldest_ready_ms = oldest(self.oldest_ready_ms, queue.oldest_ready_ms);
         self.oldest_unsettled_ms = oldest(self.oldest_unsettled_ms, queue.oldest_unsettled_ms);
@@ -118,11 +117,6 @@ pub fn node(families: &mut Families, node: &NodeStats, now_ms: u64) {
         flag(node.disk_alarm),
     );
     families.gauge(
-        "rabbitmq_alarms_file_descriptor_limit",
-        "is 1 if file descriptor limit alarm is in effect",
-        0.0,
-    );
-    families.gauge(
         "leveret_node_serving",
         "is 1 once recovery is complete and clients are served",
         flag(node.serving),
@@ -184,9 +178,9 @@ pub fn journal(families: &mut Families, node: &NodeStats) {
     );
 }
 
-/// Sums over queues.
-pub fn queues(families: &mut Families, sums: &QueueSums, now_ms: u64) {
-    let sum = &sums.sum;
+/// Sums over queues. `counters` include queues that were deleted or have moved, so they never fall.
+pub fn queues(families: &mut Families, sums: &QueueSums, counters: &MessageCounters, now_ms: u64) {
+    let sum = &QueueStats { counters: *counters, ..sums.sum.clone() };
     let gauges = [
         ("messages", "Sum of ready and unacknowledged messages", sum.messages()),
         ("messages_ready", "Messages ready to be delivered to consumers", sum.ready),
@@ -233,24 +227,21 @@ pub fn queues(families: &mut Families, sums: &QueueSums, now_ms: u64) {
         "Total number of times queues wrote messages to disk",
         sum.counters.disk_writes,
     );
-    let age = |since: Option<u64>| {
-        since.map_or(0.0, |since| float(now_ms.saturating_sub(since)) / 1000.0)
-    };
     families.gauge(
         "leveret_queue_oldest_ready_age_seconds",
         "Age of the oldest message that waits in any queue",
-        age(sums.oldest_ready_ms),
+        age(sums.oldest_ready_ms, now_ms),
     );
     families.gauge(
         "leveret_queue_oldest_unacked_age_seconds",
         "Time since the delivery of the oldest message that is not acknowledged",
-        age(sums.oldest_unsettled_ms),
+        age(sums.oldest_unsettled_ms, now_ms),
     );
 }
 
 /// Totals of the node.
-pub fn globals(families: &mut Families, counters: &GlobalCounters) {
-    let messages = &counters.messages;
+pub fn globals(families: &mut Families, counters: &GlobalCounters, consumers: u64) {
+    let messages = &counters.clients.publishes;
     let by_protocol = [
         (
             "messages_received_total",
@@ -294,54 +285,58 @@ pub fn globals(families: &mut Families, counters: &GlobalCounters) {
     families.gauges(
         "rabbitmq_global_consumers",
         "Consumers currently connected",
-        [(vec![PROTOCOL], float(counters.consumers))],
+        [(vec![PROTOCOL], float(consumers))],
     );
-    let delivered = messages.deliver_get();
-    let by_queue_type = [
-        ("messages_delivered_total", "Total number of messages delivered to consumers", delivered),
-        (
-            "messages_delivered_consume_manual_ack_total",
-            "Total number of messages delivered to consumers using basic.consume with manual acknowledgment",
-            messages.deliver,
-        ),
-        (
-            "messages_delivered_consume_auto_ack_total",
-            "Total number of messages delivered to consumers using basic.consume with automatic acknowledgment",
-            messages.deliver_no_ack,
-        ),
-        (
-            "messages_delivered_get_manual_ack_total",
-            "Total number of messages delivered to consumers using basic.get with manual acknowledgment",
-            messages.get,
-        ),
-        (
-            "messages_delivered_get_auto_ack_total",
-            "Total number of messages delivered to consumers using basic.get with automatic acknowledgment",
-            messages.get_no_ack,
-        ),
-        (
-            "messages_get_empty_total",
-            "Total number of times basic.get operations fetched no message",
-            messages.get_empty,
-        ),
-        (
-            "messages_redelivered_total",
-            "Total number of messages redelivered to consumers",
-            messages.redeliver,
-        ),
-        (
-            "messages_acknowledged_total",
-            "Total number of message acknowledgements received from consumers",
-            messages.ack,
-        ),
-    ];
-    let queue_type = ("queue_type", "rabbit_classic_queue");
-    for (name, help, value) in by_queue_type {
-        families.counters(
-            &format!("rabbitmq_global_{name}"),
-            help,
-            [(vec![PROTOCOL, queue_type], value)],
-        );
+    let by_queue_type = |messages: &MessageCounters| {
+        [
+            (
+                "messages_delivered_total",
+                "Total number of messages delivered to consumers",
+                messages.deliver_get(),
+            ),
+            (
+                "messages_delivered_consume_manual_ack_total",
+                "Total number of messages delivered to consumers using basic.consume with manual acknowledgment",
+                messages.deliver,
+            ),
+            (
+                "messages_delivered_consume_auto_ack_total",
+                "Total number of messages delivered to consumers using basic.consume with automatic acknowledgment",
+                messages.deliver_no_ack,
+            ),
+            (
+                "messages_delivered_get_manual_ack_total",
+                "Total number of messages delivered to consumers using basic.get with manual acknowledgment",
+                messages.get,
+            ),
+            (
+                "messages_delivered_get_auto_ack_total",
+                "Total number of messages delivered to consumers using basic.get with automatic acknowledgment",
+                messages.get_no_ack,
+            ),
+            (
+                "messages_get_empty_total",
+                "Total number of times basic.get operations fetched no message",
+                messages.get_empty,
+            ),
+            (
+                "messages_redelivered_total",
+                "Total number of messages redelivered to consumers",
+                messages.redeliver,
+            ),
+            (
+                "messages_acknowledged_total",
+                "Total number of message acknowledgements received from consumers",
+                messages.ack,
+            ),
+        ]
+    };
+    let classic = by_queue_type(&counters.clients.classic);
+    let quorum = by_queue_type(&counters.clients.quorum);
+    for ((name, help, classic), (.., quorum)) in classic.into_iter().zip(quorum) {
+        let lines = [("rabbit_classic_queue", classic), ("rabbit_quorum_queue", quorum)];
+        let lines = lines.map(|(kind, value)| (vec![PROTOCOL, ("queue_type", kind)], value));
+        families.counters(&format!("rabbitmq_global_{name}"), help, lines);
     }
     discards(families, &counters.discards);
     families.message_sizes(&[PROTOCOL], &counters.sizes);

@@ -12,17 +12,15 @@ const CONNECTION_TOTALS: [Number<ConnectionInfo>; 4] = [
         one.received_bytes
     }),
     ("outgoing_bytes_total", "Total number of bytes sent on a connection", |one| one.sent_bytes),
-    ("incoming_packets_total", "Total number of packets received on a connection", |one| {
+    ("incoming_packets_total", "Total number of frames received on a connection", |one| {
         one.received_count
     }),
-    ("outgoing_packets_total", "Total number of packets sent on a connection", |one| {
-        one.sent_count
-    }),
+    ("outgoing_packets_total", "Total number of frames sent on a connection", |one| one.sent_count),
 ];
 
 const CONNECTION_GAUGES: [Number<ConnectionInfo>; 2] = [
     ("channels", "Channels on a connection", |one| u64::from(one.channels)),
-    ("pending_packets", "Number of packets waiting to be sent on a connection", |one| {
+    ("pending_packets", "Number of bytes waiting to be sent on a connection", |one| {
         one.send_pending
     }),
 ];

@@ -7,6 +7,8 @@ use metadata::state::State;
 use model::id::QueueId;
 
 use super::family::{Families, float};
+use super::raft;
+use crate::clock::now_ms;
 use crate::view::queue::QueueStats;
 
 /// A number of a queue by the rest of its metric's name.
@@ -43,7 +45,7 @@ const COARSE: [QueueGauge; 3] = [
 
 const CONSUMERS: [QueueGauge; 1] = [("consumers", "Consumers on a queue", |queue| queue.consumers)];
 
-const FINE: [QueueGauge; 9] = [
+const FINE: [QueueGauge; 8] = [
     ("process_memory_bytes", "Memory in bytes used by the queue", |queue| queue.memory),
     ("messages_ram", "Ready and unacknowledged messages stored in memory", |queue| queue.in_memory),
     ("messages_ram_bytes", "Size of ready and unacknowledged messages stored in memory", |queue| {
@@ -60,10 +62,39 @@ const FINE: [QueueGauge; 9] = [
     ("messages_unacked_bytes", "Size in bytes of all unacknowledged messages", |queue| {
         queue.unsettled_bytes
     }),
-    ("head_message_timestamp", "Timestamp of the first message in the queue, if any", |queue| {
-        queue.head_message_timestamp.unwrap_or(0)
-    }),
 ];
+
+/// A gauge by its full name. Queues for which it is undefined have no series.
+type OptionalGauge = (&'static str, &'static str, fn(&QueueStats) -> Option<f64>);
+
+const OPTIONAL: [OptionalGauge; 5] = [
+    (
+        "rabbitmq_queue_head_message_timestamp",
+        "Timestamp property of the oldest message",
+        |queue| queue.head_message_timestamp.map(float),
+    ),
+    (
+        "rabbitmq_queue_consumer_capacity",
+        "Share of recent time in which consumers kept up",
+        |queue| Some(queue.consumer_capacity),
+    ),
+    ("rabbitmq_queue_consumer_utilisation", "Same as consumer capacity", |queue| {
+        Some(queue.consumer_capacity)
+    }),
+    ("leveret_queue_oldest_ready_age_seconds", "Age of the oldest ready message", |queue| {
+        Some(age(queue.oldest_ready_ms, now_ms()))
+    }),
+    (
+        "leveret_queue_oldest_unacked_age_seconds",
+        "Time since the earliest delivery that is not acknowledged",
+        |queue| Some(age(queue.oldest_unsettled_ms, now_ms())),
+    ),
+];
+
+/// Seconds since a moment; 0 if there is none.
+pub(super) fn age(since_ms: Option<u64>, now_ms: u64) -> f64 {
+    since_ms.map_or(0.0, |since| float(now_ms.saturating_sub(since)) / 1000.0)
+}
 
 const TOTALS: [QueueGauge; 2] = [
     ("disk_reads_total", "Total number of times queue read messages from disk", |queue| {
@@ -151,6 +182,17 @@ pub fn queues(
     }
     if wants("queue_metrics") {
         gauges(&FINE);
+    }
+    let defined = |value: fn(&QueueStats) -> Option<f64>| {
+        shown.iter().filter_map(move |one| Some((one.labels.clone(), value(one.stats)?)))
+    };
+    if wants("queue_metrics") {
+        for (name, help, value) in OPTIONAL {
+            families.gauges(name, help, defined(value));
+        }
+    }
+    if wants("ra_metrics") {
+        raft::commit_latency(families, defined(|queue| queue.commit_latency));
     }
     let mut counters = |list: &[QueueGauge]| {
         for (name, help, value) in list {

@@ -1,4 +1,4 @@
-//! Members of quorum queues, under the names of RabbitMQ's newer and older dashboards.
+//! Members of quorum queues, under the metric names of RabbitMQ 4.3.
 
 use metadata::state::State;
 
@@ -9,16 +9,12 @@ use crate::view::raft::{RaftMember, RaftRole};
 /// A number of a member by the rest of its metric's name.
 type Number = (&'static str, &'static str, fn(&RaftMember) -> u64);
 
-const NUMBERS: [Number; 9] = [
+const NUMBERS: [Number; 5] = [
     ("term", "Current Raft term number", |one| one.term),
     ("commit_index", "The current commit index", |one| one.committed),
-    ("last_written_index", "The last fully written and fsynced index", |one| one.last),
+    ("last_written_index", "The index of the last entry appended to the log", |one| one.last),
     ("last_applied", "The last applied index", |one| one.applied),
     ("snapshot_index", "The current snapshot index", |one| one.snapshot),
-    ("log_commit_index", "Raft log commit index", |one| one.committed),
-    ("log_last_written_index", "Raft log last written index", |one| one.last),
-    ("log_last_applied_index", "Raft log last applied index", |one| one.applied),
-    ("log_snapshot_index", "Raft log snapshot index", |one| one.snapshot),
 ];
 
 /// How many queues this node leads, has a member of, and lets hibernate; and how many have nobody who
@@ -64,6 +60,15 @@ pub fn sums(families: &mut Families, members: &[RaftMember]) {
         let sum = members.iter().map(value).sum();
         families.gauge(&format!("rabbitmq_raft_{name}"), help, float(sum));
     }
+}
+
+/// The commit latency of queues that this node leads, in seconds.
+pub fn commit_latency<'a>(
+    families: &mut Families,
+    lines: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, f64)>,
+) {
+    let help = "Time from proposal to commit of the last log entry";
+    families.gauges("rabbitmq_raft_commit_latency_seconds", help, lines);
 }
 
 /// A line per member.

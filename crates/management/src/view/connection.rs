@@ -49,11 +49,11 @@ pub struct ConnectionInfo {
     pub client_properties: FieldTable,
     /// Bytes received.
     pub received_bytes: u64,
-    /// Reads from the socket.
+    /// Frames received.
     pub received_count: u64,
     /// Bytes sent.
     pub sent_bytes: u64,
-    /// Writes to the socket.
+    /// Frames sent.
     pub sent_count: u64,
     /// Bytes that wait to be sent.
     pub send_pending: u64,
@@ -95,6 +95,8 @@ pub struct TlsInfo {
     pub protocol: String,
     /// The cipher suite.
     pub cipher: String,
+    /// The key exchange group, such as `X25519`.
+    pub key_exchange: Option<String>,
     /// Subject of the client's certificate, if it gave one.
     pub peer_subject: Option<String>,
     /// Issuer of the client's certificate.
@@ -143,8 +145,6 @@ pub struct ChannelInfo {
     pub uncommitted: u64,
     /// Settlements of a transaction that is not committed.
     pub acks_uncommitted: u64,
-    /// Since when nothing happens, if nothing happens now.
-    pub idle_since_ms: Option<u64>,
     /// Totals.
     #[serde(default, skip_serializing_if = "MessageCounters::is_nothing")]
     pub counters: MessageCounters,

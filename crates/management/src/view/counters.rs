@@ -82,6 +82,34 @@ impl MessageCounters {
     }
 }
 
+/// What clients did, by queue type where that applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClientCounters {
+    /// Publishes, confirms and unroutable messages.
+    pub publishes: MessageCounters,
+    /// Deliveries, gets and acknowledgements on classic queues.
+    pub classic: MessageCounters,
+    /// Deliveries, gets and acknowledgements on quorum queues.
+    pub quorum: MessageCounters,
+}
+
+impl ClientCounters {
+    /// Adds those of another client.
+    pub fn add(&mut self, other: &Self) {
+        self.publishes.add(&other.publishes);
+        self.classic.add(&other.classic);
+        self.quorum.add(&other.quorum);
+    }
+
+    /// The sum of the three.
+    pub fn total(&self) -> MessageCounters {
+        let mut total = self.publishes;
+        total.add(&self.classic);
+        total.add(&self.quorum);
+        total
+    }
+}
+
 /// Messages through one exchange.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -143,7 +171,7 @@ impl ChurnCounters {
 }
 
 /// Attempts to log in, over one protocol.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthCounters {
     /// Right credentials.
     pub succeeded: u64,
@@ -168,11 +196,13 @@ pub struct MessageSizes {
 /// The totals of the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GlobalCounters {
-    /// Messages. `publish` includes those of confirming channels.
-    pub messages: MessageCounters,
-    /// Of `messages.publish`, those on channels in confirm mode.
+    /// What the clients of this node did, wherever their queues are.
+    pub clients: ClientCounters,
+    /// What happened in queues while this node hosted or led them, deleted queues included.
+    pub queues: MessageCounters,
+    /// Published messages on channels in confirm mode.
     pub received_confirm: u64,
-    /// Of `messages.publish`, those that at least one queue took.
+    /// Published messages that at least one queue took.
     pub routed: u64,
     /// Discarded and dead-lettered messages.
     pub discards: DiscardCounters,
@@ -186,6 +216,12 @@ pub struct GlobalCounters {
     pub sizes: MessageSizes,
     /// Channels that have published, now.
     pub publishers: u64,
-    /// Consumers, now.
-    pub consumers: u64,
+}
+
+impl GlobalCounters {
+    /// The `message_stats` of the node: its clients' counters and its queues' disk activity.
+    pub fn messages(&self) -> MessageCounters {
+        let MessageCounters { disk_reads, disk_writes, .. } = self.queues;
+        MessageCounters { disk_reads, disk_writes, ..self.clients.total() }
+    }
 }

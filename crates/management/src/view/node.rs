@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::counters::AuthCounters;
+
 /// The node, its limits and its listeners, now.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -57,12 +59,14 @@ pub struct NodeStats {
     pub exchange_types: Vec<String>,
     /// The queue type of queues that are declared without one.
     pub default_queue_type: String,
-    /// The certificates of TLS listeners.
-    pub certificates: Vec<Certificate>,
     /// Describes a loss of journal data that no operator has acknowledged yet.
     pub journal_loss: Option<String>,
     /// The node has no peer, and a node that it dialled belongs to another cluster.
     pub foreign: bool,
+    /// AMQP logins.
+    pub auth: AuthCounters,
+    /// HTTP logins.
+    pub http_auth: AuthCounters,
     /// The journal.
     pub journal: JournalStats,
 }
@@ -102,20 +106,31 @@ pub struct Listener {
     pub address: String,
     /// The port that it is bound to.
     pub port: u16,
+    /// Whether it uses TLS.
+    pub tls: bool,
 }
 
-/// A certificate of a listener.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Certificate {
-    /// The file.
-    pub path: PathBuf,
-    /// The listener's port.
-    pub port: u16,
-    /// When it ends.
-    pub expires_at_ms: u64,
+/// The certificates that a TLS listener uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListenerCertificates {
+    /// The listener.
+    pub listener: Listener,
+    /// Its own certificate and the intermediates.
+    pub chain: CertificateFile,
+    /// The authorities that it trusts.
+    pub authorities: CertificateFile,
 }
 
-/// What the node's journal does and costs.
+/// The certificates loaded from one PEM file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateFile {
+    /// `None` if no file is configured.
+    pub path: Option<PathBuf>,
+    /// The end of each certificate's validity, in milliseconds since the Unix epoch.
+    pub expires_at_ms: Vec<u64>,
+}
+
+/// Sums over the node's own journal and its open copies of named journals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JournalStats {

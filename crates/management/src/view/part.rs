@@ -3,6 +3,8 @@
 //! Nodes send it each other as JSON: a node of another version leaves out what it does not have, and
 //! what it has in addition is passed over.
 
+use std::collections::BTreeMap;
+
 use amq_protocol_types::FieldTable;
 use model::id::{ConnectionId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
@@ -21,6 +23,9 @@ pub struct Part {
     /// Classic queues that it keeps, and quorum queues that it leads, ascending.
     #[serde(default)]
     pub queues: Vec<QueuePart>,
+    /// The last known state of its quorum queue replicas that have no leader, ascending.
+    #[serde(default)]
+    pub leaderless: Vec<QueuePart>,
     /// Its members of quorum queues, ascending.
     #[serde(default)]
     pub members: Vec<MemberPart>,
@@ -39,6 +44,9 @@ pub struct Part {
     /// What happened to messages on it.
     #[serde(default)]
     pub messages: MessageCounters,
+    /// What its clients did, by virtual host, if clients were asked about.
+    #[serde(default)]
+    pub vhosts: BTreeMap<String, MessageCounters>,
     /// Comings and goings on it.
     #[serde(default)]
     pub churn: ChurnCounters,
@@ -71,6 +79,7 @@ pub struct QueuePart {
 
 /// A consumer, as its queue knows it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct ConsumerPart {
     /// Its connection.
     #[serde(with = "connection_id")]
@@ -94,6 +103,8 @@ pub struct ConsumerPart {
     pub timeout_ms: Option<u64>,
     /// Whether it is the one whose turn it is.
     pub has_turn: bool,
+    /// Whether it is suspended because it did not settle in time.
+    pub timed_out: bool,
 }
 
 /// A node's member of a quorum queue. It is sent as three numbers: there are many.
@@ -151,6 +162,8 @@ impl Part {
         Self {
             id,
             queues: Vec::new(),
+            leaderless: Vec::new(),
+            vhosts: BTreeMap::new(),
             members: Vec::new(),
             connections: Vec::new(),
             channels: Vec::new(),

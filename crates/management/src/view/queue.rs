@@ -41,7 +41,7 @@ pub struct QueueStats {
     /// Body bytes of `persistent`.
     #[serde(skip_serializing_if = "is_zero")]
     pub persistent_bytes: u64,
-    /// Of ready, messages whose body is in memory.
+    /// Messages whose body is in memory.
     #[serde(skip_serializing_if = "is_zero")]
     pub in_memory: u64,
     /// Body bytes of `in_memory`.
@@ -58,7 +58,7 @@ pub struct QueueStats {
     /// Since when nothing happens, if nothing happens now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_since_ms: Option<u64>,
-    /// The `timestamp` property of the first ready message, in seconds.
+    /// The `timestamp` property of the oldest message of a classic queue, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub head_message_timestamp: Option<u64>,
     /// When the oldest ready message came.
@@ -67,6 +67,9 @@ pub struct QueueStats {
     /// When the oldest unsettled message was delivered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_unsettled_ms: Option<u64>,
+    /// Seconds from proposal to commit of the last entry of a quorum queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit_latency: Option<f64>,
     /// Whether it works.
     #[serde(skip_serializing_if = "QueueState::is_running")]
     pub state: QueueState,

@@ -29,6 +29,8 @@ pub struct RaftMember {
     pub log_bytes: u64,
     /// Whether it hibernates: it was not used for a while, and wakes when it is.
     pub hibernated: bool,
+    /// The state machine version in force. Only set in the status of a single queue.
+    pub machine_version: Option<u8>,
 }
 
 /// What a member does.

@@ -301,6 +301,9 @@ async fn metrics_say_how_old_a_copy_is_and_what_has_happened() {
     assert!(text.contains("leveret_journal_local_sequence{journal=\"orders\"} -1\n"));
     assert!(text.contains("leveret_journal_active{journal=\"orders\"} 0\n"));
     assert!(!text.contains("leveret_journal_lease_seconds"));
+    set(&asker, &uid, -7, 7);
+    let text = asker.scrape("/metrics").await.text;
+    assert!(text.contains("leveret_journal_claim_open{journal=\"orders\"} 1\n"));
 }
 
 fn confirmed(more: &Value) -> Value {

@@ -26,6 +26,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         snapshot: 30,
         log_bytes: 1000,
         hibernated: role == RaftRole::Follower,
+        machine_version: Some(1),
     }
 }
 
@@ -291,9 +292,7 @@ async fn raft_has_metrics() {
         ("commit_index", 39),
         ("last_written_index", 40),
         ("snapshot_index", 30),
-        ("log_commit_index", 39),
-        ("log_last_written_index", 40),
-        ("log_snapshot_index", 30),
+        ("last_applied", 38),
     ] {
         let line = format!("\nrabbitmq_raft_{name}{{queue=\"q\",vhost=\"/\"}} {value}\n");
         let other = format!("\nrabbitmq_raft_{name}{{vhost=\"/\",queue=\"q\"}} {value}\n");
@@ -340,7 +339,8 @@ async fn alarms_of_other_nodes_are_the_cluster_s_and_not_this_node_s() {
 #[tokio::test]
 async fn nodes_that_answer_are_shown_as_they_are() {
     let asker = asker();
-    let listener = Listener { protocol: "amqp".into(), address: "::".into(), port: 5673 };
+    let listener =
+        Listener { protocol: "amqp".into(), address: "::".into(), port: 5673, tls: false };
     let stats = NodeStats {
         name: "leveret@second".into(),
         process: 77,
@@ -371,7 +371,7 @@ async fn nodes_that_answer_are_shown_as_they_are() {
         );
     }
     assert_eq!(list.json[2]["running"], json!(false));
-    assert_eq!(asker.get("nodes/leveret@third").await.json["mem_used"], json!(0));
+    assert_eq!(asker.get("nodes/leveret@third").await.json["mem_used"], json!(null));
     let memory = asker.get("nodes/leveret@second/memory").await.json;
     assert_eq!(memory["memory"]["total"]["rss"], json!(70_000_000));
     assert_eq!(memory["memory"]["queue_procs"], json!(1_000));

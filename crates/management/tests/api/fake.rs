@@ -10,14 +10,16 @@ use management::census::Names;
 use management::inquiry::{Change, Wanted};
 use management::members::{Changed, Drained, MemberError};
 use management::node::Node;
-use management::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState};
+use management::view::connection::ConnectionInfo;
 use management::view::copy::{Amendment, JournalCopy, NodeCopies, NodeLeft};
-use management::view::counters::{GlobalCounters, MessageCounters};
+use management::view::counters::GlobalCounters;
 use management::view::message::{
     GetMode, GetRequest, GotMessage, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
 };
-use management::view::node::{JournalStats, Listener, NodeStats, OtherNode, TopologyVotes};
-use management::view::part::{ConsumerPart, MemberPart, Part, QueuePart};
+use management::view::node::{
+    JournalStats, Listener, ListenerCertificates, NodeStats, OtherNode, TopologyVotes,
+};
+use management::view::part::{MemberPart, Part, QueuePart};
 use management::view::queue::QueueStats;
 use management::view::raft::{MemberReport, RaftMember, RaftRole};
 use management::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
@@ -37,10 +39,14 @@ use metadata::objects::user::User;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use metadata::state::State;
-use model::id::{ConnectionId, NodeId, QueueId};
+use model::id::{NodeId, QueueId};
 use model::message::Message;
 use parking_lot::Mutex;
 
+use self::clients::channel;
+pub(crate) use self::clients::{connection, consumer};
+
+mod clients;
 mod mishaps;
 
 /// The name of the node.
@@ -255,8 +261,10 @@ impl Fake {
             connections: inner.connections.clone(),
             clients: Vec::new(),
             exchanges: Vec::new(),
-            messages: inner.counters.messages,
+            messages: inner.counters.messages(),
             churn: inner.counters.churn,
+            leaderless: Vec::new(),
+            vhosts: BTreeMap::new(),
             node: None,
         }
     }
@@ -318,80 +326,6 @@ fn stats(messages: &VecDeque<(Message, bool)>) -> QueueStats {
         ready_bytes: messages.iter().map(|(message, _)| message.body().len() as u64).sum(),
         memory: 1000,
         ..QueueStats::default()
-    }
-}
-
-/// The one channel of a connection.
-fn channel(connection: &ConnectionInfo) -> ChannelInfo {
-    let connection = connection.clone();
-    ChannelInfo {
-        node: connection.node,
-        connection: connection.id,
-        connection_name: connection.name,
-        peer_host: connection.peer_host,
-        peer_port: connection.peer_port,
-        number: 1,
-        user: connection.user,
-        vhost: connection.vhost,
-        confirm: true,
-        transactional: false,
-        in_flow: false,
-        consumers: 1,
-        prefetch_count: 10,
-        global_prefetch_count: 0,
-        unacknowledged: 3,
-        unconfirmed: 0,
-        uncommitted: 0,
-        acks_uncommitted: 0,
-        idle_since_ms: None,
-        counters: MessageCounters::default(),
-    }
-}
-
-/// The one consumer of a connection.
-pub(crate) fn consumer(connection: &ConnectionInfo) -> ConsumerPart {
-    ConsumerPart {
-        connection: connection.id,
-        channel: 1,
-        tag: "ctag".into(),
-        ack_required: true,
-        exclusive: false,
-        prefetch_count: 10,
-        arguments: FieldTable::default(),
-        user: connection.user.clone(),
-        timeout_ms: None,
-        has_turn: false,
-    }
-}
-
-/// A client of `guest` in vhost `/`, from a port of this machine.
-pub(crate) fn connection(node: &str, port: u16) -> ConnectionInfo {
-    let mut client_properties = FieldTable::default();
-    client_properties.insert("connection_name".into(), AMQPValue::LongString("my-app".into()));
-    ConnectionInfo {
-        id: ConnectionId(u64::from(port)),
-        node: node.into(),
-        name: format!("127.0.0.1:{port} -> 127.0.0.1:5672"),
-        vhost: "/".into(),
-        user: "guest".into(),
-        host: "127.0.0.1".into(),
-        port: 5672,
-        peer_host: "127.0.0.1".into(),
-        peer_port: port,
-        tls: None,
-        auth_mechanism: "PLAIN".into(),
-        state: ConnectionState::Running,
-        channels: 1,
-        channel_max: 2047,
-        frame_max: 131_072,
-        heartbeat_s: 60,
-        connected_at_ms: 1_700_000_000_000,
-        client_properties,
-        received_bytes: 100,
-        received_count: 10,
-        sent_bytes: 200,
-        sent_count: 20,
-        send_pending: 0,
     }
 }
 
@@ -516,7 +450,7 @@ impl Node for Fake {
         if inner.reject {
             return Ok(PublishOutcome::Rejected);
         }
-        inner.counters.messages.publish += 1;
+        inner.counters.clients.publishes.publish += 1;
         for id in &targets {
             inner.queues.get_mut(id).unwrap().push_back((request.message.clone(), false));
         }
@@ -835,11 +769,16 @@ impl Node for Fake {
         self.inner.lock().counters
     }
 
+    fn certificates(&self) -> Vec<ListenerCertificates> {
+        Vec::new()
+    }
+
     fn stats(&self) -> NodeStats {
         let inner = self.inner.lock();
         let listener = |protocol: &str, port| Listener {
             protocol: protocol.into(),
             address: "::".into(),
+            tls: false,
             port,
         };
         NodeStats {

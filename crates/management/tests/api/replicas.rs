@@ -52,6 +52,7 @@ fn queue(asker: &Asker, name: &str) -> QueueId {
         snapshot,
         log_bytes,
         hibernated: false,
+        machine_version: Some(1),
     });
     id
 }

@@ -210,12 +210,15 @@ fn only_so_many_steps_run_at_once() {
         running.push(bench.perform().expect("its step").0);
     }
     assert_eq!((bench.order(), &running), (None, &vec![0, 1]), "no room");
+    assert_eq!(bench.scheduler.counts().waiting, 3);
+    bench.now += 7;
     bench.finish(0, Outcome::Done);
     assert_eq!(bench.examine(&settled()), Some(2));
     assert_eq!(bench.examine(&settled()), Some(3));
     assert_eq!(bench.examine(&settled()), Some(4));
     assert_eq!(bench.scheduler.counts().running, 1);
     // The pass has ended although a step still runs.
+    assert_eq!(bench.scheduler.counts().last_duration, Some(Millis(7)));
     assert_eq!(bench.scheduler.counts().passes, 1);
 }
 

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  version · flags · settings · newest, highest delivered, if there are · used at · next timeout
-//!  number unsettled · ready messages · delayed ones · consumers · what was taken by `basic.get`
-//!  dead messages that are kept, if there are
+//!  number unsettled · arrival times · ready messages · delayed ones · consumers
+//!  what was taken by `basic.get` · dead messages that are kept, if there are
 //! ```
 //!
 //! It is exact: a machine that is read goes on just as the one that was written, and writes the
@@ -13,6 +13,7 @@
 use model::id::Seq;
 
 use super::Queue;
+use crate::arrivals::Arrivals;
 use crate::consumers::Consumers;
 use crate::dead::Dead;
 use crate::delayed::Delayed;
@@ -61,6 +62,7 @@ impl Queue {
             reader::put(out, self.next_timeout.0);
         }
         reader::put(out, self.unsettled);
+        self.arrivals.encode(out);
         self.ready.encode(out);
         self.delayed.encode(out);
         self.consumers.encode(out);
@@ -95,6 +97,7 @@ impl Queue {
         let used_at = reader.timestamp()?;
         let next_timeout = if has(TIMEOUT) { reader.timestamp()? } else { NEVER };
         let unsettled = reader.take()?;
+        let arrivals = Arrivals::decode(reader)?;
         let ready = Ready::decode(settings.style, reader)?;
         let delayed = Delayed::decode(reader)?;
         let consumers = Consumers::decode(Self::single(&settings), unsettled, reader)?;
@@ -111,6 +114,7 @@ impl Queue {
             expired: has(EXPIRED),
             next_timeout,
             ready,
+            arrivals,
             delayed,
             dead,
             consumers,

@@ -103,7 +103,7 @@ impl Driver {
     }
 
     pub(super) fn tell(&mut self, notice: Notice) {
-        self.count(notice);
+        count(&mut self.counts, &mut self.candidate, notice);
         let is_known = self.noticed.replace(notice) == Some(notice);
         let journal = &self.name;
         match notice {
@@ -129,25 +129,24 @@ impl Driver {
             | Notice::FailbackNotAllowed => tracing::info!(%journal, "{notice}"),
         }
     }
+}
 
-    fn count(&mut self, notice: Notice) {
-        let counts = &mut self.counts;
-        match notice {
-            Notice::Candidate(class, _) => self.candidate = Some(class),
-            Notice::Raised(_, Cause::Activation) => {
-                counts.activations += 1;
-                match self.candidate.take() {
-                    Some(Class::SelfRepair) => counts.self_repairs += 1,
-                    Some(Class::MaybeInSync) => counts.auto_repairs += 1,
-                    _ => {}
-                }
+fn count(counts: &mut CopyCounts, candidate: &mut Option<Class>, notice: Notice) {
+    match notice {
+        Notice::Candidate(class, _) => *candidate = Some(class),
+        Notice::Raised(_, Cause::Activation) => {
+            counts.activations += 1;
+            match candidate.take() {
+                Some(Class::SelfRepair) => counts.self_repairs += 1,
+                Some(Class::MaybeInSync) => counts.auto_repairs += 1,
+                _ => {}
             }
-            Notice::Raised(_, Cause::ReplicaLost) => counts.detachments += 1,
-            Notice::TakingOver(_) => counts.takeovers += 1,
-            Notice::LeaseEnded => counts.leases_lost += 1,
-            Notice::InSync(_) => counts.copies += 1,
-            _ => {}
         }
+        Notice::Raised(_, Cause::ReplicaLost) => counts.detachments += 1,
+        Notice::TakingOver(_) => counts.takeovers += 1,
+        Notice::LeaseEnded => counts.leases_lost += 1,
+        Notice::InSync(_) => counts.copies += 1,
+        _ => {}
     }
 }
 
@@ -184,5 +183,26 @@ fn said(phase: &Phase) -> (&'static str, Option<String>) {
         },
         Phase::Held(held) => ("held", Some(held.to_string())),
         Phase::Failed => ("failed", because("a write has failed")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use activation::age::Age;
+    use activation::register::Register;
+
+    use super::*;
+
+    #[test]
+    fn a_self_repair_is_counted_when_the_journal_activates() {
+        let (mut counts, mut candidate) = (CopyCounts::default(), None);
+        let age = Age::ZERO.next();
+        let activated = Notice::Raised(age, Cause::Activation);
+        for notice in
+            [Notice::Candidate(Class::SelfRepair, Register::Claimed(age)), activated, activated]
+        {
+            count(&mut counts, &mut candidate, notice);
+        }
+        assert_eq!((counts.self_repairs, counts.activations), (1, 2));
     }
 }

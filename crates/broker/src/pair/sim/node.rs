@@ -134,7 +134,6 @@ pub(crate) fn bare_yard(me: Sender, works: Arc<dyn Works>, line: Arc<dyn Line>) 
         shards,
         pairs,
         totals: Arc::default(),
-        consumers: Arc::default(),
         chores: mpsc::unbounded_channel().0,
         failed: watch::channel(None).0,
         pressure: Arc::default(),
@@ -229,7 +228,6 @@ impl Node {
             fabric: Arc::clone(&seat) as Arc<dyn Fabric>,
             publish_timeout: PUBLISH_TIMEOUT,
             chores: chores.clone(),
-            consumers: Arc::default(),
         };
         let yard = Yard {
             me: self.me,
@@ -241,7 +239,6 @@ impl Node {
             shards: Arc::clone(&self.shards),
             pairs: Arc::clone(&self.pairs),
             totals: Arc::default(),
-            consumers: Arc::default(),
             chores,
             failed: self.failed.clone(),
             pressure: Arc::clone(&self.pressure),

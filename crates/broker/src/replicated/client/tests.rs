@@ -360,7 +360,7 @@ async fn what_comes_for_those_who_do_not_settle_is_settled_for_them() {
         first: Seq(first),
         last: Seq(last),
     });
-    assert_eq!(settled, format!("Settle {{ runs: {runs:?}, outcome: Client(Accept) }}"));
+    assert_eq!(settled, format!("Settle {{ runs: {runs:?}, outcome: AutoAck }}"));
     // 5 was on its way when its leader went.
     rig.client.follow(NOW, Some(NEXT));
     let (number, attach) = rig.last();
@@ -374,7 +374,7 @@ async fn what_comes_for_those_who_do_not_settle_is_settled_for_them() {
     rig.tell(notice(2, vec![Item::Reply { number: 2, reply }]));
     assert!(matches!(got.try_recv(), Ok(Got::Message { seq: Seq(7), .. })));
     let run = Run { holder: None, first: Seq(7), last: Seq(7) };
-    assert_eq!(rig.last().1, format!("Settle {{ runs: [{run:?}], outcome: Client(Accept) }}"));
+    assert_eq!(rig.last().1, format!("Settle {{ runs: [{run:?}], outcome: AutoAck }}"));
 }
 
 #[tokio::test]

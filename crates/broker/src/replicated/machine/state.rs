@@ -48,6 +48,7 @@ impl Machine {
             out.put_u32_le(got.delivery_count);
             out.put_u64_le(got.remaining);
         }
+        self.stats.encode(&mut out);
         let mut out = out.to_vec();
         self.queue.encode(&mut out);
         out
@@ -101,6 +102,7 @@ impl Machine {
             };
             machine.gets.insert(got.seq, got);
         }
+        machine.stats = super::Stats::decode(bytes)?;
         machine.queue = Queue::decode(bytes).map_err(|_| Malformed("a queue's state"))?;
         Ok(machine)
     }

@@ -92,7 +92,8 @@ fn repeated(outputs: &[Output]) -> Vec<u64> {
 #[test]
 fn a_late_settlement_does_not_touch_what_another_node_has_got_since() {
     let mut rig = Rig::new();
-    let get = || Order::Get { connection: ConnectionId(9), no_ack: false, max_bytes: u64::MAX };
+    let get =
+        || Order::Get { connection: ConnectionId(9), acks: Acks::Client, max_bytes: u64::MAX };
     rig.next(A, &[publish(), get()]);
     rig.own(Order::Lost { node: A.node });
     rig.next(B, &[get()]);

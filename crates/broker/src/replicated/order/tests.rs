@@ -59,7 +59,7 @@ fn orders() -> Vec<Order> {
         })),
         Order::Limit { consumer: ConsumerId(1) },
         Order::Left { connection: ConnectionId(1) },
-        Order::Get { connection: ConnectionId(2), no_ack: true, max_bytes: u64::MAX },
+        Order::Get { connection: ConnectionId(2), acks: Acks::Node, max_bytes: u64::MAX },
         Order::Count,
         Order::Purge,
         Order::Delete(OnlyIf { unused: true, empty: false, expired: true }),

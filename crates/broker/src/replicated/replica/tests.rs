@@ -216,7 +216,7 @@ fn the_leader_proposes_the_version_that_all_know_once() {
     assert_eq!(entry[0], 1, "it is not in force yet");
     replica.machine.apply(entry, &mut Vec::new()).expect("it was just written");
     assert_eq!(replica.machine.version(), 2);
-    replica.leading.as_mut().expect("it leads").in_flight = 0;
+    replica.leading.as_mut().expect("it leads").in_flight.clear();
     replica.agree(2);
     assert_eq!(replica.proposal(Timestamp(1)), None);
     // No more than it knows itself.

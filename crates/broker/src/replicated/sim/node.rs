@@ -140,7 +140,6 @@ impl Node {
             fabric: Arc::new(Seat(Arc::clone(&node))),
             publish_timeout: Millis(plan.publish_timeout),
             chores,
-            consumers: Arc::default(),
         };
         let shard = Shard::new(desk, Arc::new(Totals::default()), Vec::new());
         *node.shard.lock() = Some(tokio::spawn(stalling(shard.run())));

@@ -508,7 +508,6 @@ impl Node {
             fabric: Arc::new(fabric),
             publish_timeout: Millis(8000),
             chores,
-            consumers: Arc::default(),
         };
         let shard = tokio::spawn(Shard::new(desk, totals, Vec::new()).run());
         let dead = AtomicBool::new(false);

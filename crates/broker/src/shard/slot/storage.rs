@@ -2,13 +2,18 @@
 
 use journal::op::{Class, Head, Lsn, Op};
 use model::id::Seq;
+use model::time::Timestamp;
 
 use super::Slot;
 use crate::pair::backfill::Survey;
 
-/// What is written behind the machine's head of a message: whether it is only spilled, so that a
-/// restart drops it.
-const STORED_HEAD_LEN: usize = queue::head::Head::LEN + 1;
+/// The machine's head of a message is followed by a little-endian `u32`. Bit 0 says that the message
+/// is only spilled, so that a restart drops it. The other bits are its arrival time in seconds since
+/// [`ARRIVAL_EPOCH`].
+const STORED_HEAD_LEN: usize = queue::head::Head::LEN + 4;
+
+/// 2025-01-01 in Unix seconds; 31 bits last from then until 2093.
+const ARRIVAL_EPOCH: u64 = 1_735_689_600;
 
 /// Positions that one look passes over at most.
 const SURVEY_SPAN: u64 = 100_000;
@@ -63,12 +68,12 @@ impl Slot {
             let class = Class::Bulk;
             ops.push(Op::Put { stream, seq, class, head, payload });
         }
-        for seq in self.notes.drain(..) {
+        for seq in std::mem::take(&mut self.notes) {
             // Transient messages have nothing to note; the journal passes over what it does not have.
             if self.in_journal
                 && let Some(head) = self.machine.head(seq)
             {
-                let bytes = stored_head(head, self.spilled.contains(seq));
+                let bytes = self.stored_head_of(seq, head);
                 ops.push(Op::Note { stream, seq, bytes });
             }
         }
@@ -101,11 +106,16 @@ impl Slot {
             }
             looks += 1;
             if let Some(head) = self.machine.head(Seq(at)) {
-                records.push((Seq(at), stored_head(head, self.spilled.contains(Seq(at)))));
+                records.push((Seq(at), self.stored_head_of(Seq(at), head)));
             }
             at += 1;
         }
         Survey { records, reached: Seq(at - 1), ends: at > last }
+    }
+
+    fn stored_head_of(&self, seq: Seq, head: queue::head::Head) -> Head {
+        let arrived_at = self.machine.arrived_at(seq).unwrap_or(self.used_at);
+        stored_head(head, self.spilled.contains(seq), arrived_at)
     }
 
     /// The journal has synced up to `lsn`: bodies up to there may be dropped.
@@ -121,17 +131,25 @@ impl Slot {
 }
 
 /// The head of a message as it is stored.
-pub(super) fn stored_head(head: queue::head::Head, spilled: bool) -> Head {
+pub(super) fn stored_head(head: queue::head::Head, spilled: bool, arrived_at: Timestamp) -> Head {
+    let seconds = (arrived_at.0 / 1000).saturating_sub(ARRIVAL_EPOCH);
+    let suffix = u32::try_from(seconds << 1).unwrap_or(!1) | u32::from(spilled);
     let mut bytes = [0; STORED_HEAD_LEN];
     bytes[..queue::head::Head::LEN].copy_from_slice(&head.encode());
-    bytes[queue::head::Head::LEN] = u8::from(spilled);
+    bytes[queue::head::Head::LEN..].copy_from_slice(&suffix.to_le_bytes());
     Head::new(&bytes)
+}
+
+/// Splits a stored head into the machine's head, the spilled flag and the arrival time.
+pub(super) fn split_stored_head(stored: &[u8]) -> Option<(&[u8], bool, Timestamp)> {
+    let (head, suffix) = stored.split_last_chunk()?;
+    let suffix = u64::from(u32::from_le_bytes(*suffix));
+    Some((head, suffix & 1 == 1, Timestamp(((suffix >> 1) + ARRIVAL_EPOCH) * 1000)))
 }
 
 #[cfg(test)]
 mod tests {
     use model::id::{ConsumerId, NodeId, QueueId};
-    use model::time::Timestamp;
     use queue::settings::{Settings, Style};
 
     use super::*;

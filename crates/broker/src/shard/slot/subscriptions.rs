@@ -1,7 +1,5 @@
 //! The consumers of a queue: how they begin, and the ways in which they end.
 
-use std::sync::atomic::Ordering;
-
 use amqp::request::{ChannelId, Error, Event, Unsettled};
 use model::id::{ConnectionId, ConsumerId, Seq};
 use queue::command::{Command as QueueCommand, Detach, Reply, Subscription};
@@ -71,7 +69,6 @@ impl Slot {
             Consumer { id: consume.consumer, outbox, view, ending: None, _credit: consume.credit };
         let at = self.consumers.partition_point(|one| one.id < entry.id);
         self.consumers.insert(at, entry);
-        desk.consumers.fetch_add(1, Ordering::Relaxed);
         // The answer overtakes the deliveries, which are flushed at the end of the turn.
         if consume.answer.send(Consumed::Done).is_err() {
             self.detach(
@@ -207,7 +204,6 @@ impl Slot {
     pub(super) fn forget_consumer(&mut self, desk: &mut Desk, consumer: ConsumerId) {
         if let Ok(at) = self.consumers.binary_search_by_key(&consumer, |one| one.id) {
             let gone = self.consumers.remove(at);
-            desk.consumers.fetch_sub(1, Ordering::Relaxed);
             desk.outboxes.leave(gone.outbox);
         }
     }

@@ -137,7 +137,6 @@ pub(crate) fn desk() -> (Desk, Arc<Inbox>) {
         fabric: Arc::new(Nowhere),
         publish_timeout: Millis(1),
         chores: tokio::sync::mpsc::unbounded_channel().0,
-        consumers: Arc::default(),
     };
     (desk, inbox)
 }
@@ -202,7 +201,7 @@ fn a_copy_gets_dead_messages_that_are_not_where_they_go() {
     for (seq, head) in slot.survey(Seq(1), 100).records {
         assert!(copy.restore(seq, head.as_slice()));
     }
-    assert_eq!((copy.ready(), copy.view().dead), (LIMIT, 2));
+    assert_eq!((copy.ready(), copy.view(&desk).dead), (LIMIT, 2));
     let first = batches.pop_front().unwrap().commands.remove(0);
     let Command::Publish(Arrival { done: Done::DeadLetter(receipt), .. }) = first else {
         panic!("{first:?}")

@@ -63,6 +63,7 @@ pub(super) struct Row<'a> {
 #[derive(PartialEq)]
 struct Contents {
     stats: QueueStats,
+    has_stats: bool,
     sampled: Pair<Totals>,
 }
 
@@ -96,6 +97,7 @@ impl Lister {
             definition: Definition::of(&self.state, queue, Arc::clone(&sight.place)),
             contents: Contents {
                 stats: QueueStats { idle_since_ms: None, ..sight.stats.clone() },
+                has_stats: sight.has_stats,
                 sampled: self.rates.map(|sample| sample.queues.get(&queue.id).copied()).of_both(),
             },
             idle_since_ms: sight.stats.idle_since_ms,
@@ -180,18 +182,19 @@ impl Contents {
         let capacity = if stats.consumers == 0 { 0.0 } else { stats.consumer_capacity };
         let (messages, bytes) = (stats.messages(), stats.message_bytes());
         to.put("state", stats.state.as_str());
+        if !self.has_stats {
+            return;
+        }
         to.put("consumers", &stats.consumers);
         to.put("consumer_capacity", &capacity);
         to.put("consumer_utilisation", &capacity);
         to.put("messages", &messages);
-        to.rate("messages_details", rate(|depth| depth.ready + depth.unsettled));
+        to.rate("messages_details", rate(|depth| depth.total));
         to.put("messages_ready", &stats.ready);
         to.rate("messages_ready_details", rate(|depth| depth.ready));
         to.put("messages_unacknowledged", &stats.unsettled);
         to.rate("messages_unacknowledged_details", rate(|depth| depth.unsettled));
         to.put("messages_ram", &stats.in_memory);
-        to.put("messages_ready_ram", &stats.in_memory);
-        to.put("messages_unacknowledged_ram", &0);
         to.put("messages_persistent", &stats.persistent);
         to.put("messages_delayed", &stats.delayed);
         to.put("messages_dlx", &stats.dead);

@@ -1,0 +1,81 @@
+//! Sample connections, channels and consumers.
+
+use amq_protocol_types::{AMQPValue, FieldTable};
+use management::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState};
+use management::view::counters::MessageCounters;
+use management::view::part::ConsumerPart;
+use model::id::ConnectionId;
+
+/// The one channel of a connection.
+pub(super) fn channel(connection: &ConnectionInfo) -> ChannelInfo {
+    let connection = connection.clone();
+    ChannelInfo {
+        node: connection.node,
+        connection: connection.id,
+        connection_name: connection.name,
+        peer_host: connection.peer_host,
+        peer_port: connection.peer_port,
+        number: 1,
+        user: connection.user,
+        vhost: connection.vhost,
+        confirm: true,
+        transactional: false,
+        in_flow: false,
+        consumers: 1,
+        prefetch_count: 10,
+        global_prefetch_count: 0,
+        unacknowledged: 3,
+        unconfirmed: 0,
+        uncommitted: 0,
+        acks_uncommitted: 0,
+        counters: MessageCounters::default(),
+    }
+}
+
+/// The one consumer of a connection.
+pub(crate) fn consumer(connection: &ConnectionInfo) -> ConsumerPart {
+    ConsumerPart {
+        connection: connection.id,
+        channel: 1,
+        tag: "ctag".into(),
+        ack_required: true,
+        exclusive: false,
+        prefetch_count: 10,
+        arguments: FieldTable::default(),
+        user: connection.user.clone(),
+        timeout_ms: None,
+        has_turn: false,
+        timed_out: false,
+    }
+}
+
+/// A client of `guest` in vhost `/`, from a port of this machine.
+pub(crate) fn connection(node: &str, port: u16) -> ConnectionInfo {
+    let mut client_properties = FieldTable::default();
+    client_properties.insert("connection_name".into(), AMQPValue::LongString("my-app".into()));
+    ConnectionInfo {
+        id: ConnectionId(u64::from(port)),
+        node: node.into(),
+        name: format!("127.0.0.1:{port} -> 127.0.0.1:5672"),
+        vhost: "/".into(),
+        user: "guest".into(),
+        host: "127.0.0.1".into(),
+        port: 5672,
+        peer_host: "127.0.0.1".into(),
+        peer_port: port,
+        tls: None,
+        auth_mechanism: "PLAIN".into(),
+        state: ConnectionState::Running,
+        channels: 1,
+        channel_max: 2047,
+        frame_max: 131_072,
+        heartbeat_s: 60,
+        connected_at_ms: 1_700_000_000_000,
+        client_properties,
+        received_bytes: 100,
+        received_count: 10,
+        sent_bytes: 200,
+        sent_count: 20,
+        send_pending: 0,
+    }
+}
