@@ -393,7 +393,15 @@ mod tests {
         shard.command(Command::Create(Box::new(profile(""))));
         for number in 1..=100 {
             let connection = ConnectionId::new(2, 1, number);
-            send(&mut shard, number, &[Order::Get { connection, no_ack: true, max_bytes: 1 }]);
+            send(
+                &mut shard,
+                number,
+                &[Order::Get {
+                    connection,
+                    acks: crate::replicated::order::Acks::Nobody,
+                    max_bytes: 1,
+                }],
+            );
         }
         assert_eq!((shard.visitors.of.len(), shard.visitors.last.len()), (1, 1));
         let (answer, _deleted) = oneshot::channel();
