@@ -63,7 +63,7 @@ activation-check: compiler ## every state of a journal's pair, with more of ever
 	$(cargo) test --release --locked -p activation --lib check -- --include-ignored --nocapture --test-threads 1
 
 cases: deps build ## the black-box cases at full counts against the release build
-	CASES=full E2E_PYTHON=$$(xtask/python.sh) LEVERET_BIN=$$($(cargo) target)/release/leveret $(cargo) nextest run --locked -p e2e --profile cases $(ARGS)
+	CASES=full E2E_PYTHON=$$(xtask/python.sh) LEVERET_BIN=$$($(cargo) target)/release/leveret $(cargo) nextest run --locked -p e2e --profile cases --run-ignored all $(ARGS)
 
 acceptance: build ## one acceptance line with its figure: make acceptance LINE=A5
 	LEVERET_BIN=$$($(cargo) target)/release/leveret $(cargo) run --release --locked -p e2e --bin acceptance -- $(LINE) $(ARGS)

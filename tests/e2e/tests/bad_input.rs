@@ -542,8 +542,9 @@ fn a_stop_says_320_to_clients() {
 }
 
 #[test]
+#[ignore = "needs a network interface other than loopback: make cases"]
 fn guest_is_for_loopback_only() {
-    let Some(address) = local_address() else { return };
+    let address = local_address().expect("this machine has a non-loopback address");
     let port = free_port();
     let Some(broker) = Broker::own(Setup::new().set("listeners.amqp", format!("0.0.0.0:{port}")))
     else {
