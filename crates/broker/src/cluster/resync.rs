@@ -34,7 +34,10 @@ const REMINDER: Duration = Duration::from_secs(10);
 
 /// Whether another node may have the log of a quorum queue. If not, the local member is kept.
 pub(crate) fn has_other_copy(queue: &Queue, me: NodeId) -> bool {
-    queue.members.iter().any(|member| member.node != me && member.stage != Stage::Lost)
+    queue
+        .members
+        .iter()
+        .any(|member| member.node != me && !matches!(member.stage, Stage::Lost | Stage::Unstarted))
 }
 
 impl Cluster {
