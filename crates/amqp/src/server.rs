@@ -233,7 +233,8 @@ where
             return Some(self.broker.call(request).await);
         };
         let max_bytes = self.memory.take_get_limit(&self.session);
-        if !self.session.is_running() {
+        // The channel can close while the request waits for memory.
+        if !self.session.is_channel_open(*channel) {
             return Some(Reply::Got(None));
         }
         let get =

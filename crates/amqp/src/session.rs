@@ -224,6 +224,11 @@ impl Session {
         self.phase == Phase::Running
     }
 
+    /// Whether the connection is running and the channel is open.
+    pub(crate) fn is_channel_open(&self, number: ChannelId) -> bool {
+        self.is_running() && matches!(self.channels.slot(number), Slot::Running(_))
+    }
+
     /// Whether events must be handed over before the reply that is awaited. Not before that of a
     /// subscription, whose first delivery must not precede it, and not before that of a deletion:
     /// clients that delete a queue from which they consume expect delete-ok first, as RabbitMQ
