@@ -229,6 +229,10 @@ impl Shard {
                         (Done::Group(group), true) => owed.groups.push(group),
                         (Done::Group(group), false) => group.answer(false),
                         (Done::DeadLetter(receipt), true) => owed.dead_letters.push(*receipt),
+                        // `reject-publish-dlx` stored it, so the source must wait for the sync.
+                        (Done::DeadLetter(receipt), false) if durable => {
+                            owed.dead_letters.push(*receipt)
+                        }
                         (Done::DeadLetter(receipt), false) => receipt.answer(false),
                     }
                     needs_disk |= durable;
