@@ -735,7 +735,10 @@ impl Replica {
     /// Reads the bodies that are missing at the heads of what waits, and some behind them.
     fn read(&mut self, desk: &mut Desk, profile: &Profile) {
         let Some(leading) = &self.leading else { return };
-        if self.reading.is_some() || self.reread.is_some() {
+        if self.reading.is_some()
+            || self.reread.is_some()
+            || desk.memory.is_waiting(Purpose::Reads, profile.id)
+        {
             return;
         }
         let containers = self.containers.lock();

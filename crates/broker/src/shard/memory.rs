@@ -42,6 +42,11 @@ impl ShardMemory {
         Self { budget, waiting: Default::default() }
     }
 
+    /// Whether `queue` is on the wait list, in which case it will be resumed.
+    pub(crate) fn is_waiting(&self, purpose: Purpose, queue: QueueId) -> bool {
+        self.waiting[purpose as usize].members.contains(&queue)
+    }
+
     fn parts(&mut self, purpose: Purpose) -> (&Pool, &mut WaitList) {
         let pool = match purpose {
             Purpose::Reads => &self.budget.reads,

@@ -129,7 +129,7 @@ impl Slot {
 
     /// Starts reading what is missing at the heads of `outgoing` and `dead`, and what follows.
     pub(super) fn read(&mut self, desk: &mut Desk) {
-        if self.reading {
+        if self.reading || desk.memory.is_waiting(Purpose::Reads, self.profile.id) {
             return;
         }
         let mut seqs: Vec<Seq> = Vec::new();
