@@ -4,7 +4,7 @@ use crate::client::Client;
 use crate::loops::{Running, start_with};
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amqp::config::SessionConfig;
-use amqp::request::{CreditRequest, Event};
+use amqp::request::{CreditRequest, Error, Event};
 use budget::{MemoryBudget, Pool};
 use model::id::{ConsumerId, QueueId, Seq};
 use std::time::Duration;
@@ -139,4 +139,19 @@ async fn a_partly_written_body_is_charged_in_full() {
         client.frame().await.unwrap();
     }
     assert!(memory.deliveries.used() >= 1 << 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_get_takes_no_message_after_its_channel_has_closed() {
+    let memory = budget();
+    let exhausted = (memory.deliveries.charge(4 << 20), memory.overflow.charge(4 << 20));
+    let (mut client, running) = connect(&memory).await;
+    let get = basic::AMQPMethod::Get(basic::Get { queue: "large".into(), no_ack: true });
+    assert!(timeout(Duration::from_secs(1), client.call(AMQPClass::Basic(get))).await.is_err());
+    let error = Error::new(406, "timed out");
+    running.mailbox.post_one(Event::CloseChannel { channel: 1, error });
+    assert_eq!(close_code(&mut client).await, 406);
+    drop(exhausted);
+    client.close().await;
+    assert!(!running.shared.log.lock().unwrap().iter().any(|line| line == "get"));
 }

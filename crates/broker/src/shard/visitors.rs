@@ -396,11 +396,7 @@ mod tests {
             send(
                 &mut shard,
                 number,
-                &[Order::Get {
-                    connection,
-                    acks: crate::replicated::order::Acks::Nobody,
-                    max_bytes: 1,
-                }],
+                &[Order::Get { connection, acks: order::Acks::Nobody, max_bytes: 1 }],
             );
         }
         assert_eq!((shard.visitors.of.len(), shard.visitors.last.len()), (1, 1));

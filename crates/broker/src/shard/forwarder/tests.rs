@@ -212,3 +212,25 @@ fn only_large_fanout_loops_are_cut() {
     assert!(!route::is_runaway(0, 5_000) && !route::is_runaway(1, 5_000));
     assert!(route::is_runaway(2, 10));
 }
+
+#[test]
+fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
+    let mut fixture = Fixture::new(true);
+    let queue = fixture.declare("a");
+    fixture.expire(1, 1);
+    fixture.turn(0);
+    let mut target = Profile { id: queue, ..profile("") };
+    target.settings.max_length = Some(0);
+    target.settings.overflow = Overflow::RejectPublishDlx;
+    let mut shard = crate::shard::Shard::new(desk().0, Arc::default(), Vec::new());
+    shard.command(Command::Create(Box::new(target)));
+    shard.perform(Batch::one(Command::Publish(Arrival {
+        queue,
+        content: crate::shard::command::Content::Own(Message::from_parts("", "a", &[0, 0], b"x")),
+        persistent: true,
+        priority: None,
+        ttl: None,
+        done: Done::DeadLetter(Box::new(fixture.unanswered.remove(0))),
+    })));
+    assert!(matches!(&shard.owed[..], [(pending, true)] if pending.dead_letters.len() == 1));
+}
