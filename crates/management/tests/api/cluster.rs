@@ -374,7 +374,7 @@ async fn nodes_that_answer_are_shown_as_they_are() {
     assert_eq!(asker.get("nodes/leveret@third").await.json["mem_used"], json!(null));
     let memory = asker.get("nodes/leveret@second/memory").await.json;
     assert_eq!(memory["memory"]["total"]["rss"], json!(70_000_000));
-    assert_eq!(memory["memory"]["queue_procs"], json!(1_000));
+    assert_eq!(memory["memory"]["quorum_queue_procs"], json!(1_000));
     let memory = asker.get("nodes/leveret@third/memory").await.json;
     assert_eq!(memory["memory"], "not_available");
     assert_eq!(asker.get("nodes/leveret@fourth/memory").await.status, 404);

@@ -53,7 +53,7 @@ async fn what_does_not_belong_is_refused_in_words() {
     let mut wrong = from();
     wrong.cluster = "other".into();
     let b = wrong.start().await;
-    error(&b, "a", "other cluster: dialled as \"other\", this one is \"test\"").await;
+    error(&b, "a", "other cluster: dialled as \"other\"; compare cluster.name").await;
     b.stop().await;
 
     let b = options("b", 2, 5, &place_b).peer("c", place_a.1).start().await;

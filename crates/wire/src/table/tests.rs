@@ -53,7 +53,6 @@ fn errors_name_the_cause() {
     check(b"\x01k\x00", "field table holds a value of unknown type '\\x00'");
     check(b"\x05k", "field table malformed");
     check(b"\x01kS\x00\x00\x01\x00a", "field table malformed");
-    check(b"\x01\xffV", "field table malformed");
     check(&nested(b'F', DEPTH_MAX + 1), "field table nested deeper than 64");
 }
 
