@@ -231,7 +231,7 @@ impl Shard {
                         (Done::DeadLetter(receipt), true) => owed.dead_letters.push(*receipt),
                         // `reject-publish-dlx` stored it, so the source must wait for the sync.
                         (Done::DeadLetter(receipt), false) if durable => {
-                            owed.dead_letters.push(*receipt)
+                            owed.dead_letters.push(*receipt);
                         }
                         (Done::DeadLetter(receipt), false) => receipt.answer(false),
                     }
