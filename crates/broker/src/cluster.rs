@@ -189,6 +189,8 @@ pub(crate) struct Group {
     pub(crate) started: tokio::sync::Mutex<bool>,
     /// The journal has, or is about to have, a trace of it.
     pub(crate) formed: AtomicBool,
+    /// Held for the duration of a membership change.
+    pub(crate) membership_change: tokio::sync::Mutex<()>,
 }
 
 impl fmt::Debug for Cluster {

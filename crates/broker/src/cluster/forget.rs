@@ -51,8 +51,7 @@ impl Members {
         let (voters, learners) = group.proposer.members();
         if voters.contains(&node) || learners.contains(&node) {
             self.cluster
-                .host
-                .change(GROUP, Change::Remove(node))
+                .change_metadata_members(Change::Remove(node))
                 .await
                 .map_err(|error| Refusal::unavailable(error.to_string()))?;
         }

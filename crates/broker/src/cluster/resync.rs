@@ -85,7 +85,9 @@ impl Cluster {
         let status = self.host.status(GROUP).ok_or("the metadata group has stopped")?;
         if status.members.iter().any(|member| member.node == node) {
             tracing::warn!(%node, "a node has lost journal data; removing its metadata vote until it has resynchronised");
-            self.host.change(GROUP, Change::Remove(node)).await.map_err(|error| error.to_string())
+            self.change_metadata_members(Change::Remove(node))
+                .await
+                .map_err(|error| error.to_string())
         } else if status.is_changing {
             Err("a membership change is in progress".into())
         } else {

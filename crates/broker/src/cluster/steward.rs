@@ -17,6 +17,7 @@ use metadata::state::State;
 use model::id::{NodeId, StreamId};
 use parking_lot::Mutex;
 use quorum::change::Change;
+use quorum::host::GroupError;
 use tokio::sync::watch;
 
 use crate::cluster::acquaintances::directory;
@@ -199,7 +200,7 @@ impl Steward {
         let (voters, learners) = group.proposer.members();
         for gone in former_selves(&self.router.state(), &voters, &learners) {
             tracing::info!(node = %gone, "the old self of a node is no member any more");
-            if let Err(error) = self.cluster.host.change(GROUP, Change::Remove(gone)).await {
+            if let Err(error) = self.cluster.change_metadata_members(Change::Remove(gone)).await {
                 tracing::warn!(node = %gone, %error, "cannot take out the old self of a node");
             }
         }
@@ -404,8 +405,9 @@ impl Cluster {
         if group.proposer.leader() != Some(self.me.node) {
             return Err("this node does not lead the group".into());
         }
-        let change =
-            async |change| self.host.change(GROUP, change).await.map_err(|error| error.to_string());
+        let change = async |change| {
+            self.change_metadata_members(change).await.map_err(|error| error.to_string())
+        };
         let (voters, learners) = group.proposer.members();
         let votes = voters.contains(&node);
         if !votes {
@@ -428,6 +430,18 @@ impl Cluster {
             tracing::info!(%node, name, "a node has got a vote");
         }
         Ok(())
+    }
+
+    /// Changes the members of the metadata group, or fails if another change is in progress.
+    ///
+    /// A voter change takes two log entries. openraft accepts another change between them and then
+    /// fails the first one, which has already taken partial effect.
+    pub(super) async fn change_metadata_members(&self, change: Change) -> Result<(), GroupError> {
+        let group = self.group.as_ref().ok_or(GroupError::Unknown(GROUP))?;
+        let Ok(_guard) = group.membership_change.try_lock() else {
+            return Err(GroupError::Refused("another membership change is in progress".into()));
+        };
+        self.host.change(GROUP, change).await
     }
 
     /// Waits until a learner has what the log had at the beginning.

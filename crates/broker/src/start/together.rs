@@ -71,6 +71,7 @@ pub(super) async fn join(opened: &Opened) -> Result<Ready, StartError> {
         changed,
         started: tokio::sync::Mutex::new(false),
         formed: AtomicBool::new(formed),
+        membership_change: tokio::sync::Mutex::default(),
     };
     let parts = opened.host_parts();
     let cluster =
