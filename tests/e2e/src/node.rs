@@ -39,6 +39,10 @@ pub fn free_port() -> u16 {
     loop {
         let number = RandomState::new().build_hasher().finish() % 20_000;
         let port = 10_000 + u16::try_from(number).expect("below 20,000");
+        // The broker rejects a port that is the default of a listener the test does not set.
+        if [15_672, 15_692, 25_672].contains(&port) {
+            continue;
+        }
         let Ok(given) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) else { continue };
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
             GIVEN.lock().unwrap_or_else(PoisonError::into_inner).push(given);
