@@ -10,7 +10,6 @@ use metadata::refusal::Refusal;
 use model::id::NodeId;
 use quorum::change::Change;
 
-use crate::cluster::GROUP;
 use crate::cluster::members::Members;
 use crate::cluster::proposer::no_majority;
 
