@@ -217,6 +217,8 @@ impl ManagedNode for Operator {
     async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
         /// How long a publisher over HTTP waits for its confirm.
         const PATIENCE: Duration = Duration::from_secs(5);
+        /// Bytes of a content header frame besides the properties.
+        const HEADER_FRAME_OVERHEAD: usize = 20;
         if self.node.pressure.is_on() {
             return Ok(PublishOutcome::Blocked);
         }
@@ -225,6 +227,14 @@ impl ManagedNode for Operator {
         if size > size_max {
             let text = format!("message size {size} is larger than configured max size {size_max}");
             return Err(Refusal::precondition(text));
+        }
+        // AMQP carries the properties in one frame, so no consumer could receive larger ones.
+        let size = request.message.properties().len() + HEADER_FRAME_OVERHEAD;
+        let frame_max = self.node.config.limits.frame_size;
+        if size > frame_max as usize {
+            return Err(Refusal::precondition(format!(
+                "message properties need a frame of {size} bytes, but frame_max is {frame_max}"
+            )));
         }
         let mut gateway = self.gateway(&request.user, &request.vhost)?;
         let taken = gateway.publish_and_wait(request.message);

@@ -29,6 +29,19 @@ fn deeply_nested_values_are_rejected_by_a_cluster_that_then_restarts() {
 }
 
 #[test]
+fn http_publish_rejects_properties_that_exceed_one_frame() {
+    let node = node::Setup::new().start();
+    for (size, status) in [(100_000, 200), (200_000, 400)] {
+        let message = serde_json::json!({
+            "properties": {"headers": {"large": "x".repeat(size)}},
+            "routing_key": "q", "payload": "", "payload_encoding": "string",
+        });
+        let api = e2e::http::Api::new(node.http);
+        assert_eq!(api.post("exchanges/%2F/amq.default/publish", &message).status, status);
+    }
+}
+
+#[test]
 fn a_dead_letter_strategy_without_an_exchange_does_not_void_other_arguments() {
     let node = node::Setup::new().start();
     let mut client = channel(node.amqp).unwrap();
