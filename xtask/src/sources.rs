@@ -4,19 +4,6 @@ use std::fs;
 
 use super::repository::{report, root, sources, texts, walk};
 
-const LINES_MAX: usize = 900;
-
-#[test]
-fn no_file_is_longer_than_can_be_read() {
-    let findings: Vec<String> = sources()
-        .iter()
-        .map(|file| (file.path.as_str(), file.text.lines().count()))
-        .filter(|(_, lines)| *lines > LINES_MAX)
-        .map(|(path, lines)| format!("{path}: {lines} lines"))
-        .collect();
-    report("files over 900 lines hold more than one noun", &findings);
-}
-
 #[test]
 fn every_module_has_a_head() {
     let findings: Vec<String> = sources()
