@@ -99,6 +99,42 @@ fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
     assert_eq!(client.await_end().reply().unwrap().0, 320);
 }
 
+#[test]
+fn consumers_of_a_reconnecting_node_do_not_resume_after_a_revocation() {
+    let mut cluster = cluster::Setup::new().start();
+    let api = cluster.api(0);
+    grant(&api, ".*");
+    put(&api, "journals/pair", &json!({"node": cluster::name(0), "backup": cluster::name(1)}));
+    let queues = [("paired", table! { "x-journal" => "pair" }), ("quorum", cluster::quorum())];
+    let mut publisher = cluster.channel(0);
+    let mut consumer = tenant(cluster.amqp(2)).unwrap();
+    for (name, arguments) in &queues {
+        publisher.queue(1, name, DURABLE, arguments).unwrap();
+        cluster.await_served(2, name);
+        consumer.consume_with(1, name, name, NO_ACK, &table! {}).unwrap();
+    }
+
+    cluster.freeze(2);
+    until("the link is down", || {
+        api.get(&format!("nodes/leveret@{}", cluster::name(2))).json()["running"] == false
+    });
+    until("the permission is cleared", || {
+        matches!(api.delete("permissions/%2F/tenant").status, 204 | 404)
+    });
+    for (name, _) in &queues {
+        publisher.put(1, name, "secret").unwrap();
+        publisher.depth(1, name).unwrap();
+    }
+    cluster.thaw(2);
+
+    for _ in &queues {
+        consumer.await_cancel(1).unwrap();
+    }
+    for (name, _) in &queues {
+        cluster.await_depth(0, name, 1);
+    }
+}
+
 fn check_first_boot_is_not_repeated(nodes: &mut [node::Node]) {
     let api = Api::new(nodes[0].http);
     grant(&api, ".*");

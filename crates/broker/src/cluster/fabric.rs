@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use activation::file::JournalUid;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use metadata::access::Right;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::time::Millis;
 use quorum::group::GroupId;
@@ -23,6 +24,7 @@ use crate::replicated::notice::Notice;
 use crate::replicated::numbered::Sender;
 use crate::replicated::version;
 use crate::shard::command::{Batch, Command};
+use crate::shard::profile::Profile;
 
 /// A notice of more bytes is sent in parts, for a frame holds up what is behind it and has a limit.
 const NOTICE_BYTES: usize = 4 << 20;
@@ -62,6 +64,13 @@ impl Fabric for Cluster {
 
     fn has_alarm(&self) -> bool {
         self.pressure.is_on()
+    }
+
+    fn may_consume(&self, user: &str, queue: &Profile) -> bool {
+        self.group.as_ref().is_none_or(|group| {
+            let access = group.part.topology.state().access(user, &queue.vhost);
+            access.is_ok_and(|access| access.check_queue(Right::Read, &queue.name).is_ok())
+        })
     }
 
     fn halt(&self, queue: QueueId) {

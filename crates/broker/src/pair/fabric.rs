@@ -16,6 +16,7 @@ use crate::replicated::fabric::{Berth, Fabric};
 use crate::replicated::notice::Notice;
 use crate::replicated::numbered::Sender;
 use crate::shard::command::{Batch, Command};
+use crate::shard::profile::Profile;
 use crate::shards::Shards;
 
 /// See the module head.
@@ -47,6 +48,10 @@ impl Fabric for PairFabric {
 
     fn has_alarm(&self) -> bool {
         self.fabric.has_alarm()
+    }
+
+    fn may_consume(&self, user: &str, queue: &Profile) -> bool {
+        self.fabric.may_consume(user, queue)
     }
 
     fn patience(&self) -> Millis {

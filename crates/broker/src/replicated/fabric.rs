@@ -16,6 +16,7 @@ use crate::replicated::client::Leader;
 use crate::replicated::loan::Lent;
 use crate::replicated::notice::Notice;
 use crate::replicated::numbered::Sender;
+use crate::shard::profile::Profile;
 
 /// See the module head. Nothing here waits.
 pub(crate) trait Fabric: fmt::Debug + Send + Sync + 'static {
@@ -41,6 +42,14 @@ pub(crate) trait Fabric: fmt::Debug + Send + Sync + 'static {
     /// Whether any node of the cluster has a memory or disk alarm.
     fn has_alarm(&self) -> bool {
         false
+    }
+
+    /// Whether `user` may consume from `queue`, according to this node's metadata.
+    ///
+    /// Checked when a consumer resumes, because its own node may have missed a revocation while it
+    /// was disconnected.
+    fn may_consume(&self, _user: &str, _queue: &Profile) -> bool {
+        true
     }
 
     /// This node's member of a queue cannot go on: its group ends here until the next start.

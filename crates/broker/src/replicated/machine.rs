@@ -331,7 +331,9 @@ impl Machine {
 
     fn perform(&mut self, sender: Sender, number: u64, order: Order, outputs: &mut Vec<Output>) {
         let reply = |outputs: &mut Vec<Output>, reply| {
-            outputs.push(Output::Reply { sender, number, reply });
+            if sender != OWN {
+                outputs.push(Output::Reply { sender, number, reply });
+            }
         };
         match order {
             Order::Publish(published) => self.publish(sender, number, published, outputs),

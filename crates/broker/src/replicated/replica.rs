@@ -467,6 +467,7 @@ impl Replica {
                     self.send(desk, profile, Outgoing::Got(got));
                 }
                 Output::Attaching { sender, number } => {
+                    self.cancel_forbidden_consumers(desk, profile, sender);
                     self.send(desk, profile, Outgoing::Attaching(sender, number));
                 }
                 Output::Again { consumer, seq, redelivered, delivery_count } => {
@@ -555,6 +556,20 @@ impl Replica {
                     desk.chore(Chore::DeleteQueue { queue, only: OnlyIf::EXPIRED });
                 }
             }
+        }
+    }
+
+    /// Cancels the consumers of a reconnecting node whose users have lost read permission. The node
+    /// learns of this before any redelivery, so it requeues those messages.
+    fn cancel_forbidden_consumers(&mut self, desk: &Desk, profile: &Profile, node: Sender) {
+        let consumers = self.machine.subscribed().values();
+        let forbidden: Vec<ConsumerId> = consumers
+            .filter(|one| one.at == node && !desk.fabric.may_consume(&one.user, profile))
+            .map(|one| one.consumer)
+            .collect();
+        for consumer in forbidden {
+            self.tell(profile.id, node, Item::Cancelled { consumer });
+            self.own(Order::Cancel { consumer });
         }
     }
 

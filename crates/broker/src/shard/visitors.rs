@@ -23,7 +23,7 @@ use crate::replicated::notice::{Item, Notice, Reply};
 use crate::replicated::numbered::Sender;
 use crate::replicated::order::{self, Order, Published, Subscribed};
 use crate::shard::Shard;
-use crate::shard::command::{Arrival, Command, Consume, Content, Done, Got};
+use crate::shard::command::{Arrival, Command, Consume, Consumed, Content, Done, Got};
 use crate::shard::confirms::Owed;
 
 /// State kept for each remote node that uses a local queue.
@@ -298,6 +298,14 @@ impl Shard {
     }
 
     fn subscribe(&mut self, way: &Way, number: u64, subscribed: Subscribed) {
+        // Only consumers of paired queues resubscribe without a new request from the client.
+        if self.of_journal
+            && let Some(slot) = self.slots.get(&way.queue)
+            && !self.desk.fabric.may_consume(&subscribed.user, &slot.profile)
+        {
+            let reply = Reply::Consumed(Consumed::NoQueue);
+            return way.send(0, vec![Item::Reply { number, reply }]);
+        }
         let origin = Origin {
             id: subscribed.connection,
             outlet: Outlet::Away(way.clone()),
