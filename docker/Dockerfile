@@ -1,6 +1,6 @@
 # One Leveret node. Build it from the repository's top folder: make image
 # Both images may be others of the same kind: a Debian that has Rust 1.95, and a small one of the same release.
-# Where none can be pulled, xtask/docker-base.sh makes them.
+# Where none can be pulled, crates/xtask/scripts/docker-base.sh makes them.
 ARG BUILD_IMAGE=rust:1.95-bookworm
 ARG BASE_IMAGE=debian:bookworm-slim
 
@@ -10,12 +10,12 @@ RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
 WORKDIR /src
 COPY Cargo.toml Cargo.lock ./
 COPY .cargo .cargo
-COPY xtask xtask
 COPY crates crates
 COPY tests tests
 COPY clippy.toml clippy-pure.toml ./
 ENV CARGO_TARGET_DIR=/target
-RUN xtask/cargo.sh build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
+RUN crates/xtask/scripts/deps.sh build \
+    && cargo build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
 
 FROM ${BASE_IMAGE}
 RUN apt-get update && apt-get install -y --no-install-recommends libstdc++6 \

@@ -4,13 +4,13 @@
 //! needed. `UPDATE=1` rewrites the generated lists; look at the difference before you commit it.
 
 #[cfg(test)]
-mod arrows;
-#[cfg(test)]
 mod dependencies;
 #[cfg(test)]
 mod documents;
 #[cfg(test)]
 mod io;
+#[cfg(test)]
+mod layers;
 #[cfg(test)]
 mod repository;
 #[cfg(test)]

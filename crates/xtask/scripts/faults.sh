@@ -3,8 +3,8 @@
 # one after the other, in a copy of the sources, and sees that the test which should notice it fails.
 # Fails if one does not. faults.sh members or faults.sh pairs tries one of the two.
 set -eu -o pipefail
-root=$(cd "$(dirname "$0")/.." && pwd)
-cargo=$root/xtask/cargo.sh
+root=$(cd "$(dirname "$0")/../../.." && pwd)
+cargo=$root/cargo
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
 cp -r "$root"/{Cargo.toml,Cargo.lock,crates,tests,xtask,config,docs,clippy.toml,clippy-pure.toml} "$copy" 2>/dev/null || true
@@ -13,7 +13,7 @@ for hidden in .cargo .config rust-toolchain.toml rustfmt.toml; do
 done
 target=${CARGO_TARGET_DIR:-$("$cargo" target)}/faults
 # The compiled one: cargo would spend half an hour on its own.
-library=$(cd "$root" && xtask/rocksdb.sh)
+library=$(cd "$root" && crates/xtask/scripts/rocksdb.sh)
 export ROCKSDB_STATIC=1 ROCKSDB_LIB_DIR=$library
 cd "$copy"
 missed=0

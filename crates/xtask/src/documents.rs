@@ -55,7 +55,7 @@ fn the_readme_names_its_two_commands() {
 #[test]
 fn paths_and_links_in_documents_exist() {
     let folders =
-        ["crates/", "xtask/", "config/", "docs/", "tests/", "docker/", ".ci/", ".config/"];
+        ["crates/", "crates/xtask/", "config/", "docs/", "tests/", "docker/", ".ci/", ".config/"];
     let mut findings = Vec::new();
     for document in documents() {
         let mut missing = |path: &str| findings.push(format!("{}: {path}", document.path));

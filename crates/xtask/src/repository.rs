@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// The repository's top folder.
 pub(crate) fn root() -> PathBuf {
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));
-    own.parent().expect("xtask lies in the repository").to_owned()
+    own.ancestors().nth(2).expect("xtask lies in the repository").to_owned()
 }
 
 /// A text file of the repository.
@@ -59,7 +59,7 @@ pub(crate) fn walk(folder: &Path, files: &mut Vec<PathBuf>) {
             if !skipped.iter().any(|skip| name == *skip) {
                 walk(&entry.path(), files);
             }
-        } else if kind.is_file() {
+        } else if kind.is_file() && name != ".git" && name != "local.toml" {
             files.push(entry.path());
         }
     }
@@ -92,7 +92,7 @@ pub(crate) fn report(what: &str, findings: &[String]) {
 
 /// Compares what was found with a committed list, or writes it if `UPDATE` is set.
 pub(crate) fn compare_with_list(name: &str, head: &str, found: &[String]) {
-    let path = root().join("xtask").join(name);
+    let path = root().join("crates/xtask").join(name);
     let mut text = String::from(head);
     for line in found {
         text.push_str(line);
@@ -109,6 +109,6 @@ pub(crate) fn compare_with_list(name: &str, head: &str, found: &[String]) {
         listed.iter().filter(|line| !found.iter().any(|f| f == **line)).collect();
     assert!(
         new.is_empty() && gone.is_empty(),
-        "xtask/{name}: not listed {new:#?}, listed in vain {gone:#?}"
+        "crates/xtask/{name}: not listed {new:#?}, listed in vain {gone:#?}"
     );
 }

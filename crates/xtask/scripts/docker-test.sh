@@ -2,9 +2,9 @@
 # Runs docker/cluster.yaml for real: three nodes, a quorum queue, a node that is killed and comes back, all
 # nodes stopped and started. Prints what it does as a transcript, and fails if anything is not as promised.
 # Needs a Docker daemon and the image (make image); takes the ports 5672-5674, 15672-15674 and 15692-15694.
-# TAKE_AS_IS=1: the image is not built again.
+# SKIP_BUILD=1: the image is not built again.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../../.."
 project=leveret-test
 export LEVERET_PASSWORD=${LEVERET_PASSWORD:-only-for-this-test} LEVERET_SECRET=${LEVERET_SECRET:-known-to-these-three-nodes}
 # A daemon that may not raise its own limit cannot start a container with a higher one.
@@ -12,7 +12,7 @@ limit=$(ulimit -Hn)
 if [ "$limit" != unlimited ] && [ "$limit" -lt 65536 ]; then export LEVERET_FILES=${LEVERET_FILES:-$limit}; fi
 if docker compose version >/dev/null 2>&1; then compose=(docker compose); else compose=(docker-compose); fi
 compose+=(-f docker/cluster.yaml -p "$project")
-if [ -z "${TAKE_AS_IS:-}" ]; then make image; fi
+if [ -z "${SKIP_BUILD:-}" ]; then make image; fi
 
 quietly() { "${compose[@]}" "$@" >/dev/null 2>&1; }
 finish() {

@@ -9,7 +9,7 @@
 #   openssl          certificates for the tests of TLS
 #   cargo-nextest    the test runner
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../../.."
 for_tests=$([ "${1:-test}" = build ] || echo yes)
 
 if ! command -v cargo >/dev/null; then
@@ -45,6 +45,11 @@ if [ ${#packages[@]} -gt 0 ]; then
 fi
 
 if [ -n "$for_tests" ]; then
-  cargo nextest --version >/dev/null 2>&1 || cargo install --locked --quiet cargo-nextest
+  if ! cargo nextest --version >/dev/null 2>&1; then
+    echo "installing cargo-nextest" >&2
+    cargo install --locked --quiet cargo-nextest
+  fi
+  crates/xtask/scripts/python.sh >/dev/null
 fi
-xtask/rocksdb.sh >/dev/null
+library=$(crates/xtask/scripts/rocksdb.sh)
+printf '[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\n' "$library" >.cargo/local.toml

@@ -5,11 +5,11 @@
 # write docs/benchmarks-quorum-NODES.md.
 # ONLY, ROUNDS and SECONDS_EACH narrow it down.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-bin=$(xtask/cargo.sh target)/release
+cd "$(dirname "$0")/../../.."
+bin=${CARGO_TARGET_DIR:-target}/release
 port=${BENCH_PORT:-56720} # and those above it
 nodes=${NODES:-1}
-data=$(xtask/cargo.sh target)/bench-data # on the disk: a file system in memory would sync for nothing
+data=${CARGO_TARGET_DIR:-target}/bench-data # on the disk: a file system in memory would sync for nothing
 rm -rf "$data"
 
 page=docs/benchmarks.md

@@ -1,4 +1,4 @@
-//! The list of files that touch the outside world: `xtask/io.txt`. It should be short, and shrink.
+//! The list of files that touch the outside world: `crates/xtask/io.txt`. It should be short, and shrink.
 
 use super::repository::{compare_with_list, shipped, sources};
 
@@ -40,5 +40,5 @@ fn only_listed_files_do_io() {
 }
 
 fn is_test(path: &str) -> bool {
-    path.ends_with("/tests.rs") || path.contains("/tests/")
+    path.starts_with("crates/xtask/") || path.ends_with("/tests.rs") || path.contains("/tests/")
 }

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Three nodes on this machine, in the foreground, until Ctrl-C: config/three-node/{a,b,c}.toml.
-# Usage: xtask/cluster.sh PATH-OF-LEVERET [ARGUMENTS FOR ALL NODES]
+# Usage: crates/xtask/scripts/cluster.sh PATH-OF-LEVERET [ARGUMENTS FOR ALL NODES]
 set -euo pipefail
 leveret=$1
 shift
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../../.."
 
 pids=()
 stop() {

@@ -6,7 +6,7 @@
 # few large units (RocksDB keeps itself fit for such a "unity" build), and the archive is kept in the cache,
 # keyed by the crate's version, so a fresh clone or `cargo clean` never pays again.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../../.."
 version=$(awk '/^name = "librocksdb-sys"$/ {getline; gsub(/version = |"/, ""); print; exit}' Cargo.lock)
 [ -n "$version" ] || { echo "Cargo.lock names no librocksdb-sys" >&2; exit 1; }
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/rocksdb/${version//+/_}-1

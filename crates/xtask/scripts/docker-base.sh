@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes the two images that docker/Dockerfile begins with, for a machine that can pull none: Debian's from
 # its packages, and the same with this machine's Rust and the crates that it has downloaded already.
-# Run it as root; an image that is there is left as it is. Usage: xtask/docker-base.sh BASE BUILD
+# Run it as root; an image that is there is left as it is. Usage: crates/xtask/scripts/docker-base.sh BASE BUILD
 set -euo pipefail
 base=${1:-debian:bookworm-slim}
 build=${2:-rust:1.95-bookworm}
