@@ -1,151 +1,170 @@
-//! Classification: what a copy is worth against the register.
+//! Classifies the local copy by comparing its state file with the register.
 //!
-//! Total: every pair of a state file and a register has exactly one class.
+//! Every combination has exactly one class. A negative register value is an open claim.
 //!
 //! ```text
-//!  register      state file    more                           class
-//!  ─────────────────────────────────────────────────────────────────────────
-//!  any           set aside     not for lost data              held: marked
-//!  absent        any                                          held: quorum data lost
-//!  present       being copied, or has lost data               syncing
-//!  of another life than the file, and not adopted from it     held: quorum data lost
-//!  adopted at i  above i, of the life before                  held: local ahead
-//!  present       none          journal not vacant             held: needs adoption
-//!  0             none          vacant, founder                in sync
-//!  present       none          vacant, otherwise              blank
-//!  0, -1         0             not the founder, vacant        blank
-//!  0, -1         0             not the founder, not vacant    held: needs adoption
-//!  i             i                                            in sync
-//!  i             below i                                      stale
-//!  i             above i                                      held: local ahead
-//!  -i            i                                            self-repair
-//!  -i            i - 1                                        maybe in sync
-//!  -i            below i - 1                                  stale
-//!  -i            above i                                      held: local ahead
+//!  register      state file    condition                        class
+//!  ──────────────────────────────────────────────────────────────────────────────────
+//!  any           marked        mark is not Damaged              Blocked(Marked)
+//!  absent        any                                            Blocked(QuorumDataLost)
+//!  present       syncing or damaged                             Syncing
+//!  present       valid         other incarnation, not adopted   Blocked(QuorumDataLost)
+//!  adopted at i  above i       adopted incarnation              Blocked(LocalAhead)
+//!  present       none          journal not empty                Blocked(NeedsAdoption)
+//!  0             none          empty, initial member            InSync
+//!  present       none          empty, otherwise                 Blank
+//!  0, -1         0             not initial member, empty        Blank
+//!  0, -1         0             not initial member, not empty    Blocked(NeedsAdoption)
+//!  i             i                                              InSync
+//!  i             below i                                        Stale
+//!  i             above i                                        Blocked(LocalAhead)
+//!  -i            i                                              SelfRepair
+//!  -i            i - 1                                          MaybeInSync
+//!  -i            below i - 1                                    Stale
+//!  -i            above i                                        Blocked(LocalAhead)
 //! ```
 
 use std::fmt;
 
-use crate::age::Age;
-use crate::register::{Incarnation, Register, View};
+use crate::copy_state::{CopyMark, CopyState, LocalState};
+use crate::register::{Incarnation, Register, RegisterView};
 use crate::rules::{self, Rule};
-use crate::standing::{Mark, Own, Standing};
+use crate::sequence::ActivationSequence;
 
-/// What a copy is worth.
+/// The status of a copy relative to the register.
+///
+/// The `Display` output is part of the HTTP API and the CLI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Class {
-    /// It has everything that was ever confirmed.
+pub enum CopyClass {
+    /// The copy contains every confirmed operation.
     InSync,
-    /// The same, and an age that was claimed and never committed is written in its state file.
+    /// In sync, and the state file holds a sequence that was claimed but not committed.
     SelfRepair,
-    /// The same: somebody claimed the next age and confirmed nothing under it.
+    /// In sync: the next sequence is claimed, but nothing was confirmed under it.
     MaybeInSync,
-    /// Somebody has served alone since; only good to be copied over.
+    /// Another node has since served without this copy, which must be replaced.
     Stale,
-    /// There is nothing here yet, or nothing that counts.
+    /// The copy contains no data yet.
     Blank,
     /// The copy is incomplete: its initial sync did not finish, or it has lost data since.
     Syncing,
-    /// Nothing is done with it until an operator has decided, or it falls into another class.
-    Held(Held),
+    /// The copy is left untouched until an operator intervenes or its class changes. Shown to
+    /// operators as "held".
+    Blocked(BlockReason),
 }
 
-impl Class {
-    /// Whether the copy may be served once the lock is held: it has everything that was confirmed.
+impl CopyClass {
+    /// Whether the copy contains every confirmed operation and may be served under the lock.
     pub fn may_serve(self) -> bool {
         matches!(self, Self::InSync | Self::SelfRepair | Self::MaybeInSync)
     }
 }
 
-/// Why a copy is held: neither served nor copied over.
+/// The reason a copy is neither served nor overwritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Held {
-    /// It is older than the register says a copy can be: register data was lost, or a value was
-    /// forced.
+pub enum BlockReason {
+    /// The local sequence is ahead of the register: register data was lost, or a value was forced.
     LocalAhead,
-    /// The register does not exist, or belongs to another data set than the copy's age.
+    /// The register does not exist, or its incarnation differs from that in the state file.
     QuorumDataLost,
-    /// It has data and no state file.
+    /// The journal contains data but has no state file.
     NeedsAdoption,
-    /// Its state file sets it aside.
-    Marked(Mark),
-    /// Its state file cannot be read.
+    /// The state file excludes the copy from activation.
+    Marked(CopyMark),
+    /// The state file cannot be read.
     Unreadable,
-    /// Its queues could not be loaded.
+    /// The queues failed to load.
     Unloadable,
-    /// The disk had no room for its queues to be loaded.
-    NoRoom,
-    /// The active node sent what it never sends.
-    Refused,
+    /// There was not enough disk space to load the queues.
+    DiskFull,
+    /// The active node sent an invalid message.
+    ProtocolViolation,
 }
 
-/// Classifies a copy.
-pub fn classify(own: &Own, view: &View) -> Class {
-    if let Standing::Marked(mark, _) = own.record.standing
-        && mark != Mark::Damaged
+/// Classifies a copy according to the table in the module docs.
+pub fn classify(local: &LocalState, view: &RegisterView) -> CopyClass {
+    if let CopyState::Marked(mark, _) = local.record.state
+        && mark != CopyMark::Damaged
     {
-        return Class::Held(Held::Marked(mark));
+        return CopyClass::Blocked(BlockReason::Marked(mark));
     }
-    let Some(register) = view.register else { return Class::Held(Held::QuorumDataLost) };
-    if let Standing::Valid(age) = own.record.standing
-        && let Some(held) = lineage(age, own.record.incarnation, view)
-        && !rules::broken(Rule::Incarnation)
+    let Some(register) = view.register else {
+        return CopyClass::Blocked(BlockReason::QuorumDataLost);
+    };
+    if let CopyState::Valid(sequence) = local.record.state
+        && let Some(reason) = check_incarnation(sequence, local.record.incarnation, view)
+        && !rules::is_broken(Rule::CheckIncarnation)
     {
-        return Class::Held(held);
+        return CopyClass::Blocked(reason);
     }
-    match own.record.standing {
-        Standing::Syncing | Standing::Marked(Mark::Damaged, _) => Class::Syncing,
-        Standing::Marked(mark, _) => Class::Held(Held::Marked(mark)),
-        Standing::Empty if !own.vacant => Class::Held(Held::NeedsAdoption),
-        Standing::Empty if own.founder && register == Register::Committed(Age::ZERO) => {
-            Class::InSync
+    match local.record.state {
+        CopyState::Syncing | CopyState::Marked(CopyMark::Damaged, _) => CopyClass::Syncing,
+        CopyState::Marked(mark, _) => CopyClass::Blocked(BlockReason::Marked(mark)),
+        CopyState::Empty if !local.is_empty => CopyClass::Blocked(BlockReason::NeedsAdoption),
+        CopyState::Empty
+            if local.is_initial_member
+                && register == Register::Committed(ActivationSequence::ZERO) =>
+        {
+            CopyClass::InSync
         }
-        Standing::Empty => Class::Blank,
-        Standing::Valid(Age::ZERO) if register.age().get() <= 1 && !own.founder => {
+        CopyState::Empty => CopyClass::Blank,
+        CopyState::Valid(ActivationSequence::ZERO)
+            if register.sequence().get() <= 1 && !local.is_initial_member =>
+        {
             match register {
-                // Somebody has served, and not this node.
-                Register::Committed(age) if age > Age::ZERO => Class::Stale,
-                _ if own.vacant => Class::Blank,
-                _ => Class::Held(Held::NeedsAdoption),
+                // Another node has already activated the journal.
+                Register::Committed(sequence) if sequence > ActivationSequence::ZERO => {
+                    CopyClass::Stale
+                }
+                _ if local.is_empty => CopyClass::Blank,
+                _ => CopyClass::Blocked(BlockReason::NeedsAdoption),
             }
         }
-        Standing::Valid(age) => compare(age, register),
+        CopyState::Valid(sequence) => compare(sequence, register),
     }
 }
 
-/// Whether an age can be compared with the register at all.
-fn lineage(age: Age, incarnation: Option<Incarnation>, view: &View) -> Option<Held> {
-    // 0 says nothing, and is written before there is a register.
+/// Returns a reason to block the copy if its sequence is not comparable with the register.
+fn check_incarnation(
+    sequence: ActivationSequence,
+    incarnation: Option<Incarnation>,
+    view: &RegisterView,
+) -> Option<BlockReason> {
+    // Only sequence 0 may lack an incarnation: it is written before the register exists.
     let Some(incarnation) = incarnation else {
-        return (age > Age::ZERO).then_some(Held::QuorumDataLost);
+        return (sequence > ActivationSequence::ZERO).then_some(BlockReason::QuorumDataLost);
     };
     if incarnation == view.incarnation {
         return None;
     }
     match view.adopted {
-        Some(adopted) if adopted.incarnation == incarnation && age <= adopted.age => None,
+        Some(adopted) if adopted.incarnation == incarnation && sequence <= adopted.sequence => None,
         Some(adopted) if adopted.incarnation == incarnation => {
-            (!rules::broken(Rule::AheadIsHeld)).then_some(Held::LocalAhead)
+            (!rules::is_broken(Rule::AheadIsBlocked)).then_some(BlockReason::LocalAhead)
         }
-        Some(_) | None => Some(Held::QuorumDataLost),
+        Some(_) | None => Some(BlockReason::QuorumDataLost),
     }
 }
 
-fn compare(own: Age, register: Register) -> Class {
+fn compare(local: ActivationSequence, register: Register) -> CopyClass {
     match register {
-        Register::Committed(age) if own == age => Class::InSync,
-        Register::Committed(age) if own < age => Class::Stale,
-        Register::Claimed(age) if own == age => Class::SelfRepair,
-        Register::Claimed(age) if own < age && own.next() == age => Class::MaybeInSync,
-        Register::Claimed(age) if own < age => Class::Stale,
-        Register::Committed(_) | Register::Claimed(_) if rules::broken(Rule::AheadIsHeld) => {
-            Class::Stale
+        Register::Committed(sequence) if local == sequence => CopyClass::InSync,
+        Register::Committed(sequence) if local < sequence => CopyClass::Stale,
+        Register::Claimed(sequence) if local == sequence => CopyClass::SelfRepair,
+        Register::Claimed(sequence) if local < sequence && local.next() == sequence => {
+            CopyClass::MaybeInSync
         }
-        Register::Committed(_) | Register::Claimed(_) => Class::Held(Held::LocalAhead),
+        Register::Claimed(sequence) if local < sequence => CopyClass::Stale,
+        Register::Committed(_) | Register::Claimed(_) if rules::is_broken(Rule::AheadIsBlocked) => {
+            CopyClass::Stale
+        }
+        Register::Committed(_) | Register::Claimed(_) => {
+            CopyClass::Blocked(BlockReason::LocalAhead)
+        }
     }
 }
 
-impl fmt::Display for Class {
+impl fmt::Display for CopyClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::InSync => f.write_str("in sync"),
@@ -154,12 +173,12 @@ impl fmt::Display for Class {
             Self::Stale => f.write_str("stale"),
             Self::Blank => f.write_str("blank"),
             Self::Syncing => f.write_str("incomplete"),
-            Self::Held(held) => write!(f, "held: {held}"),
+            Self::Blocked(reason) => write!(f, "held: {reason}"),
         }
     }
 }
 
-impl fmt::Display for Held {
+impl fmt::Display for BlockReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LocalAhead => f.write_str("the copy is newer than the coordinated sequence"),
@@ -168,8 +187,8 @@ impl fmt::Display for Held {
             Self::Marked(mark) => write!(f, "the copy was set aside: {mark}"),
             Self::Unreadable => f.write_str("the state file is damaged"),
             Self::Unloadable => f.write_str("the queues cannot be loaded"),
-            Self::NoRoom => f.write_str("the disk has no room to load the queues"),
-            Self::Refused => f.write_str("the active node sent what none sends"),
+            Self::DiskFull => f.write_str("the disk has no room to load the queues"),
+            Self::ProtocolViolation => f.write_str("the active node sent an invalid message"),
         }
     }
 }

@@ -1,141 +1,135 @@
-//! What the machine is told.
+//! Inputs to the activation state machine.
 
-use crate::age::Age;
-use crate::register::{Incarnation, Register, Token, View};
-use crate::standing::Record;
+use crate::copy_state::StateRecord;
+use crate::register::{FencingToken, Incarnation, Register, RegisterView};
+use crate::sequence::ActivationSequence;
 
-/// What happened. The driver gives events one at a time, and performs all outputs of one before it
-/// gives the next.
+/// An input to the state machine. The driver performs all outputs of one event before it delivers
+/// the next.
 ///
-/// Answers of the register service: each request supersedes the one before it, whose answer must
-/// not be given any more. A request that was superseded, or whose answer was lost, may still take
-/// effect at the service at any later time.
+/// Each register request supersedes the previous request, whose response must then be discarded. A
+/// request that was superseded, or whose response was lost, may still take effect at any later
+/// time.
 ///
-/// Writes of the state file are never superseded: each is answered.
+/// State file writes are never superseded; each gets a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// Begin. Once, or again after [`Event::Stop`].
+    /// Starts the state machine, initially or after [`Event::Stop`].
     Start,
-    /// The node stops or the journal is taken from it: end in order. Never hangs on the quorum.
+    /// Stops cleanly because the node is shutting down or no longer hosts the journal. Never waits
+    /// for the quorum.
     Stop,
-    /// Hand the journal to the replica, if one is in sync: an operator's order, or a drain.
+    /// Switches over to the replica if it is in sync. Caused by an operator command or a drain.
     StepDown {
-        /// Take part again afterwards, as a replica of the successor.
-        stay: bool,
+        /// Whether to rejoin as the successor's replica.
+        rejoin: bool,
     },
-    /// Give a journal that was served on its own a register and an age, while it is served.
+    /// Creates a register and a sequence for an unpaired journal without interrupting service.
     Pair,
 
-    /// Answer to [`crate::output::Output::Read`].
-    Read(View),
-    /// Answer to [`crate::output::Output::Acquire`]: the lock is this node's.
-    Acquired(Token),
-    /// Answer to [`crate::output::Output::Acquire`]: somebody else has it.
-    Busy,
-    /// Answer to [`crate::output::Output::Swap`]: done.
-    Swapped {
-        /// What the register was set to.
+    /// Response to [`crate::output::Output::Read`].
+    Read(RegisterView),
+    /// Response to [`crate::output::Output::Acquire`]: this node holds the lock.
+    Acquired(FencingToken),
+    /// Response to [`crate::output::Output::Acquire`]: the lock is already held.
+    LockBusy,
+    /// Response to a successful [`crate::output::Output::Swap`].
+    Swapped { to: Register },
+    /// Response to [`crate::output::Output::Swap`]: the value did not match or the fencing token is
+    /// outdated. The register is unchanged.
+    SwapRefused {
+        /// The requested value.
         to: Register,
-    },
-    /// Answer to [`crate::output::Output::Swap`]: the register had another value, or the token is
-    /// no longer the lock's. Nothing was changed.
-    Refused {
-        /// What the register should have been set to.
-        to: Register,
-        /// What it holds.
+        /// The current value.
         found: Option<Register>,
     },
-    /// Answer to [`crate::output::Output::CreateRegister`]: it exists, in this data set, and this
-    /// node is its founder.
-    Created(Incarnation),
-    /// Answer to any request to the service: there is none. What was asked may have been done, or
-    /// may be done later.
+    /// Response to [`crate::output::Output::CreateRegister`]: the register exists with this
+    /// incarnation, and this node is its initial member.
+    RegisterCreated(Incarnation),
+    /// A register request got no response. It may have been applied, or may be applied later.
     Unavailable,
-    /// The lock is lost or can no longer be relied upon: its lease ended by the own clock, or the
-    /// service said so.
-    LeaseEnded,
-    /// The own disk does not finish what a replica in sync has had on its disk for a long time. The
-    /// driver renews the lock no more.
-    Stalled,
-    /// A replica that is in sync can no longer reach the quorum.
+    /// The lease expired on the local clock, or the lock service reported the lock as lost.
+    LeaseExpired,
+    /// The local disk has not completed writes that the in-sync replica completed long ago. The
+    /// driver stops renewing the lease.
+    DiskStalled,
+    /// This node is an in-sync replica and can no longer reach the quorum.
     QuorumLost,
 
-    /// Answer to [`crate::output::Output::Write`]: it is durable, file and folder.
-    Written(Record),
-    /// A write or sync on this node has failed.
+    /// Response to [`crate::output::Output::Write`]: the file and its directory are synced.
+    Written(StateRecord),
+    /// A local write or sync failed.
     WriteFailed,
-    /// The state file cannot be read, or its checksum is wrong.
+    /// The state file cannot be read or is corrupt.
     Unreadable,
 
-    /// Answer to [`crate::output::Output::Load`].
+    /// Response to a successful [`crate::output::Output::Load`].
     Loaded,
-    /// Answer to [`crate::output::Output::Load`]: damage that the journal cannot tolerate.
+    /// Response to [`crate::output::Output::Load`]: the journal is damaged beyond recovery.
     LoadFailed,
-    /// Answer to [`crate::output::Output::Load`]: the disk has no room, and may have some later.
-    NoRoom,
-    /// Answer to [`crate::output::Output::Close`]: no queue of the journal is open any more, and no
-    /// confirm can leave.
+    /// Response to [`crate::output::Output::Load`]: out of disk space. The load is retried.
+    DiskFull,
+    /// Response to [`crate::output::Output::Close`]: all queues are closed and no further confirm
+    /// can be sent.
     Closed,
 
-    /// Active side: a node asks to become the replica.
+    /// Active side: a node requests to become the replica.
     Registration {
-        /// It is the node that the journal prefers.
+        /// Whether the requester is the journal's preferred node.
         preferred: bool,
     },
-    /// Active side: all that was there has been sent; from here on only the live stream follows.
+    /// Active side: all existing data has been sent; only the live stream follows.
     CopySent,
-    /// Active side: the replica has written its age; it answers every operation that was sent.
+    /// Active side: the replica has persisted its sequence and acknowledges every operation.
     ReplicaInSync,
-    /// Active side: the replica's connection is gone, it is too slow, or an operator removed it.
-    /// The connection is closed and none of its answers count any more.
+    /// Active side: the replica disconnected, was too slow or was removed by an operator. The
+    /// connection is closed and further acknowledgements are ignored.
     ReplicaLost,
-    /// Active side: the replica is known to the cluster as the journal's backup.
+    /// Active side: the cluster has recorded the replica as the journal's backup.
     BackupAnnounced,
 
-    /// Replica's side: an active node accepted the registration.
+    /// Replica side: an active node accepted the registration.
     Accepted,
-    /// Replica's side: the registration was not accepted, or nobody was found.
+    /// Replica side: the registration was declined, or no active node was found.
     NotAccepted,
-    /// Replica's side: the copy is whole, and **everything received is durable**.
-    SyncDone {
-        /// The age of the active node.
-        age: Age,
-    },
-    /// Replica's side: the active node has begun to stop.
-    StopCalled,
-    /// Replica's side: the active node has stopped serving and released the lock.
-    HandedOver,
-    /// Replica's side: the connection to the active node is gone.
+    /// Replica side: the initial sync is complete and **all received data is durable**. Contains
+    /// the active node's sequence.
+    SyncDone { sequence: ActivationSequence },
+    /// Replica side: the active node is stopping.
+    ActiveStopping,
+    /// Replica side: the active node has stopped serving and released the lock.
+    SwitchedOver,
+    /// Replica side: the connection to the active node was lost.
     ActiveLost,
 
-    /// A timer that [`crate::output::Output::Arm`] started has run out.
+    /// A timer started by [`crate::output::Output::SetTimer`] fired.
     Timer(Timer),
 }
 
-/// The timers. Arming one again starts it anew; one that runs out when nobody waits for it is
-/// ignored.
+/// A timer run by the driver. Setting a running timer restarts it. A timer that does not apply to
+/// the current phase is ignored when it fires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Timer {
-    /// Until the lock, the register or a successor is asked for again.
+    /// Delay before retrying the lock or the register, or polling for a successor.
     Retry,
-    /// Until a node that found no active one looks at the register again.
-    Seek,
-    /// Until a held copy is looked at again.
+    /// Delay before rereading the register after no active node was found.
+    Discovery,
+    /// Delay before reclassifying a blocked copy.
     Recheck,
-    /// Until a replica that was told of a stop takes over without another word.
+    /// Timeout after [`Event::ActiveStopping`] at which the replica attempts to take over.
     Takeover,
-    /// Until a failback is given up because the replica was not announced.
+    /// Timeout for [`Event::BackupAnnounced`], after which failback is abandoned.
     Announcement,
-    /// Until a node that handed over competes again.
+    /// Timeout after which a node that stepped down competes for the lock again.
     Successor,
 }
 
 impl Timer {
-    /// The default length in milliseconds.
+    /// The default duration in milliseconds.
     pub const fn default_ms(self) -> u64 {
         match self {
             Self::Retry => 200,
-            Self::Seek => 2000,
+            Self::Discovery => 2000,
             Self::Recheck => 3000,
             Self::Takeover | Self::Announcement => 60_000,
             Self::Successor => 4000,

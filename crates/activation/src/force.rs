@@ -1,51 +1,52 @@
-//! What an operator's force would do to the copies of a journal: looked at before it is done.
+//! Previews the effect of an operator forcing the register to sequence N.
 //!
 //! ```text
-//!  register forced to N, adopting a life    copies of that life     N          in sync
-//!                                                                   below N    stale, copied over
-//!                                                                   above N    held
-//!                                           copies of other lives   any        held
+//!  incarnation of the copy   sequence   result
+//!  adopted                   N          in sync
+//!  adopted                   below N    stale, will be overwritten
+//!  adopted                   above N    blocked
+//!  other                     any        blocked
 //! ```
 
-use crate::age::Age;
-use crate::class::{Class, classify};
-use crate::register::{Adopted, Incarnation, Register, View};
-use crate::standing::{Own, Standing};
+use crate::class::{CopyClass, classify};
+use crate::copy_state::{CopyState, LocalState};
+use crate::register::{Adoption, Incarnation, Register, RegisterView};
+use crate::sequence::ActivationSequence;
 
-/// A value for the register of a journal.
+/// An operator's request to overwrite a journal's register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Force {
-    /// The age that copies need to be in sync.
-    pub to: Age,
-    /// The life of the register that these copies are from.
-    pub adopts: Incarnation,
-    /// Names the life that begins.
+pub struct ForcedSequence {
+    /// The sequence a copy must have to be in sync.
+    pub to: ActivationSequence,
+    /// The register incarnation whose copies remain usable.
+    pub adopted_incarnation: Incarnation,
+    /// The new register incarnation.
     pub incarnation: Incarnation,
 }
 
-/// What may be lost, or go wrong, by a force. Copies are named by their place in the list.
+/// A risk of forcing a sequence. Copies are identified by their index in the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Danger {
-    /// Something may have been confirmed under a later age than the one that is forced.
-    Back {
-        /// The last age under which something may have been confirmed.
-        confirmed: Age,
+pub enum ForceRisk {
+    /// Operations may have been confirmed under a sequence above the forced value.
+    Rollback {
+        /// The last sequence under which operations may have been confirmed.
+        confirmed: ActivationSequence,
     },
-    /// A copy could be served now and cannot be afterwards.
+    /// The copy may be served now, but not afterwards.
     Displaced(usize),
-    /// A copy has a later age than the one that is forced.
-    Newer(usize, Age),
-    /// A copy was not seen: it may have more than the others.
-    Unseen(usize),
-    /// No copy that was seen could be served afterwards.
-    Nobody,
+    /// The copy's sequence is above the forced value.
+    Newer(usize, ActivationSequence),
+    /// The copy could not be inspected and may be newer than the others.
+    Unavailable(usize),
+    /// None of the inspected copies could be served afterwards.
+    NoCandidate,
 }
 
-impl Force {
-    /// What a read of the register answers afterwards.
-    pub fn view(&self) -> View {
-        let adopted = Adopted { incarnation: self.adopts, age: self.to };
-        View {
+impl ForcedSequence {
+    /// The register as it would read afterwards.
+    pub fn view(&self) -> RegisterView {
+        let adopted = Adoption { incarnation: self.adopted_incarnation, sequence: self.to };
+        RegisterView {
             register: Some(Register::Committed(self.to)),
             incarnation: self.incarnation,
             adopted: Some(adopted),
@@ -53,116 +54,131 @@ impl Force {
         }
     }
 
-    /// What a copy would be worth.
-    pub fn class(&self, own: &Own) -> Class {
-        classify(own, &self.view())
+    /// Returns the class a copy would have afterwards.
+    pub fn classify(&self, local: &LocalState) -> CopyClass {
+        classify(local, &self.view())
     }
 
-    /// Everything that speaks against it; empty: nothing can be lost. `None` among the copies: the
-    /// node of one does not answer, or its state file cannot be read.
-    pub fn dangers(&self, before: &View, copies: &[Option<Own>]) -> Vec<Danger> {
-        let mut dangers = Vec::new();
+    /// Lists all risks. An empty list means that no data can be lost.
+    ///
+    /// `None` in `copies` stands for an unreachable node or an unreadable state file.
+    pub fn risks(&self, before: &RegisterView, copies: &[Option<LocalState>]) -> Vec<ForceRisk> {
+        let mut risks = Vec::new();
         let confirmed = before.register.map(Register::confirmed);
         if let Some(confirmed) = confirmed.filter(|confirmed| *confirmed > self.to) {
-            dangers.push(Danger::Back { confirmed });
+            risks.push(ForceRisk::Rollback { confirmed });
         }
-        let mut may_serve = false;
-        for (at, copy) in copies.iter().enumerate() {
-            let Some(own) = copy else {
-                dangers.push(Danger::Unseen(at));
+        let mut has_candidate = false;
+        for (index, copy) in copies.iter().enumerate() {
+            let Some(local) = copy else {
+                risks.push(ForceRisk::Unavailable(index));
                 continue;
             };
-            let will = self.class(own).may_serve();
-            may_serve |= will;
-            if !will && classify(own, before).may_serve() {
-                dangers.push(Danger::Displaced(at));
+            let is_candidate = self.classify(local).may_serve();
+            has_candidate |= is_candidate;
+            if !is_candidate && classify(local, before).may_serve() {
+                risks.push(ForceRisk::Displaced(index));
             }
-            if let Standing::Valid(age) | Standing::Marked(_, Some(age)) = own.record.standing
-                && age > self.to
-                // Nothing was confirmed under a claim that is open.
-                && confirmed.is_none_or(|confirmed| confirmed > self.to || age > confirmed.next())
+            if let CopyState::Valid(sequence) | CopyState::Marked(_, Some(sequence)) = local.record.state
+                && sequence > self.to
+                // Nothing is confirmed under an open claim.
+                && confirmed.is_none_or(|confirmed| confirmed > self.to || sequence > confirmed.next())
             {
-                dangers.push(Danger::Newer(at, age));
+                risks.push(ForceRisk::Newer(index, sequence));
             }
         }
-        if !may_serve {
-            dangers.push(Danger::Nobody);
+        if !has_candidate {
+            risks.push(ForceRisk::NoCandidate);
         }
-        dangers
+        risks
     }
 }
 
-/// Whether a copy could be served although others have more, if an operator set its age. Down only
-/// makes it stale.
-pub fn raises(before: Standing, to: Age) -> bool {
-    !matches!(before, Standing::Valid(age) if to <= age)
+/// Whether setting a copy's local sequence to `to` could let it be served although other copies
+/// have more data. Lowering a valid sequence only makes the copy stale.
+pub fn promotes_copy(before: CopyState, to: ActivationSequence) -> bool {
+    !matches!(before, CopyState::Valid(sequence) if to <= sequence)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::standing::{Mark, Record};
+    use crate::copy_state::{CopyMark, StateRecord};
 
-    const LIFE: Incarnation = Incarnation(7);
+    const INCARNATION: Incarnation = Incarnation(7);
 
-    fn age(number: u64) -> Age {
-        Age::new(number).unwrap()
+    fn sequence(number: u64) -> ActivationSequence {
+        ActivationSequence::new(number).unwrap()
     }
 
-    fn copy(standing: Standing) -> Own {
-        let record = Record { standing, incarnation: Some(LIFE) };
-        Own { record, vacant: false, founder: false }
+    fn copy(state: CopyState) -> LocalState {
+        let record = StateRecord { state, incarnation: Some(INCARNATION) };
+        LocalState { record, is_empty: false, is_initial_member: false }
     }
 
-    /// Its age, if it can be seen.
-    fn seen(age: impl Into<Option<u64>>) -> Option<Own> {
-        age.into().map(|number| copy(Standing::Valid(self::age(number))))
+    /// A valid copy at the given sequence, or `None` for an unavailable copy.
+    fn copy_at(sequence: impl Into<Option<u64>>) -> Option<LocalState> {
+        sequence.into().map(|number| copy(CopyState::Valid(self::sequence(number))))
     }
 
-    fn view(number: Option<i64>) -> View {
+    fn view(number: Option<i64>) -> RegisterView {
         let register = number.map(|number| Register::from_signed(number).unwrap());
-        View { register, incarnation: LIFE, adopted: None, holder: None }
+        RegisterView { register, incarnation: INCARNATION, adopted: None, holder: None }
     }
 
-    fn dangers(before: Option<i64>, to: u64, copies: &[Option<Own>]) -> Vec<Danger> {
-        let force = Force { to: age(to), adopts: LIFE, incarnation: Incarnation(8) };
-        force.dangers(&view(before), copies)
+    fn risks(before: Option<i64>, to: u64, copies: &[Option<LocalState>]) -> Vec<ForceRisk> {
+        let force = ForcedSequence {
+            to: sequence(to),
+            adopted_incarnation: INCARNATION,
+            incarnation: Incarnation(8),
+        };
+        force.risks(&view(before), copies)
     }
 
     #[test]
-    fn the_newest_of_all_copies_is_safe() {
+    fn forcing_newest_copy_has_no_risks() {
         // The register was lost, and every copy is known.
-        assert_eq!(dangers(None, 6, &[seen(6), seen(5)]), []);
-        assert_eq!(dangers(None, 6, &[seen(6), seen(6)]), []);
-        // What it holds already.
-        assert_eq!(dangers(Some(6), 6, &[seen(6), seen(5)]), []);
-        // A claim under which nothing was confirmed, back to what was before; the one who wrote it to
-        // his file is held then, and has nothing that the others lack. But he could be served.
-        assert_eq!(dangers(Some(-6), 5, &[seen(5), seen(5)]), []);
-        assert_eq!(dangers(Some(-6), 5, &[seen(5), seen(6)]), [Danger::Displaced(1)]);
+        assert_eq!(risks(None, 6, &[copy_at(6), copy_at(5)]), []);
+        assert_eq!(risks(None, 6, &[copy_at(6), copy_at(6)]), []);
+        // Forcing the current value.
+        assert_eq!(risks(Some(6), 6, &[copy_at(6), copy_at(5)]), []);
+        // Rolling back an open claim loses no data. A copy that already persisted the claimed
+        // sequence was a candidate and becomes blocked.
+        assert_eq!(risks(Some(-6), 5, &[copy_at(5), copy_at(5)]), []);
+        assert_eq!(risks(Some(-6), 5, &[copy_at(5), copy_at(6)]), [ForceRisk::Displaced(1)]);
     }
 
     #[test]
-    fn what_may_be_lost_is_named() {
-        let back = Danger::Back { confirmed: age(6) };
-        let newer = Danger::Newer(1, age(6));
-        let older_wins = dangers(Some(6), 5, &[seen(5), seen(6)]);
-        assert_eq!(older_wins, [back, Danger::Displaced(1), newer]);
-        // The newest one is away: the case that the command is for.
-        assert_eq!(dangers(Some(6), 5, &[seen(5), seen(None)]), [back, Danger::Unseen(1)]);
-        assert_eq!(dangers(None, 5, &[seen(5), seen(6)]), [newer]);
-        // Somebody ahead of the register has another history than those who are in sync.
-        assert_eq!(dangers(Some(5), 6, &[seen(5), seen(6)]), [Danger::Displaced(0)]);
-        assert_eq!(dangers(None, 4, &[seen(3), Some(copy(Standing::Syncing))]), [Danger::Nobody]);
-        let marked = Some(copy(Standing::Marked(Mark::Reincarnated, Some(age(9)))));
-        assert_eq!(dangers(None, 5, &[seen(5), marked]), [Danger::Newer(1, age(9))]);
-    }
-
-    #[test]
-    fn only_down_is_harmless_for_a_copy() {
-        assert!(
-            !raises(Standing::Valid(age(5)), age(5)) && !raises(Standing::Valid(age(5)), age(4))
+    fn risks_are_reported() {
+        let rollback = ForceRisk::Rollback { confirmed: sequence(6) };
+        let newer = ForceRisk::Newer(1, sequence(6));
+        let older_wins = risks(Some(6), 5, &[copy_at(5), copy_at(6)]);
+        assert_eq!(older_wins, [rollback, ForceRisk::Displaced(1), newer]);
+        // The main use case: the newest copy is unavailable.
+        assert_eq!(
+            risks(Some(6), 5, &[copy_at(5), copy_at(None)]),
+            [rollback, ForceRisk::Unavailable(1)]
         );
-        assert!(raises(Standing::Valid(age(5)), age(6)) && raises(Standing::Syncing, age(0)));
+        assert_eq!(risks(None, 5, &[copy_at(5), copy_at(6)]), [newer]);
+        // A copy ahead of the register has diverged from the in-sync copies.
+        assert_eq!(risks(Some(5), 6, &[copy_at(5), copy_at(6)]), [ForceRisk::Displaced(0)]);
+        assert_eq!(
+            risks(None, 4, &[copy_at(3), Some(copy(CopyState::Syncing))]),
+            [ForceRisk::NoCandidate]
+        );
+        let marked = Some(copy(CopyState::Marked(CopyMark::Reincarnated, Some(sequence(9)))));
+        assert_eq!(risks(None, 5, &[copy_at(5), marked]), [ForceRisk::Newer(1, sequence(9))]);
+    }
+
+    #[test]
+    fn lowering_valid_sequence_does_not_promote_copy() {
+        assert!(
+            !promotes_copy(CopyState::Valid(sequence(5)), sequence(5))
+                && !promotes_copy(CopyState::Valid(sequence(5)), sequence(4))
+        );
+        assert!(
+            promotes_copy(CopyState::Valid(sequence(5)), sequence(6))
+                && promotes_copy(CopyState::Syncing, sequence(0))
+        );
     }
 }

@@ -1,22 +1,24 @@
-//! What may be confirmed to clients.
+//! Controls which operations may be confirmed to clients.
 
-/// What a node may confirm and deliver now. Beside it, unless [`crate::machine::Machine::needs_lease`]
-/// says no, the node's lease must be usable at the very moment (see [`crate::lease`]).
+/// The condition under which a node may currently confirm and deliver.
+///
+/// If [`crate::machine::ActivationMachine::needs_lease`] is true, the lease must also be usable at
+/// the time of sending (see [`crate::lease`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Gate {
-    /// Nothing is confirmed, nothing delivered, nothing accepted.
+pub enum ConfirmGate {
+    /// Nothing is accepted, confirmed or delivered.
     Closed,
-    /// Operations are accepted and carried out; no confirm leaves.
+    /// Operations are accepted and executed, but confirms are withheld.
     Hold,
-    /// What is durable here, and of which the replica has said that it is durable there. While the
-    /// age is raised after the loss of a replica, no new answers of it count.
-    Replica,
-    /// What is durable here.
-    Alone,
+    /// Operations are confirmed once durable locally and on the replica. During the increment that
+    /// follows a replica loss, only earlier acknowledgements count.
+    Replicated,
+    /// Operations are confirmed once durable locally.
+    LocalOnly,
 }
 
-impl Gate {
-    /// Whether clients are served at all.
+impl ConfirmGate {
+    /// Whether clients are served.
     pub fn is_open(self) -> bool {
         self != Self::Closed
     }

@@ -1,46 +1,46 @@
-//! The activation sequence: which of the nodes that hold a journal may serve it, pure.
+//! Pure state machine that decides which copy of a replicated journal may be served.
 //!
-//! Mutual exclusion is not enough for a journal that lives on two nodes: the lock says that one
-//! serves at a time, not that its copy is the newest. So every journal has an *age*, kept beside
-//! the copy on each node and, coordinated, in the cluster's register. Whoever serves alone raises
-//! it first; whoever finds a newer age in the register never serves what it has.
+//! A lock ensures that one node serves at a time, but not that its copy is the newest. Every
+//! journal therefore has an *activation sequence*, stored next to each copy and in a cluster-wide
+//! register (the coordinated sequence). A node increments the sequence before it serves without a
+//! replica, and never serves a copy that is behind the committed sequence.
 //!
 //! ```text
-//!   events from the driver                        outputs for the driver, in order
-//!   ──────────────────────► Machine::step ──────► read, acquire, compare-and-set, release
-//!   answers of the register     │                 write the state file
-//!   the state file's writes     │                 load and close the queues
-//!   the replication's news      │                 copy, hand over, leave
-//!   timers, the operator        └─ gate()         what may be confirmed to clients now
+//!   events from the driver ──► ActivationMachine::step ──► ordered outputs for the driver
+//!     register responses          │                          read, acquire, swap, release
+//!     completed state writes      │                          write the state file
+//!     replication events          │                          load and close the queues
+//!     timers, operator commands   │                          sync, switch over, disconnect
+//!                                 └─ gate(): which operations may be confirmed
 //! ```
 //!
-//! The crate knows no clock, no file and no network. [`check`](self) (a test module) searches every
-//! state that two or three nodes can reach with crashes, power loss, ended leases, delayed commands
-//! and lagging reads between any two steps, and finds the invariants of [`machine`] kept.
+//! The crate performs no I/O and reads no clock. The `model_check` test module verifies the
+//! invariants of [`machine`] by a bounded exhaustive search over two or three nodes, with crashes,
+//! power loss, lease expiry, delayed commands and stale reads between any two steps.
 
-pub mod age;
 pub mod register;
+pub mod sequence;
 
 pub mod class;
-pub mod standing;
+pub mod copy_state;
 
 pub mod file;
 pub mod force;
 pub mod lease;
 
+pub mod diagnostic;
 pub mod event;
 pub mod gate;
-pub mod notice;
 pub mod output;
 
 pub mod machine;
 
 #[cfg(not(feature = "sim"))]
-#[expect(unreachable_pub, reason = "a simulation reaches it")]
+#[expect(unreachable_pub, reason = "public only with the `sim` feature")]
 mod rules;
 
 #[cfg(feature = "sim")]
 pub mod rules;
 
 #[cfg(test)]
-mod check;
+mod model_check;

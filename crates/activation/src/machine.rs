@@ -1,311 +1,294 @@
-//! The machine: one for each journal on each node that may hold a copy of it.
+//! The activation state machine. Each node runs one for every journal it may hold a copy of.
 //!
 //! ```text
-//!            Start                      in sync, self-repair,       the lock is ours
-//!  Stopped ────────► Reading ──────────► maybe in sync: Acquiring ─────────► Confirming
-//!     ▲                │ ▲  ▲                  │ busy: Pausing, and again      │ read again
-//!     │                │ │  └──────────────────┘                               ▼ under the lock
-//!     │ held classes   │ │                                                  Loading queues
-//!     │   Held ◄───────┤ └──────────────────────────────┐                      │
-//!     │                │ stale, blank, incomplete       │                      ▼
-//!     │                ▼                                │ lost             Raising the age
-//!     │   Passive: Seeking ► Verifying ► Marking ►      │ before      repair: file, register
-//!     │            Copying ► Persisting ► InSync ───────┤ in sync     claim ► file ► commit
-//!     │                                      │          │                      │
-//!     │                                      └──────────┘                      ▼
-//!     │                           active lost, handed over                  Active
-//!     │                                                  Unreplicated ► Syncing ► MaybeInSync
-//!     └──── Closing ◄────────────────────────────────────     ▲            ► Replicated ──┐
-//!            queues closed, then the lock:                    │ replica lost              │
-//!            stop, begin again, or hand over ► Succeeding     └──── Raising the age ◄─────┘
+//!          Start           candidate              acquired
+//!  Stopped ────► Reading ───────────► Acquiring ───────────► Revalidating
+//!     ▲           │ ▲ ▲                   │ busy                  │ reread under the lock
+//!     │           │ │ └───── Backoff ◄────┘                       ▼
+//!     │ Blocked ◄─┤ └───────────────────────────┐              Loading
+//!     │           │ stale, blank, incomplete    │ active          │
+//!     │           ▼                             │ lost, or        ▼
+//!     │  Passive: Discovering ► Verifying ►     │ switchover   Incrementing ◄──────────┐
+//!     │           Invalidating ► Copying ►      │              (repair: file, register)│
+//!     │           Persisting ► InSync ──────────┘              claim ► file ► commit   │
+//!     │                                                           │            replica │
+//!     │                                                           ▼               lost │
+//!     └──── Closing ◄────── Active: Unreplicated ► Syncing ► MaybeInSync ► Replicated ─┘
+//!           close the queues, release the lock, then
+//!           stop, restart, or switch over ► AwaitingSuccessor
 //! ```
 //!
-//! From every phase: no answer of the quorum leads to `Waiting`, a failed write to `Failed`.
+//! An unreachable quorum leads to `AwaitingQuorum`, and a failed write to `Failed`.
 //!
 //! # Invariants
 //!
 //! 1. At most one node confirms operations of a journal.
-//! 2. What a node confirms without a replica, it confirms under an age that is committed and that no
-//!    other copy has.
-//! 3. What was confirmed is durable in every copy that may come to serve.
-//! 4. The register moves `i ► -(i + 1) ► i + 1` and in no other way, but by an operator's force.
-//! 5. A copy is served only with its age equal to the committed one, and overwritten only after a
-//!    linearizable read found it behind.
-//! 6. While a claim `-i` is open, somebody has `i - 1` or `i` with everything that was confirmed.
+//! 2. A node confirms without a replica only under a committed sequence that no other copy has.
+//! 3. Every confirmed operation is durable in every copy that may be activated.
+//! 4. The register only moves `i ► -(i + 1) ► i + 1`, unless an operator forces a value.
+//! 5. Only in-sync copies are served. Only copies behind a linearizable read are overwritten.
+//! 6. While a claim `-i` is open, some copy at `i - 1` or `i` has every confirmed operation.
 //!
-//! The driver's part in them: answers of a replica mean that it has the operation on disk; the copy
-//! is durable before [`Event::SyncDone`]; a confirm is sent only if [`Machine::gate`] allows it
-//! and the lease is usable at that moment.
+//! The invariants rely on three guarantees from the driver: a replica acknowledges only durable
+//! operations; the copy is durable before [`Event::SyncDone`]; and a confirm is sent only while
+//! [`ActivationMachine::gate`] allows it and the lease is usable.
 
 mod candidate;
+mod increment;
 mod passive;
-mod raising;
 mod serving;
 
-use crate::age::Age;
-use crate::class::Held;
+use crate::class::BlockReason;
+use crate::copy_state::{CopyState, LocalState, StateRecord};
+use crate::diagnostic::Diagnostic;
 use crate::event::{Event, Timer};
-use crate::gate::Gate;
-use crate::notice::Notice;
+use crate::gate::ConfirmGate;
 use crate::output::Output;
-use crate::register::{Incarnation, Token, View};
-use crate::standing::{Own, Record, Standing};
+use crate::register::{FencingToken, Incarnation, RegisterView};
+use crate::sequence::ActivationSequence;
 
-/// What the metadata says of the journal and this node.
+/// Journal settings from the metadata store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Settings {
-    /// The journal has, or had, a backup: there is a register. If not, it is served on its own.
+    /// Whether the journal has a register, that is, has or once had a backup.
     pub paired: bool,
-    /// A node that handed over to the preferred one does so of its own accord (default: no).
+    /// Whether to switch over to the preferred node automatically once it is in sync. Off by
+    /// default.
     pub allow_failback: bool,
 }
 
-/// The activation of one journal on one node.
+/// The activation state of one journal on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Machine {
+pub struct ActivationMachine {
     settings: Settings,
-    own: Own,
-    /// Of the last linearizable read: what the state file will say.
+    local: LocalState,
+    /// The register incarnation from the last linearizable read, used for state file writes.
     incarnation: Option<Incarnation>,
-    /// A write of the state file that is not answered yet.
-    writing: Option<Record>,
-    /// What operators were told last, so that a held copy is reported once.
-    told: Option<Held>,
-    /// What the read under the lock found, until the queues are loaded.
-    found: Option<View>,
+    pending_write: Option<StateRecord>,
+    /// The last reported reason, so that a blocked copy is reported only once.
+    reported_block: Option<BlockReason>,
+    /// The register as read under the lock. Kept until the queues are loaded.
+    locked_view: Option<RegisterView>,
     phase: Phase,
 }
 
-/// Where the machine is.
+/// The current phase of an [`ActivationMachine`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// It has not begun, or has ended.
     Stopped,
-    /// The journal has no register; `serving` once its queues are loaded.
-    Single {
-        /// Clients are served.
+    /// The journal has no register. `serving` is set once its queues are loaded.
+    Unpaired {
         serving: bool,
     },
-    /// A journal that is served on its own is being given its first age.
-    Pairing(Pairing),
-    /// The quorum does not answer.
-    Waiting,
-    /// The register is being read, without the lock.
+    /// An unpaired journal is getting its register and first sequence.
+    Pairing(PairingStep),
+    /// The quorum is unreachable.
+    AwaitingQuorum,
+    /// Reading the register without the lock.
     Reading {
-        /// By a read that cannot lag.
         linearizable: bool,
     },
-    /// The founder writes age 0 before it tries for the first time.
-    Founding,
-    /// Somebody else has the lock; it is tried again soon.
-    Pausing,
-    /// The lock is asked for.
+    /// The initial member writes sequence 0 before it first requests the lock.
+    Bootstrapping,
+    /// The lock is busy; waiting to retry.
+    Backoff,
     Acquiring,
-    /// The lock is held, and the register is being read once more.
-    Confirming(Token),
-    /// The queues are being loaded: before the age is raised, so that a failure changes nothing.
-    Loading(Token),
-    /// The age is being raised.
-    Raising {
-        /// The grant under which that happens.
-        token: Token,
-        /// How far it is.
-        step: Step,
-        /// Why, and what may be confirmed meanwhile.
-        why: Why,
+    /// Rereading the register under the lock.
+    Revalidating(FencingToken),
+    /// Loading the queues. This precedes the increment so that a failure changes nothing.
+    Loading(FencingToken),
+    /// Incrementing the sequence. `reason` determines the confirm gate.
+    Incrementing {
+        token: FencingToken,
+        step: IncrementStep,
+        reason: IncrementReason,
     },
-    /// Clients are served.
+    /// Serving clients.
     Active {
-        /// The grant under which that happens.
-        token: Token,
-        /// Alone, or with whom.
-        mode: Mode,
+        token: FencingToken,
+        mode: ActiveMode,
     },
-    /// Queues are being closed.
+    /// Closing the queues.
     Closing {
-        /// The lock, given back once they are closed; none for a journal on its own.
-        token: Option<Token>,
-        /// What comes then.
-        then: Then,
+        /// The lock to release afterwards, if held.
+        token: Option<FencingToken>,
+        after_close: AfterClose,
     },
-    /// The journal was handed over; the successor's claim is awaited.
-    Succeeding {
-        /// The age that was handed over.
-        age: Age,
+    /// This node stepped down and waits for the successor to commit a new sequence.
+    AwaitingSuccessor {
+        /// The sequence at which this node stepped down.
+        sequence: ActivationSequence,
     },
-    /// Not served here, and copied from the active node if there is one.
-    Passive(Passive),
-    /// Nothing is done until an operator decides, or the class changes.
-    Held(Held),
-    /// A write has failed; the node is stopping.
+    /// Not serving; replicating from the active node if there is one.
+    Passive(PassivePhase),
+    /// Idle until an operator intervenes or the copy's class changes.
+    Blocked(BlockReason),
+    /// A write failed and the node is stopping.
     Failed,
 }
 
-/// The steps before a journal on its own has a lock.
+/// The steps of pairing a journal, up to acquiring the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Pairing {
-    /// Age 0 is being written.
-    Marking,
-    /// The register is being created.
-    Creating,
-    /// The lock is asked for.
+pub enum PairingStep {
+    /// Writing sequence 0 to the state file.
+    WritingState,
+    CreatingRegister,
     Acquiring,
-    /// The quorum does not answer, or the lock is not free: tried again soon.
-    Pausing,
+    /// The quorum is unreachable or the lock is busy; waiting to retry.
+    Backoff,
 }
 
-/// The steps of raising the age.
+/// The steps of incrementing the activation sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Step {
-    /// The state file takes an age that somebody else claimed.
+pub enum IncrementStep {
+    /// Write the sequence of an abandoned claim to the state file.
     RepairFile,
-    /// The register takes the claimed age as committed.
+    /// Commit the abandoned claim in the register.
     RepairRegister,
-    /// The register takes the claim of the next age.
+    /// Claim the next sequence in the register.
     Claim,
-    /// The state file takes the next age.
-    File,
-    /// The register takes the next age as committed.
+    /// Write the next sequence to the state file.
+    WriteFile,
+    /// Commit the next sequence in the register.
     Commit,
 }
 
-/// Why the age is raised.
+/// The reason for an increment, which determines the confirm gate until the commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Why {
-    /// To begin to serve; nothing is confirmed.
+pub enum IncrementReason {
+    /// The node is becoming active. Nothing is confirmed.
     Activation,
-    /// A replica that was in sync is lost: what it has answered may be confirmed.
+    /// An in-sync replica was lost. Operations it acknowledged may still be confirmed.
     ReplicaLost,
-    /// A replica that may be in sync is lost: nothing may be confirmed.
-    SyncUnheard,
-    /// The journal has only been served on its own, and there is no other copy: it goes on.
+    /// The replica was lost before it acknowledged the end of the initial sync, so it may be in
+    /// sync. Nothing is confirmed.
+    SyncUnacknowledged,
+    /// The journal is being paired. No other copy exists, so confirms continue.
     Pairing,
 }
 
-/// How an active node serves.
+/// The replication state of an active node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Mode {
-    /// Without a replica.
+pub enum ActiveMode {
     Unreplicated,
-    /// A replica is copying; it is no candidate yet.
+    /// The initial sync is running. The replica cannot take over yet.
     Syncing {
-        /// It is the preferred node.
+        /// Whether the replica is the preferred node.
         preferred: bool,
     },
-    /// The replica was told that its copy is whole, and has not answered: it may be a candidate.
+    /// The end of the initial sync was sent but not acknowledged. The replica may already be able
+    /// to take over.
     MaybeInSync {
-        /// It is the preferred node.
+        /// Whether the replica is the preferred node.
         preferred: bool,
     },
-    /// The replica is a candidate.
+    /// The replica is in sync and can take over.
     Replicated {
-        /// Hands over to it once it is announced.
+        /// Whether to switch over once the replica is announced as the backup.
         failback: bool,
     },
 }
 
-/// What follows when the queues are closed.
+/// The action to take once the queues are closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Then {
-    /// Looking at the register again, like a node that starts.
-    Again,
-    /// The replica's turn, of which nothing is said to it: it finds the lock free.
-    GiveWay,
-    /// Nothing.
+pub enum AfterClose {
+    /// Reread the register, as on startup.
+    Restart,
+    /// Release the lock and leave it to the replica, without notifying the replica.
+    Yield,
     Stop,
-    /// The replica is told that it is its turn.
-    HandOver {
-        /// This node takes part again afterwards.
-        stay: bool,
+    /// Notify the replica that it should take over.
+    SwitchOver {
+        /// Whether to rejoin as the successor's replica.
+        rejoin: bool,
     },
-    /// The queues are closed already; a write of the state file is not answered yet.
-    Written {
-        /// And then nothing, instead of beginning again.
+    /// The queues are closed, but a state file write is still pending.
+    AwaitWrite {
+        /// Whether to stop instead of restarting after the write.
         stop: bool,
     },
 }
 
-/// What a node that does not serve does.
+/// The replication state of a passive node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Passive {
-    /// It looks for an active node.
-    Seeking,
-    /// Registered; whether its copy may be overwritten is being read, linearizably.
+pub enum PassivePhase {
+    /// Searching for the active node.
+    Discovering,
+    /// Registered; checking with a linearizable read that the copy may be overwritten.
     Verifying,
-    /// The state file is being told that the copy is worth nothing.
-    Marking {
-        /// The active node is gone meanwhile.
-        lost: bool,
+    /// Writing [`CopyState::Syncing`] to the state file.
+    Invalidating {
+        /// Whether the active node was lost during the write.
+        active_lost: bool,
     },
-    /// The copy is being received.
+    /// Receiving the initial sync.
     Copying,
-    /// The copy is whole and durable; its age is being written.
+    /// The copy is complete and durable; writing its sequence to the state file.
     Persisting {
-        /// The active node is gone meanwhile.
-        lost: bool,
+        /// Whether the active node was lost during the write.
+        active_lost: bool,
     },
-    /// A candidate as soon as the active node is gone.
+    /// Ready to take over if the active node is lost.
     InSync,
 }
 
-impl Machine {
-    /// A machine that has not begun.
+impl ActivationMachine {
+    /// Creates a stopped state machine.
     ///
-    /// `own` is what the driver found when it opened the journal's folder; the state file was
-    /// synced once more then, because a process that died between replacing and syncing it leaves a
-    /// file that a power cut can still take back.
-    pub fn new(settings: Settings, own: Own) -> Self {
-        let incarnation = own.record.incarnation;
+    /// `local` is the state found in the journal directory. The driver must sync the state file
+    /// first: if the previous process died between replacing and syncing it, a power loss could
+    /// still revert it.
+    pub fn new(settings: Settings, local: LocalState) -> Self {
+        let incarnation = local.record.incarnation;
         Self {
             settings,
-            own,
+            local,
             incarnation,
-            writing: None,
-            told: None,
-            found: None,
+            pending_write: None,
+            reported_block: None,
+            locked_view: None,
             phase: Phase::Stopped,
         }
     }
 
-    /// Advances by one event.
+    /// Handles one event and appends the outputs to `out` in execution order.
     ///
-    /// Outputs are added in the order in which they must be performed. Events that come too late
-    /// for the phase change nothing: whatever ends a phase does so once.
+    /// Events that no longer apply to the current phase are ignored.
     ///
     /// # Panics
-    /// If an age beyond [`Age::MAX`] would be needed.
+    /// Panics if the sequence would exceed [`ActivationSequence::MAX`].
     pub fn step(&mut self, event: Event, out: &mut Vec<Output>) {
         let gate = self.gate();
-        let already = out.len();
-        self.react(event, out);
+        let first_output = out.len();
+        self.dispatch(event, out);
         if self.gate() != gate {
-            // Before everything else: what follows may give the lock away.
-            out.insert(already, Output::Gate(self.gate()));
+            // The gate must change first, because later outputs may release the lock.
+            out.insert(first_output, Output::SetGate(self.gate()));
         }
     }
 
-    fn react(&mut self, event: Event, out: &mut Vec<Output>) {
+    fn dispatch(&mut self, event: Event, out: &mut Vec<Output>) {
         match event {
             Event::Start => self.on_start(out),
             Event::Stop => self.on_stop(out),
-            Event::StepDown { stay } => self.on_step_down(stay, out),
+            Event::StepDown { rejoin } => self.on_step_down(rejoin, out),
             Event::Pair => self.on_pair(out),
             Event::Read(view) => self.on_read(&view, out),
             Event::Acquired(token) => self.on_acquired(token, out),
-            Event::Busy => self.on_busy(out),
+            Event::LockBusy => self.on_lock_busy(out),
             Event::Swapped { to } => self.on_swapped(to, out),
-            Event::Refused { to, found } => self.on_refused(to, found, out),
-            Event::Created(incarnation) => self.on_created(incarnation, out),
+            Event::SwapRefused { to, found } => self.on_swap_refused(to, found, out),
+            Event::RegisterCreated(incarnation) => self.on_register_created(incarnation, out),
             Event::Unavailable => self.on_unavailable(out),
-            Event::LeaseEnded => self.on_lease_ended(out),
-            Event::Stalled => self.on_stalled(out),
+            Event::LeaseExpired => self.on_lease_expired(out),
+            Event::DiskStalled => self.on_disk_stalled(out),
             Event::QuorumLost => self.on_quorum_lost(out),
             Event::Written(record) => self.on_written(record, out),
             Event::WriteFailed => self.on_write_failed(out),
             Event::Unreadable => self.on_unreadable(out),
             Event::Loaded => self.on_loaded(out),
-            Event::LoadFailed => self.on_load_failed(Held::Unloadable, out),
-            Event::NoRoom => self.on_load_failed(Held::NoRoom, out),
+            Event::LoadFailed => self.on_load_failed(BlockReason::Unloadable, out),
+            Event::DiskFull => self.on_load_failed(BlockReason::DiskFull, out),
             Event::Closed => self.on_closed(out),
             Event::Registration { preferred } => self.on_registration(preferred, out),
             Event::CopySent => self.on_copy_sent(out),
@@ -314,131 +297,130 @@ impl Machine {
             Event::BackupAnnounced => self.on_backup_announced(out),
             Event::Accepted => self.on_accepted(out),
             Event::NotAccepted => self.on_not_accepted(out),
-            Event::SyncDone { age } => self.on_sync_done(age, out),
-            Event::StopCalled => self.on_stop_called(out),
-            Event::HandedOver | Event::ActiveLost => self.on_active_lost(out),
+            Event::SyncDone { sequence } => self.on_sync_done(sequence, out),
+            Event::ActiveStopping => self.on_active_stopping(out),
+            Event::SwitchedOver | Event::ActiveLost => self.on_active_lost(out),
             Event::Timer(timer) => self.on_timer(timer, out),
         }
     }
 
-    /// What may be confirmed now.
-    pub fn gate(&self) -> Gate {
+    /// The condition under which operations may currently be confirmed.
+    pub fn gate(&self) -> ConfirmGate {
         match self.phase {
-            Phase::Single { serving: true } | Phase::Pairing(_) => Gate::Alone,
+            Phase::Unpaired { serving: true } | Phase::Pairing(_) => ConfirmGate::LocalOnly,
             Phase::Active { mode, .. } => match mode {
-                Mode::Unreplicated | Mode::Syncing { .. } => Gate::Alone,
-                Mode::MaybeInSync { .. } => Gate::Hold,
-                Mode::Replicated { .. } => Gate::Replica,
+                ActiveMode::Unreplicated | ActiveMode::Syncing { .. } => ConfirmGate::LocalOnly,
+                ActiveMode::MaybeInSync { .. } => ConfirmGate::Hold,
+                ActiveMode::Replicated { .. } => ConfirmGate::Replicated,
             },
-            Phase::Raising { why, .. } => match why {
-                Why::Activation => Gate::Closed,
-                Why::ReplicaLost | Why::SyncUnheard
-                    if crate::rules::broken(crate::rules::Rule::GateUntilCommit) =>
+            Phase::Incrementing { reason, .. } => match reason {
+                IncrementReason::Activation => ConfirmGate::Closed,
+                IncrementReason::ReplicaLost | IncrementReason::SyncUnacknowledged
+                    if crate::rules::is_broken(crate::rules::Rule::GateUntilCommit) =>
                 {
-                    Gate::Alone
+                    ConfirmGate::LocalOnly
                 }
-                Why::ReplicaLost => Gate::Replica,
-                Why::SyncUnheard => Gate::Hold,
-                Why::Pairing => Gate::Alone,
+                IncrementReason::ReplicaLost => ConfirmGate::Replicated,
+                IncrementReason::SyncUnacknowledged => ConfirmGate::Hold,
+                IncrementReason::Pairing => ConfirmGate::LocalOnly,
             },
             Phase::Stopped
-            | Phase::Single { serving: false }
-            | Phase::Waiting
+            | Phase::Unpaired { serving: false }
+            | Phase::AwaitingQuorum
             | Phase::Reading { .. }
-            | Phase::Founding
-            | Phase::Pausing
+            | Phase::Bootstrapping
+            | Phase::Backoff
             | Phase::Acquiring
-            | Phase::Confirming(_)
+            | Phase::Revalidating(_)
             | Phase::Loading(_)
             | Phase::Closing { .. }
-            | Phase::Succeeding { .. }
+            | Phase::AwaitingSuccessor { .. }
             | Phase::Passive(_)
-            | Phase::Held(_)
-            | Phase::Failed => Gate::Closed,
+            | Phase::Blocked(_)
+            | Phase::Failed => ConfirmGate::Closed,
         }
     }
 
-    /// Whether confirms need a usable lease beside the gate. Not for a journal without any other
-    /// copy: nobody else can serve it.
+    /// Whether confirms also require a usable lease. False while no other copy exists, because no
+    /// other node could take over.
     pub fn needs_lease(&self) -> bool {
         match self.phase {
-            Phase::Single { .. } | Phase::Pairing(_) => false,
-            Phase::Raising { why, .. } => why != Why::Pairing,
+            Phase::Unpaired { .. } | Phase::Pairing(_) => false,
+            Phase::Incrementing { reason, .. } => reason != IncrementReason::Pairing,
             _ => true,
         }
     }
 
-    /// Whether the preferred node gets the journal back, once it is in sync from now on.
+    /// Enables or disables failback. Disabling cancels a pending failback; enabling takes effect
+    /// when a replica next becomes in sync.
     pub fn set_allow_failback(&mut self, allow: bool) {
         self.settings.allow_failback = allow;
-        if let Phase::Active { mode: Mode::Replicated { failback }, .. } = &mut self.phase {
+        if let Phase::Active { mode: ActiveMode::Replicated { failback }, .. } = &mut self.phase {
             *failback &= allow;
         }
     }
 
-    /// Where the machine is, for operators and metrics.
     pub fn phase(&self) -> &Phase {
         &self.phase
     }
 
-    /// What it knows of its copy.
-    pub fn own(&self) -> &Own {
-        &self.own
+    pub fn local(&self) -> &LocalState {
+        &self.local
     }
 
-    /// The grant of the lock that the driver has to renew.
-    pub fn token(&self) -> Option<Token> {
+    /// The fencing token of the lock that the driver must renew.
+    pub fn token(&self) -> Option<FencingToken> {
         match self.phase {
-            Phase::Confirming(token)
+            Phase::Revalidating(token)
             | Phase::Loading(token)
-            | Phase::Raising { token, .. }
+            | Phase::Incrementing { token, .. }
             | Phase::Active { token, .. } => Some(token),
             Phase::Closing { token, .. } => token,
             Phase::Stopped
-            | Phase::Single { .. }
+            | Phase::Unpaired { .. }
             | Phase::Pairing(_)
-            | Phase::Waiting
+            | Phase::AwaitingQuorum
             | Phase::Reading { .. }
-            | Phase::Founding
-            | Phase::Pausing
+            | Phase::Bootstrapping
+            | Phase::Backoff
             | Phase::Acquiring
-            | Phase::Succeeding { .. }
+            | Phase::AwaitingSuccessor { .. }
             | Phase::Passive(_)
-            | Phase::Held(_)
+            | Phase::Blocked(_)
             | Phase::Failed => None,
         }
     }
 
-    /// The own age.
+    /// The local activation sequence.
     ///
     /// # Panics
-    /// If the copy is not whole: only candidates get where this is asked.
-    fn age(&self) -> Age {
-        self.own.record.standing.age().expect("a candidate's copy is whole")
+    /// Panics if the copy is not valid. Only phases that require a valid copy call this.
+    fn sequence(&self) -> ActivationSequence {
+        self.local.record.state.sequence().expect("a candidate has a valid copy")
     }
 
-    /// The journal has records from now on; the driver says so when the first one is written.
-    pub fn occupied(&mut self) {
-        self.own.vacant = false;
+    /// Called by the driver when the first record is written to the journal.
+    pub fn mark_non_empty(&mut self) {
+        self.local.is_empty = false;
     }
 
-    /// Gives the grant another number, so that searches find states that differ in nothing else.
+    /// Rewrites the fencing token, so that the model checker can merge equivalent states.
     #[cfg(test)]
-    pub(crate) fn renumber(&mut self, number: impl Fn(Token) -> Token) {
+    pub(crate) fn map_token(&mut self, map: impl Fn(FencingToken) -> FencingToken) {
         match &mut self.phase {
-            Phase::Confirming(token)
+            Phase::Revalidating(token)
             | Phase::Loading(token)
-            | Phase::Raising { token, .. }
+            | Phase::Incrementing { token, .. }
             | Phase::Active { token, .. }
-            | Phase::Closing { token: Some(token), .. } => *token = number(*token),
+            | Phase::Closing { token: Some(token), .. } => *token = map(*token),
             _ => {}
         }
     }
 
-    fn write(&mut self, standing: Standing, out: &mut Vec<Output>) {
-        debug_assert!(self.writing.is_none(), "one write of the state file at a time");
-        let record = Record { standing, incarnation: self.incarnation };
-        self.writing = Some(record);
+    fn write_state(&mut self, state: CopyState, out: &mut Vec<Output>) {
+        debug_assert!(self.pending_write.is_none(), "a state file write is already pending");
+        let record = StateRecord { state, incarnation: self.incarnation };
+        self.pending_write = Some(record);
         out.push(Output::Write(record));
     }
 
@@ -447,9 +429,9 @@ impl Machine {
             return;
         }
         if self.settings.paired {
-            self.read(out);
+            self.read_register(out);
         } else {
-            self.phase = Phase::Single { serving: false };
+            self.phase = Phase::Unpaired { serving: false };
             out.push(Output::Load);
         }
     }
@@ -457,80 +439,90 @@ impl Machine {
     fn on_stop(&mut self, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Stopped | Phase::Failed => {}
-            Phase::Single { .. } | Phase::Pairing(_) => self.close(None, Then::Stop, out),
-            Phase::Waiting
+            Phase::Unpaired { .. } | Phase::Pairing(_) => self.close(None, AfterClose::Stop, out),
+            Phase::AwaitingQuorum
             | Phase::Reading { .. }
-            | Phase::Founding
-            | Phase::Pausing
+            | Phase::Bootstrapping
+            | Phase::Backoff
             | Phase::Acquiring
-            | Phase::Succeeding { .. }
-            | Phase::Held(_) => self.end(),
-            Phase::Confirming(token) => {
+            | Phase::AwaitingSuccessor { .. }
+            | Phase::Blocked(_) => self.stop_after_write(),
+            Phase::Revalidating(token) => {
                 out.push(Output::Release(token));
                 self.phase = Phase::Stopped;
             }
-            Phase::Active { token, mode: Mode::Replicated { .. } } => {
-                out.push(Output::SendStopCalled);
-                self.close(Some(token), Then::HandOver { stay: false }, out);
+            Phase::Active { token, mode: ActiveMode::Replicated { .. } } => {
+                out.push(Output::SendStopping);
+                self.close(Some(token), AfterClose::SwitchOver { rejoin: false }, out);
             }
-            Phase::Loading(token) | Phase::Raising { token, .. } | Phase::Active { token, .. } => {
-                self.close(Some(token), Then::Stop, out);
+            Phase::Loading(token)
+            | Phase::Incrementing { token, .. }
+            | Phase::Active { token, .. } => {
+                self.close(Some(token), AfterClose::Stop, out);
             }
-            Phase::Closing { token, then } => {
-                let then = match then {
-                    Then::Again | Then::GiveWay | Then::Stop => Then::Stop,
-                    Then::HandOver { .. } => Then::HandOver { stay: false },
-                    Then::Written { .. } => Then::Written { stop: true },
+            Phase::Closing { token, after_close } => {
+                let after_close = match after_close {
+                    AfterClose::Restart | AfterClose::Yield | AfterClose::Stop => AfterClose::Stop,
+                    AfterClose::SwitchOver { .. } => AfterClose::SwitchOver { rejoin: false },
+                    AfterClose::AwaitWrite { .. } => AfterClose::AwaitWrite { stop: true },
                 };
-                self.phase = Phase::Closing { token, then };
+                self.phase = Phase::Closing { token, after_close };
             }
             Phase::Passive(_) => {
-                out.push(Output::Leave);
-                self.end();
+                out.push(Output::Disconnect);
+                self.stop_after_write();
             }
         }
     }
 
-    /// Ends, once a write of the state file that is under way is answered.
-    fn end(&mut self) {
-        self.phase = match self.writing {
+    /// Stops as soon as no state file write is pending.
+    fn stop_after_write(&mut self) {
+        self.phase = match self.pending_write {
             None => Phase::Stopped,
-            Some(_) => Phase::Closing { token: None, then: Then::Written { stop: true } },
+            Some(_) => {
+                Phase::Closing { token: None, after_close: AfterClose::AwaitWrite { stop: true } }
+            }
         };
     }
 
     fn on_unreadable(&mut self, out: &mut Vec<Output>) {
         if self.phase == Phase::Stopped {
-            self.hold(Held::Unreadable, None, out);
+            self.block(BlockReason::Unreadable, None, out);
         }
     }
 
-    fn on_written(&mut self, record: Record, out: &mut Vec<Output>) {
-        if self.writing.take_if(|asked| *asked == record).is_none() {
+    fn on_written(&mut self, record: StateRecord, out: &mut Vec<Output>) {
+        if self.pending_write.take_if(|pending| *pending == record).is_none() {
             return;
         }
-        self.own.record = record;
+        self.local.record = record;
         match self.phase {
-            Phase::Founding => self.acquire(out),
-            Phase::Pairing(Pairing::Marking) => self.create(out),
-            Phase::Raising { token, step, why } => self.raised_file(token, step, why, out),
-            Phase::Passive(passive) => self.marked(passive, out),
-            Phase::Closing { token, then: Then::Written { stop } } => {
-                self.closed(token, if stop { Then::Stop } else { Then::Again }, out);
+            Phase::Bootstrapping => self.acquire(out),
+            Phase::Pairing(PairingStep::WritingState) => self.create_register(out),
+            Phase::Incrementing { token, step, reason } => {
+                self.on_increment_written(token, step, reason, out)
             }
-            // Queues are still being closed, or the node stops and has its answer.
+            Phase::Passive(passive) => self.on_passive_written(passive, out),
+            Phase::Closing { token, after_close: AfterClose::AwaitWrite { stop } } => {
+                self.finish_close(
+                    token,
+                    if stop { AfterClose::Stop } else { AfterClose::Restart },
+                    out,
+                );
+            }
+            // The queues are still closing, or the node is stopping.
             Phase::Closing { .. } | Phase::Stopped | Phase::Failed => {}
-            Phase::Single { .. }
+            Phase::Unpaired { .. }
             | Phase::Pairing(_)
-            | Phase::Waiting
+            | Phase::AwaitingQuorum
             | Phase::Reading { .. }
-            | Phase::Pausing
+            | Phase::Backoff
             | Phase::Acquiring
-            | Phase::Confirming(_)
+            | Phase::Revalidating(_)
             | Phase::Loading(_)
             | Phase::Active { .. }
-            | Phase::Succeeding { .. }
-            | Phase::Held(_) => unreachable!("these phases are not entered before the answer"),
+            | Phase::AwaitingSuccessor { .. }
+            | Phase::Blocked(_) => unreachable!("phase entered with a pending state file write"),
         }
     }
 
@@ -538,8 +530,12 @@ impl Machine {
         if self.phase == Phase::Failed {
             return;
         }
-        if let Phase::Raising { step: Step::File | Step::RepairFile, .. } = self.phase {
-            out.push(Output::Tell(Notice::WriteFailed(self.age().next())));
+        if let Phase::Incrementing {
+            step: IncrementStep::WriteFile | IncrementStep::RepairFile,
+            ..
+        } = self.phase
+        {
+            out.push(Output::Report(Diagnostic::WriteFailed(self.sequence().next())));
         }
         let token = self.token();
         self.phase = Phase::Failed;
@@ -549,19 +545,19 @@ impl Machine {
 
     fn on_timer(&mut self, timer: Timer, out: &mut Vec<Output>) {
         match (timer, self.phase) {
-            (Timer::Retry, Phase::Waiting | Phase::Pausing)
-            | (Timer::Seek, Phase::Passive(Passive::Seeking))
-            | (Timer::Successor, Phase::Succeeding { .. }) => {
+            (Timer::Retry, Phase::AwaitingQuorum | Phase::Backoff)
+            | (Timer::Discovery, Phase::Passive(PassivePhase::Discovering))
+            | (Timer::Successor, Phase::AwaitingSuccessor { .. }) => {
                 if matches!(self.phase, Phase::Passive(_)) {
-                    out.push(Output::Leave);
+                    out.push(Output::Disconnect);
                 }
-                self.read(out);
+                self.read_register(out);
             }
-            (Timer::Retry, Phase::Succeeding { .. }) => {
+            (Timer::Retry, Phase::AwaitingSuccessor { .. }) => {
                 out.push(Output::Read { linearizable: false });
             }
-            (Timer::Retry, Phase::Pairing(Pairing::Pausing)) => self.create(out),
-            (Timer::Recheck, Phase::Held(held)) if held.may_pass() => {
+            (Timer::Retry, Phase::Pairing(PairingStep::Backoff)) => self.create_register(out),
+            (Timer::Recheck, Phase::Blocked(reason)) if reason.is_transient() => {
                 if self.settings.paired {
                     self.read_linearizable(out);
                 } else {
@@ -569,15 +565,16 @@ impl Machine {
                     self.on_start(out);
                 }
             }
-            (Timer::Takeover, Phase::Passive(Passive::InSync)) => self.on_active_lost(out),
+            (Timer::Takeover, Phase::Passive(PassivePhase::InSync)) => self.on_active_lost(out),
             (
                 Timer::Announcement,
-                Phase::Active { token, mode: Mode::Replicated { failback: true } },
+                Phase::Active { token, mode: ActiveMode::Replicated { failback: true } },
             ) => {
-                out.push(Output::Tell(Notice::FailbackGivenUp));
-                self.phase = Phase::Active { token, mode: Mode::Replicated { failback: false } };
+                out.push(Output::Report(Diagnostic::FailbackTimedOut));
+                self.phase =
+                    Phase::Active { token, mode: ActiveMode::Replicated { failback: false } };
             }
-            // Nobody waits for it any more.
+            // The timer belongs to an earlier phase.
             _ => {}
         }
     }

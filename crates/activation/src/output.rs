@@ -1,80 +1,77 @@
-//! What the machine wants done.
+//! Effects requested by the activation state machine.
 
-use crate::age::Age;
+use crate::copy_state::StateRecord;
+use crate::diagnostic::Diagnostic;
 use crate::event::Timer;
-use crate::gate::Gate;
-use crate::notice::Notice;
-use crate::register::{Incarnation, Register, Token};
-use crate::standing::Record;
+use crate::gate::ConfirmGate;
+use crate::register::{FencingToken, Incarnation, Register};
+use crate::sequence::ActivationSequence;
 
-/// What the driver owes, in the order in which it stands.
+/// An effect for the driver to perform. Outputs must be performed in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Output {
-    /// Read the register. Answered by [`crate::event::Event::Read`] or `Unavailable`.
+    /// Read the register. Response: [`crate::event::Event::Read`] or `Unavailable`.
     Read {
-        /// It must not be older than the moment at which the request was made.
+        /// Whether the result must reflect all writes that completed before the request.
         linearizable: bool,
     },
-    /// Try once to take the lock, without waiting for it; renew it from then on until it is
-    /// released or lost. Answered by `Acquired`, `Busy` or `Unavailable`.
+    /// Try once to acquire the lock, then renew it until it is released or lost. Response:
+    /// `Acquired`, `LockBusy` or `Unavailable`.
     Acquire,
-    /// Give the lock back. Not answered; a failure does no harm, the lease ends by itself.
-    Release(Token),
-    /// Compare and set the register under the lock's token, in one step of the service. Answered
-    /// by `Swapped`, `Refused` or `Unavailable`. Never sent again by the driver.
+    /// Release the lock. There is no response; on failure the lease simply expires.
+    Release(FencingToken),
+    /// Atomically check the fencing token and compare-and-set the register. The driver must not
+    /// retry. Response: `Swapped`, `SwapRefused` or `Unavailable`.
     Swap {
-        /// What it must hold.
+        /// The expected value.
         from: Register,
-        /// What it shall hold.
         to: Register,
-        /// The life of the register that is meant.
+        /// The expected register incarnation.
         incarnation: Incarnation,
-        /// The grant that allows it.
-        token: Token,
+        token: FencingToken,
     },
-    /// Create the register at 0 with this node as its founder; nothing if that is so already.
-    /// Answered by `Created` or `Unavailable`.
+    /// Create the register at 0 with this node as its initial member. Idempotent. Response:
+    /// `RegisterCreated` or `Unavailable`.
     CreateRegister,
-    /// Replace the state file: durable, file and folder, before it is answered by `Written`.
-    Write(Record),
-    /// Recover the journal and load its queues, without serving them. Answered by `Loaded`,
-    /// `LoadFailed` or `NoRoom`.
+    /// Replace the state file, then sync it and its directory. Response: `Written`.
+    Write(StateRecord),
+    /// Recover the journal and load its queues without serving them. Response: `Loaded`,
+    /// `LoadFailed` or `DiskFull`.
     Load,
-    /// Close the queues, or give up loading them; forget held confirms without an answer. Answered
-    /// by `Closed`.
+    /// Close the queues or cancel loading, and drop withheld confirms. Response: `Closed`.
     Close,
-    /// What may be confirmed changes (see [`crate::machine::Machine::gate`]).
-    Gate(Gate),
-    /// The queues are open to clients.
+    /// Apply a new confirm gate (see [`crate::machine::ActivationMachine::gate`]).
+    SetGate(ConfirmGate),
+    /// Open the queues to clients.
     Serve,
 
-    /// Active side: accept the node that asked, and begin to send the copy and the live stream.
+    /// Active side: accept the registration, and start the initial sync and the live stream.
     Accept,
-    /// Active side: answer the node that asked that this is not the time.
+    /// Active side: decline the registration.
     Decline,
-    /// Active side: tell the replica that its copy is whole, with the age.
-    SendSyncDone(Age),
+    /// Active side: notify the replica that the initial sync is complete.
+    SendSyncDone(ActivationSequence),
     /// Active side: close the replica's connection.
     DropReplica,
-    /// Active side: tell the replica that this node has begun to stop.
-    SendStopCalled,
-    /// Active side: tell the replica that nothing follows and that the lock is being released.
-    SendHandOver,
+    /// Active side: notify the replica that this node is stopping.
+    SendStopping,
+    /// Active side: notify the replica that the stream has ended and the lock is being released.
+    SendSwitchover,
 
-    /// Replica's side: look for an active node and register with it. Answered by `Accepted` or
+    /// Replica side: find the active node and register with it. Response: `Accepted` or
     /// `NotAccepted`.
-    Seek,
-    /// Replica's side: put the old copy aside and receive the new one.
-    Copy,
-    /// Replica's side: tell the active node that the age is durable here.
+    DiscoverActive,
+    /// Replica side: move the old copy aside and receive the initial sync.
+    ReceiveCopy,
+    /// Replica side: notify the active node that the sequence is durable.
     SendInSync,
-    /// Replica's side: close the connection to the active node, or stop looking for one.
-    Leave,
+    /// Replica side: close the connection to the active node, or cancel discovery.
+    Disconnect,
 
-    /// Start a timer.
-    Arm(Timer),
-    /// Say it: log, metrics, health.
-    Tell(Notice),
-    /// A write on this node has failed: the node stops, as after every failed write.
+    /// Start or restart a timer.
+    SetTimer(Timer),
+    /// Report through logs, metrics and health status.
+    Report(Diagnostic),
+    /// Stop the node because a local write failed.
     Fail,
 }

@@ -1,104 +1,102 @@
-//! The coordinated age, as the cluster's register holds it.
+//! The cluster-wide register that stores a journal's coordinated activation sequence.
 
 use std::fmt;
 
-use crate::age::Age;
+use crate::sequence::ActivationSequence;
 
-/// The register of a journal. Operators see it signed: a claim is negative.
+/// The value of a journal's register. Operators see a claim as a negative number.
 ///
-/// It takes two steps for every age: `Committed(i)`, `Claimed(i + 1)`, `Committed(i + 1)`.
+/// An increment takes two transitions: `Committed(i)`, `Claimed(i + 1)`, `Committed(i + 1)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Register {
-    /// Copies of this age have everything that was ever confirmed.
-    Committed(Age),
-    /// Somebody is about to serve alone under this age, and has confirmed nothing under it yet.
-    /// Never zero.
-    Claimed(Age),
+    /// Copies at this sequence contain every confirmed operation.
+    Committed(ActivationSequence),
+    /// A node is about to serve under this sequence but has confirmed nothing under it. Never zero.
+    Claimed(ActivationSequence),
 }
 
-/// How far a successor is, asked by the node that handed over.
+/// The successor's progress, as seen by a node that stepped down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Succession {
-    /// Nobody has claimed the next age.
-    NotBegun,
-    /// The next age is claimed and not committed.
+pub enum TakeoverStatus {
+    /// The next sequence is unclaimed.
+    NotStarted,
+    /// The next sequence is claimed but not committed.
     Pending,
-    /// A later age than the own one was committed, also if another claim follows already.
+    /// A later sequence was committed, possibly followed by another claim.
     Done,
 }
 
-/// What a read of the register answers.
+/// The result of reading the register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct View {
-    /// `None`: there is no such register, which is not the same as 0.
+pub struct RegisterView {
+    /// `None` if the register does not exist, which is distinct from 0.
     pub register: Option<Register>,
-    /// Of the register that answered.
     pub incarnation: Incarnation,
-    /// The register began with a value that an operator forced.
-    pub adopted: Option<Adopted>,
-    /// The grant by which somebody had the lock at the moment of the read.
-    pub holder: Option<Token>,
+    /// Set if this incarnation was created by forcing a value.
+    pub adopted: Option<Adoption>,
+    /// The lock holder's fencing token at the time of the read.
+    pub holder: Option<FencingToken>,
 }
 
-/// What an operator chose to go on from: the copies of this age, under an incarnation that is over.
-/// Older ones are stale, newer ones stay set aside for good (ADR 0032).
+/// The copies that an operator chose to continue from by forcing a value. Copies with a lower
+/// sequence are stale; those with a higher sequence stay blocked (ADR 0032).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Adopted {
-    /// Of the register that their ages are from.
+pub struct Adoption {
+    /// The previous register incarnation that the copies belong to.
     pub incarnation: Incarnation,
-    /// The value that was forced.
-    pub age: Age,
+    /// The forced value.
+    pub sequence: ActivationSequence,
 }
 
-/// Names one life of a register: drawn at random when it is created and when a value is forced, so
-/// that one that was lost and made again is recognised.
+/// Identifies an incarnation of a register. Chosen at random when the register is created or
+/// forced, so that a lost and recreated register is detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
-/// Names one grant of the lock. Strictly increasing: what carries an older one is refused.
+/// Identifies one acquisition of the lock. Tokens strictly increase, and requests with an outdated
+/// token are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(pub u64);
+pub struct FencingToken(pub u64);
 
 impl Register {
-    /// Reads the signed form; `None` for the one number that has no counterpart.
-    pub fn from_signed(number: i64) -> Option<Self> {
-        let age = Age::new(number.unsigned_abs())?;
-        Some(if number < 0 { Self::Claimed(age) } else { Self::Committed(age) })
+    /// Parses the signed form. Returns `None` for `i64::MIN`.
+    pub fn from_signed(value: i64) -> Option<Self> {
+        let sequence = ActivationSequence::new(value.unsigned_abs())?;
+        Some(if value < 0 { Self::Claimed(sequence) } else { Self::Committed(sequence) })
     }
 
     /// The signed form: a claim is negative.
     pub fn signed(self) -> i64 {
-        let number = i64::try_from(self.age().get()).expect("ages fit by their type");
+        let value = i64::try_from(self.sequence().get()).expect("sequences fit in i64");
         match self {
-            Self::Committed(_) => number,
-            Self::Claimed(_) => -number,
+            Self::Committed(_) => value,
+            Self::Claimed(_) => -value,
         }
     }
 
-    /// The age, claimed or committed.
-    pub fn age(self) -> Age {
+    /// The sequence, whether claimed or committed.
+    pub fn sequence(self) -> ActivationSequence {
         match self {
-            Self::Committed(age) | Self::Claimed(age) => age,
+            Self::Committed(sequence) | Self::Claimed(sequence) => sequence,
         }
     }
 
-    /// The last age under which something may have been confirmed: nothing is under a claim.
-    pub fn confirmed(self) -> Age {
+    /// The last sequence under which operations may have been confirmed. Excludes an open claim.
+    pub fn confirmed(self) -> ActivationSequence {
         match self {
-            Self::Committed(age) => age,
-            Self::Claimed(age) => {
-                Age::new(age.get() - 1).expect("it is below one that is in range")
-            }
+            Self::Committed(sequence) => sequence,
+            Self::Claimed(sequence) => ActivationSequence::new(sequence.get() - 1)
+                .expect("a claimed sequence is at least 1"),
         }
     }
 
-    /// Whether somebody has taken over from a node of this age. May be asked of a read that lags.
-    pub fn succession(self, own: Age) -> Succession {
+    /// The progress of a takeover from a node at sequence `local`. Safe to use on a stale read.
+    pub fn takeover_status(self, local: ActivationSequence) -> TakeoverStatus {
         match self {
-            Self::Committed(age) if age > own => Succession::Done,
-            Self::Claimed(age) if age > own.next() => Succession::Done,
-            Self::Claimed(age) if age > own => Succession::Pending,
-            Self::Committed(_) | Self::Claimed(_) => Succession::NotBegun,
+            Self::Committed(sequence) if sequence > local => TakeoverStatus::Done,
+            Self::Claimed(sequence) if sequence > local.next() => TakeoverStatus::Done,
+            Self::Claimed(sequence) if sequence > local => TakeoverStatus::Pending,
+            Self::Committed(_) | Self::Claimed(_) => TakeoverStatus::NotStarted,
         }
     }
 }
@@ -113,33 +111,37 @@ impl fmt::Display for Register {
 mod tests {
     use super::*;
 
-    fn age(number: u64) -> Age {
-        Age::new(number).unwrap()
+    fn sequence(value: u64) -> ActivationSequence {
+        ActivationSequence::new(value).unwrap()
     }
 
     #[test]
     fn claims_are_negative() {
-        for number in [0, 1, -1, 5, -5, i64::MAX, -i64::MAX] {
-            assert_eq!(Register::from_signed(number).unwrap().signed(), number);
+        for value in [0, 1, -1, 5, -5, i64::MAX, -i64::MAX] {
+            assert_eq!(Register::from_signed(value).unwrap().signed(), value);
         }
         assert_eq!(Register::from_signed(i64::MIN), None);
-        assert_eq!(Register::from_signed(0), Some(Register::Committed(Age::ZERO)));
-        assert_eq!(Register::Claimed(age(3)).to_string(), "-3");
+        assert_eq!(Register::from_signed(0), Some(Register::Committed(ActivationSequence::ZERO)));
+        assert_eq!(Register::Claimed(sequence(3)).to_string(), "-3");
     }
 
     #[test]
-    fn a_claim_of_the_next_age_is_in_progress() {
-        let own = age(4);
-        for (number, wanted) in [
-            (4, Succession::NotBegun),
-            (-4, Succession::NotBegun),
-            (3, Succession::NotBegun),
-            (-5, Succession::Pending),
-            (5, Succession::Done),
-            (-6, Succession::Done),
-            (9, Succession::Done),
+    fn takeover_is_pending_until_commit() {
+        let local = sequence(4);
+        for (value, expected) in [
+            (4, TakeoverStatus::NotStarted),
+            (-4, TakeoverStatus::NotStarted),
+            (3, TakeoverStatus::NotStarted),
+            (-5, TakeoverStatus::Pending),
+            (5, TakeoverStatus::Done),
+            (-6, TakeoverStatus::Done),
+            (9, TakeoverStatus::Done),
         ] {
-            assert_eq!(Register::from_signed(number).unwrap().succession(own), wanted, "{number}");
+            assert_eq!(
+                Register::from_signed(value).unwrap().takeover_status(local),
+                expected,
+                "{value}"
+            );
         }
     }
 }

@@ -1,42 +1,42 @@
-//! The rules that tests break, to see that each of them is needed.
+//! Safety rules that mutation tests break to show that they are necessary.
 //!
-//! Outside of tests and simulations nothing is ever broken: `broken` is constant there.
+//! Outside tests and simulations, `is_broken` is constant `false`.
 
-/// A rule of the machine. What breaks without it is in the tests of `check`.
+/// A safety rule of the state machine. See the mutation tests in `model_check`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// Held confirms wait for the COMMIT after a replica is lost.
+    /// After a replica loss, withheld confirms wait until the next sequence is committed.
     GateUntilCommit,
-    /// A replica that may have become in sync unheard is a breaking point.
-    RaiseAfterUnheardSync,
-    /// A copy that is newer than the register is held, not stale.
-    AheadIsHeld,
+    /// Losing a replica that may be in sync without having acknowledged it increments the sequence.
+    IncrementAfterUnacknowledgedSync,
+    /// A copy ahead of the register is blocked, not stale.
+    AheadIsBlocked,
     /// A copy is overwritten only after a linearizable read.
     ReadBeforeDiscard,
     /// A repair writes the state file before the register.
     RepairWritesFirst,
-    /// The age is raised again after a repair.
-    RaiseAfterRepair,
-    /// The state file says so before a copy is overwritten.
+    /// The sequence is incremented again after a repair.
+    IncrementAfterRepair,
+    /// The state file is set to `Syncing` before the copy is overwritten.
     MarkSyncing,
-    /// The register is read again under the lock, by a read that cannot lag.
+    /// The register is reread linearizably under the lock.
     ReadUnderLock,
-    /// That read also says that the lock is still held.
+    /// The read under the lock also verifies that the lock is still held.
     ReadIsFenced,
-    /// Serving ends with the lease.
-    StopAtLeaseEnd,
-    /// Ages of another data set mean nothing.
-    Incarnation,
-    /// The age is raised when a replica that was in sync is lost.
-    RaiseAfterLoss,
-    /// The next age is committed before anything is confirmed under it.
+    /// Serving stops when the lease expires.
+    StopAtLeaseExpiry,
+    /// Sequences from different register incarnations are not comparable.
+    CheckIncarnation,
+    /// Losing an in-sync replica increments the sequence.
+    IncrementAfterLoss,
+    /// A sequence is committed before anything is confirmed under it.
     CommitFirst,
     /// A copy that is behind is not served.
     StaleIsPassive,
 }
 
 #[cfg(not(any(test, feature = "sim")))]
-pub(crate) const fn broken(_: Rule) -> bool {
+pub(crate) const fn is_broken(_: Rule) -> bool {
     false
 }
 
@@ -45,13 +45,12 @@ thread_local! {
     static BROKEN: std::cell::Cell<[Option<Rule>; 2]> = const { std::cell::Cell::new([None; 2]) };
 }
 
-/// Whether a test has broken the rule.
 #[cfg(any(test, feature = "sim"))]
-pub(crate) fn broken(rule: Rule) -> bool {
+pub(crate) fn is_broken(rule: Rule) -> bool {
     BROKEN.get().contains(&Some(rule))
 }
 
-/// Breaks up to two rules on this thread from now on.
+/// Sets the rules (at most two) that are broken on the current thread.
 #[cfg(any(test, feature = "sim"))]
 pub fn break_rules(rules: [Option<Rule>; 2]) {
     BROKEN.set(rules);

@@ -1,9 +1,13 @@
-//! Nanoseconds of session code per publish, delivery, acknowledgement and confirm.
+//! Measures the session's CPU time per publish, delivery, acknowledgement and confirm.
 //!
 //! `cargo run --release -p amqp --example session_cost`
 
-#![expect(clippy::print_stdout, reason = "its purpose")]
-#![expect(clippy::cast_precision_loss, reason = "figures for people")]
+#![expect(clippy::print_stdout, reason = "reports results on stdout")]
+#![expect(clippy::cast_precision_loss, reason = "approximate figures for display")]
+
+use std::hint::black_box;
+use std::sync::Arc;
+use std::time::Instant;
 
 use amqp::config::SessionConfig;
 use amqp::request::{Delivery, Event, Reply, Request};
@@ -11,26 +15,23 @@ use amqp::session::Session;
 use bytes::BytesMut;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
-use std::hint::black_box;
-use std::sync::Arc;
-use std::time::Instant;
 
-const COUNT: u64 = 2_000_000;
-const BATCH: u64 = 1000;
+const MESSAGE_COUNT: u64 = 2_000_000;
+const BATCH_SIZE: u64 = 1000;
 
 fn main() {
-    publishes(16, false);
-    publishes(16, true);
-    publishes(1024, false);
-    publishes(1024, true);
+    bench_publishes(16, false);
+    bench_publishes(16, true);
+    bench_publishes(1024, false);
+    bench_publishes(1024, true);
     for size in [16, 1024, 4096, 16384] {
-        deliveries(size);
+        bench_deliveries(size);
     }
-    acks(1);
-    acks(10);
+    bench_acks(1);
+    bench_acks(10);
 }
 
-fn session() -> Session {
+fn open_session() -> Session {
     use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
     use wire::method::write_method;
     let mut session = Session::new(Arc::new(SessionConfig::default()), 1, 0);
@@ -78,8 +79,8 @@ fn drain(session: &mut Session) -> usize {
     length
 }
 
-fn publishes(size: usize, confirms: bool) {
-    let mut session = session();
+fn bench_publishes(size: usize, confirms: bool) {
+    let mut session = open_session();
     if confirms {
         let mut input = BytesMut::new();
         let select = amq_protocol::protocol::confirm::AMQPMethod::Select(
@@ -108,11 +109,11 @@ fn publishes(size: usize, confirms: bool) {
     }
     let mut count = 0;
     let mut confirmed = 0;
-    let mut spent = std::time::Duration::ZERO;
-    while count < COUNT {
+    let mut elapsed = std::time::Duration::ZERO;
+    while count < MESSAGE_COUNT {
         let mut input = BytesMut::with_capacity(batch.len());
         input.extend_from_slice(&batch);
-        let began = Instant::now();
+        let started_at = Instant::now();
         while let Some(request) = session.next_request(&mut input) {
             black_box(&request);
             count += 1;
@@ -128,55 +129,58 @@ fn publishes(size: usize, confirms: bool) {
             }
             drain(&mut session);
         }
-        spent += began.elapsed();
+        elapsed += started_at.elapsed();
     }
-    let ns = spent.as_nanos() as f64 / count as f64;
+    let ns = elapsed.as_nanos() as f64 / count as f64;
     println!("publish {size} B{}: {ns:.0} ns", if confirms { " with confirm" } else { "" });
 }
 
-fn deliveries(size: usize) {
-    let mut session = session();
+fn bench_deliveries(size: usize) {
+    let mut session = open_session();
     let message = Message::from_parts("", "queue-1", &[0x10, 0, 2], &vec![7; size]);
-    let count = COUNT / (1 + size as u64 / 1024);
-    let began = Instant::now();
+    let count = MESSAGE_COUNT / (1 + size as u64 / 1024);
+    let started_at = Instant::now();
     for seq in 1..=count {
-        session.on_event(deliver(seq, &message));
-        if seq % BATCH == 0 {
+        session.on_event(delivery_event(seq, &message));
+        if seq % BATCH_SIZE == 0 {
             drain(&mut session);
-            // settles all, so that the list stays short
+            // Acknowledge everything to keep the unsettled list short.
             let mut input = BytesMut::new();
             let all = wire::ack::Settlement::Ack { delivery_tag: seq, multiple: true };
             wire::ack::write(&mut input, 1, all);
             black_box(session.next_request(&mut input));
         }
     }
-    println!("delivery {size} B: {:.0} ns", began.elapsed().as_nanos() as f64 / count as f64);
+    println!("delivery {size} B: {:.0} ns", started_at.elapsed().as_nanos() as f64 / count as f64);
 }
 
-fn acks(every: u64) {
-    let mut session = session();
+fn bench_acks(every: u64) {
+    let mut session = open_session();
     let message = Message::from_parts("", "queue-1", &[0x10, 0, 2], &[7; 16]);
-    let mut spent = std::time::Duration::ZERO;
-    for batch in 0..COUNT / BATCH {
+    let mut elapsed = std::time::Duration::ZERO;
+    for batch in 0..MESSAGE_COUNT / BATCH_SIZE {
         let mut input = BytesMut::new();
-        for seq in batch * BATCH + 1..=(batch + 1) * BATCH {
-            session.on_event(deliver(seq, &message));
+        for seq in batch * BATCH_SIZE + 1..=(batch + 1) * BATCH_SIZE {
+            session.on_event(delivery_event(seq, &message));
             if seq % every == 0 {
                 let ack = wire::ack::Settlement::Ack { delivery_tag: seq, multiple: every > 1 };
                 wire::ack::write(&mut input, 1, ack);
             }
         }
         drain(&mut session);
-        let began = Instant::now();
+        let started_at = Instant::now();
         while let Some(request) = session.next_request(&mut input) {
             black_box(&request);
         }
-        spent += began.elapsed();
+        elapsed += started_at.elapsed();
     }
-    println!("ack of every {every}: {:.0} ns per message", spent.as_nanos() as f64 / COUNT as f64);
+    println!(
+        "ack of every {every}: {:.0} ns per message",
+        elapsed.as_nanos() as f64 / MESSAGE_COUNT as f64
+    );
 }
 
-fn deliver(seq: u64, message: &Message) -> Event {
+fn delivery_event(seq: u64, message: &Message) -> Event {
     Event::Deliver(Delivery {
         channel: 1,
         consumer: Some(ConsumerId(1)),

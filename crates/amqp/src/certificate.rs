@@ -1,4 +1,4 @@
-//! The subject, issuer and validity of an X.509 certificate, from its DER.
+//! Extracts the subject, issuer and validity from a DER-encoded X.509 certificate.
 //!
 //! ```text
 //!  Certificate  SEQUENCE { TBSCertificate, … }
@@ -6,12 +6,12 @@
 //!  subject      SEQUENCE of SET of SEQUENCE { type OID, value string }
 //! ```
 //!
-//! The certificate has been verified before, so this only has to find its way; whatever it does
-//! not expect makes it give up.
+//! The certificate has already been verified, so this parser only locates fields. It returns `None`
+//! for any unexpected input.
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 
-/// Who a certificate is about.
+/// The subject name of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Subject {
     /// The last common name.
@@ -28,25 +28,25 @@ const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 
-/// The subject; `None` if the bytes are not a certificate as expected.
+/// The subject of a DER certificate; `None` if the certificate is malformed.
 pub(crate) fn subject(certificate: &[u8]) -> Option<Subject> {
-    parse_name(field(certificate, 4)?)
+    parse_name(tbs_field(certificate, 4)?)
 }
 
 /// The distinguished name of the issuer.
 pub(crate) fn issuer(certificate: &[u8]) -> Option<String> {
-    Some(parse_name(field(certificate, 2)?)?.distinguished_name)
+    Some(parse_name(tbs_field(certificate, 2)?)?.distinguished_name)
 }
 
 /// `notBefore` and `notAfter` of a DER certificate; `None` if it is malformed.
 pub fn validity(certificate: &[u8]) -> Option<(DateTime<Utc>, DateTime<Utc>)> {
-    let (not_before, rest) = time(field(certificate, 3)?)?;
-    Some((not_before, time(rest)?.0))
+    let (not_before, rest) = parse_time(tbs_field(certificate, 3)?)?;
+    Some((not_before, parse_time(rest)?.0))
 }
 
 /// A time as in RFC 5280, section 4.1.2.5, and the bytes that follow it.
-fn time(der: &[u8]) -> Option<(DateTime<Utc>, &[u8])> {
-    let (tag, content, rest) = next(der)?;
+fn parse_time(der: &[u8]) -> Option<(DateTime<Utc>, &[u8])> {
+    let (tag, content, rest) = read_element(der)?;
     let century = match (tag, content.first()?) {
         (UTC_TIME, b'0'..=b'4') => "20",
         (UTC_TIME, _) => "19",
@@ -58,32 +58,32 @@ fn time(der: &[u8]) -> Option<(DateTime<Utc>, &[u8])> {
 }
 
 /// The content of a sequence in the `TBSCertificate`. The serial number has index 0.
-fn field(certificate: &[u8], index: usize) -> Option<&[u8]> {
-    let (certificate, _) = take(certificate, SEQUENCE)?;
-    let (mut rest, _) = take(certificate, SEQUENCE)?;
-    if let Some((_, after)) = take(rest, VERSION) {
+fn tbs_field(certificate: &[u8], index: usize) -> Option<&[u8]> {
+    let (certificate, _) = expect_element(certificate, SEQUENCE)?;
+    let (mut rest, _) = expect_element(certificate, SEQUENCE)?;
+    if let Some((_, after)) = expect_element(rest, VERSION) {
         rest = after;
     }
     for _ in 0..index {
-        (_, _, rest) = next(rest)?;
+        (_, _, rest) = read_element(rest)?;
     }
-    Some(take(rest, SEQUENCE)?.0)
+    Some(expect_element(rest, SEQUENCE)?.0)
 }
 
 fn parse_name(mut names: &[u8]) -> Option<Subject> {
     let mut parts = Vec::new();
     let mut common_name = None;
     while !names.is_empty() {
-        let (mut set, after) = take(names, SET)?;
+        let (mut set, after) = expect_element(names, SET)?;
         names = after;
         let mut values = Vec::new();
         while !set.is_empty() {
-            let (attribute, after) = take(set, SEQUENCE)?;
+            let (attribute, after) = expect_element(set, SEQUENCE)?;
             set = after;
-            let (oid, value) = take(attribute, OID)?;
-            let (tag, value, _) = next(value)?;
-            let value = text(tag, value)?;
-            values.push(format!("{}={}", type_name(oid), escape(&value)));
+            let (oid, value) = expect_element(attribute, OID)?;
+            let (tag, value, _) = read_element(value)?;
+            let value = decode_string(tag, value)?;
+            values.push(format!("{}={}", attribute_name(oid), escape(&value)));
             if oid == COMMON_NAME {
                 common_name = Some(value);
             }
@@ -94,8 +94,8 @@ fn parse_name(mut names: &[u8]) -> Option<Subject> {
     Some(Subject { common_name, distinguished_name: parts.join(",") })
 }
 
-/// Tag, content, and what follows.
-fn next(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+/// Reads one DER element. Returns its tag, its content and the remaining input.
+fn read_element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, first], mut rest) = der.split_first_chunk::<2>()?;
     let length = if first < 0x80 {
         usize::from(first)
@@ -111,13 +111,13 @@ fn next(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     Some((tag, content, after))
 }
 
-/// Content and what follows, if the tag is the expected one.
-fn take(der: &[u8], expected: u8) -> Option<(&[u8], &[u8])> {
-    let (tag, content, after) = next(der)?;
+/// Reads one DER element with the `expected` tag. Returns its content and the remaining input.
+fn expect_element(der: &[u8], expected: u8) -> Option<(&[u8], &[u8])> {
+    let (tag, content, after) = read_element(der)?;
     (tag == expected).then_some((content, after))
 }
 
-fn text(tag: u8, value: &[u8]) -> Option<String> {
+fn decode_string(tag: u8, value: &[u8]) -> Option<String> {
     match tag {
         // UTF8String, PrintableString, IA5String, NumericString
         0x0c | 0x13 | 0x16 | 0x12 => String::from_utf8(value.to_vec()).ok(),
@@ -133,7 +133,7 @@ fn text(tag: u8, value: &[u8]) -> Option<String> {
     }
 }
 
-fn type_name(oid: &[u8]) -> String {
+fn attribute_name(oid: &[u8]) -> String {
     match oid {
         [0x55, 4, 3] => "CN".to_owned(),
         [0x55, 4, 6] => "C".to_owned(),
@@ -146,11 +146,11 @@ fn type_name(oid: &[u8]) -> String {
         [0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 1] => "UID".to_owned(),
         [0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 25] => "DC".to_owned(),
         [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 9, 1] => "EMAILADDRESS".to_owned(),
-        _ => dotted(oid),
+        _ => format_dotted_oid(oid),
     }
 }
 
-fn dotted(oid: &[u8]) -> String {
+fn format_dotted_oid(oid: &[u8]) -> String {
     let mut numbers = Vec::new();
     let mut number = 0_u64;
     for &byte in oid {
@@ -168,7 +168,7 @@ fn dotted(oid: &[u8]) -> String {
     numbers.join(".")
 }
 
-/// Escapes what has a meaning in a distinguished name.
+/// Escapes the characters that are special in a distinguished name.
 fn escape(value: &str) -> String {
     let mut out = String::new();
     let last = value.chars().count().saturating_sub(1);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_and_written_backwards() {
+    fn subject_lists_most_specific_part_first() {
         let names = name(&[(&[0x55, 4, 6], "DE"), (&[0x55, 4, 10], "A, B"), (COMMON_NAME, "bob")]);
         for version in [false, true] {
             let subject = subject(&certificate(&names, version)).unwrap();
@@ -245,15 +245,15 @@ mod tests {
     }
 
     #[test]
-    fn cut_certificates_have_no_subject() {
-        let whole = certificate(&name(&[(COMMON_NAME, "bob")]), true);
-        for length in 0..whole.len() {
-            assert_eq!(subject(&whole[..length]), None);
+    fn truncated_certificates_have_no_subject() {
+        let complete = certificate(&name(&[(COMMON_NAME, "bob")]), true);
+        for length in 0..complete.len() {
+            assert_eq!(subject(&complete[..length]), None);
         }
     }
 
     #[test]
-    fn unknown_types_are_numbers() {
-        assert_eq!(dotted(&[0x2a, 0x86, 0x48, 1]), "1.2.840.1");
+    fn unknown_attribute_types_use_dotted_oids() {
+        assert_eq!(format_dotted_oid(&[0x2a, 0x86, 0x48, 1]), "1.2.840.1");
     }
 }

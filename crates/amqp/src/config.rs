@@ -1,34 +1,33 @@
-//! What a session is told at its birth.
+//! Session configuration.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use budget::MemoryBudget;
 
 /// The smallest `frame_max` that a client may ask for.
-pub const FRAME_MAX_MIN: u32 = 4096;
+pub const MIN_FRAME_MAX: u32 = 4096;
 /// The smallest `channel_max` that a client may ask for.
-pub const CHANNEL_MAX_MIN: u16 = 1;
+pub const MIN_CHANNEL_MAX: u16 = 1;
 
-/// The limits and the name tag that a server shows to its clients; the same for all sessions of a
-/// listener.
+/// Limits and server properties, shared by all sessions of a listener.
 #[derive(Debug, Clone)]
 pub struct SessionConfig {
-    /// Bytes of a frame, at most; 0 is no limit. Default 131072.
+    /// Maximum frame size in bytes; 0 means unlimited. Default 131072.
     pub frame_max: u32,
-    /// As `frame_max`, until the client has logged in. Default 8192.
+    /// Maximum frame size in bytes before authentication. Default 8192.
     pub initial_frame_max: u32,
-    /// Channels of a connection, at most; 0 is no limit but 65535. Default 2047.
+    /// Maximum number of channels per connection; 0 means 65535. Default 2047.
     pub channel_max: u16,
-    /// Proposed interval of heartbeats, in seconds; 0 is none. Default 60.
+    /// Proposed heartbeat interval in seconds; 0 disables heartbeats. Default 60.
     pub heartbeat: u16,
-    /// Bytes of a message's body, at most. Default 16 MiB.
-    pub message_size_max: u64,
-    /// Consumers of a channel, at most. Default: no limit.
-    pub consumers_max: Option<usize>,
-    /// Milliseconds from the accepted socket (with TLS: from the end of its handshake) to
-    /// `open-ok`, at most. Default 10,000.
+    /// Maximum message body size in bytes. Default 16 MiB.
+    pub max_message_size: u64,
+    /// Maximum number of consumers per channel. Default: unlimited.
+    pub max_consumers: Option<usize>,
+    /// Time allowed from accepting the socket (or completing the TLS handshake) to
+    /// `connection.open-ok`. Default 10,000.
     pub handshake_timeout_ms: u64,
     /// Mechanisms to offer, in order. Default `PLAIN` and `AMQPLAIN`.
-    pub mechanisms: Vec<Offer>,
+    pub mechanisms: Vec<SaslMechanism>,
     /// `server_properties` of `connection.start`, see [`server_properties`].
     pub server_properties: FieldTable,
     /// The memory budget of the node. Used by the server; sessions do not reserve from it.
@@ -37,18 +36,18 @@ pub struct SessionConfig {
 
 /// A SASL mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offer {
-    /// Name and password in one string.
+pub enum SaslMechanism {
+    /// User name and password in one string.
     Plain,
-    /// Name and password in a field table.
+    /// User name and password in a field table.
     Amqplain,
     /// The client's certificate.
     External,
-    /// Nobody in particular.
+    /// No credentials; logs in as the configured anonymous user.
     Anonymous,
 }
 
-impl Offer {
+impl SaslMechanism {
     /// The mechanism's name on the wire.
     pub fn name(self) -> &'static str {
         match self {
@@ -67,20 +66,26 @@ impl Default for SessionConfig {
             initial_frame_max: 8192,
             channel_max: 2047,
             heartbeat: 60,
-            message_size_max: 16 * 1024 * 1024,
-            consumers_max: None,
+            max_message_size: 16 * 1024 * 1024,
+            max_consumers: None,
             handshake_timeout_ms: 10_000,
-            mechanisms: vec![Offer::Plain, Offer::Amqplain],
+            mechanisms: vec![SaslMechanism::Plain, SaslMechanism::Amqplain],
             server_properties: server_properties("0", "4.3.0", "leveret"),
             memory: MemoryBudget::default(),
         }
     }
 }
 
-/// What `connection.start` says about the server. Clients switch features on by `capabilities`, but
-/// some also by product and version, so these are RabbitMQ's (`compatible`: the version whose
-/// behaviour is followed) and our own stand beside them.
-pub fn server_properties(own: &str, compatible: &str, cluster_name: &str) -> FieldTable {
+/// Builds the `server_properties` of `connection.start`.
+///
+/// Some clients enable features by `product` and `version` rather than by `capabilities`, so these
+/// two fields name the RabbitMQ version whose behaviour Leveret follows. `platform` and
+/// `leveret_version` identify the actual server.
+pub fn server_properties(
+    leveret_version: &str,
+    rabbitmq_version: &str,
+    cluster_name: &str,
+) -> FieldTable {
     let mut capabilities = FieldTable::default();
     for name in [
         "publisher_confirms",
@@ -98,9 +103,9 @@ pub fn server_properties(own: &str, compatible: &str, cluster_name: &str) -> Fie
     let mut table = FieldTable::default();
     for (name, value) in [
         ("product", "RabbitMQ"),
-        ("version", compatible),
+        ("version", rabbitmq_version),
         ("platform", "Leveret"),
-        ("leveret_version", own),
+        ("leveret_version", leveret_version),
         ("cluster_name", cluster_name),
         ("copyright", "Copyright (c) the Leveret authors"),
         ("information", "Licensed under the Apache License 2.0"),

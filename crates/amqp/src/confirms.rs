@@ -1,61 +1,61 @@
-//! Groups the answers to publishes of one channel in confirm mode.
+//! Coalesces the publisher confirms of one channel.
 //!
 //! ```text
-//!   answered, or in `run`     window (may be empty)         not answered
+//!   written, or in `run`      window (may be empty)            pending
 //!   … 5 6 7 8               | 9:pending 10:acc 11:ref 12:acc | 13 14 …
-//!                             └ base                           └ next = number of the next publish
+//!                             └ base                                   └ next
 //! ```
 //!
-//! Answers may come in any order. What comes in order is gathered into a run, which becomes one
-//! `basic.ack` with `multiple`; what comes ahead of an undecided number is answered alone. A
-//! run ends where a number was refused, so no group covers a refused or an undecided number.
+//! The broker may confirm in any order. In-order confirms form a run, which is written as one
+//! `basic.ack` with `multiple`. A confirm that overtakes a pending publish is written individually.
+//! A refusal ends the run, so `multiple` never covers a refused or pending publish.
 //!
-//! The broker's numbers go on where those of earlier channels ended: a channel may be closed and
-//! opened again while confirms for it are on their way, and these must not be taken for those of
-//! new publishes.
+//! The numbers given to the broker continue where those of earlier channels ended. A channel may be
+//! closed and reopened while confirms are in flight, and these must not match new publishes.
 
 use std::collections::VecDeque;
 
-/// What is to be written to the client.
+/// A `basic.ack` or `basic.nack` to send to the publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct ConfirmFrame {
     pub(crate) number: u64,
     pub(crate) multiple: bool,
-    /// `basic.ack`, else `basic.nack`.
+    /// `true` for `basic.ack`, `false` for `basic.nack`.
     pub(crate) accepted: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    Undecided,
+enum ConfirmState {
+    Pending,
     /// Accepted; not written yet.
     Accepted,
-    /// Accepted and written alone.
+    /// Accepted and written individually.
     AcceptedWritten,
     /// Refused; not written yet.
     Refused,
     RefusedWritten,
 }
 
-/// See the module.
+/// Tracks the unconfirmed publishes of a channel in confirm mode.
 #[derive(Debug)]
-pub(crate) struct Confirms {
-    /// By how much the broker's numbers are higher than the client's.
+pub(crate) struct ConfirmTracker {
+    /// The broker's confirm number minus the client's.
     offset: u64,
     next: u64,
     base: u64,
-    window: VecDeque<State>,
-    /// Last number and length of the run that waits to be written.
+    window: VecDeque<ConfirmState>,
+    /// Last number and length of the current, unwritten run.
     run: Option<(u64, u64)>,
-    /// Runs and refusals that ended while waiting.
-    done: Vec<Answer>,
-    /// Numbers that were decided ahead of `base`, and not yet written then.
-    ahead: Vec<u64>,
-    undecided: u64,
+    /// Completed runs and refusals that have not been written yet.
+    ready: Vec<ConfirmFrame>,
+    /// Numbers resolved ahead of `base` since the last flush.
+    out_of_order: Vec<u64>,
+    pending: u64,
 }
 
-impl Confirms {
-    /// `offset`: at least the highest number that the broker has got for this channel before.
+impl ConfirmTracker {
+    /// `offset` must be at least the highest confirm number that the broker has received for this
+    /// channel number.
     pub(crate) fn new(offset: u64) -> Self {
         Self {
             offset,
@@ -63,65 +63,65 @@ impl Confirms {
             base: 1,
             window: VecDeque::new(),
             run: None,
-            done: Vec::new(),
-            ahead: Vec::new(),
-            undecided: 0,
+            ready: Vec::new(),
+            out_of_order: Vec::new(),
+            pending: 0,
         }
     }
 
-    /// One more publish: its number for the broker.
-    pub(crate) fn take_number(&mut self) -> u64 {
+    /// Registers a publish and returns its confirm number for the broker.
+    pub(crate) fn allocate_number(&mut self) -> u64 {
         self.next += 1;
-        self.undecided += 1;
+        self.pending += 1;
         self.offset + self.next - 1
     }
 
-    /// Publishes without an answer.
-    pub(crate) fn undecided(&self) -> u64 {
-        self.undecided
+    /// The number of publishes that the broker has neither accepted nor refused.
+    pub(crate) fn pending(&self) -> u64 {
+        self.pending
     }
 
-    /// The broker decided. Numbers that were never given out, or were decided before, are ignored.
-    pub(crate) fn decide(&mut self, number: u64, accepted: bool) {
+    /// Records the result of a publish. Unknown and already resolved numbers are ignored.
+    pub(crate) fn resolve(&mut self, number: u64, accepted: bool) {
         let Some(number) = number.checked_sub(self.offset) else { return };
         if number < self.base || number >= self.next {
             return;
         }
         if number == self.base && self.window.is_empty() && accepted {
             self.base += 1;
-            self.undecided -= 1;
+            self.pending -= 1;
             self.extend_run(number);
             return;
         }
         let index = usize::try_from(number - self.base).expect("a window fits in memory");
         if self.window.len() <= index {
-            self.window.resize(index + 1, State::Undecided);
+            self.window.resize(index + 1, ConfirmState::Pending);
         }
-        if self.window[index] != State::Undecided {
+        if self.window[index] != ConfirmState::Pending {
             return;
         }
-        self.undecided -= 1;
-        self.window[index] = if accepted { State::Accepted } else { State::Refused };
+        self.pending -= 1;
+        self.window[index] = if accepted { ConfirmState::Accepted } else { ConfirmState::Refused };
         if index == 0 {
-            self.absorb();
+            self.advance_window();
         } else {
-            self.ahead.push(number);
+            self.out_of_order.push(number);
         }
     }
 
-    /// Moves what is decided from the front of the window into runs.
-    fn absorb(&mut self) {
+    /// Moves resolved entries from the front of the window into runs.
+    fn advance_window(&mut self) {
         while let Some(&state) = self.window.front() {
             match state {
-                State::Undecided => break,
-                State::Accepted => self.extend_run(self.base),
-                State::AcceptedWritten => {}
-                State::Refused => {
+                ConfirmState::Pending => break,
+                ConfirmState::Accepted => self.extend_run(self.base),
+                ConfirmState::AcceptedWritten => {}
+                ConfirmState::Refused => {
                     self.end_run();
                     let number = self.base;
-                    self.done.push(Answer { number, multiple: false, accepted: false });
+                    self.ready.push(ConfirmFrame { number, multiple: false, accepted: false });
                 }
-                State::RefusedWritten => self.end_run(),
+                ConfirmState::RefusedWritten => self.end_run(),
             }
             self.window.pop_front();
             self.base += 1;
@@ -134,70 +134,74 @@ impl Confirms {
 
     fn end_run(&mut self) {
         if let Some((number, length)) = self.run.take() {
-            self.done.push(Answer { number, multiple: length > 1, accepted: true });
+            self.ready.push(ConfirmFrame { number, multiple: length > 1, accepted: true });
         }
     }
 
-    /// Hands out all answers that are not written, in ascending order.
-    pub(crate) fn flush(&mut self, mut write: impl FnMut(Answer)) {
-        for answer in self.done.drain(..) {
-            write(answer);
+    /// Passes all unwritten confirms to `write`, in ascending order.
+    pub(crate) fn flush(&mut self, mut write: impl FnMut(ConfirmFrame)) {
+        for frame in self.ready.drain(..) {
+            write(frame);
         }
         if let Some((number, length)) = self.run.take() {
-            write(Answer { number, multiple: length > 1, accepted: true });
+            write(ConfirmFrame { number, multiple: length > 1, accepted: true });
         }
-        self.ahead.sort_unstable();
-        for number in self.ahead.drain(..) {
-            // those below `base` went out with a run
+        self.out_of_order.sort_unstable();
+        for number in self.out_of_order.drain(..) {
+            // Numbers below `base` were already written above.
             let Some(index) = number.checked_sub(self.base) else { continue };
-            let state = &mut self.window[usize::try_from(index).expect("it is in the window")];
-            let accepted = *state == State::Accepted;
-            *state = if accepted { State::AcceptedWritten } else { State::RefusedWritten };
-            write(Answer { number, multiple: false, accepted });
+            let state =
+                &mut self.window[usize::try_from(index).expect("index is within the window")];
+            let accepted = *state == ConfirmState::Accepted;
+            *state =
+                if accepted { ConfirmState::AcceptedWritten } else { ConfirmState::RefusedWritten };
+            write(ConfirmFrame { number, multiple: false, accepted });
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn answers(confirms: &mut Confirms) -> Vec<(u64, bool, bool)> {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn flush_frames(confirms: &mut ConfirmTracker) -> Vec<(u64, bool, bool)> {
         let mut out = Vec::new();
-        confirms.flush(|answer| out.push((answer.number, answer.multiple, answer.accepted)));
+        confirms.flush(|frame| out.push((frame.number, frame.multiple, frame.accepted)));
         out
     }
 
     #[test]
-    fn what_comes_in_order_is_one_group() {
-        let mut confirms = Confirms::new(0);
+    fn in_order_confirms_are_coalesced() {
+        let mut confirms = ConfirmTracker::new(0);
         for _ in 0..10 {
-            confirms.take_number();
+            confirms.allocate_number();
         }
         for number in 1..=7 {
-            confirms.decide(number, true);
+            confirms.resolve(number, true);
         }
-        assert_eq!(answers(&mut confirms), [(7, true, true)]);
-        confirms.decide(8, true);
-        assert_eq!(answers(&mut confirms), [(8, false, true)]);
-        assert_eq!(confirms.undecided(), 2);
+        assert_eq!(flush_frames(&mut confirms), [(7, true, true)]);
+        confirms.resolve(8, true);
+        assert_eq!(flush_frames(&mut confirms), [(8, false, true)]);
+        assert_eq!(confirms.pending(), 2);
     }
 
     #[test]
-    fn groups_end_at_refused_and_undecided_numbers() {
-        let mut confirms = Confirms::new(0);
+    fn runs_end_at_refused_and_pending_numbers() {
+        let mut confirms = ConfirmTracker::new(0);
         for _ in 0..9 {
-            confirms.take_number();
+            confirms.allocate_number();
         }
         for (number, accepted) in
             [(2, true), (1, true), (3, false), (4, true), (5, true), (7, true), (8, false)]
         {
-            confirms.decide(number, accepted);
+            confirms.resolve(number, accepted);
         }
         assert_eq!(
-            answers(&mut confirms),
+            flush_frames(&mut confirms),
             [
                 (2, true, true),
                 (3, false, false),
@@ -206,21 +210,21 @@ mod tests {
                 (8, false, false)
             ]
         );
-        confirms.decide(9, true);
-        confirms.decide(6, true);
-        assert_eq!(answers(&mut confirms), [(6, false, true), (9, false, true)]);
-        assert_eq!(confirms.undecided(), 0);
+        confirms.resolve(9, true);
+        confirms.resolve(6, true);
+        assert_eq!(flush_frames(&mut confirms), [(6, false, true), (9, false, true)]);
+        assert_eq!(confirms.pending(), 0);
     }
 
     proptest! {
-        /// Whatever the order and the batches: one answer for each number, and the right one.
+        /// Holds for any resolution order and any flush points.
         #[test]
-        fn each_number_gets_exactly_its_answer(
+        fn each_publish_is_confirmed_exactly_once(
             decisions in prop::collection::vec((any::<u32>(), prop::bool::weighted(0.8), any::<bool>()), 1..60),
         ) {
-            let mut confirms = Confirms::new(0);
+            let mut confirms = ConfirmTracker::new(0);
             for _ in 0..decisions.len() {
-                confirms.take_number();
+                confirms.allocate_number();
             }
             let mut order: Vec<usize> = (0..decisions.len()).collect();
             order.sort_by_key(|&index| decisions[index].0 as usize % 8 + index);
@@ -230,7 +234,7 @@ mod tests {
             let mut refused = std::collections::BTreeSet::new();
             for index in order {
                 let (_, accepted, flush) = decisions[index];
-                confirms.decide(index as u64 + 1, accepted);
+                confirms.resolve(index as u64 + 1, accepted);
                 decided.insert(index as u64 + 1);
                 if !accepted {
                     refused.insert(index as u64 + 1);
@@ -239,7 +243,7 @@ mod tests {
                     continue;
                 }
                 let mut last = 0;
-                for (number, multiple, accepted) in answers(&mut confirms) {
+                for (number, multiple, accepted) in flush_frames(&mut confirms) {
                     prop_assert!(number > last);
                     last = number;
                     prop_assert_eq!(open.get(&number), Some(&accepted));

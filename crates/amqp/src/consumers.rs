@@ -5,10 +5,7 @@ use model::time::Millis;
 
 /// A subscription of a channel.
 #[derive(Debug)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "flags of the method, and states that do not exclude each other"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "independent method flags and states")]
 pub(crate) struct Consumer {
     pub(crate) id: ConsumerId,
     pub(crate) queue: QueueId,
@@ -16,23 +13,23 @@ pub(crate) struct Consumer {
     pub(crate) tag: String,
     pub(crate) no_ack: bool,
     pub(crate) exclusive: bool,
-    /// Its acknowledgement timeout.
-    pub(crate) timeout: Option<Millis>,
-    /// Its own limit, 0 for none. Enforced by the queue, or here if `limited`.
+    pub(crate) ack_timeout: Option<Millis>,
+    /// Per-consumer prefetch count; 0 means unlimited. Enforced by the queue, or by the session if
+    /// `limited`.
     pub(crate) prefetch: u16,
-    /// It gets only what the channel's limiter grants.
+    /// Whether deliveries need a grant from the channel's limiter.
     pub(crate) limited: bool,
-    /// Granted, not yet delivered or given back.
+    /// Granted slots that are neither used nor returned yet.
     pub(crate) granted: u32,
-    /// Delivered, not settled; counted only if `limited`.
+    /// Unsettled deliveries; counted only if `limited`.
     pub(crate) unsettled: u32,
-    /// Its queue has messages and no grant left.
-    pub(crate) wants: bool,
+    /// Whether the queue has messages for this consumer but no grant left.
+    pub(crate) has_demand: bool,
 }
 
 impl Consumer {
-    /// How much its own limit lets it be granted.
-    pub(crate) fn room(&self) -> u32 {
+    /// The number of further slots that the per-consumer prefetch count allows.
+    pub(crate) fn available_prefetch(&self) -> u32 {
         match self.prefetch {
             0 => u32::MAX,
             limit => u32::from(limit).saturating_sub(self.granted.saturating_add(self.unsettled)),
@@ -40,11 +37,11 @@ impl Consumer {
     }
 }
 
-/// Sorted by id. Ids grow, so a new one goes to the end; the one found last is tried first.
+/// Consumers sorted by ID. IDs increase, so insertion appends. Lookups try the last match first.
 #[derive(Debug, Default)]
 pub(crate) struct Consumers {
     list: Vec<Consumer>,
-    last: usize,
+    last_index: usize,
 }
 
 impl Consumers {
@@ -60,13 +57,13 @@ impl Consumers {
         self.list.iter_mut()
     }
 
-    pub(crate) fn at(&mut self, index: usize) -> &mut Consumer {
+    pub(crate) fn get_index_mut(&mut self, index: usize) -> &mut Consumer {
         &mut self.list[index]
     }
 
-    /// How many want to be granted something.
-    pub(crate) fn wanting(&self) -> u32 {
-        u32::try_from(self.list.iter().filter(|consumer| consumer.wants).count())
+    /// The number of consumers waiting for a grant.
+    pub(crate) fn demand_count(&self) -> u32 {
+        u32::try_from(self.list.iter().filter(|consumer| consumer.has_demand).count())
             .unwrap_or(u32::MAX)
     }
 
@@ -75,12 +72,12 @@ impl Consumers {
         self.list.insert(index, consumer);
     }
 
-    pub(crate) fn get(&mut self, id: ConsumerId) -> Option<&mut Consumer> {
-        let index = match self.list.get(self.last) {
-            Some(consumer) if consumer.id == id => self.last,
+    pub(crate) fn get_mut(&mut self, id: ConsumerId) -> Option<&mut Consumer> {
+        let index = match self.list.get(self.last_index) {
+            Some(consumer) if consumer.id == id => self.last_index,
             _ => self.list.binary_search_by_key(&id, |consumer| consumer.id).ok()?,
         };
-        self.last = index;
+        self.last_index = index;
         Some(&mut self.list[index])
     }
 

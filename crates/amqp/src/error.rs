@@ -1,24 +1,24 @@
-//! The one table of AMQP errors: code, name, and what they end.
+//! AMQP reply codes, their names and their scope (channel or connection).
 
 use crate::request::Error;
 
 /// Reply codes of AMQP 0.9.1 that this server sends.
 pub mod code {
-    /// The peer refused a login or an access.
+    /// Authentication or authorization failed.
     pub const ACCESS_REFUSED: u16 = 403;
-    /// No such thing.
+    /// The resource does not exist.
     pub const NOT_FOUND: u16 = 404;
-    /// Somebody else has it.
+    /// Another connection has exclusive use of the resource.
     pub const RESOURCE_LOCKED: u16 = 405;
-    /// Not in this state, or not with these arguments.
+    /// The request conflicts with the current state or has invalid arguments.
     pub const PRECONDITION_FAILED: u16 = 406;
-    /// An operator or the server itself ends the connection.
+    /// An operator or the server closed the connection.
     pub const CONNECTION_FORCED: u16 = 320;
-    /// The bytes are not a frame.
+    /// A frame is malformed.
     pub const FRAME_ERROR: u16 = 501;
-    /// A field of a method cannot be read.
+    /// A method field cannot be decoded.
     pub const SYNTAX_ERROR: u16 = 502;
-    /// A method that makes no sense here.
+    /// The method is unknown or invalid in this context.
     pub const COMMAND_INVALID: u16 = 503;
     /// The channel is not open, or open already.
     pub const CHANNEL_ERROR: u16 = 504;
@@ -26,11 +26,11 @@ pub mod code {
     pub const UNEXPECTED_FRAME: u16 = 505;
     /// The server lacks the resources to go on serving the connection.
     pub const RESOURCE_ERROR: u16 = 506;
-    /// Against the rules.
+    /// The request violates a limit or a protocol rule.
     pub const NOT_ALLOWED: u16 = 530;
-    /// Not offered by this server.
+    /// The server does not support the feature.
     pub const NOT_IMPLEMENTED: u16 = 540;
-    /// The server's own fault.
+    /// The server failed to complete the request.
     pub const INTERNAL_ERROR: u16 = 541;
 }
 
@@ -58,33 +58,28 @@ pub fn name(code: u16) -> &'static str {
     }
 }
 
-/// Whether an error ends only the channel that caused it; all others end the connection.
-pub fn ends_channel_only(code: u16) -> bool {
+/// Whether the code closes only the channel. All other codes close the connection.
+pub fn is_channel_error(code: u16) -> bool {
     matches!(code, 311 | 312 | 313 | 403..=406)
 }
 
 impl Error {
-    /// An error with its text.
     pub fn new(code: u16, text: impl Into<String>) -> Self {
         Self { code, text: text.into() }
     }
 
-    /// 406.
     pub fn precondition_failed(text: impl Into<String>) -> Self {
         Self::new(code::PRECONDITION_FAILED, text)
     }
 
-    /// 404.
     pub fn not_found(text: impl Into<String>) -> Self {
         Self::new(code::NOT_FOUND, text)
     }
 
-    /// 530.
     pub fn not_allowed(text: impl Into<String>) -> Self {
         Self::new(code::NOT_ALLOWED, text)
     }
 
-    /// 540.
     pub fn not_implemented(text: impl Into<String>) -> Self {
         Self::new(code::NOT_IMPLEMENTED, text)
     }
@@ -97,7 +92,7 @@ impl Error {
         ))
     }
 
-    /// Name and text as they go into a close method: at most 255 bytes, cut as RabbitMQ cuts.
+    /// The `reply_text` of a close method: `NAME - text`, truncated to 255 bytes as in RabbitMQ.
     pub fn reply_text(&self) -> String {
         let mut text = format!("{} - {}", name(self.code), self.text);
         if text.len() > 255 {
@@ -113,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_cut_at_255_bytes() {
+    fn reply_text_is_truncated_to_255_bytes() {
         let error = Error::not_found("é".repeat(200));
         assert!(error.reply_text().len() <= 255);
         assert!(error.reply_text().starts_with("NOT_FOUND - é"));
@@ -124,10 +119,10 @@ mod tests {
     #[test]
     fn scope_follows_from_the_code() {
         for code in [311, 312, 313, 403, 404, 405, 406] {
-            assert!(ends_channel_only(code), "{code}");
+            assert!(is_channel_error(code), "{code}");
         }
         for code in [320, 402, 501, 502, 503, 504, 505, 506, 530, 540, 541] {
-            assert!(!ends_channel_only(code), "{code}");
+            assert!(!is_channel_error(code), "{code}");
         }
     }
 }

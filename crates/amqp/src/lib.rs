@@ -1,11 +1,12 @@
-//! AMQP 0.9.1 sessions as pure machines, and the server that moves their bytes.
+//! The AMQP 0.9.1 server: a sans-I/O connection state machine and its socket driver.
 //!
-//! [`session`] is the machine of one connection, made of the files before it; it speaks to the
-//! broker in the words of [`request`].
+//! [`session`] implements the protocol for one connection and exchanges the types of [`request`]
+//! with the broker. [`server`] drives a session over a stream, and [`listener`] accepts
+//! connections.
 
-pub mod broker;
 pub mod certificate;
 mod channel;
+pub mod client_session;
 pub mod config;
 mod confirms;
 mod consumers;
@@ -17,7 +18,7 @@ pub mod mailbox;
 mod memory;
 pub mod outbox;
 pub mod request;
-mod requests;
+mod request_queue;
 pub mod server;
 pub mod session;
 pub mod tls;

@@ -8,11 +8,12 @@
 //!              └─ granted ─┘└────────────── unsettled ─────────────────┘   ≤ limit
 //! ```
 
-use crate::consumers::Consumers;
 use model::id::{ConsumerId, QueueId};
 
-/// What a consumer is granted at once if nothing limits it.
-const UNLIMITED_GRANT: u32 = 1000;
+use crate::consumers::Consumers;
+
+/// The maximum number of slots in one grant.
+const MAX_GRANT: u32 = 1000;
 
 /// One grant to be sent to a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,44 +23,43 @@ pub(crate) struct Grant {
     pub(crate) count: u32,
 }
 
-/// See the module.
+/// Distributes a channel's global prefetch count among its consumers.
 #[derive(Debug, Default)]
 pub(crate) struct Limiter {
-    /// 0: no limit.
     limit: u32,
-    /// The channel had a limit once, so that its consumers ask for grants and are counted.
-    counting: bool,
-    /// Granted, not yet delivered or given back.
+    /// Set once the channel has had a limit. From then on, its consumers need grants.
+    active: bool,
+    /// Granted slots that are neither used nor returned yet.
     granted: u32,
-    /// Delivered to consumers, not settled.
+    /// Unsettled deliveries to consumers.
     unsettled: u32,
-    /// Where the next round begins, so that no consumer is served first for ever.
-    turn: usize,
+    /// The consumer at which the next round starts, for round-robin fairness.
+    next_index: usize,
 }
 
 impl Limiter {
-    /// The limit; 0 is none.
+    /// The global prefetch count; 0 means unlimited.
     pub(crate) fn limit(&self) -> u32 {
         self.limit
     }
 
     /// Whether settlements have to be reported.
-    pub(crate) fn is_counting(&self) -> bool {
-        self.counting
+    pub(crate) fn is_active(&self) -> bool {
+        self.active
     }
 
-    /// Sets the limit. Tells whether this is the channel's first one, so that counting begins:
-    /// what consumers hold by then is to be reported as delivered.
+    /// Sets the limit. Returns `true` if this activates the limiter; the caller must then report
+    /// existing unsettled deliveries with [`Limiter::on_delivered`].
     pub(crate) fn set_limit(&mut self, limit: u16) -> bool {
         self.limit = u32::from(limit);
-        let begins = limit != 0 && !self.counting;
-        self.counting |= begins;
-        begins
+        let activated = limit != 0 && !self.active;
+        self.active |= activated;
+        activated
     }
 
-    /// A consumer that acknowledges got a message.
+    /// Records a delivery that needs an acknowledgement.
     pub(crate) fn on_delivered(&mut self, was_granted: bool) {
-        if self.counting {
+        if self.active {
             self.unsettled += 1;
             if was_granted {
                 self.granted = self.granted.saturating_sub(1);
@@ -67,49 +67,48 @@ impl Limiter {
         }
     }
 
-    /// `count` messages of consumers were settled.
     pub(crate) fn on_settled(&mut self, count: u32) {
         self.unsettled = self.unsettled.saturating_sub(count);
     }
 
-    /// Grants came back, or their consumer ended.
+    /// Releases slots that a queue returned or whose consumer was cancelled.
     pub(crate) fn on_unused(&mut self, count: u32) {
         self.granted = self.granted.saturating_sub(count);
     }
 
-    /// Gives what is free to the consumers that want messages, in equal shares.
+    /// Divides the free slots equally among the consumers with demand.
     pub(crate) fn grant(&mut self, consumers: &mut Consumers, mut send: impl FnMut(Grant)) {
         let mut free = match self.limit {
             0 => u32::MAX,
             limit => limit.saturating_sub(self.granted.saturating_add(self.unsettled)),
         };
-        let mut wanting = consumers.wanting();
-        if wanting == 0 || free == 0 {
+        let mut waiting = consumers.demand_count();
+        if waiting == 0 || free == 0 {
             return;
         }
-        let (first, count) = (self.turn, consumers.len());
+        let (first, count) = (self.next_index, consumers.len());
         for offset in 0..count {
-            if free == 0 || wanting == 0 {
+            if free == 0 || waiting == 0 {
                 break;
             }
             let index = (first + offset) % count;
-            let consumer = consumers.at(index);
-            if !consumer.wants {
+            let consumer = consumers.get_index_mut(index);
+            if !consumer.has_demand {
                 continue;
             }
-            let share = (free / wanting).clamp(1, UNLIMITED_GRANT);
-            wanting -= 1;
-            let share = share.min(consumer.room());
+            let share = (free / waiting).clamp(1, MAX_GRANT);
+            waiting -= 1;
+            let share = share.min(consumer.available_prefetch());
             if share == 0 {
                 continue;
             }
-            consumer.wants = false;
+            consumer.has_demand = false;
             consumer.granted += share;
             self.granted += share;
             if self.limit != 0 {
                 free -= share;
             }
-            self.turn = index + 1;
+            self.next_index = index + 1;
             send(Grant { consumer: consumer.id, queue: consumer.queue, count: share });
         }
     }

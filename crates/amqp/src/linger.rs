@@ -1,12 +1,13 @@
 //! Closes a connection's socket after its session has ended.
 
-use amq_protocol::protocol::{AMQPClass, connection};
-use bytes::BytesMut;
 use std::io;
 use std::time::Duration;
+
+use amq_protocol::protocol::{AMQPClass, connection};
+use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
-use wire::frame::{self, Kind};
+use wire::frame::{self, FrameKind};
 use wire::method;
 
 /// How long a client may keep its socket open after `connection.close-ok`, as in RabbitMQ.
@@ -27,18 +28,18 @@ pub(crate) async fn await_client_close<S>(stream: &mut S, input: BytesMut)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    drop(timeout(CLIENT_CLOSE_TIMEOUT, answer_until_eof(stream, input)).await);
+    drop(timeout(CLIENT_CLOSE_TIMEOUT, reply_until_eof(stream, input)).await);
     shut_down(stream).await;
 }
 
-async fn answer_until_eof<S>(stream: &mut S, mut input: BytesMut) -> io::Result<()>
+async fn reply_until_eof<S>(stream: &mut S, mut input: BytesMut) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     loop {
         match frame::decode(&mut input, FRAME_MAX) {
             Ok(Some(frame)) => {
-                if frame.kind == Kind::Method
+                if frame.kind == FrameKind::Method
                     && method::ids(&frame.payload) == Some(CONNECTION_CLOSE)
                 {
                     let close_ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});

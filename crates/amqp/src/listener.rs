@@ -1,42 +1,44 @@
-//! Accepts connections: one task for each.
+//! Accepts connections and spawns a task for each.
 
-use crate::broker::Broker;
-use crate::server::{Connection, Ended, serve};
-use crate::tls::{Tls, TlsPeer};
-use sockets::{Permit, Protocol, SocketBudget};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use sockets::{Permit, Protocol, SocketBudget};
 use tokio::net::{TcpListener, TcpStream};
 
-/// How long a TLS handshake may take.
-const TLS_HANDSHAKE: Duration = Duration::from_secs(5);
+use crate::client_session::ClientSession;
+use crate::server::{CloseSummary, Connection, serve};
+use crate::tls::{Tls, TlsPeer};
 
-/// The two ends of a connection.
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The addresses and TLS details of a client connection.
 #[derive(Debug, Clone)]
-pub struct Peer {
+pub struct PeerInfo {
     /// The client's address.
     pub address: SocketAddr,
-    /// The address that it connected to.
+    /// The local address that the client connected to.
     pub local: SocketAddr,
     /// Present on TLS connections.
     pub tls: Option<TlsPeer>,
 }
 
-/// The node, as its listeners see it.
-pub trait Node: Send + Sync + 'static {
-    /// The broker of one connection.
-    type Broker: Broker + 'static;
+/// Connects a listener to the broker.
+pub trait ConnectionHandler: Send + Sync + 'static {
+    /// The broker side of one connection.
+    type ClientSession: ClientSession + 'static;
 
-    /// A connection has come. `None`: it is dropped without a word (shutdown, limits).
-    fn connected(&self, peer: &Peer) -> Option<Connection<Self::Broker>>;
+    /// Sets up an accepted connection. Returning `None` (during shutdown, or at a limit) drops the
+    /// socket without a reply.
+    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection<Self::ClientSession>>;
 
-    /// A connection has ended, and its broker was told.
-    fn ended(&self, peer: &Peer, ended: &Ended);
+    /// Called when a connection has closed, after [`ClientSession::on_disconnected`].
+    fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary);
 }
 
 /// Accepts connections on `listener` until the future is dropped; connections outlive it.
-pub async fn listen<N: Node>(
+pub async fn listen<N: ConnectionHandler>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
     node: Arc<N>,
@@ -49,37 +51,37 @@ pub async fn listen<N: Node>(
             tokio::select! {
                 biased;
                 () = permit.evicted() => {}
-                () = connection(stream, address, tls, node, permit.clone()) => {}
+                () = handle_connection(stream, address, tls, node, permit.clone()) => {}
             }
         });
     }
 }
 
-async fn connection<N: Node>(
+async fn handle_connection<N: ConnectionHandler>(
     stream: TcpStream,
     address: SocketAddr,
     tls: Option<Arc<Tls>>,
     node: Arc<N>,
     permit: Permit,
 ) {
-    // replies and confirms are small and must not wait for each other
+    // Replies and confirms are small; Nagle's algorithm would delay them.
     if stream.set_nodelay(true).is_err() {
         return;
     }
     let Ok(local) = stream.local_addr() else { return };
     let Some(tls) = tls else {
-        let peer = Peer { address, local, tls: None };
-        let Some(connection) = node.connected(&peer) else { return };
-        let ended = serve(stream, connection, Some(permit)).await;
-        node.ended(&peer, &ended);
+        let peer = PeerInfo { address, local, tls: None };
+        let Some(connection) = node.on_connected(&peer) else { return };
+        let summary = serve(stream, connection, Some(permit)).await;
+        node.on_closed(&peer, &summary);
         return;
     };
-    match tokio::time::timeout(TLS_HANDSHAKE, tls.accept(stream)).await {
-        Ok(Ok((stream, seen))) => {
-            let peer = Peer { address, local, tls: Some(seen) };
-            let Some(connection) = node.connected(&peer) else { return };
-            let ended = serve(stream, connection, Some(permit)).await;
-            node.ended(&peer, &ended);
+    match tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+        Ok(Ok((stream, tls_peer))) => {
+            let peer = PeerInfo { address, local, tls: Some(tls_peer) };
+            let Some(connection) = node.on_connected(&peer) else { return };
+            let summary = serve(stream, connection, Some(permit)).await;
+            node.on_closed(&peer, &summary);
         }
         Ok(Err(error)) => tracing::warn!(%address, %error, "TLS handshake failed"),
         Err(_) => tracing::warn!(%address, "TLS handshake timeout"),

@@ -1,29 +1,30 @@
-//! Where the broker puts events for a connection.
+//! The queue of events from the broker to a connection.
 //!
-//! Posting never waits: the bound is kept by the senders, since a queue has only so many messages
-//! on the way to a consumer, and a publish gets one answer.
+//! Posting never blocks. The senders bound the length: a queue limits the deliveries in flight to a
+//! consumer, and each publish gets one confirm.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use tokio::sync::oneshot;
 
 use crate::request::Event;
 use crate::server::ConnectionStatus;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
-use tokio::sync::oneshot;
 
-/// A handle; clones are the same mailbox.
+/// A handle to a connection's event queue. Clones share the queue.
 #[derive(Debug, Clone, Default)]
 pub struct Mailbox(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
     events: Vec<Event>,
-    questions: Vec<oneshot::Sender<ConnectionStatus>>,
+    status_requests: Vec<oneshot::Sender<ConnectionStatus>>,
     waker: Option<Waker>,
-    /// The connection has ended: what is posted is dropped.
+    /// Set when the connection has closed; later events are dropped.
     closed: bool,
 }
 
 impl Mailbox {
-    /// An empty mailbox.
     pub fn new() -> Self {
         Self::default()
     }
@@ -37,7 +38,7 @@ impl Mailbox {
         if inner.closed {
             events.clear();
         } else if inner.events.is_empty() {
-            // the emptied list of the mailbox goes back to the sender, so both keep their room
+            // Swap the vectors so that both allocations are reused.
             std::mem::swap(&mut inner.events, events);
         } else {
             inner.events.append(events);
@@ -54,35 +55,39 @@ impl Mailbox {
         Self::wake(inner);
     }
 
-    /// Asks the connection for a snapshot of itself. An error comes back if it ends before.
-    pub fn ask_status(&self) -> oneshot::Receiver<ConnectionStatus> {
+    /// Requests a status snapshot. The receiver fails if the connection closes first.
+    pub fn request_status(&self) -> oneshot::Receiver<ConnectionStatus> {
         let (sender, receiver) = oneshot::channel();
         let mut inner = self.lock();
         if !inner.closed {
-            inner.questions.push(sender);
+            inner.status_requests.push(sender);
         }
         Self::wake(inner);
         receiver
     }
 
-    /// Waits for events and takes all that are there.
-    pub async fn next(&self) -> Vec<Event> {
-        let (mut events, mut questions) = (Vec::new(), Vec::new());
-        std::future::poll_fn(|context| self.poll_take(context, &mut events, &mut questions)).await;
+    /// Waits for events and returns all that are queued.
+    pub async fn recv(&self) -> Vec<Event> {
+        let (mut events, mut status_requests) = (Vec::new(), Vec::new());
+        std::future::poll_fn(|context| self.poll_take(context, &mut events, &mut status_requests))
+            .await;
         events
     }
 
-    /// Swaps what is there into the emptied `events` and `questions`; if there is nothing,
-    /// registers for waking.
+    /// Moves the queued items into `events` and `status_requests`, which must be empty. Registers
+    /// the waker if nothing is queued.
     pub(crate) fn poll_take(
         &self,
         context: &mut Context<'_>,
         events: &mut Vec<Event>,
-        questions: &mut Vec<oneshot::Sender<ConnectionStatus>>,
+        status_requests: &mut Vec<oneshot::Sender<ConnectionStatus>>,
     ) -> Poll<()> {
-        debug_assert!(events.is_empty() && questions.is_empty(), "taken before all was done");
+        debug_assert!(
+            events.is_empty() && status_requests.is_empty(),
+            "previous batch was not fully processed"
+        );
         let mut inner = self.lock();
-        if inner.events.is_empty() && inner.questions.is_empty() {
+        if inner.events.is_empty() && inner.status_requests.is_empty() {
             match &mut inner.waker {
                 Some(waker) => waker.clone_from(context.waker()),
                 None => inner.waker = Some(context.waker().clone()),
@@ -90,22 +95,22 @@ impl Mailbox {
             return Poll::Pending;
         }
         std::mem::swap(&mut inner.events, events);
-        std::mem::swap(&mut inner.questions, questions);
+        std::mem::swap(&mut inner.status_requests, status_requests);
         Poll::Ready(())
     }
 
-    /// As `poll_take` of the events, without waiting.
+    /// Moves the queued events into `events`, which must be empty, without waiting.
     pub(crate) fn take_events(&self, events: &mut Vec<Event>) {
-        debug_assert!(events.is_empty(), "taken before all was done");
+        debug_assert!(events.is_empty(), "previous batch was not fully processed");
         std::mem::swap(&mut self.lock().events, events);
     }
 
-    /// From now on, what is posted is dropped.
+    /// Drops all queued and future events.
     pub(crate) fn close(&self) {
         let mut inner = self.lock();
         inner.closed = true;
         inner.events = Vec::new();
-        inner.questions = Vec::new();
+        inner.status_requests = Vec::new();
         inner.waker = None;
     }
 
@@ -118,7 +123,7 @@ impl Mailbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // nothing panics while it is held
+        // No code panics while holding the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

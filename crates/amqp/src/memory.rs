@@ -18,21 +18,22 @@ use crate::session::Session;
 
 /// Bytes per direction that need no reservation. Small messages therefore touch no shared
 /// counter and pass while a pool is full.
-const FREE_BYTES: u64 = 128 << 10;
+const UNRESERVED_BYTES: u64 = 128 << 10;
 /// How long a connection may hold memory of a full pool without progress.
-const STALL_MS: u64 = 5_000;
-/// The same when output that needs no credit (direct replies, returns) has overrun the pool.
-const OVERRUN_STALL_MS: u64 = 200;
+const STALL_TIMEOUT_MS: u64 = 5_000;
+/// The stall timeout when output that needs no credit (direct replies, returns) has overrun the
+/// pool.
+const OVERRUN_STALL_TIMEOUT_MS: u64 = 200;
 /// How long a request may use the overflow pool: long enough for its holders to be closed.
-const OVERFLOW_MS: u64 = STALL_MS + 2_000;
+const OVERFLOW_WINDOW_MS: u64 = STALL_TIMEOUT_MS + 2_000;
 /// Credit is reclaimed if its deliveries do not arrive, for example because the queue has failed.
-const CREDIT_MS: u64 = 10_000;
+const CREDIT_TIMEOUT_MS: u64 = 10_000;
 /// Interval of checks while a connection holds or awaits memory.
-const CHECK_MS: u64 = 200;
+const CHECK_INTERVAL_MS: u64 = 200;
 
-/// What the server knows about the socket.
+/// Socket byte counters and broker backpressure, as seen by the driver.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Traffic {
+pub(crate) struct IoState {
     pub(crate) read_total: u64,
     pub(crate) written_total: u64,
     /// The broker accepts more publishes.
@@ -41,7 +42,7 @@ pub(crate) struct Traffic {
 
 /// A `basic.get` whose message needs this many bytes.
 #[derive(Debug, Clone, Copy)]
-enum Get {
+enum PendingGet {
     Waiting(u64),
     Granted(u64),
 }
@@ -49,21 +50,21 @@ enum Get {
 /// The reservations of one connection. Times are milliseconds since it was accepted.
 #[derive(Debug)]
 pub(crate) struct ConnectionMemory {
-    input: Account,
-    output: Account,
+    input: MemoryAccount,
+    output: MemoryAccount,
     /// The part of [`Session::input_released`] that has been returned to the pool.
     input_released: u64,
-    /// The open request of each consumer, and their order of arrival.
+    /// The pending request of each consumer; `order` holds their arrival order.
     waiting: BTreeMap<ConsumerId, CreditRequest>,
     order: VecDeque<ConsumerId>,
     /// Credit whose last delivery has not arrived, with its expiry.
     granted: BTreeMap<(ConsumerId, Seq), (CreditRequest, u64)>,
     granted_bytes: u64,
-    /// Grants that the broker has not been told of.
+    /// Grants not yet reported to the broker.
     pub(crate) new_grants: Vec<CreditRequest>,
-    get: Option<Get>,
+    pending_get: Option<PendingGet>,
     /// The largest message to expect; stored ones may exceed the configured limit.
-    message_max: u64,
+    max_message_size: u64,
     now: u64,
     check_at: Option<u64>,
 }
@@ -72,25 +73,25 @@ impl ConnectionMemory {
     pub(crate) fn new(config: &SessionConfig) -> Self {
         let budget = &config.memory;
         Self {
-            input: Account::new(&budget.incoming, &budget.overflow),
-            output: Account::new(&budget.deliveries, &budget.overflow),
+            input: MemoryAccount::new(&budget.incoming, &budget.overflow),
+            output: MemoryAccount::new(&budget.deliveries, &budget.overflow),
             input_released: 0,
             waiting: BTreeMap::new(),
             order: VecDeque::new(),
             granted: BTreeMap::new(),
             granted_bytes: 0,
             new_grants: Vec::new(),
-            get: None,
-            message_max: config.message_size_max,
+            pending_get: None,
+            max_message_size: config.max_message_size,
             now: 0,
             check_at: None,
         }
     }
 
-    /// Takes the time from the session, and returns when to call again at the latest.
+    /// Runs periodic checks on the session's clock. Returns the deadline for the next call.
     pub(crate) fn on_tick(&mut self, session: &mut Session) -> u64 {
-        let now = session.time();
-        if now - self.now > STALL_MS / 2 {
+        let now = session.now_ms();
+        if now - self.now > STALL_TIMEOUT_MS / 2 {
             // The server did not serve the socket meanwhile, which is not the client's fault.
             (self.input.progress, self.output.progress) = (None, None);
         }
@@ -98,23 +99,25 @@ impl ConnectionMemory {
         if self.check_at.take_if(|at| *at <= now).is_some() {
             session.compact_output();
             self.waiting.retain(|_, request| session.has_consumer(request));
-            self.granted.retain(|_, (request, end)| *end > now && session.has_consumer(request));
+            self.granted.retain(|_, (request, expires_at)| {
+                *expires_at > now && session.has_consumer(request)
+            });
             self.granted_bytes = self.granted.values().map(|(request, _)| request.bytes).sum();
         }
-        let is_active = session.output_held() > wire::output::COPY_MAX as u64
-            || session.input_held() > FREE_BYTES
+        let is_active = session.output_held() > wire::output::MAX_COPY_LEN as u64
+            || session.input_held() > UNRESERVED_BYTES
             || self.input.reserved() + self.granted_bytes > 0
             || !self.waiting.is_empty()
-            || self.get.is_some();
+            || self.pending_get.is_some();
         if is_active {
-            self.check_at.get_or_insert(now + CHECK_MS);
+            self.check_at.get_or_insert(now + CHECK_INTERVAL_MS);
         }
         self.check_at.unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn on_request(&mut self, request: CreditRequest) {
+    pub(crate) fn on_credit_request(&mut self, request: CreditRequest) {
         // A new leader repeats a request whose grant it may not have seen.
-        self.end_grant(request.consumer, request.last);
+        self.release_grant(request.consumer, request.last);
         if self.waiting.insert(request.consumer, request).is_none() {
             self.order.push_back(request.consumer);
         }
@@ -123,13 +126,13 @@ impl ConnectionMemory {
     #[inline]
     pub(crate) fn on_delivery(&mut self, delivery: &Delivery) {
         let Some(consumer) = delivery.consumer else { return };
-        self.end_grant(consumer, delivery.seq);
+        self.release_grant(consumer, delivery.seq);
         if self.waiting.get(&consumer).is_some_and(|request| request.last == delivery.seq) {
             self.waiting.remove(&consumer);
         }
     }
 
-    fn end_grant(&mut self, consumer: ConsumerId, last: Seq) {
+    fn release_grant(&mut self, consumer: ConsumerId, last: Seq) {
         if let Some((request, _)) = self.granted.remove(&(consumer, last)) {
             self.granted_bytes -= request.bytes;
         }
@@ -137,25 +140,25 @@ impl ConnectionMemory {
 
     /// Takes the size limit for the `basic.get` that is about to be performed.
     pub(crate) fn take_get_limit(&mut self, session: &Session) -> u64 {
-        let free = FREE_BYTES.max(self.output.pool.capacity() / 1024);
+        let free = UNRESERVED_BYTES.max(self.output.pool.capacity() / 1024);
         let free = free.saturating_sub(session.output_held());
-        match self.get.take() {
-            Some(Get::Granted(bytes)) => bytes.max(free),
+        match self.pending_get.take() {
+            Some(PendingGet::Granted(bytes)) => bytes.max(free),
             _ => free,
         }
     }
 
     /// Reserves memory for a `basic.get` that exceeded its limit.
     pub(crate) fn reserve_for_get(&mut self, bytes: u64) {
-        self.get = Some(Get::Waiting(bytes));
+        self.pending_get = Some(PendingGet::Waiting(bytes));
     }
 
     pub(crate) fn is_get_granted(&self) -> bool {
-        matches!(self.get, Some(Get::Granted(_)))
+        matches!(self.pending_get, Some(PendingGet::Granted(_)))
     }
 
     /// Whether reading must wait for a reservation.
-    pub(crate) fn pauses_input(&self) -> bool {
+    pub(crate) fn is_input_paused(&self) -> bool {
         self.input.request.is_some()
     }
 
@@ -165,12 +168,12 @@ impl ConnectionMemory {
         &mut self,
         context: &mut Context<'_>,
         session: &mut Session,
-        traffic: Traffic,
+        io_state: IoState,
     ) -> bool {
-        let refusal = self
-            .poll_input(context, session, traffic)
-            .and_then(|()| self.poll_output(context, session, traffic));
-        if let Err(text) = refusal {
+        let result = self
+            .poll_input(context, session, io_state)
+            .and_then(|()| self.poll_output(context, session, io_state));
+        if let Err(text) = result {
             session.evict(&text);
             self.waiting.clear();
             (self.input.progress, self.output.progress) = (None, None);
@@ -183,15 +186,15 @@ impl ConnectionMemory {
         &mut self,
         context: &mut Context<'_>,
         session: &Session,
-        traffic: Traffic,
+        io_state: IoState,
     ) -> Result<(), String> {
         let (input, held) = (&mut self.input, session.input_held());
-        let needed = if held > FREE_BYTES { held } else { 0 };
+        let needed = if held > UNRESERVED_BYTES { held } else { 0 };
         let is_stalled =
-            input.stalled_ms(self.now, input.reserved(), traffic.read_total) >= STALL_MS;
+            input.stalled_ms(self.now, input.reserved(), io_state.read_total) >= STALL_TIMEOUT_MS;
         // A complete message stays reserved while it is in flight to its queues, but not for as
         // long as a queue may be unavailable.
-        if !traffic.has_capacity && !is_stalled {
+        if !io_state.has_capacity && !is_stalled {
             return Ok(());
         }
         let released = session.input_released() - self.input_released;
@@ -200,7 +203,7 @@ impl ConnectionMemory {
             self.input_released += released;
             input.resize(input.reserved().saturating_sub(released).min(needed));
         }
-        if session.is_blocked() || !traffic.has_capacity || needed == 0 {
+        if session.is_blocked() || !io_state.has_capacity || needed == 0 {
             (input.progress, input.request) = (None, None);
             return Ok(());
         }
@@ -225,15 +228,16 @@ impl ConnectionMemory {
         &mut self,
         context: &mut Context<'_>,
         session: &Session,
-        traffic: Traffic,
+        io_state: IoState,
     ) -> Result<(), String> {
         let (unread, capacity) = (session.output_held(), self.output.pool.capacity());
-        let stalled_ms = self.output.stalled_ms(self.now, unread, traffic.written_total);
-        let is_offender = unread > capacity.saturating_add(self.message_max)
-            || (stalled_ms >= STALL_MS && self.output.pool.available() == 0)
-            || (stalled_ms >= OVERRUN_STALL_MS
-                && self.output.pool.used().saturating_sub(self.message_max) > capacity / 2 * 3);
-        if is_offender {
+        let stalled_ms = self.output.stalled_ms(self.now, unread, io_state.written_total);
+        let should_evict = unread > capacity.saturating_add(self.max_message_size)
+            || (stalled_ms >= STALL_TIMEOUT_MS && self.output.pool.available() == 0)
+            || (stalled_ms >= OVERRUN_STALL_TIMEOUT_MS
+                && self.output.pool.used().saturating_sub(self.max_message_size)
+                    > capacity / 2 * 3);
+        if should_evict {
             return Err(format!(
                 "the node's memory for deliveries is exhausted and this connection has not read \
                  {unread} bytes; read faster, lower the prefetch count or raise memory.limit"
@@ -241,30 +245,32 @@ impl ConnectionMemory {
         }
         while !self.is_get_granted() {
             let held = unread + self.granted_bytes;
-            self.output.resize(if held > FREE_BYTES {
-                held.next_multiple_of(FREE_BYTES)
+            self.output.resize(if held > UNRESERVED_BYTES {
+                held.next_multiple_of(UNRESERVED_BYTES)
             } else {
                 0
             });
             let next = self.next_request();
-            let bytes = match self.get {
-                Some(Get::Waiting(bytes)) => Some(bytes),
+            let bytes = match self.pending_get {
+                Some(PendingGet::Waiting(bytes)) => Some(bytes),
                 _ => next.map(|request| request.bytes),
             };
             let Some(bytes) = bytes.filter(|_| held < (capacity / 16).min(16 << 20)) else {
                 self.output.request = None;
                 break;
             };
-            if held + bytes > FREE_BYTES && !self.output.poll_grow(context, self.now, bytes) {
+            if held + bytes > UNRESERVED_BYTES && !self.output.poll_grow(context, self.now, bytes) {
                 break;
             }
-            self.message_max = self.message_max.max(bytes);
-            if self.get.is_some() {
-                self.get = Some(Get::Granted(bytes));
+            self.max_message_size = self.max_message_size.max(bytes);
+            if self.pending_get.is_some() {
+                self.pending_get = Some(PendingGet::Granted(bytes));
             } else if let Some(request) = next {
                 self.waiting.remove(&request.consumer);
-                self.granted
-                    .insert((request.consumer, request.last), (request, self.now + CREDIT_MS));
+                self.granted.insert(
+                    (request.consumer, request.last),
+                    (request, self.now + CREDIT_TIMEOUT_MS),
+                );
                 self.granted_bytes += bytes;
                 self.new_grants.push(request);
             }
@@ -288,25 +294,25 @@ impl ConnectionMemory {
 /// connections. While it is recent it also queues at the overflow pool, newest first, which
 /// therefore serves the clients that are active now.
 #[derive(Debug)]
-struct Account {
+struct MemoryAccount {
     pool: Pool,
     overflow_pool: Pool,
     main: Reservation,
     overflow: Reservation,
-    request: Option<Request>,
+    request: Option<PendingReservation>,
     /// Time and byte count of the last progress while memory was held.
     progress: Option<(u64, u64)>,
 }
 
 #[derive(Debug)]
-struct Request {
+struct PendingReservation {
     bytes: u64,
     since: u64,
     main: Reserve,
     overflow: Option<Reserve>,
 }
 
-impl Account {
+impl MemoryAccount {
     fn new(pool: &Pool, overflow_pool: &Pool) -> Self {
         Self {
             pool: pool.clone(),
@@ -330,18 +336,18 @@ impl Account {
 
     /// Reserves `bytes` more; after `false` the task is woken when they are available.
     fn poll_grow(&mut self, context: &mut Context<'_>, now: u64, bytes: u64) -> bool {
-        let open = self.request.take().filter(|request| request.bytes >= bytes);
-        let mut request = open.unwrap_or_else(|| Request {
+        let pending = self.request.take().filter(|request| request.bytes >= bytes);
+        let mut request = pending.unwrap_or_else(|| PendingReservation {
             bytes,
             since: now,
             main: self.pool.reserve(bytes),
-            overflow: Some(self.overflow_pool.reserve(bytes).ahead_of_others()),
+            overflow: Some(self.overflow_pool.reserve(bytes).with_priority()),
         });
         if let Poll::Ready(reservation) = Pin::new(&mut request.main).poll(context) {
             self.main.merge(reservation);
             return true;
         }
-        request.overflow.take_if(|_| now - request.since >= OVERFLOW_MS);
+        request.overflow.take_if(|_| now - request.since >= OVERFLOW_WINDOW_MS);
         if let Some(overflow) = &mut request.overflow
             && let Poll::Ready(reservation) = Pin::new(overflow).poll(context)
         {
@@ -356,8 +362,8 @@ impl Account {
     /// sixteenth of them, so that a trickle does not count.
     fn stalled_ms(&mut self, now: u64, held: u64, transferred: u64) -> u64 {
         self.progress
-            .take_if(|(_, before)| held <= FREE_BYTES || transferred - *before >= held / 16);
-        if held <= FREE_BYTES {
+            .take_if(|(_, before)| held <= UNRESERVED_BYTES || transferred - *before >= held / 16);
+        if held <= UNRESERVED_BYTES {
             return 0;
         }
         now - self.progress.get_or_insert((now, transferred)).0

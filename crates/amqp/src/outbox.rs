@@ -1,73 +1,72 @@
-//! Bytes on their way to the client, and which deliveries are among them.
+//! The output buffer of a connection, with marks that track when deliveries have been written.
 //!
 //! ```text
-//!   written ────┬──────────┬─────────┬────── queued       (positions in the stream of bytes)
+//!   written ────┬──────────┬─────────┬────── queued       (positions in the byte stream)
 //!               │ mark: 3 of A       │ mark: 1 of B
 //!               └ reported when `written` passes its end
 //! ```
+
+use std::collections::VecDeque;
 
 use amq_protocol::protocol::AMQPClass;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
-use std::collections::VecDeque;
 use wire::deliver::{self, Deliver};
-use wire::output::Output;
+use wire::output::OutputBuffer;
 use wire::{frame, method};
 
-/// A mark covers at most this many bytes, so that a queue learns in time that its messages leave.
-const MARK_BYTES: u64 = 64 * 1024;
+/// A mark stops growing at this size, so that the queue gets its credit back promptly.
+const MAX_MARK_BYTES: u64 = 64 * 1024;
 
 /// Output up to this size is worth copying when the client has stalled.
-const COMPACT_MAX: usize = 2 << 20;
+const MAX_COMPACT_BYTES: usize = 2 << 20;
 
-/// Deliveries that have left for the client.
+/// Deliveries to one consumer that have been written to the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Written {
-    /// Whose they are.
+pub struct WrittenDeliveries {
     pub consumer: ConsumerId,
-    /// Where they came from.
     pub queue: QueueId,
-    /// How many.
     pub count: u32,
-    /// Bytes of their bodies.
+    /// Total size of the message bodies.
     pub bytes: u64,
 }
 
 #[derive(Debug)]
-struct Mark {
-    written: Written,
-    /// Bytes with all frames.
+struct DeliveryMark {
+    written: WrittenDeliveries,
+    /// Encoded size, including framing.
     wire_bytes: u64,
     end: u64,
 }
 
-/// See the module.
+/// Encoded frames waiting to be written to the client.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    output: Output,
-    /// Negotiated; 0 is no limit.
+    output: OutputBuffer,
+    /// The negotiated frame size limit; 0 means unlimited.
     pub(crate) frame_max: u32,
-    marks: VecDeque<Mark>,
-    /// Positions of frame ends, about [`MARK_BYTES`] or one frame apart, for [`Outbox::discard`].
+    marks: VecDeque<DeliveryMark>,
+    /// Positions of frame ends, about [`MAX_MARK_BYTES`] or one frame apart, for
+    /// [`Outbox::discard`].
     frame_ends: VecDeque<u64>,
     /// Positions of large buffers, which are freed only when their last byte is written.
     large_buffers: VecDeque<std::ops::Range<u64>>,
     /// `written` at the last call of [`Outbox::compact_if_stalled`], and the end of its last copy.
-    checked: u64,
-    compacted: u64,
+    written_at_last_check: u64,
+    compacted_up_to: u64,
     written: u64,
     marked_bytes: u64,
     frames: u64,
 }
 
 impl Outbox {
-    /// Bytes ever queued.
+    /// Total bytes queued since the connection was accepted.
     pub(crate) fn queued_total(&self) -> u64 {
         self.written + self.output.len() as u64
     }
 
-    /// Methods ever queued; contents count as one with theirs.
+    /// Total methods queued. Content frames are not counted separately.
     pub(crate) fn frames_total(&self) -> u64 {
         self.frames
     }
@@ -76,31 +75,30 @@ impl Outbox {
         self.output.is_empty()
     }
 
-    /// Waiting bytes that no queue is told about: replies, returns, confirms.
+    /// Buffered bytes that queue credit does not limit: replies, returns and confirms.
     pub(crate) fn unmarked_len(&self) -> u64 {
         (self.output.len() as u64).saturating_sub(self.marked_bytes)
     }
 
-    pub(crate) fn output(&self) -> &Output {
+    pub(crate) fn output(&self) -> &OutputBuffer {
         &self.output
     }
 
-    pub(crate) fn method(&mut self, channel: u16, class: &AMQPClass) {
+    pub(crate) fn write_method(&mut self, channel: u16, class: &AMQPClass) {
         self.frames += 1;
         method::write_method(self.output.tail(), channel, class);
     }
 
-    /// Bytes that are no method.
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
+    pub(crate) fn write_raw(&mut self, bytes: &[u8]) {
         self.output.tail().extend_from_slice(bytes);
     }
 
-    pub(crate) fn settlement(&mut self, channel: u16, settlement: wire::ack::Settlement) {
+    pub(crate) fn write_settlement(&mut self, channel: u16, confirm: wire::ack::Settlement) {
         self.frames += 1;
-        wire::ack::write(self.output.tail(), channel, settlement);
+        wire::ack::write(self.output.tail(), channel, confirm);
     }
 
-    pub(crate) fn deliver(
+    pub(crate) fn write_deliver(
         &mut self,
         channel: u16,
         deliver: &Deliver<'_>,
@@ -111,26 +109,26 @@ impl Outbox {
         self.frames += 1;
         let before = self.output.len();
         deliver::write_deliver(&mut self.output, channel, deliver, message, self.frame_max);
-        self.note_frame_ends(message);
+        self.record_frame_ends(message);
         let wire_bytes = (self.output.len() - before) as u64;
         let bytes = message.body().len() as u64;
         let end = self.queued_total();
         self.marked_bytes += wire_bytes;
         if let Some(mark) = self.marks.back_mut()
             && mark.written.consumer == consumer
-            && mark.wire_bytes < MARK_BYTES
+            && mark.wire_bytes < MAX_MARK_BYTES
         {
             mark.written.count += 1;
             mark.written.bytes += bytes;
             mark.wire_bytes += wire_bytes;
             mark.end = end;
         } else {
-            let written = Written { consumer, queue, count: 1, bytes };
-            self.marks.push_back(Mark { written, wire_bytes, end });
+            let written = WrittenDeliveries { consumer, queue, count: 1, bytes };
+            self.marks.push_back(DeliveryMark { written, wire_bytes, end });
         }
     }
 
-    pub(crate) fn got(
+    pub(crate) fn write_get_ok(
         &mut self,
         channel: u16,
         tag: u64,
@@ -148,34 +146,34 @@ impl Outbox {
             message,
             self.frame_max,
         );
-        self.note_frame_ends(message);
+        self.record_frame_ends(message);
     }
 
-    pub(crate) fn returned(&mut self, channel: u16, code: u16, text: &str, message: &Message) {
+    pub(crate) fn write_return(&mut self, channel: u16, code: u16, text: &str, message: &Message) {
         self.frames += 1;
         deliver::write_return(&mut self.output, channel, code, text, message, self.frame_max);
-        self.note_frame_ends(message);
+        self.record_frame_ends(message);
     }
 
     /// Records frame ends of the message that was queued last.
     #[inline]
-    fn note_frame_ends(&mut self, message: &Message) {
+    fn record_frame_ends(&mut self, message: &Message) {
         let end = self.queued_total();
-        if end - self.frame_ends.back().unwrap_or(&self.written) < MARK_BYTES {
+        if end - self.frame_ends.back().unwrap_or(&self.written) < MAX_MARK_BYTES {
             return;
         }
-        let pieces = message.body().chunks(wire::content::piece_max(self.frame_max));
-        let mut position = end - (message.body().len() + pieces.len() * frame::OVERHEAD) as u64;
+        let chunks = message.body().chunks(wire::content::max_payload_len(self.frame_max));
+        let mut position = end - (message.body().len() + chunks.len() * frame::OVERHEAD) as u64;
         self.large_buffers.push_back(position..end);
-        for piece in pieces {
+        for chunk in chunks {
             self.frame_ends.push_back(position);
-            position += (piece.len() + frame::OVERHEAD) as u64;
+            position += (chunk.len() + frame::OVERHEAD) as u64;
         }
         self.frame_ends.push_back(end);
     }
 
     /// The memory that the output keeps alive, with the written part of the current body.
-    pub(crate) fn retained(&self) -> u64 {
+    pub(crate) fn retained_bytes(&self) -> u64 {
         let start = self.large_buffers.front().map_or(self.written, |buffer| buffer.start);
         self.queued_total() - start.min(self.written)
     }
@@ -183,12 +181,13 @@ impl Outbox {
     /// Copies the output if none of it was written since the last call. Bodies are slices of
     /// journal records or peer frames, which may be much larger.
     pub(crate) fn compact_if_stalled(&mut self) {
-        let is_stalled = std::mem::replace(&mut self.checked, self.written) == self.written;
+        let is_stalled =
+            std::mem::replace(&mut self.written_at_last_check, self.written) == self.written;
         let (len, end) = (self.output.len(), self.queued_total());
-        if is_stalled && self.compacted < end && (1..=COMPACT_MAX).contains(&len) {
+        if is_stalled && self.compacted_up_to < end && (1..=MAX_COMPACT_BYTES).contains(&len) {
             let copy = std::mem::take(&mut self.output).copy_to_bytes(len);
             self.output.push(copy);
-            self.compacted = end;
+            self.compacted_up_to = end;
             self.large_buffers.clear();
             self.large_buffers.push_back(self.written..end);
         }
@@ -206,7 +205,7 @@ impl Outbox {
         self.marked_bytes = 0;
     }
 
-    /// Copies everything that waits, for tests.
+    /// Copies the buffered output, for tests.
     pub(crate) fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.output.len());
         let mut slices = vec![std::io::IoSlice::new(&[]); 1024];
@@ -214,25 +213,29 @@ impl Outbox {
         for slice in &slices[..count] {
             bytes.extend_from_slice(slice);
         }
-        assert_eq!(bytes.len(), self.output.len(), "more pieces than tests make");
+        assert_eq!(
+            bytes.len(),
+            self.output.len(),
+            "output has too many chunks for this test helper"
+        );
         bytes.freeze()
     }
 
-    /// Gives memory back, if nothing waits.
+    /// Releases unused buffer capacity.
     pub(crate) fn trim(&mut self) {
         if self.output.is_empty() {
-            self.output = Output::new();
+            self.output = OutputBuffer::new();
         }
         self.marks.shrink_to_fit();
         self.frame_ends.shrink_to_fit();
     }
 
-    pub(crate) fn heartbeat(&mut self) {
+    pub(crate) fn write_heartbeat(&mut self) {
         self.output.tail().extend_from_slice(&frame::HEARTBEAT);
     }
 
-    /// `count` bytes have gone out; hands over the deliveries that are now whole.
-    pub(crate) fn advance(&mut self, count: usize, mut report: impl FnMut(Written)) {
+    /// Consumes `count` written bytes and reports the deliveries that are now completely written.
+    pub(crate) fn advance(&mut self, count: usize, mut report: impl FnMut(WrittenDeliveries)) {
         self.output.advance(count);
         self.written += count as u64;
         while self.large_buffers.pop_front_if(|buffer| buffer.end <= self.written).is_some() {}

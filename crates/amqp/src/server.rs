@@ -1,95 +1,99 @@
-//! Moves the bytes of one connection, between a stream, a [`Session`] and a [`Broker`].
+//! The connection driver, which connects a stream, a [`Session`] and a [`ClientSession`].
 //!
 //! ```text
-//!             ┌──────────── act (synchronous) ─────────────────────────┐
+//!             ┌──────────────────── process_batch ─────────────────────┐
 //!   wait ────►│ time, events, bytes ► session ► requests ► broker      │────► wait
 //!    ▲        └────────────────────────────────────────────────────────┘       │
-//!    └─ one of: bytes came · bytes can go · mail came · time is up · room came ┘
+//!    └─ one of: readable · writable · mailbox event · timer · broker capacity ─┘
 //! ```
 //!
-//! Reading never waits for writing: a client that does not read its deliveries can still
-//! acknowledge. Deliveries are bounded by their queues, which hear of each one that has left;
-//! when other output piles up, reading pauses.
+//! Reading does not wait for writing, so a client that does not read its deliveries can still
+//! acknowledge. Queues bound the buffered deliveries and are notified as these are written. Reading
+//! pauses when too much other output is buffered.
 
-use crate::broker::Broker;
-use crate::config::SessionConfig;
-use crate::linger;
-use crate::mailbox::Mailbox;
-use crate::memory::{ConnectionMemory, Traffic};
-use crate::outbox::Written;
-use crate::request::{Event, Reply, Request};
-use crate::session::{Session, SessionStatus};
-use bytes::{Buf, BytesMut};
-use sockets::Permit;
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use sockets::Permit;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
-/// Room for a read at the beginning, so that an idle connection is small.
-const READ_MIN: usize = 4 * 1024;
-/// Room for a read under load.
-const READ_MAX: usize = 128 * 1024;
-/// Pieces of one vectored write.
-const SLICES: usize = 64;
-/// How often memory that a burst has left behind is given back, in milliseconds.
-const TRIM_MS: u64 = 10_000;
-/// How long the last bytes may take to leave.
-const FAREWELL: Duration = Duration::from_secs(1);
+use crate::client_session::ClientSession;
+use crate::config::SessionConfig;
+use crate::linger;
+use crate::mailbox::Mailbox;
+use crate::memory::{ConnectionMemory, IoState};
+use crate::outbox::WrittenDeliveries;
+use crate::request::{Event, Reply, Request};
+use crate::session::{Session, SessionStatus};
 
-/// A connection, as the management API shows it.
+/// The initial read size, which keeps idle connections small.
+const MIN_READ_BYTES: usize = 4 * 1024;
+/// The read size under load.
+const MAX_READ_BYTES: usize = 128 * 1024;
+const MAX_WRITE_SLICES: usize = 64;
+/// How often buffer capacity left over from a burst is released.
+const TRIM_INTERVAL_MS: u64 = 10_000;
+/// Time allowed for writing the remaining output of a closed session.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A snapshot of a connection for the management API.
 #[derive(Debug, Clone)]
 pub struct ConnectionStatus {
-    /// What the session knows.
     pub session: SessionStatus,
     /// Bytes read from the socket.
     pub bytes_in: u64,
     /// Bytes written to the socket.
     pub bytes_out: u64,
-    /// Bytes that wait to be written.
+    /// Bytes waiting to be written.
     pub bytes_pending: u64,
-    /// Reading pauses, since the broker has no capacity or the client does not read its replies.
+    /// Whether reading is paused by broker backpressure, unread replies or the memory budget.
     pub is_throttled: bool,
 }
 
-/// Everything that makes a connection, beside its stream.
+/// The resources needed to serve a connection, except for its stream.
 #[derive(Debug)]
 pub struct Connection<B> {
-    /// The broker, for this connection alone.
+    /// The broker side of this connection.
     pub broker: B,
-    /// Where the broker posts events.
+    /// Receives the broker's events.
     pub mailbox: Mailbox,
-    /// Limits and names.
     pub config: Arc<SessionConfig>,
-    /// Different for each connection.
+    /// Seeds generated consumer tags; must differ between connections.
     pub seed: u64,
 }
 
 /// How a connection ended, for the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ended {
-    /// `None`: in good order.
+pub struct CloseSummary {
+    /// `None` after a clean close.
     pub reason: Option<String>,
-    /// It had been opened.
+    /// Whether the AMQP handshake completed.
     pub was_open: bool,
-    /// The login, if it got that far.
+    /// Empty if the client did not authenticate.
     pub user: String,
-    /// The virtual host, if it got that far.
+    /// Empty if the client did not send `connection.open`.
     pub vhost: String,
 }
 
-/// Serves a connection until its end. `permit` is told when the client has logged in.
+/// Serves a connection until it closes. Marks `permit` as authenticated once the client has logged
+/// in.
 ///
-/// If the future is dropped, the broker hears nothing of the end.
-pub async fn serve<S, B>(stream: S, connection: Connection<B>, permit: Option<Permit>) -> Ended
+/// If the future is dropped, [`ClientSession::on_disconnected`] is not called.
+pub async fn serve<S, B>(
+    stream: S,
+    connection: Connection<B>,
+    permit: Option<Permit>,
+) -> CloseSummary
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
-    B: Broker,
+    B: ClientSession,
 {
     let Connection { broker, mailbox, config, seed } = connection;
     let mut driver = Driver {
@@ -100,18 +104,18 @@ where
         broker,
         mailbox,
         input: BytesMut::new(),
-        held_up: false,
-        read_size: READ_MIN,
+        backpressured: false,
+        read_size: MIN_READ_BYTES,
         read_total: 0,
         events: Vec::new(),
-        questions: Vec::new(),
-        began: Instant::now(),
-        trim_at: TRIM_MS,
+        status_requests: Vec::new(),
+        started_at: Instant::now(),
+        trim_at: TRIM_INTERVAL_MS,
         was_open: false,
         permit,
     };
     let reason = driver.run().await;
-    driver.end(reason).await
+    driver.shut_down(reason).await
 }
 
 struct Driver<S, B> {
@@ -123,75 +127,74 @@ struct Driver<S, B> {
     broker: B,
     mailbox: Mailbox,
     input: BytesMut,
-    /// The broker had no room for all that was read: the rest is in `input`.
-    held_up: bool,
+    /// The broker ran out of capacity during the batch; unprocessed bytes remain in `input`.
+    backpressured: bool,
     read_size: usize,
     read_total: u64,
     events: Vec<Event>,
-    questions: Vec<oneshot::Sender<ConnectionStatus>>,
-    began: Instant,
+    status_requests: Vec<oneshot::Sender<ConnectionStatus>>,
+    started_at: Instant,
     trim_at: u64,
     /// Present until the client has logged in.
     permit: Option<Permit>,
     was_open: bool,
 }
 
-/// Why waiting ended.
-enum Woken {
-    /// Bytes, mail, time or room: there is something to act on.
+enum WakeReason {
+    /// Input, an event or capacity is available, or a timer has expired.
     Work,
-    /// The client will send no more.
+    /// The client has closed its side of the stream.
     EndOfStream,
 }
 
 impl<S, B> Driver<S, B>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
-    B: Broker,
+    B: ClientSession,
 {
-    /// Runs until the socket is to be closed. The reason, if the session does not know it.
+    /// Runs until the socket should be closed. Returns the I/O error, if there was any.
     async fn run(&mut self) -> Option<String> {
-        let mut timer = pin!(tokio::time::sleep_until(self.began));
+        let mut timer = pin!(tokio::time::sleep_until(self.started_at));
         let mut timer_at = 0;
         loop {
-            self.act().await;
+            self.process_batch().await;
             if self.session.wants_close() && !self.session.has_output() {
                 return None;
             }
             let deadline = if self.session.wants_close() {
-                // the output could not leave at once
-                return self.farewell().await;
+                // The session has closed but still has buffered output.
+                return self.final_flush().await;
             } else {
                 self.memory.on_tick(&mut self.session).min(self.session.deadline())
             };
             if deadline != timer_at {
                 timer_at = deadline;
-                let far = Duration::from_hours(365 * 24);
-                let at = Duration::from_millis(deadline).min(far);
-                timer.as_mut().reset(self.began + at);
+                let max_delay = Duration::from_hours(365 * 24);
+                let at = Duration::from_millis(deadline).min(max_delay);
+                timer.as_mut().reset(self.started_at + at);
             }
             match self.wait(timer.as_mut()).await {
-                Ok(Woken::Work) => {}
-                Ok(Woken::EndOfStream) => return None,
+                Ok(WakeReason::Work) => {}
+                Ok(WakeReason::EndOfStream) => return None,
                 Err(error) => return Some(error.to_string()),
             }
         }
     }
 
-    /// Gives the session all there is, and performs all that it asks for.
-    async fn act(&mut self) {
+    /// Feeds time, events and input to the session and performs the resulting requests.
+    async fn process_batch(&mut self) {
         let now = self.now();
         let reading = !self.is_throttled();
         self.session.on_tick(now, self.read_total, reading);
         if now >= self.trim_at {
-            self.trim_at = now + TRIM_MS;
+            self.trim_at = now + TRIM_INTERVAL_MS;
             self.trim();
         }
         for request in self.memory.new_grants.drain(..) {
             self.broker.grant_credit(request);
         }
-        self.take_events();
-        self.held_up = false;
+        self.process_events();
+        self.backpressured = false;
         while let Some(request) = self.next_request() {
             match request {
                 Request::Publish(publish) => {
@@ -200,34 +203,35 @@ where
                         self.session.on_publish_refused(channel, error);
                     }
                 }
-                request if request.is_answered() => {
+                request if request.expects_reply() => {
                     let Some(reply) = self.call(request).await else { continue };
-                    if self.session.takes_events_before_reply() {
+                    if self.session.wants_events_before_reply() {
                         self.mailbox.take_events(&mut self.events);
-                        self.take_events();
+                        self.process_events();
                     }
                     self.session.set_time(self.now());
                     self.session.on_reply(reply);
                     if let Some(permit) = self.permit.take_if(|_| !self.session.user().is_empty()) {
-                        permit.authenticated();
+                        permit.mark_authenticated();
                     }
                 }
                 request => self.broker.cast(request),
             }
         }
         self.broker.end_of_batch();
-        self.broker.settled().await;
+        self.broker.wait_until_durable().await;
         for failure in self.session.take_channel_failures() {
-            self.broker.channel_failed(&failure);
+            self.broker.on_channel_failure(&failure);
         }
         self.was_open |= self.session.is_running();
-        for question in std::mem::take(&mut self.questions) {
-            // who asked may have gone
-            drop(question.send(self.status()));
+        for reply_tx in std::mem::take(&mut self.status_requests) {
+            // The requester may have dropped its receiver.
+            drop(reply_tx.send(self.status()));
         }
     }
 
-    /// Performs an answered request. `None`: it is a `basic.get` that has to wait for memory.
+    /// Performs a request that has a reply. Returns `None` for a `basic.get` that must wait for
+    /// memory.
     async fn call(&mut self, request: Request) -> Option<Reply> {
         let Request::Get { channel, queue, no_ack, .. } = &request else {
             return Some(self.broker.call(request).await);
@@ -235,7 +239,7 @@ where
         let max_bytes = self.memory.take_get_limit(&self.session);
         // The channel can close while the request waits for memory.
         if !self.session.is_channel_open(*channel) {
-            return Some(Reply::Got(None));
+            return Some(Reply::Get(None));
         }
         let get =
             Request::Get { channel: *channel, queue: queue.clone(), no_ack: *no_ack, max_bytes };
@@ -249,23 +253,23 @@ where
         }
     }
 
-    /// What the session asks for next. One read may hold a thousand messages for a thousand queues each:
-    /// the room that the broker has is looked at before every one.
+    /// Pulls the next request. Broker capacity is checked every time, because one read may contain
+    /// thousands of messages that each fan out to thousands of queues.
     fn next_request(&mut self) -> Option<Request> {
         if self.parked_get.is_some() && (self.memory.is_get_granted() || !self.session.is_running())
         {
             return self.parked_get.take();
         }
-        self.held_up |= !self.broker.has_capacity();
-        if self.held_up {
-            // Only what does not come from the client.
+        self.backpressured |= !self.broker.has_capacity();
+        if self.backpressured {
+            // Drain queued requests without parsing more input.
             return self.session.next_request(&mut BytesMut::new());
         }
         self.session.next_request(&mut self.input)
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn trim(&mut self) {
@@ -278,21 +282,21 @@ where
         }
     }
 
-    fn take_events(&mut self) {
+    fn process_events(&mut self) {
         for event in self.events.drain(..) {
             match &event {
                 Event::Deliver(delivery) => {
                     self.memory.on_delivery(delivery);
-                    self.broker.delivering(delivery);
+                    self.broker.before_delivery(delivery);
                     if let Some(no_ack) = self.session.on_delivery(delivery) {
-                        self.broker.delivered(delivery, no_ack);
+                        self.broker.on_delivery_sent(delivery, no_ack);
                     }
                     continue;
                 }
                 Event::Confirmed { accepted: true, .. } | Event::ConfirmedUnrouted { .. } => {
-                    self.broker.confirmed();
+                    self.broker.on_confirm_sent();
                 }
-                Event::CreditRequest(request) => self.memory.on_request(*request),
+                Event::CreditRequest(request) => self.memory.on_credit_request(*request),
                 _ => {}
             }
             self.session.on_event(event);
@@ -302,7 +306,7 @@ where
     fn status(&mut self) -> ConnectionStatus {
         let mut session = self.session.status();
         for channel in &mut session.channels {
-            channel.counts.dropped = self.broker.dropped(channel.number);
+            channel.counts.dropped = self.broker.dropped_unroutable(channel.number);
         }
         ConnectionStatus {
             session,
@@ -314,55 +318,67 @@ where
     }
 
     fn is_throttled(&self) -> bool {
-        self.session.has_unread_replies() || !self.broker.has_capacity() || self.waits_for_memory()
+        self.session.has_unread_replies()
+            || !self.broker.has_capacity()
+            || self.is_waiting_for_memory()
     }
 
     /// Whether reading pauses for memory. A parked get lets some input in, to notice a hang-up.
-    fn waits_for_memory(&self) -> bool {
-        self.memory.pauses_input() || (self.parked_get.is_some() && self.input.len() >= READ_MAX)
+    fn is_waiting_for_memory(&self) -> bool {
+        self.memory.is_input_paused()
+            || (self.parked_get.is_some() && self.input.len() >= MAX_READ_BYTES)
     }
 
-    /// Moves bytes until there is something to act on.
-    async fn wait(&mut self, mut timer: Pin<&mut Sleep>) -> io::Result<Woken> {
+    /// Performs socket I/O until there is work for the next batch.
+    async fn wait(&mut self, mut timer: Pin<&mut Sleep>) -> io::Result<WakeReason> {
         if self.broker.has_capacity() {
-            if self.held_up {
-                // Others have their turn first.
+            if self.backpressured {
+                // Let other tasks use the freed capacity first.
                 tokio::task::yield_now().await;
             }
             return poll_fn(|context| self.poll_wait(context, timer.as_mut())).await;
         }
-        // the broker is lent to the future, so what is written is reported after
+        // The capacity future borrows the broker, so written deliveries are reported afterwards.
         let Self {
-            session, socket, broker, mailbox, events, questions, memory, read_total, ..
+            session,
+            socket,
+            broker,
+            mailbox,
+            events,
+            status_requests,
+            memory,
+            read_total,
+            ..
         } = self;
-        let mut gone = Vec::new();
+        let mut completed = Vec::new();
         let woken = {
-            let mut capacity = pin!(broker.capacity());
+            let mut capacity = pin!(broker.wait_for_capacity());
             poll_fn(|context| {
-                let before = gone.len();
-                let sent = socket.poll_write(session, context, |written| gone.push(written));
-                if let Poll::Ready(Err(error)) = sent {
+                let before = completed.len();
+                let write_result =
+                    socket.poll_write(session, context, |written| completed.push(written));
+                if let Poll::Ready(Err(error)) = write_result {
                     return Poll::Ready(Err(error));
                 }
-                let traffic = Traffic {
+                let io_state = IoState {
                     read_total: *read_total,
                     written_total: socket.written_total,
                     has_capacity: false,
                 };
-                if memory.poll(context, session, traffic)
-                    || gone.len() > before
+                if memory.poll(context, session, io_state)
+                    || completed.len() > before
                     || capacity.as_mut().poll(context).is_ready()
-                    || mailbox.poll_take(context, events, questions).is_ready()
+                    || mailbox.poll_take(context, events, status_requests).is_ready()
                     || timer.as_mut().poll(context).is_ready()
                 {
-                    return Poll::Ready(Ok(Woken::Work));
+                    return Poll::Ready(Ok(WakeReason::Work));
                 }
                 Poll::Pending
             })
             .await
         };
-        for written in gone {
-            broker.written(written);
+        for written in completed {
+            broker.on_written(written);
         }
         woken
     }
@@ -371,90 +387,92 @@ where
         &mut self,
         context: &mut Context<'_>,
         timer: Pin<&mut Sleep>,
-    ) -> Poll<io::Result<Woken>> {
-        let Self { session, socket, broker, mailbox, events, questions, held_up, .. } = self;
+    ) -> Poll<io::Result<WakeReason>> {
+        let Self {
+            session, socket, broker, mailbox, events, status_requests, backpressured, ..
+        } = self;
         let mut reported = false;
-        let held_back = !session.takes_input();
-        let sent = socket.poll_write(session, context, |written| {
+        let was_paused = !session.wants_read();
+        let write_result = socket.poll_write(session, context, |written| {
             reported = true;
-            broker.written(written);
+            broker.on_written(written);
         });
-        if let Poll::Ready(Err(error)) = sent {
+        if let Poll::Ready(Err(error)) = write_result {
             return Poll::Ready(Err(error));
         }
-        // what was read before may hold more
-        let mut woken = *held_up || (held_back && session.takes_input());
-        woken |= mailbox.poll_take(context, events, questions).is_ready();
+        // Buffered input may contain further requests.
+        let mut woken = *backpressured || (was_paused && session.wants_read());
+        woken |= mailbox.poll_take(context, events, status_requests).is_ready();
         woken |= timer.poll(context).is_ready();
-        let traffic = Traffic {
+        let io_state = IoState {
             read_total: self.read_total,
             written_total: self.socket.written_total,
             has_capacity: true,
         };
-        woken |= self.memory.poll(context, &mut self.session, traffic);
-        if self.session.takes_input() && !self.held_up && !self.waits_for_memory() {
+        woken |= self.memory.poll(context, &mut self.session, io_state);
+        if self.session.wants_read() && !self.backpressured && !self.is_waiting_for_memory() {
             match self.poll_read(context) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(Ok(Woken::EndOfStream)),
+                Poll::Ready(Ok(0)) => return Poll::Ready(Ok(WakeReason::EndOfStream)),
                 Poll::Ready(Ok(_)) => woken = true,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 Poll::Pending => {}
             }
         }
         if woken {
-            return Poll::Ready(Ok(Woken::Work));
+            return Poll::Ready(Ok(WakeReason::Work));
         }
-        // acting hands on what was gathered; without it, nothing else would
+        // No batch follows, so flush the write reports here.
         if reported {
             self.broker.end_of_batch();
         }
         Poll::Pending
     }
 
-    /// Reads once. The room grows while reads fill it, and shrinks when they do not.
+    /// Reads once. The read size grows while reads fill the buffer and shrinks after short reads.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.input.capacity() - self.input.len() < self.read_size / 2 {
             self.input.reserve(self.read_size);
         }
-        let room = self.input.capacity() - self.input.len();
+        let spare_capacity = self.input.capacity() - self.input.len();
         let read = ready!(poll_read_buf(&mut self.socket.stream, context, &mut self.input))?;
         tracing::trace!(target: "walk", "read");
         self.read_total += read as u64;
-        if read == room {
-            self.read_size = (self.read_size * 2).min(READ_MAX);
+        if read == spare_capacity {
+            self.read_size = (self.read_size * 2).min(MAX_READ_BYTES);
         } else if read < self.read_size / 8 {
-            self.read_size = (self.read_size / 2).max(READ_MIN);
+            self.read_size = (self.read_size / 2).max(MIN_READ_BYTES);
         }
         Poll::Ready(Ok(read))
     }
 
-    /// Writes the last bytes, for a short while.
-    async fn farewell(&mut self) -> Option<String> {
+    /// Writes the remaining output, for at most [`FINAL_FLUSH_TIMEOUT`].
+    async fn final_flush(&mut self) -> Option<String> {
         let Self { session, socket, broker, .. } = self;
         let write = poll_fn(|context| {
-            socket.poll_write(session, context, |written| broker.written(written))
+            socket.poll_write(session, context, |written| broker.on_written(written))
         });
-        match tokio::time::timeout(FAREWELL, write).await {
+        match tokio::time::timeout(FINAL_FLUSH_TIMEOUT, write).await {
             Ok(Ok(())) | Err(_) => None,
             Ok(Err(error)) => Some(error.to_string()),
         }
     }
 
-    /// The end: the channels give back what they hold, the socket is closed.
-    async fn end(mut self, reason: Option<String>) -> Ended {
-        let in_order = self.session.wants_close();
+    /// Closes all channels, notifies the broker and closes the socket.
+    async fn shut_down(mut self, reason: Option<String>) -> CloseSummary {
+        let is_clean_close = self.session.wants_close();
         self.mailbox.close();
         drop(self.memory);
         self.session.on_disconnected();
         while let Some(request) = self.session.next_request(&mut BytesMut::new()) {
-            // what needed an answer has nobody to hear it
-            if !request.is_answered() {
+            // Skip requests whose reply can no longer be sent.
+            if !request.expects_reply() {
                 self.broker.cast(request);
             }
         }
         self.broker.end_of_batch();
-        self.broker.disconnected().await;
-        let ended = Ended {
-            reason: self.session.end_reason().map(str::to_owned).or(reason),
+        self.broker.on_disconnected().await;
+        let summary = CloseSummary {
+            reason: self.session.close_reason().map(str::to_owned).or(reason),
             was_open: self.was_open,
             user: self.session.user().to_owned(),
             vhost: self.session.vhost().to_owned(),
@@ -464,28 +482,28 @@ where
         drop((self.broker, self.session));
         if client_closes {
             linger::await_client_close(&mut self.socket.stream, self.input).await;
-        } else if in_order {
+        } else if is_clean_close {
             linger::shut_down(&mut self.socket.stream).await;
         }
-        ended
+        summary
     }
 }
 
-/// The writing half of a stream.
+/// A stream and its write state.
 struct Socket<S> {
     stream: S,
     written_total: u64,
-    /// TLS keeps a part of what it was given until it is flushed.
+    /// Whether a flush is due. TLS streams buffer written data.
     unflushed: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Socket<S> {
-    /// Writes until nothing is left (`Ready`) or the socket takes no more.
+    /// Writes until the output is empty (`Ready`) or the socket would block.
     fn poll_write(
         &mut self,
         session: &mut Session,
         context: &mut Context<'_>,
-        mut report: impl FnMut(Written),
+        mut report: impl FnMut(WrittenDeliveries),
     ) -> Poll<io::Result<()>> {
         while session.has_output() {
             let output = session.output();
@@ -494,7 +512,7 @@ impl<S: AsyncWrite + Unpin> Socket<S> {
             }
             let stream = Pin::new(&mut self.stream);
             let count = if stream.is_write_vectored() {
-                let mut slices = [IoSlice::new(&[]); SLICES];
+                let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
                 let count = output.chunks_vectored(&mut slices);
                 ready!(stream.poll_write_vectored(context, &slices[..count]))?
             } else {
@@ -515,7 +533,7 @@ impl<S: AsyncWrite + Unpin> Socket<S> {
     }
 }
 
-/// Reads into the spare room of a buffer.
+/// Reads into the spare capacity of `buffer`.
 fn poll_read_buf<S: AsyncRead + Unpin>(
     stream: &mut S,
     context: &mut Context<'_>,

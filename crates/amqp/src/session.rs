@@ -1,20 +1,20 @@
-//! The machine of one connection: bytes in, requests out; replies and events in, bytes out.
+//! The state machine of one connection: bytes in, requests out; replies and events in, bytes out.
 //!
 //! ```text
 //!            bytes                          requests
 //!   client ─────────►  next_request  ─────────────────────►  broker
 //!          ◄─────────  output        ◄── on_reply, on_event ──
 //!
-//!   Greeting ► Starting ► Tuning ► Opening ► Running ► Closing ► Closed
-//!                 └──────────┴─────────┴── Lingering ─────────────┘
+//!   AwaitingHeader ► Starting ► Tuning ► Opening ► Running ► Closing ► Closed
+//!                       └─────────────── Lingering ──────────────────────┘
 //! ```
 //!
-//! Pure: no clock, no entropy, no I/O. The driver sets the time with [`Session::on_tick`], gives
-//! what it has read to [`Session::next_request`] until that returns `None`, performs each request
-//! before it asks for the next, and writes what [`Session::output`] holds.
+//! The session is deterministic and performs no I/O. The driver sets the time with
+//! [`Session::on_tick`], passes input to [`Session::next_request`] until that returns `None`,
+//! performs each request before pulling the next, and writes [`Session::output`] to the socket.
 //!
-//! While an answered request is open, publishers are blocked, or the client leaves too much unread,
-//! no further byte is looked at.
+//! No input is parsed while a reply is pending, an alarm blocks the connection, or the client
+//! leaves too much output unread.
 
 mod ack_timeout;
 mod basic;
@@ -27,60 +27,62 @@ mod memory;
 mod method;
 mod reply;
 mod status;
-mod tick;
+mod timers;
 
-use crate::channel::{Channels, Slot};
+use std::sync::Arc;
+
+use bytes::{Buf, BytesMut};
+use wire::frame::{self, FrameError, FrameKind, ProtocolHeader};
+use wire::output::OutputBuffer;
+
+use crate::channel::{ChannelSlot, Channels};
 use crate::config::SessionConfig;
 use crate::error::code;
-use crate::outbox::{Outbox, Written};
+use crate::outbox::{Outbox, WrittenDeliveries};
 use crate::request::{ChannelId, Error, Publish, Reply, Request};
-use crate::requests::Requests;
-use bytes::{Buf, BytesMut};
-use std::sync::Arc;
-use wire::frame::{self, FrameError, Greeting, Kind};
-use wire::output::Output;
+use crate::request_queue::RequestQueue;
 
 pub use crate::channel::ChannelCounts;
 pub use status::{ChannelStatus, ConsumerStatus, SessionStatus};
 
-/// Replies, confirms and returns that may wait to be written before no more input is looked at: one
-/// read may hold thousands of `basic.get`, each answered by a large message.
-const UNREAD_MAX: u64 = 4 * 1024 * 1024;
+/// Input pauses when buffered replies, confirms and returns exceed this size. One read may contain
+/// thousands of `basic.get` methods that each return a large message.
+const MAX_UNREAD_BYTES: u64 = 4 * 1024 * 1024;
 
-/// See the module.
+/// The AMQP 0.9.1 protocol state of one connection and its channels.
 #[derive(Debug)]
 pub struct Session {
     config: Arc<SessionConfig>,
     phase: Phase,
     sent_close_ok: bool,
-    /// Limit for received frames: grows with trust.
+    /// The size limit for received frames; small until the client has authenticated.
     frame_max_in: u32,
     channel_max: u16,
-    client: connection::Client,
+    client: connection::ClientInfo,
     channels: Channels,
-    requests: Requests,
-    waiting: Option<reply::Waiting>,
+    requests: RequestQueue,
+    pending: Option<reply::PendingRequest>,
     outbox: Outbox,
     /// Channels with confirms that are not written yet.
-    answering: Vec<ChannelId>,
-    /// The highest number of a publish that the broker has got.
-    confirm_number: u64,
-    alarm: connection::Alarm,
-    clock: tick::Clock,
-    /// State of the generator of names.
-    entropy: u64,
+    channels_with_confirms: Vec<ChannelId>,
+    /// The highest confirm number passed to the broker on any channel.
+    max_confirm_number: u64,
+    alarm: connection::AlarmState,
+    timers: timers::Timers,
+    /// State of the consumer tag generator.
+    rng_state: u64,
     frames_in: u64,
     /// Why the connection ended, for the log.
-    end: Option<String>,
+    close_reason: Option<String>,
     /// Channel errors that the driver has not collected for the log yet.
-    channel_failures: Vec<Failure>,
+    channel_failures: Vec<MethodFailure>,
 }
 
-/// Where the connection is in its life.
+/// The lifecycle phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// The protocol header is expected.
-    Greeting,
+    AwaitingHeader,
     /// `start` was sent.
     Starting,
     /// `tune` was sent.
@@ -91,15 +93,15 @@ enum Phase {
     Running,
     /// `close` was sent; `close-ok` is expected.
     Closing,
-    /// A login was refused. The socket stays open for a moment, to slow down guessing.
+    /// A login was refused. The socket stays open briefly to slow down password guessing.
     Lingering,
     /// To be closed once the output is written.
     Closed,
 }
 
-/// An error and the method that caused it (0, 0: none).
+/// An error and the class and method IDs of its cause; `(0, 0)` if no method caused it.
 #[derive(Debug)]
-pub struct Failure {
+pub struct MethodFailure {
     /// The channel; 0 is the connection itself.
     pub channel: ChannelId,
     ids: (u16, u16),
@@ -107,7 +109,7 @@ pub struct Failure {
     pub error: Error,
 }
 
-impl Failure {
+impl MethodFailure {
     /// The name of the method that caused a channel error; `None` if the broker initiated it.
     pub fn method_name(&self) -> Option<&'static str> {
         Some(match self.ids {
@@ -136,82 +138,81 @@ impl Failure {
 }
 
 enum Step {
-    /// Something was consumed; there may be requests.
-    Done,
-    /// A publish, consumed whole.
+    /// Input was consumed; requests may have been queued.
+    Consumed,
+    /// A complete publish was decoded.
     Publish(Publish),
-    /// More bytes are needed.
-    Starved,
+    NeedMoreInput,
 }
 
 impl Session {
-    /// A session that expects the protocol header. `seed` feeds the names that it makes, and must
-    /// differ from session to session; `now_ms` is a monotonic time in milliseconds.
+    /// Creates a session that expects the protocol header. `seed` is used to generate consumer tags
+    /// and must differ between sessions. `now_ms` is a monotonic time.
     pub fn new(config: Arc<SessionConfig>, seed: u64, now_ms: u64) -> Self {
         let mut outbox = Outbox::default();
         outbox.frame_max = config.initial_frame_max;
         Self {
-            phase: Phase::Greeting,
+            phase: Phase::AwaitingHeader,
             sent_close_ok: false,
             frame_max_in: config.initial_frame_max,
             channel_max: config.channel_max,
-            client: connection::Client::default(),
+            client: connection::ClientInfo::default(),
             channels: Channels::default(),
-            requests: Requests::default(),
-            waiting: None,
+            requests: RequestQueue::default(),
+            pending: None,
             outbox,
-            answering: Vec::new(),
-            confirm_number: 0,
-            alarm: connection::Alarm::default(),
-            clock: tick::Clock::new(now_ms, config.handshake_timeout_ms),
-            entropy: seed,
+            channels_with_confirms: Vec::new(),
+            max_confirm_number: 0,
+            alarm: connection::AlarmState::default(),
+            timers: timers::Timers::new(now_ms, config.handshake_timeout_ms),
+            rng_state: seed,
             frames_in: 0,
-            end: None,
+            close_reason: None,
             channel_failures: Vec::new(),
             config,
         }
     }
 
-    /// The next request from what has been read. `None`: more bytes are needed, or a reply is
-    /// awaited, or the connection takes no input for now ([`Session::takes_input`]).
+    /// Returns the next request, or `None` if more input is needed, a reply is pending or input is
+    /// paused ([`Session::wants_read`]).
     ///
-    /// Consumes from `input`; what it leaves must be given again, with what follows.
+    /// Consumes from `input`. Unconsumed bytes must be passed again in the next call.
     pub fn next_request(&mut self, input: &mut BytesMut) -> Option<Request> {
         loop {
             if let Some(request) = self.requests.pop() {
                 return Some(request);
             }
-            if self.waiting.is_some() || !self.takes_input() {
-                self.requests.end_gathering();
+            if self.pending.is_some() || !self.wants_read() {
+                self.requests.flush_batch();
                 return self.requests.pop();
             }
             match self.step(input) {
-                Step::Done => {}
+                Step::Consumed => {}
                 Step::Publish(publish) => {
-                    if !self.requests.is_gathering() {
+                    if !self.requests.has_batch() {
                         return Some(Request::Publish(publish));
                     }
                     self.requests.push(Request::Publish(publish));
                 }
-                Step::Starved => {
-                    self.requests.end_gathering();
+                Step::NeedMoreInput => {
+                    self.requests.flush_batch();
                     return self.requests.pop();
                 }
             }
         }
     }
 
-    /// Whether bytes should be read. `false` while an alarm blocks this publisher, while the client
-    /// does not read its replies, and at the end.
-    pub fn takes_input(&self) -> bool {
-        !self.alarm.blocks
+    /// Whether the driver should read input. `false` while an alarm blocks the connection, while
+    /// the client does not read its replies, and after the session has ended.
+    pub fn wants_read(&self) -> bool {
+        !self.alarm.blocked
             && !matches!(self.phase, Phase::Lingering | Phase::Closed)
             && !self.has_unread_replies()
     }
 
-    /// Whether so much waits to be written that no queue holds back that reading pauses.
+    /// Whether enough replies, confirms and returns are buffered to pause reading.
     pub fn has_unread_replies(&self) -> bool {
-        self.outbox.unmarked_len() > UNREAD_MAX
+        self.outbox.unmarked_len() > MAX_UNREAD_BYTES
     }
 
     /// Whether the socket is to be closed as soon as the output is written.
@@ -219,126 +220,125 @@ impl Session {
         self.phase == Phase::Closed
     }
 
-    /// Whether `connection.open-ok` was sent, and no close since.
+    /// Whether the handshake has completed and the connection is not closing.
     pub fn is_running(&self) -> bool {
         self.phase == Phase::Running
     }
 
     /// Whether the connection is running and the channel is open.
     pub(crate) fn is_channel_open(&self, number: ChannelId) -> bool {
-        self.is_running() && matches!(self.channels.slot(number), Slot::Running(_))
+        self.is_running() && matches!(self.channels.slot(number), ChannelSlot::Running(_))
     }
 
-    /// Whether events must be handed over before the reply that is awaited. Not before that of a
-    /// subscription, whose first delivery must not precede it, and not before that of a deletion:
-    /// clients that delete a queue from which they consume expect delete-ok first, as RabbitMQ
-    /// gives it, and the cancel after it.
-    pub fn takes_events_before_reply(&self) -> bool {
+    /// Whether the driver must process queued events before the pending reply.
+    ///
+    /// `false` for `basic.consume`, because `consume-ok` must precede the first delivery, and for
+    /// `queue.delete`, because a client that consumes from the queue expects `delete-ok` before
+    /// `basic.cancel`, as in RabbitMQ.
+    pub fn wants_events_before_reply(&self) -> bool {
         !matches!(
-            self.waiting,
-            Some(reply::Waiting::Channel {
-                answer: reply::Answer::Consume(_) | reply::Answer::Delete { .. },
+            self.pending,
+            Some(reply::PendingRequest::Channel {
+                response: reply::ClientResponse::Consume(_) | reply::ClientResponse::Delete { .. },
                 ..
             })
         )
     }
 
-    /// The broker refused the publish that was pulled last.
+    /// Handles the broker's refusal of the most recently pulled publish.
     pub fn on_publish_refused(&mut self, channel: ChannelId, error: Error) {
-        self.fail(Failure { channel, ids: wire::publish::IDS, error });
+        self.fail(MethodFailure { channel, ids: wire::publish::IDS, error });
     }
 
-    /// The answer to the request that is awaited.
+    /// Handles the reply to the pending request.
     ///
     /// # Panics
-    /// If none is awaited: the driver is broken.
+    /// Panics if no request is pending.
     pub fn on_reply(&mut self, reply: Reply) {
-        let waiting = self.waiting.take().expect("a reply answers a request");
-        self.on_answer(waiting, reply);
+        let pending = self.pending.take().expect("received a reply with no pending request");
+        self.dispatch_reply(pending, reply);
     }
 
-    /// What is to be written, with all confirms grouped so far.
-    pub fn output(&mut self) -> &Output {
-        self.write_answers();
+    /// Encodes the unsent confirms and returns the output to write.
+    pub fn output(&mut self) -> &OutputBuffer {
+        self.flush_confirms();
         self.outbox.output()
     }
 
-    /// Whether anything is to be written.
     pub fn has_output(&self) -> bool {
-        !self.outbox.is_empty() || !self.answering.is_empty()
+        !self.outbox.is_empty() || !self.channels_with_confirms.is_empty()
     }
 
-    /// `count` bytes of the output have been written. `report` is given the deliveries that have
-    /// left whole.
-    pub fn on_written(&mut self, count: usize, report: impl FnMut(Written)) {
+    /// Consumes `count` bytes of output and calls `report` for completely written deliveries.
+    pub fn on_written(&mut self, count: usize, report: impl FnMut(WrittenDeliveries)) {
         self.outbox.advance(count, report);
     }
 
-    /// Gives back memory that a burst has left behind.
+    /// Releases buffer capacity left over from a burst.
     pub fn trim(&mut self) {
         self.outbox.trim();
     }
 
-    /// All that waits to be written, copied. For tests.
+    /// Returns a copy of the buffered output, for tests.
     pub fn output_bytes(&mut self) -> bytes::Bytes {
-        self.write_answers();
+        self.flush_confirms();
         self.outbox.to_bytes()
     }
 
-    /// Looks at the front of the input.
+    /// Processes the protocol header, frame or complete publish at the start of `input`.
     fn step(&mut self, input: &mut BytesMut) -> Step {
-        if self.phase == Phase::Greeting {
-            return match frame::decode_greeting(input) {
-                None => Step::Starved,
-                Some(Greeting::Amqp) => {
-                    self.start();
-                    Step::Done
+        if self.phase == Phase::AwaitingHeader {
+            return match frame::decode_protocol_header(input) {
+                None => Step::NeedMoreInput,
+                Some(ProtocolHeader::Amqp) => {
+                    self.send_start();
+                    Step::Consumed
                 }
-                Some(Greeting::Unknown(bytes)) => {
-                    self.refuse_greeting(bytes);
-                    Step::Done
+                Some(ProtocolHeader::Unknown(bytes)) => {
+                    self.refuse_protocol_header(bytes);
+                    Step::Consumed
                 }
             };
         }
-        if let Some(result) = self.whole_publish(input) {
-            return self.take(result);
+        if let Some(result) = self.try_decode_publish(input) {
+            return self.finish_step(result);
         }
         let frame = match frame::peek(input, self.frame_max_in) {
             Ok(Some(frame)) => frame,
-            Ok(None) => return Step::Starved,
+            Ok(None) => return Step::NeedMoreInput,
             Err(error) => {
                 input.clear();
-                self.fail_frame(&error);
-                return Step::Done;
+                self.on_frame_error(&error);
+                return Step::Consumed;
             }
         };
         let length = frame.len();
-        if self.waits_for_body(input, frame.channel, length) {
-            return Step::Starved;
+        if self.should_wait_for_body(input, frame.channel, length) {
+            return Step::NeedMoreInput;
         }
         self.frames_in += 1;
         let result = self.on_frame(frame.kind, frame.channel, frame.payload);
         input.advance(length);
-        self.take(result)
+        self.finish_step(result)
     }
 
-    fn take(&mut self, result: Result<Option<Publish>, Failure>) -> Step {
+    fn finish_step(&mut self, result: Result<Option<Publish>, MethodFailure>) -> Step {
         match result {
             Ok(Some(publish)) => Step::Publish(publish),
-            Ok(None) => Step::Done,
+            Ok(None) => Step::Consumed,
             Err(failure) => {
                 self.fail(failure);
-                Step::Done
+                Step::Consumed
             }
         }
     }
 
     fn on_frame(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         number: ChannelId,
         payload: &[u8],
-    ) -> Result<Option<Publish>, Failure> {
+    ) -> Result<Option<Publish>, MethodFailure> {
         if number == 0 {
             self.on_connection_frame(kind, payload)?;
             return Ok(None);
@@ -346,43 +346,43 @@ impl Session {
         match self.phase {
             Phase::Running => {}
             Phase::Closing | Phase::Lingering | Phase::Closed => return Ok(None),
-            Phase::Greeting | Phase::Starting | Phase::Tuning | Phase::Opening => {
+            Phase::AwaitingHeader | Phase::Starting | Phase::Tuning | Phase::Opening => {
                 return Err(unexpected_frame(kind, number, payload));
             }
         }
-        if kind == Kind::Heartbeat {
+        if kind == FrameKind::Heartbeat {
             return Err(unexpected_frame(kind, number, payload));
         }
         match self.channels.slot(number) {
-            Slot::Running(_) => {
+            ChannelSlot::Running(_) => {
                 let publish = self.on_channel_frame(kind, number, payload)?;
                 self.check_input_held(number)?;
                 Ok(publish)
             }
-            Slot::Closing => {
+            ChannelSlot::Closing => {
                 self.on_closing_channel_frame(kind, number, payload);
                 Ok(None)
             }
-            Slot::Free => self.on_free_channel_frame(kind, number, payload).map(|()| None),
+            ChannelSlot::Free => self.on_free_channel_frame(kind, number, payload).map(|()| None),
         }
     }
 }
 
-/// A frame that cannot be here: 505.
-fn unexpected_frame(kind: Kind, channel: ChannelId, payload: &[u8]) -> Failure {
-    let text = describe(kind, channel, payload);
+/// Error 505, for a frame that is not allowed in this state or on this channel.
+fn unexpected_frame(kind: FrameKind, channel: ChannelId, payload: &[u8]) -> MethodFailure {
+    let text = describe_frame(kind, channel, payload);
     let text = text.strip_suffix(": unknown_frame").unwrap_or(&text);
-    Failure { channel, ids: (0, 0), error: Error::new(code::UNEXPECTED_FRAME, text) }
+    MethodFailure { channel, ids: (0, 0), error: Error::new(code::UNEXPECTED_FRAME, text) }
 }
 
-/// A frame of a known kind that is too short to be one: 501, with RabbitMQ's words.
-fn unknown_frame(kind: Kind, channel: ChannelId, payload: &[u8]) -> Failure {
-    let text = describe(kind, channel, payload);
-    Failure { channel, ids: (0, 0), error: Error::new(code::FRAME_ERROR, text) }
+/// Error 501 with RabbitMQ's text, for a frame that is too short for its type.
+fn unknown_frame(kind: FrameKind, channel: ChannelId, payload: &[u8]) -> MethodFailure {
+    let text = describe_frame(kind, channel, payload);
+    MethodFailure { channel, ids: (0, 0), error: Error::new(code::FRAME_ERROR, text) }
 }
 
-fn describe(kind: Kind, channel: ChannelId, payload: &[u8]) -> String {
-    let start = payload[..payload.len().min(16)].to_vec();
-    let whole = payload.len() <= 16;
-    FrameError::UnknownType { kind: kind as u8, channel, start, whole }.to_string()
+fn describe_frame(kind: FrameKind, channel: ChannelId, payload: &[u8]) -> String {
+    let prefix = payload[..payload.len().min(16)].to_vec();
+    let is_complete = payload.len() <= 16;
+    FrameError::UnknownType { kind: kind as u8, channel, prefix, is_complete }.to_string()
 }

@@ -1,97 +1,99 @@
-//! TLS by rustls: certificates from PEM files, read again when they change.
+//! TLS termination with rustls. Certificates are loaded from PEM files and reloaded on change.
 //!
-//! New connections use what the files held when they were last seen to be good; bad new files
-//! leave the old certificate in use.
+//! New connections use the last valid configuration. If changed files are invalid, the previous
+//! certificate stays in use.
 
-use crate::certificate;
-use rustls::RootCertStore;
-use rustls::ServerConfig;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
+
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// How often the files are looked at, at most, while connections come.
-const LOOK: Duration = Duration::from_secs(1);
+use crate::certificate;
 
-/// Where certificates are, and whether clients must have one.
+/// The minimum interval between the file checks triggered by new connections.
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Certificate paths and client authentication settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The server's certificate and those that lead to its authority, in PEM.
+    /// The server's certificate chain, in PEM.
     pub certificate: PathBuf,
-    /// Its key, in PEM (PKCS#8, PKCS#1 or SEC1), not encrypted.
+    /// The unencrypted private key, in PEM (PKCS#8, PKCS#1 or SEC1).
     pub key: PathBuf,
-    /// The authorities of client certificates, in PEM. `None`: clients are not asked for one.
+    /// CA certificates for verifying clients, in PEM. If `None`, no client certificate is
+    /// requested.
     pub client_authorities: Option<PathBuf>,
     /// Clients without a certificate are refused. Needs `client_authorities`.
     pub client_certificate_required: bool,
 }
 
-/// What is known of a client from its TLS handshake.
+/// The negotiated parameters and client identity from a TLS handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsPeer {
     /// Such as `TLSv1.3`.
     pub protocol: String,
     /// Such as `TLS13_AES_256_GCM_SHA384`.
     pub cipher: String,
-    /// The common name of its verified certificate.
+    /// The common name of the verified client certificate.
     pub common_name: Option<String>,
-    /// The distinguished name of its verified certificate, most specific part first: `CN=a,O=b`.
+    /// The subject of the verified client certificate, most specific part first: `CN=a,O=b`.
     pub distinguished_name: Option<String>,
-    /// The distinguished name of that certificate's issuer.
+    /// The distinguished name of the client certificate's issuer.
     pub issuer: Option<String>,
-    /// That certificate's validity, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
+    /// The client certificate's validity, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
     pub validity: Option<String>,
     /// The key exchange group, such as `X25519`.
     pub key_exchange: Option<String>,
 }
 
-/// The TLS side of a listener.
+/// A TLS acceptor that reloads its certificates.
 #[derive(Debug)]
 pub struct Tls {
     files: TlsFiles,
-    current: Mutex<Current>,
+    current: Mutex<LoadedConfig>,
 }
 
 /// The certificate chain of a listener, and the authorities that it trusts.
 pub type Certificates = [Vec<CertificateDer<'static>>; 2];
 
-struct Current {
+struct LoadedConfig {
     acceptor: TlsAcceptor,
     certificates: Certificates,
-    stamps: Vec<Option<SystemTime>>,
-    looked: Instant,
+    mtimes: Vec<Option<SystemTime>>,
+    checked_at: Instant,
 }
 
-impl std::fmt::Debug for Current {
+impl std::fmt::Debug for LoadedConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Current").field("stamps", &self.stamps).finish_non_exhaustive()
+        f.debug_struct("LoadedConfig").field("mtimes", &self.mtimes).finish_non_exhaustive()
     }
 }
 
 impl Tls {
-    /// Reads the files. Blocks on the disk.
+    /// Loads the certificates and the key. Performs blocking I/O.
     ///
     /// # Errors
-    /// If a file cannot be read or used; the text names it.
+    /// Returns an error naming the file that is unreadable or invalid.
     pub fn load(files: TlsFiles) -> io::Result<Self> {
-        let stamps = stamps(&files);
-        let (acceptor, certificates) = acceptor(&files)?;
+        let mtimes = read_mtimes(&files);
+        let (acceptor, certificates) = build_acceptor(&files)?;
         let current =
-            Mutex::new(Current { acceptor, certificates, stamps, looked: Instant::now() });
+            Mutex::new(LoadedConfig { acceptor, certificates, mtimes, checked_at: Instant::now() });
         Ok(Self { files, current })
     }
 
     /// Performs the handshake.
     ///
     /// # Errors
-    /// Those of the socket and of the handshake.
+    /// Returns an error if socket I/O or the handshake fails.
     pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, TlsPeer)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -123,47 +125,46 @@ impl Tls {
         Ok((stream, peer))
     }
 
-    /// Reads the files again now, if they have changed. Done anyway as connections come, at most
-    /// once in a second. Blocks on the disk.
-    ///
-    /// Returns whether a new certificate is in use.
-    pub fn look_again(&self) -> bool {
+    /// Reloads the files if they have changed, and returns whether a new certificate is in use.
+    /// Performs blocking I/O. New connections trigger the same check, at most once per second.
+    pub fn reload_if_changed(&self) -> bool {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        self.look(&mut current)
+        self.reload_locked(&mut current)
     }
 
-    /// The certificates that a new connection would use. Blocks on the disk.
+    /// The certificates that a new connection would use. Performs blocking I/O.
     pub fn certificates(&self) -> Certificates {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        self.look(&mut current);
+        self.reload_locked(&mut current);
         current.certificates.clone()
     }
 
     fn acceptor(&self) -> TlsAcceptor {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.looked.elapsed() >= LOOK {
-            self.look(&mut current);
+        if current.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL {
+            self.reload_locked(&mut current);
         }
         current.acceptor.clone()
     }
 
-    fn look(&self, current: &mut Current) -> bool {
-        current.looked = Instant::now();
-        let now = stamps(&self.files);
-        if now == current.stamps {
+    fn reload_locked(&self, current: &mut LoadedConfig) -> bool {
+        current.checked_at = Instant::now();
+        let latest = read_mtimes(&self.files);
+        if latest == current.mtimes {
             return false;
         }
-        current.stamps = now;
-        match acceptor(&self.files) {
+        current.mtimes = latest;
+        match build_acceptor(&self.files) {
             Ok(loaded) => {
                 (current.acceptor, current.certificates) = loaded;
-                tracing::info!("TLS certificate read again: {}", self.files.certificate.display());
+                tracing::info!("reloaded TLS certificate {}", self.files.certificate.display());
                 true
             }
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "TLS files have changed and cannot be used; the old certificate stays"
+                    "failed to reload TLS files; the previous certificate stays in use until \
+                     they are fixed"
                 );
                 false
             }
@@ -171,7 +172,7 @@ impl Tls {
     }
 }
 
-fn stamps(files: &TlsFiles) -> Vec<Option<SystemTime>> {
+fn read_mtimes(files: &TlsFiles) -> Vec<Option<SystemTime>> {
     [Some(&files.certificate), Some(&files.key), files.client_authorities.as_ref()]
         .into_iter()
         .flatten()
@@ -179,20 +180,20 @@ fn stamps(files: &TlsFiles) -> Vec<Option<SystemTime>> {
         .collect()
 }
 
-fn acceptor(files: &TlsFiles) -> io::Result<(TlsAcceptor, Certificates)> {
-    let chain = certificates(&files.certificate)?;
+fn build_acceptor(files: &TlsFiles) -> io::Result<(TlsAcceptor, Certificates)> {
+    let chain = load_certificates(&files.certificate)?;
     let mut authorities = Vec::new();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
-        .map_err(|error| bad(&files.certificate, &error))?;
+        .map_err(|error| file_error(&files.certificate, &error))?;
     let builder = match &files.client_authorities {
         None => builder.with_no_client_auth(),
         Some(path) => {
             let mut roots = RootCertStore::empty();
-            authorities = certificates(path)?;
+            authorities = load_certificates(path)?;
             for certificate in authorities.clone() {
-                roots.add(certificate).map_err(|error| bad(path, &error))?;
+                roots.add(certificate).map_err(|error| file_error(path, &error))?;
             }
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
             let verifier = if files.client_certificate_required {
@@ -200,33 +201,35 @@ fn acceptor(files: &TlsFiles) -> io::Result<(TlsAcceptor, Certificates)> {
             } else {
                 verifier.allow_unauthenticated()
             };
-            builder.with_client_cert_verifier(verifier.build().map_err(|error| bad(path, &error))?)
+            builder.with_client_cert_verifier(
+                verifier.build().map_err(|error| file_error(path, &error))?,
+            )
         }
     };
     let config = builder
-        .with_single_cert(chain.clone(), key(&files.key)?)
-        .map_err(|error| bad(&files.key, &error))?;
+        .with_single_cert(chain.clone(), load_private_key(&files.key)?)
+        .map_err(|error| file_error(&files.key, &error))?;
     Ok((TlsAcceptor::from(Arc::new(config)), [chain, authorities]))
 }
 
-fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let mut reader = BufReader::new(File::open(path).map_err(|error| bad(path, &error))?);
+fn load_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let mut reader = BufReader::new(File::open(path).map_err(|error| file_error(path, &error))?);
     let certificates: Vec<_> = rustls_pemfile::certs(&mut reader)
         .collect::<Result<_, _>>()
-        .map_err(|error| bad(path, &error))?;
+        .map_err(|error| file_error(path, &error))?;
     if certificates.is_empty() {
-        return Err(bad(path, &"no certificate in it"));
+        return Err(file_error(path, &"no PEM certificate found"));
     }
     Ok(certificates)
 }
 
-fn key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
-    let mut reader = BufReader::new(File::open(path).map_err(|error| bad(path, &error))?);
+fn load_private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
+    let mut reader = BufReader::new(File::open(path).map_err(|error| file_error(path, &error))?);
     rustls_pemfile::private_key(&mut reader)
-        .map_err(|error| bad(path, &error))?
-        .ok_or_else(|| bad(path, &"no private key in it"))
+        .map_err(|error| file_error(path, &error))?
+        .ok_or_else(|| file_error(path, &"no PEM private key found"))
 }
 
-fn bad(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+fn file_error(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
     io::Error::other(format!("{}: {error}", path.display()))
 }

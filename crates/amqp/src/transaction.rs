@@ -1,20 +1,19 @@
-//! What a channel in tx mode holds back until `tx.commit`.
+//! Buffers the publishes and settlements of a transactional channel until `tx.commit`.
 
 use crate::request::{Outcome, Publish, Unsettled};
-use crate::unsettled::Tagged;
+use crate::unsettled::TaggedMessage;
 
 /// Publishes and settlements since the last commit or rollback.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
-    /// Of the publishes.
     bytes: usize,
     publishes: Vec<Publish>,
-    pub(crate) settlements: Vec<(Vec<Tagged>, Outcome)>,
+    pub(crate) settlements: Vec<(Vec<TaggedMessage>, Outcome)>,
 }
 
 impl Transaction {
-    /// Holds a publish back. The message is copied out of the buffer that it was read into, since
-    /// it may wait for long.
+    /// Buffers a publish. The message is copied so that a long transaction does not pin the read
+    /// buffer.
     pub(crate) fn publish(&mut self, publish: &Publish) {
         let message = publish.message.detach();
         self.bytes += message.buffer_len() + size_of::<Publish>();
@@ -22,37 +21,35 @@ impl Transaction {
         self.publishes.push(Publish { channel, confirm, mandatory, message });
     }
 
-    /// The memory that the publishes take.
+    /// Memory used by the buffered publishes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes as u64
     }
 
-    /// How many publishes are held back.
-    pub(crate) fn publishes(&self) -> usize {
+    pub(crate) fn publish_count(&self) -> usize {
         self.publishes.len()
     }
 
-    /// All publishes, in order.
     pub(crate) fn take_publishes(&mut self) -> Vec<Publish> {
         self.bytes = 0;
         std::mem::take(&mut self.publishes)
     }
 
-    /// Everything that was settled, so that it can be held again.
-    pub(crate) fn take_settled(&mut self) -> Vec<Tagged> {
+    /// Removes all settlements, so that their messages can be restored as unsettled.
+    pub(crate) fn take_settled(&mut self) -> Vec<TaggedMessage> {
         self.settlements.drain(..).flat_map(|(tagged, _)| tagged).collect()
     }
 
-    /// What is settled in it.
+    /// The messages settled in this transaction.
     pub(crate) fn settled(&self) -> impl Iterator<Item = Unsettled> {
         self.settlements.iter().flat_map(|(tagged, _)| tagged).map(|tagged| tagged.message)
     }
 
-    /// Where the next settlements with this outcome go.
-    pub(crate) fn settle(&mut self, outcome: Outcome) -> &mut Vec<Tagged> {
+    /// Returns the batch to which settlements with this outcome are appended.
+    pub(crate) fn settle_batch(&mut self, outcome: Outcome) -> &mut Vec<TaggedMessage> {
         if self.settlements.last().is_none_or(|(_, last)| *last != outcome) {
             self.settlements.push((Vec::new(), outcome));
         }
-        &mut self.settlements.last_mut().expect("one was just made").0
+        &mut self.settlements.last_mut().expect("settlements is not empty").0
     }
 }

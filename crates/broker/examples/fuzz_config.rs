@@ -1,19 +1,19 @@
-//! Fuzzes the configuration: `fuzz_config SECONDS [SEED]`.
+//! Fuzzes the configuration parser: `fuzz_config SECONDS [SEED]`.
 //!
-//! Breaks the documented file in a few places and reads it, as `leveret` would. Stops with a panic on a panic, on
-//! an input that takes longer than a second, on a complaint without its line, and on an accepted file whose
-//! effective values do not read back as the same configuration.
+//! Loads random mutations of `config/leveret.toml`. Fails if loading panics or takes more than a
+//! second, if an error has no valid line number, or if the effective values of an accepted file do
+//! not round-trip.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use broker::config::complaint::Origin;
-use broker::config::{Config, written};
+use broker::config::error::Origin;
+use broker::config::{Config, sources};
 
 /// Marsaglia's xorshift64*: the same seed gives the same run everywhere.
-struct Random(u64);
+struct Rng(u64);
 
-impl Random {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -23,8 +23,8 @@ impl Random {
     }
 }
 
-/// Pieces that mean something to TOML, to our values, or to nobody.
-const PIECES: &[&str] = &[
+/// Fragments to insert: TOML syntax, configuration values and garbage.
+const TOKENS: &[&str] = &[
     "\"",
     "'",
     "[",
@@ -66,14 +66,14 @@ const PIECES: &[&str] = &[
     " ",
 ];
 
-fn mutate(random: &mut Random, text: &mut String) {
-    for _ in 0..=random.below(5) {
-        let at = (0..=random.below(text.len() + 1)).rev().find(|at| text.is_char_boundary(*at));
+fn mutate(rng: &mut Rng, text: &mut String) {
+    for _ in 0..=rng.below(5) {
+        let at = (0..=rng.below(text.len() + 1)).rev().find(|at| text.is_char_boundary(*at));
         let at = at.unwrap_or(0);
-        match random.below(4) {
-            0 => text.insert_str(at, PIECES[random.below(PIECES.len())]),
+        match rng.below(4) {
+            0 => text.insert_str(at, TOKENS[rng.below(TOKENS.len())]),
             1 => {
-                let end = (at + random.below(20)).min(text.len());
+                let end = (at + rng.below(20)).min(text.len());
                 let end = (end..=text.len()).find(|end| text.is_char_boundary(*end));
                 text.replace_range(at..end.unwrap_or(at), "");
             }
@@ -81,7 +81,7 @@ fn mutate(random: &mut Random, text: &mut String) {
             _ => {
                 let lines: Vec<&str> = text.lines().collect();
                 let line =
-                    lines.get(random.below(lines.len())).copied().unwrap_or_default().to_owned();
+                    lines.get(rng.below(lines.len())).copied().unwrap_or_default().to_owned();
                 text.push_str(&line);
             }
         }
@@ -89,27 +89,28 @@ fn mutate(random: &mut Random, text: &mut String) {
 }
 
 fn check(text: &str) -> bool {
-    let (lines, complaints) = written::file(PathBuf::from("f"), text);
+    let (entries, errors) = sources::parse_file(PathBuf::from("f"), text);
     let last = text.lines().count() + 1;
-    let result = Config::read(lines);
-    let all = complaints.iter().chain(result.as_ref().err().into_iter().flatten());
-    for complaint in all {
-        match &complaint.origin {
-            Origin::File { line, .. } => assert!((1..=last).contains(line), "{complaint}"),
-            // Two defaults may come into conflict with what the file says about a third.
+    let result = Config::from_entries(entries);
+    let all = errors.iter().chain(result.as_ref().err().into_iter().flatten());
+    for error in all {
+        match &error.origin {
+            Origin::File { line, .. } => assert!((1..=last).contains(line), "{error}"),
+            // A default can conflict with another key that the file sets.
             Origin::Default => {}
             other => panic!("{other} in a file"),
         }
     }
     let Ok((config, effective)) = result else { return false };
-    // Secrets are hidden, and too short then for one that is needed.
-    let shown = effective.to_string().replace("\"********\"", "\"****************\"");
-    let (again, complaints) = written::file(PathBuf::from("g"), &shown);
-    assert!(complaints.is_empty(), "{complaints:?}\n{effective}");
-    let (mut read, _) = Config::read(again).expect("effective values are valid");
-    read.first_start.password.clone_from(&config.first_start.password);
-    read.cluster.secret.clone_from(&config.cluster.secret);
-    assert_eq!(read, config);
+    // The redaction placeholder is too short to be a valid cluster secret.
+    let printed = effective.to_string().replace("\"********\"", "\"****************\"");
+    let (reparsed, errors) = sources::parse_file(PathBuf::from("g"), &printed);
+    assert!(errors.is_empty(), "{errors:?}\n{effective}");
+    let (mut round_tripped, _) =
+        Config::from_entries(reparsed).expect("effective values are valid");
+    round_tripped.first_boot.password.clone_from(&config.first_boot.password);
+    round_tripped.cluster.secret.clone_from(&config.cluster.secret);
+    assert_eq!(round_tripped, config);
     true
 }
 
@@ -117,20 +118,24 @@ fn main() {
     let mut arguments = std::env::args().skip(1).map(|text| text.parse().expect("a number"));
     let seconds: u64 = arguments.next().unwrap_or(10);
     let seed = arguments.next().unwrap_or(0x1EAF);
-    let good = include_str!("../../../config/leveret.toml");
-    // Without comments an edit hits something that matters.
-    let bare: String =
-        good.lines().filter(|line| !line.starts_with('#')).flat_map(|line| [line, "\n"]).collect();
-    let mut random = Random(seed | 1);
+    let reference = include_str!("../../../config/leveret.toml");
+    // Strip comments so that most mutations hit a key or a value.
+    let without_comments: String = reference
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .flat_map(|line| [line, "\n"])
+        .collect();
+    let mut rng = Rng(seed | 1);
     let end = Instant::now() + Duration::from_secs(seconds);
     let (mut inputs, mut accepted) = (0_u64, 0_u64);
     while Instant::now() < end {
-        let mut text = if random.below(10) == 0 { good.to_owned() } else { bare.clone() };
-        mutate(&mut random, &mut text);
+        let mut text =
+            if rng.below(10) == 0 { reference.to_owned() } else { without_comments.clone() };
+        mutate(&mut rng, &mut text);
         let started = Instant::now();
         accepted += u64::from(check(&text));
         inputs += 1;
-        assert!(started.elapsed() < Duration::from_secs(1), "a hang on:\n{text}");
+        assert!(started.elapsed() < Duration::from_secs(1), "parsing took too long for:\n{text}");
     }
     eprintln!("{inputs} inputs from seed {seed}, {accepted} accepted");
 }

@@ -5,7 +5,7 @@
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::policy::Policy;
-use metadata::refusal::{Kind, Refusal};
+use metadata::refusal::{Refusal, RefusalKind};
 use metadata::state::State;
 
 /// A change in progress. It is logged on drop, because the change still happens if the client
@@ -26,7 +26,7 @@ impl<'a> Entry<'a> {
         match refusal {
             None => self.outcome = "applied",
             // A proposal that timed out may still be committed.
-            Some(refusal) if refusal.kind == Kind::Unavailable => {}
+            Some(refusal) if refusal.kind == RefusalKind::Unavailable => {}
             Some(_) => self.outcome = "refused",
         }
     }
@@ -59,7 +59,9 @@ fn describe(state: &State, command: &Command) -> Option<String> {
             format!("{verb} vhost {name:?}: protected {protected}, tracing {tracing}")
         }
         Command::DeleteVhost { name } => format!("delete vhost {name:?}"),
-        Command::SetTracing { vhost, on } => format!("update vhost {vhost:?}: tracing {on}"),
+        Command::SetTracing { vhost, enabled } => {
+            format!("update vhost {vhost:?}: tracing {enabled}")
+        }
         Command::PutPermission(new) => format!(
             "set permissions of user {:?} in vhost {:?}: configure {:?}, write {:?}, read {:?}",
             new.user, new.vhost, new.configure, new.write, new.read

@@ -1,4 +1,4 @@
-//! The command line of `leveret`, and the loading of its configuration.
+//! Command-line interface of `leveret` and configuration loading.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -6,59 +6,62 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::config::complaint::{Complaint, Origin};
-use crate::config::{Config, Effective, written};
+use crate::config::error::{ConfigError, Origin};
+use crate::config::{Config, EffectiveConfig, sources};
 use crate::start::{recover, reincarnate};
 
-/// Exit status of a configuration that is refused (`EX_CONFIG` of sysexits.h).
+/// Exit status for an invalid configuration (`EX_CONFIG` in sysexits.h).
 pub const EXIT_CONFIG: u8 = 78;
-/// Exit status of a command that has to be confirmed (`EX_USAGE`).
+/// Exit status for a command that lacks a required confirmation (`EX_USAGE`).
 pub const EXIT_USAGE: u8 = 64;
-/// Exit status of a command that cannot be carried out on this data directory (`EX_DATAERR`).
+/// Exit status for a command that cannot run on the given data directory (`EX_DATAERR`).
 pub const EXIT_DATA: u8 = 65;
 
 const AFTER_HELP: &str = "\
-Every key can be set in the file, by an environment variable and by --set, each overriding the one before.
-The variable is LEVERET_ and the key in upper case, with two underscores for each dot: data_dir is
-LEVERET_DATA_DIR, listeners.amqp is LEVERET_LISTENERS__AMQP. `leveret config check` shows the result.";
+Every key can be set in the configuration file, in an environment variable or with --set, in
+increasing order of precedence. A key's variable is LEVERET_ followed by the key in upper case, with
+two underscores for each dot: data_dir is LEVERET_DATA_DIR, listeners.amqp is
+LEVERET_LISTENERS__AMQP. `leveret config check` prints the effective configuration.";
 
-/// Leveret, a message broker that speaks AMQP 0.9.1 as RabbitMQ does.
+/// Leveret, a RabbitMQ-compatible AMQP 0.9.1 message broker.
 ///
-/// Without a command it runs a node. Without any configuration that is a complete one: AMQP on port 5672, the
-/// HTTP API on 15672, metrics on 15692, data in ./data, user guest (password guest) from this machine.
+/// Runs a node unless a command is given. No configuration is required: by default the node serves
+/// AMQP on port 5672, the HTTP API on 15672 and metrics on 15692, stores its data in ./data, and
+/// accepts the user guest (password guest) from localhost.
 #[derive(Debug, Parser)]
 #[command(name = "leveret", version, args_conflicts_with_subcommands = true, after_help = AFTER_HELP)]
 pub struct Cli {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// Configuration of the node that is run when no command is given.
+    /// Node configuration, used when no command is given.
     #[command(flatten)]
-    pub sources: Sources,
+    pub sources: ConfigSources,
 }
 
-/// What to do.
+/// Commands of `leveret`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a node (what happens without a command).
-    Run(Sources),
-    /// Look at the configuration without running a node.
+    /// Run a node (the default).
+    Run(ConfigSources),
+    /// Inspect the configuration without running a node.
     Config {
-        /// What to do with it.
+        /// The configuration command to run.
         #[command(subcommand)]
         command: ConfigCommand,
     },
-    /// Let a cluster whose majority is lost for good go on from this node alone. No node of it may run.
+    /// Rebuild a cluster from this node after the permanent loss of a majority. Stop all nodes
+    /// first.
     ///
-    /// Without --confirm it only says what would be lost.
-    RecoverMetadata(RecoverMetadata),
-    /// Make a data directory that was copied, or put back from a backup, that of a new node.
+    /// Without --confirm, only reports what would be lost.
+    RecoverMetadata(RecoverMetadataArgs),
+    /// Give a copied or restored data directory a new node identity.
     ///
-    /// Under its old identity it would vote again on what it has voted on since. The node has nothing
-    /// then, not even the topology, and joins its running cluster under its old name. Do not use it
-    /// after restoring all nodes from one backup: that would empty the cluster.
+    /// With its old identity the node could vote twice in the same Raft term. This command deletes
+    /// the node's messages and metadata; the node then rejoins the running cluster under its old
+    /// name. Do not use it after restoring all nodes from one backup: that would empty the cluster.
     Reincarnate {
-        /// The data directory; no node may use it.
+        /// The data directory, which must not be in use.
         directory: PathBuf,
         /// Proceed even if the directory holds messages or quorum queue members, or cannot be read.
         #[arg(long)]
@@ -66,30 +69,31 @@ pub enum Command {
     },
 }
 
-/// What `recover-metadata` needs.
+/// Arguments of `recover-metadata`.
 #[derive(Debug, Args)]
-pub struct RecoverMetadata {
-    /// Says that this node's copy of the topology, and of its queues, is the one that counts.
+pub struct RecoverMetadataArgs {
+    /// Treat this node's copy of the metadata and queues as authoritative.
     #[arg(long, required = true)]
     pub from_this_node: bool,
-    /// The cluster's name.
+    /// Confirm the recovery by giving the name of the cluster.
     #[arg(long, value_name = "CLUSTER")]
     pub confirm: Option<String>,
     /// The configuration of this node.
     #[command(flatten)]
-    pub sources: Sources,
+    pub sources: ConfigSources,
 }
 
-/// What to do with the configuration.
+/// Subcommands of `leveret config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Print every key with its effective value and where it comes from; exit with 78 if anything is wrong.
-    Check(Sources),
+    /// Print the effective value and origin of every key; exit with 78 if the configuration is
+    /// invalid.
+    Check(ConfigSources),
 }
 
-/// Where the configuration is written: environment variables override the file, `--set` overrides both.
+/// Configuration sources. Environment variables override the file, and `--set` overrides both.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Sources {
+pub struct ConfigSources {
     /// Configuration file, in TOML; config/leveret.toml documents every key.
     #[arg(long, value_name = "FILE", env = "LEVERET_CONFIG")]
     pub config: Option<PathBuf>,
@@ -98,110 +102,116 @@ pub struct Sources {
     pub set: Vec<String>,
 }
 
-impl Sources {
-    /// Reads file, environment and command line.
+impl ConfigSources {
+    /// Loads the configuration from the file, the environment and the command line.
     ///
     /// # Errors
-    /// Every complaint at once; a file that cannot be read is one.
-    pub fn load(&self) -> Result<(Config, Effective), Vec<Complaint>> {
-        let (mut lines, mut complaints) = (Vec::new(), Vec::new());
+    /// Returns all errors found, including a failure to read the file.
+    pub fn load(&self) -> Result<(Config, EffectiveConfig), Vec<ConfigError>> {
+        let (mut entries, mut errors) = (Vec::new(), Vec::new());
         if let Some(path) = &self.config {
             match std::fs::read_to_string(path) {
                 Ok(text) => {
-                    let (more, wrong) = written::file(path.clone(), &text);
-                    lines.extend(more);
-                    complaints.extend(wrong);
+                    let (parsed, parse_errors) = sources::parse_file(path.clone(), &text);
+                    entries.extend(parsed);
+                    errors.extend(parse_errors);
                 }
                 Err(error) => {
                     let text = format!("cannot read {}: {error}", path.display());
-                    complaints.push(Complaint::new(Origin::CommandLine, text));
+                    errors.push(ConfigError::new(Origin::CommandLine, text));
                 }
             }
         }
-        lines.extend(written::environment(std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        })));
-        let (more, wrong) = written::command_line(&self.set);
-        lines.extend(more);
-        complaints.extend(wrong);
-        match Config::read(lines) {
-            Ok(loaded) if complaints.is_empty() => Ok(loaded),
-            Ok(_) => Err(complaints),
-            Err(more) => {
-                complaints.extend(more);
-                Err(complaints)
+        entries.extend(sources::parse_environment(std::env::vars_os().filter_map(
+            |(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)),
+        )));
+        let (parsed, parse_errors) = sources::parse_command_line(&self.set);
+        entries.extend(parsed);
+        errors.extend(parse_errors);
+        match Config::from_entries(entries) {
+            Ok(loaded) if errors.is_empty() => Ok(loaded),
+            Ok(_) => Err(errors),
+            Err(validation_errors) => {
+                errors.extend(validation_errors);
+                Err(errors)
             }
         }
     }
 }
 
-/// Performs `leveret config check`: prints the effective values, or every complaint.
-pub fn check_config(sources: &Sources) -> ExitCode {
+/// Runs `leveret config check`: prints the effective values, or all errors.
+pub fn check_config(sources: &ConfigSources) -> ExitCode {
     match sources.load() {
         Ok((_, effective)) => {
             let text = effective.to_string();
-            // A reader that went away (`| head`) is no error.
+            // A closed pipe (`| head`) is not an error.
             let _closed = std::io::stdout().lock().write_all(text.as_bytes());
             ExitCode::SUCCESS
         }
-        Err(complaints) => refuse(&complaints),
+        Err(errors) => report_config_errors(&errors),
     }
 }
 
-/// Performs `leveret recover-metadata`.
-pub fn recover_metadata(arguments: &RecoverMetadata) -> ExitCode {
+/// Runs `leveret recover-metadata`.
+pub fn recover_metadata(arguments: &RecoverMetadataArgs) -> ExitCode {
     let config = match arguments.sources.load() {
         Ok((config, _)) => config,
-        Err(complaints) => return refuse(&complaints),
+        Err(errors) => return report_config_errors(&errors),
     };
-    match recover::recover(config, arguments.confirm.as_deref(), &mut say) {
-        Ok(recover::Done::Recovered) => {
-            say(
-                "The topology goes on from this node. Start it, then the others with empty data directories.",
+    match recover::recover(config, arguments.confirm.as_deref(), &mut print_line) {
+        Ok(recover::RecoverOutcome::Recovered) => {
+            print_line(
+                "Metadata recovered. Start this node, then start the other nodes with empty data \
+                 directories.",
             );
             ExitCode::SUCCESS
         }
-        Ok(recover::Done::NotConfirmed(cluster)) => {
+        Ok(recover::RecoverOutcome::NotConfirmed(cluster)) => {
             let error = match &arguments.confirm {
-                Some(other) => format!("the cluster is not called {other}"),
-                None => "it has to be confirmed".to_owned(),
+                Some(other) => format!("the cluster name is not {other}"),
+                None => "confirmation is required".to_owned(),
             };
-            complain(&format!("{error}; nothing has changed. To go on: --confirm {cluster}"));
+            print_error(&format!(
+                "{error}; nothing was changed. To proceed, pass --confirm {cluster}"
+            ));
             ExitCode::from(EXIT_USAGE)
         }
         Err(error) => {
-            complain(&error.to_string());
+            print_error(&error.to_string());
             ExitCode::from(EXIT_DATA)
         }
     }
 }
 
-/// Performs `leveret reincarnate`.
+/// Runs `leveret reincarnate`.
 pub fn reincarnate(directory: &Path, force: bool) -> ExitCode {
-    match reincarnate::reincarnate(directory, force, &mut say) {
-        Ok(reincarnate::Done::Reincarnated | reincarnate::Done::Alone) => ExitCode::SUCCESS,
-        Ok(reincarnate::Done::NotForced) => ExitCode::from(EXIT_USAGE),
+    match reincarnate::reincarnate(directory, force, &mut print_line) {
+        Ok(
+            reincarnate::ReincarnateOutcome::Reincarnated
+            | reincarnate::ReincarnateOutcome::Standalone,
+        ) => ExitCode::SUCCESS,
+        Ok(reincarnate::ReincarnateOutcome::ForceRequired) => ExitCode::from(EXIT_USAGE),
         Err(error) => {
-            complain(&error.to_string());
+            print_error(&error.to_string());
             ExitCode::from(EXIT_DATA)
         }
     }
 }
 
-fn say(line: &str) {
-    // A reader that went away (`| head`) is no error.
+fn print_line(line: &str) {
+    // A closed pipe (`| head`) is not an error.
     let _closed = writeln!(std::io::stdout().lock(), "{line}");
 }
 
-fn complain(line: &str) {
+fn print_error(line: &str) {
     let _closed = writeln!(std::io::stderr().lock(), "leveret: {line}");
 }
 
-/// Prints every complaint and tells the status to exit with.
-pub fn refuse(complaints: &[Complaint]) -> ExitCode {
-    let mut error = std::io::stderr().lock();
-    for complaint in complaints {
-        let _closed = writeln!(error, "leveret: {complaint}");
+/// Prints `errors` to standard error and returns [`EXIT_CONFIG`].
+pub fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
+    let mut stderr = std::io::stderr().lock();
+    for error in errors {
+        let _closed = writeln!(stderr, "leveret: {error}");
     }
     ExitCode::from(EXIT_CONFIG)
 }

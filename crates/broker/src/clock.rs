@@ -1,12 +1,12 @@
-//! The time by which things expire and time out: it goes evenly, whatever is done to the system's clock.
+//! Monotonic clock for TTLs and timeouts, unaffected by steps of the system clock.
 //!
 //! ```text
-//!  system's clock   ──────────┐ set, by hand or after the machine has slept
-//!                             └──────────────────────────
-//!  this one         ───────────────────────────___________   comes up with it by a hundredth
+//!  system clock   ──────────┐ stepped manually or after a suspend
+//!                           └──────────────────────────
+//!  this clock     ───────────────────────────___________   slews towards it at 1%
 //! ```
 //!
-//! It begins with the system's clock, so that what is stored with a time is understood after a restart.
+//! The clock starts at the system time, so stored timestamps remain meaningful after a restart.
 
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -14,47 +14,48 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use model::time::Timestamp;
 use parking_lot::Mutex;
 
-/// So many milliseconds must pass for one that it comes closer to the system's clock; Erlang's does the same.
-const SLEW: u64 = 100;
+/// The clock is corrected by at most 1 ms per interval, the same rate as in the Erlang runtime.
+const SLEW_INTERVAL_MS: u64 = 100;
 
-/// Milliseconds since 1970.
+/// Returns the current time in milliseconds since the Unix epoch.
 pub(crate) fn now() -> Timestamp {
-    static START: LazyLock<(Instant, Mutex<Even>)> =
-        LazyLock::new(|| (Instant::now(), Mutex::new(Even::new(system()))));
-    let (start, even) = &*START;
+    static START: LazyLock<(Instant, Mutex<SlewingClock>)> =
+        LazyLock::new(|| (Instant::now(), Mutex::new(SlewingClock::new(system_time_ms()))));
+    let (start, clock) = &*START;
     let elapsed = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-    Timestamp(even.lock().at(elapsed, system()))
+    Timestamp(clock.lock().advance(elapsed, system_time_ms()))
 }
 
-fn system() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+fn system_time_ms() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// See the module head.
+/// A monotonic clock that gradually converges on the system clock.
 #[derive(Debug)]
-struct Even {
-    /// What it shows when nothing has elapsed.
+struct SlewingClock {
+    /// Unix time in milliseconds that corresponds to an elapsed time of zero. Adjusted by slewing.
     origin: u64,
-    /// When it last came closer.
-    slewed: u64,
+    /// Elapsed time at the last correction.
+    last_slew_ms: u64,
 }
 
-impl Even {
+impl SlewingClock {
     fn new(system: u64) -> Self {
-        Self { origin: system, slewed: 0 }
+        Self { origin: system, last_slew_ms: 0 }
     }
 
-    /// What it shows after so many milliseconds, when the system's clock shows `system`.
-    fn at(&mut self, elapsed: u64, system: u64) -> u64 {
-        let steps = elapsed.saturating_sub(self.slewed) / SLEW;
+    /// Slews towards the `system` time and returns the reading `elapsed` milliseconds after
+    /// startup.
+    fn advance(&mut self, elapsed: u64, system: u64) -> u64 {
+        let steps = elapsed.saturating_sub(self.last_slew_ms) / SLEW_INTERVAL_MS;
         if steps > 0 {
-            self.slewed += steps * SLEW;
-            let shown = self.origin.saturating_add(elapsed);
-            if shown < system {
-                self.origin += steps.min(system - shown);
+            self.last_slew_ms += steps * SLEW_INTERVAL_MS;
+            let reading = self.origin.saturating_add(elapsed);
+            if reading < system {
+                self.origin += steps.min(system - reading);
             } else {
-                self.origin = self.origin.saturating_sub(steps.min(shown - system));
+                self.origin = self.origin.saturating_sub(steps.min(reading - system));
             }
         }
         self.origin.saturating_add(elapsed)
@@ -65,32 +66,35 @@ impl Even {
 mod tests {
     use super::*;
 
-    const BEGIN: u64 = 1_700_000_000_000;
+    const START_MS: u64 = 1_700_000_000_000;
 
     #[test]
-    fn it_goes_evenly_while_the_clock_jumps_and_comes_up_with_it() {
+    fn stays_monotonic_and_converges_after_system_clock_step() {
         for jump in [3_600_000_i64, -3_600_000] {
-            let mut even = Even::new(BEGIN);
-            let system = |elapsed: u64| (BEGIN + elapsed).strict_add_signed(jump);
+            let mut clock = SlewingClock::new(START_MS);
+            let system = |elapsed: u64| (START_MS + elapsed).strict_add_signed(jump);
             let mut last = 0;
             for elapsed in (0..60_000).step_by(7) {
-                let shown = even.at(elapsed, system(elapsed));
-                assert!(shown >= last, "it never goes back");
-                assert!(shown.abs_diff(BEGIN + elapsed) <= elapsed / SLEW, "{elapsed}: {shown}");
-                last = shown;
+                let reading = clock.advance(elapsed, system(elapsed));
+                assert!(reading >= last, "the clock went backwards");
+                assert!(
+                    reading.abs_diff(START_MS + elapsed) <= elapsed / SLEW_INTERVAL_MS,
+                    "{elapsed}: {reading}"
+                );
+                last = reading;
             }
-            // Nobody has asked it for long.
+            // Corrections accumulate while the clock is not read.
             let day = 24 * 3_600_000;
-            assert_eq!(even.at(10 * day, system(10 * day)), system(10 * day));
+            assert_eq!(clock.advance(10 * day, system(10 * day)), system(10 * day));
         }
     }
 
     #[test]
-    fn it_follows_a_clock_that_is_a_little_fast() {
-        let mut even = Even::new(BEGIN);
+    fn tracks_system_clock_drift() {
+        let mut clock = SlewingClock::new(START_MS);
         for elapsed in (0..10_000_000).step_by(1000) {
-            let system = BEGIN + elapsed + elapsed / 5000;
-            assert!(even.at(elapsed, system).abs_diff(system) <= 1);
+            let system = START_MS + elapsed + elapsed / 5000;
+            assert!(clock.advance(elapsed, system).abs_diff(system) <= 1);
         }
     }
 }

@@ -1,38 +1,38 @@
-//! This node among others: its links, its Raft groups, and what is sent between nodes.
+//! The local node's view of the cluster: peer links, Raft groups and dispatch of peer traffic.
 //!
 //! ```text
-//!  links ─┬─ Raft's requests and messages ─► host ─► members: the metadata group's part, queues
-//!         ├─ metadata commands ────────────► host, if this node leads their group
-//!         ├─ orders, notices, announcements ► the shards
-//!         ├─ alarms ───────────────────────► the node's pressure
-//!         └─ queries ──────────────────────► formation, steward
+//!  links ─┬─ Raft requests and messages ───────► Raft host ─► metadata and queue replicas
+//!         ├─ metadata proposals ───────────────► Raft host, on the metadata leader
+//!         ├─ queue RPC, leader announcements ──► shards
+//!         ├─ alarms ───────────────────────────► resource alarms
+//!         └─ formation requests ───────────────► formation, controller
 //! ```
 //!
-//! A node on its own has a host and no links: its quorum queues have one member.
+//! A standalone node has a Raft host but no links, so its quorum queues have a single member.
 
-pub(crate) mod acquaintances;
 pub(crate) mod admission;
 mod alarms;
-pub(crate) mod bell;
-pub(crate) mod berths;
-pub(crate) mod changer;
+pub(crate) mod change_executor;
+pub(crate) mod change_recovery;
 pub(crate) mod channel;
-mod fabric;
+pub(crate) mod controller;
+pub(crate) mod discovered_peers;
 mod forget;
 pub(crate) mod formation;
+mod handle;
+pub(crate) mod id_generator;
 pub(crate) mod identity;
-pub(crate) mod keeper;
-pub(crate) mod lanes;
-pub(crate) mod member;
+pub(crate) mod local_replicas;
 pub(crate) mod members;
+pub(crate) mod membership_backend;
+pub(crate) mod metadata_replica;
 pub(crate) mod proposal;
 pub(crate) mod proposer;
 pub(crate) mod reconciler;
 pub(crate) mod resync;
-pub(crate) mod site;
-pub(crate) mod steward;
+pub(crate) mod send_queues;
 pub(crate) mod transport;
-pub(crate) mod unique;
+pub(crate) mod triggers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,150 +44,145 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use journal::journal::Journal;
 use journal::op::Op;
-use management::view::node::TopologyVotes;
+use management::view::node::MetadataQuorum;
 use model::id::{NodeId, QueueId, StreamId};
 use model::message::Message;
 use parking_lot::Mutex;
-use peer::answer::Answer;
-use peer::handler::{Handler, Loss};
+use peer::handler::{DisconnectReason, Handler};
 use peer::identity::Identity;
 use peer::refusal::Refusal;
+use peer::responder::Responder;
 use quorum::group::GroupId;
-use quorum::host::{Care, Host, Options};
-use quorum::log::Log;
-use quorum::rest::Rest;
+use quorum::hibernation_policy::HibernationPolicy;
+use quorum::host::{FailureDetection, Host, Options};
+use quorum::log::RaftJournal;
 use quorum::watermark::Watermark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::accounts::Accounts;
-use crate::cluster::acquaintances::{Acquaintances, directory};
-use crate::cluster::bell::Bell;
-use crate::cluster::berths::Berths;
-use crate::cluster::formation::{Query, Standing};
-use crate::cluster::lanes::Lanes;
-use crate::cluster::member::Part;
+use crate::cluster::discovered_peers::{DiscoveredPeers, peer_addresses};
+use crate::cluster::formation::{FormationRequest, FormationStatus};
+use crate::cluster::local_replicas::LocalReplicas;
+use crate::cluster::metadata_replica::MetadataReplica;
 use crate::cluster::proposer::Proposer;
-use crate::cluster::transport::Road;
+use crate::cluster::send_queues::SendQueues;
+use crate::cluster::transport::PeerTransport;
+use crate::cluster::triggers::Triggers;
+use crate::connection_limits::ConnectionLimits;
 use crate::discards::{DiscardReason, Discards};
 use crate::limits::alarms::Alarms;
-use crate::pair::registry::Pairs;
-use crate::pressure::Pressure;
+use crate::pair::registry::PairRegistry;
 use crate::replicated::client::Leader;
-use crate::replicated::fabric::Fabric;
-use crate::replicated::numbered::Sender;
-use crate::reply_to::{self, ReplyTo};
+use crate::replicated::cluster_handle::ClusterHandle;
+use crate::replicated::sequencing::NodeBoot;
+use crate::reply_to::{self, ReplyToRegistry};
+use crate::resource_alarms::ResourceAlarms;
 use crate::shard::command::Command;
 use crate::shards::Shards;
 
-/// The metadata group, and its stream in the journal. Stream 1 is the log of a node on its own.
-pub(crate) const GROUP: GroupId = GroupId(2);
-/// The answer that a proposal was taken.
-const TAKEN: &[u8] = b"taken";
-/// How long another node may take to lead the metadata group in the place of this one.
-const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
-/// How long after the loss of a leader the first one stands for election.
-const NOTICE: Duration = Duration::from_millis(20);
-/// How long the next one waits for it.
-const STAGGER: Duration = Duration::from_millis(200);
-/// How long another node may take to say whether somebody waits there for a reply.
-const REPLY_WAIT: Duration = Duration::from_secs(5);
-/// How long a leader may take to take a proposal.
-const PROPOSAL_WAIT: Duration = Duration::from_secs(2);
+/// ID of the metadata Raft group and of its journal stream. Stream 1 is the metadata log of a
+/// standalone node.
+pub(crate) const METADATA_GROUP: GroupId = GroupId(2);
+/// Response sent by the leader when it accepts a forwarded proposal.
+const PROPOSAL_ACCEPTED: &[u8] = b"taken";
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between losing the metadata leader and the first voter's campaign.
+const CAMPAIGN_DELAY: Duration = Duration::from_millis(20);
+/// Additional campaign delay for each further voter, to avoid split votes.
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(200);
+/// Timeout for asking a peer whether a direct reply-to consumer exists.
+const REPLY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module head.
+/// Node-wide cluster state: the Raft host, peer connectivity and known queue leaders.
 pub(crate) struct Cluster {
-    pub(crate) me: Sender,
-    /// What this start and those before it have drawn; see [`admission`].
-    pub(crate) starts: Vec<u64>,
-    /// The data set of the topology that this node has, if it has one of a cluster.
-    data_set: Mutex<Option<u64>>,
-    /// A node of another cluster has refused this one since a peer last connected.
+    pub(crate) local: NodeBoot,
+    /// Nonces of earlier boots and of the current one, oldest first; see [`admission`].
+    pub(crate) boot_nonces: Vec<u64>,
+    /// `None` until the node has bootstrapped or joined a cluster.
+    cluster_id: Mutex<Option<u64>>,
+    /// Set when a node of another cluster refuses this node; cleared when a peer connects.
     refused_as_foreign: AtomicBool,
     pub(crate) name: String,
     pub(crate) host: Host,
-    pub(crate) road: Road,
-    /// The way of what must not be lost as long as a node is connected.
-    lanes: Arc<Lanes<Road>>,
-    /// `None`: the node is on its own.
-    pub(crate) group: Option<Group>,
-    /// Nodes that are connected.
-    pub(crate) up: Mutex<BTreeMap<NodeId, Identity>>,
-    /// This node's members of quorum queues.
-    pub(crate) berths: Berths,
+    pub(crate) transport: PeerTransport,
+    /// Carries messages that must not be dropped while the peer is connected.
+    send_queues: Arc<SendQueues<PeerTransport>>,
+    /// `None` on a standalone node.
+    pub(crate) metadata_group: Option<MetadataGroup>,
+    /// Currently connected peers.
+    pub(crate) peers: Mutex<BTreeMap<NodeId, Identity>>,
+    pub(crate) replicas: LocalReplicas,
     shards: Arc<Shards>,
-    /// Journals that are on this node.
-    pub(crate) pairs: Arc<Pairs>,
-    /// Who waits for replies on this node.
-    pub(crate) reply_to: ReplyTo,
+    /// Journal pairs that have a copy on this node.
+    pub(crate) pairs: Arc<PairRegistry>,
+    /// Direct reply-to consumers on this node.
+    pub(crate) reply_to: ReplyToRegistry,
     discards: Arc<Discards>,
     /// Connection and channel counts of this node.
-    pub(crate) accounts: Accounts,
-    /// Wakes the reconciler.
-    pub(crate) bell: Bell,
-    /// Wakes the keeper: members may have been left half done.
-    pub(crate) unfinished: Notify,
+    pub(crate) connection_limits: ConnectionLimits,
+    pub(crate) triggers: Triggers,
+    /// Wakes the task that completes interrupted membership changes.
+    pub(crate) recovery_wakeup: Notify,
     /// Queues that this node leads.
-    leads: Mutex<BTreeMap<QueueId, Leader>>,
-    /// Other nodes that lead queues, as they last said. A queue may become known here later than who
-    /// leads it.
-    heard: Mutex<BTreeMap<QueueId, Leader>>,
-    /// How long a silent node's consumers keep what they hold.
-    patience: Duration,
-    pub(crate) pressure: Arc<Pressure>,
-    /// Held while a word on alarms is read and sent.
-    alarm_word: Mutex<()>,
-    /// When connected nodes were lost; gone from here as soon as they are back.
-    lost: Mutex<BTreeMap<NodeId, Instant>>,
-    /// Starts of nodes that are over, as far as this node knows: the metadata leader ends what lived
-    /// with them.
-    pub(crate) ended: Mutex<BTreeSet<Sender>>,
-    acquaintances: Mutex<Acquaintances>,
+    led_queues: Mutex<BTreeMap<QueueId, Leader>>,
+    /// Leaders announced by peers. Cached because an announcement can arrive before the queue's
+    /// declaration is applied locally.
+    remote_leaders: Mutex<BTreeMap<QueueId, Leader>>,
+    /// How long the consumers of an unreachable node keep their unacknowledged messages.
+    node_grace_period: Duration,
+    pub(crate) alarms: Arc<ResourceAlarms>,
+    /// Serialises reading and sending the local alarm state.
+    alarm_send_lock: Mutex<()>,
+    /// Start of the grace period of each unreachable node. Removed on reconnect or expiry.
+    disconnected_at: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Boots that are considered terminated. The metadata leader deletes their transient objects.
+    pub(crate) ended_boots: Mutex<BTreeSet<NodeBoot>>,
+    discovered_peers: Mutex<DiscoveredPeers>,
     journal: Arc<Journal>,
-    /// Streams that were of no queue when the node started.
-    strays: Mutex<Vec<StreamId>>,
-    /// Who answers what other nodes' operators want to know, once somebody does.
-    inquiries: OnceLock<Box<dyn Inquiries>>,
+    /// Journal streams that belonged to no known queue at startup.
+    orphaned_streams: Mutex<Vec<StreamId>>,
+    /// Unset until startup has created the admin backend.
+    admin_handler: OnceLock<Box<dyn AdminRequestHandler>>,
 }
 
-/// Answers what other nodes' operators want to know.
-pub(crate) trait Inquiries: fmt::Debug + Send + Sync {
-    /// Returns at once; the answer may come later, or never.
-    fn ask(&self, from: NodeId, question: Bytes, answer: Answer);
+/// Handles admin requests from peers.
+pub(crate) trait AdminRequestHandler: fmt::Debug + Send + Sync {
+    /// Must not block. The response may be sent later, or not at all.
+    fn handle(&self, from: NodeId, request: Bytes, responder: Responder);
 }
 
-/// What a host needs of the node.
-pub(crate) struct HostParts {
+/// Node components and settings needed to construct a [`Cluster`].
+pub(crate) struct ClusterDeps {
     pub(crate) journal: Arc<Journal>,
     pub(crate) watermark: Arc<Watermark>,
     pub(crate) shards: Arc<Shards>,
-    pub(crate) pairs: Arc<Pairs>,
-    /// How long a silent node's consumers keep what they hold.
-    pub(crate) patience: Duration,
-    /// When groups sleep.
-    pub(crate) rest: Rest,
-    /// Where alarms of other nodes are told, and this node's are read.
-    pub(crate) pressure: Arc<Pressure>,
-    /// What this start and those before it have drawn.
-    pub(crate) starts: Vec<u64>,
-    /// The data set that its topology is of; `None`: it has none of a cluster yet.
-    pub(crate) data_set: Option<u64>,
+    pub(crate) pairs: Arc<PairRegistry>,
+    /// How long the consumers of an unreachable node keep their unacknowledged messages.
+    pub(crate) node_grace_period: Duration,
+    pub(crate) hibernation: HibernationPolicy,
+    /// Provides the local alarms and receives those of peers.
+    pub(crate) alarms: Arc<ResourceAlarms>,
+    /// Nonces of earlier boots and of the current one, oldest first.
+    pub(crate) boot_nonces: Vec<u64>,
+    /// `None` if the node has not yet bootstrapped or joined a cluster.
+    pub(crate) cluster_id: Option<u64>,
     pub(crate) discards: Arc<Discards>,
 }
 
-/// The metadata group on this node.
-pub(crate) struct Group {
-    /// The node's data directory, which says who it is.
-    pub(crate) directory: PathBuf,
-    /// The names of all nodes that are configured.
-    pub(crate) listed: Vec<String>,
+/// Local state of the metadata Raft group.
+pub(crate) struct MetadataGroup {
+    /// Contains the identity file.
+    pub(crate) data_dir: PathBuf,
+    /// Node names from `cluster.peers`.
+    pub(crate) configured_peers: Vec<String>,
     pub(crate) proposer: Arc<Proposer>,
-    pub(crate) part: Arc<Part>,
-    /// Wakes the steward.
+    pub(crate) replica: Arc<MetadataReplica>,
+    /// Wakes the cluster controller.
     pub(crate) changed: Arc<Notify>,
-    /// It is started on this node.
+    /// Whether the local replica has been started.
     pub(crate) started: tokio::sync::Mutex<bool>,
-    /// The journal has, or is about to have, a trace of it.
+    /// Whether the journal contains, or is about to contain, records of the group.
     pub(crate) formed: AtomicBool,
     /// Held for the duration of a membership change.
     pub(crate) membership_change: tokio::sync::Mutex<()>,
@@ -196,477 +191,510 @@ pub(crate) struct Group {
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Cluster")
-            .field("me", &self.me)
+            .field("me", &self.local)
             .field("name", &self.name)
             .finish_non_exhaustive()
     }
 }
 
 impl Cluster {
-    /// A node on its own.
-    pub(crate) fn alone(me: Sender, name: &str, parts: HostParts) -> Self {
-        Self::new(me, name, parts, Road::default(), None)
+    pub(crate) fn standalone(local: NodeBoot, name: &str, deps: ClusterDeps) -> Self {
+        Self::new(local, name, deps, PeerTransport::default(), None)
     }
 
-    /// A node among others.
-    pub(crate) fn together(
-        me: Sender,
+    pub(crate) fn clustered(
+        local: NodeBoot,
         name: &str,
-        parts: HostParts,
-        road: Road,
-        group: Group,
+        deps: ClusterDeps,
+        transport: PeerTransport,
+        group: MetadataGroup,
     ) -> Self {
-        Self::new(me, name, parts, road, Some(group))
+        Self::new(local, name, deps, transport, Some(group))
     }
 
-    fn new(me: Sender, name: &str, parts: HostParts, road: Road, group: Option<Group>) -> Self {
-        let HostParts {
+    fn new(
+        local: NodeBoot,
+        name: &str,
+        deps: ClusterDeps,
+        transport: PeerTransport,
+        metadata_group: Option<MetadataGroup>,
+    ) -> Self {
+        let ClusterDeps {
             journal,
             watermark,
             shards,
             pairs,
-            patience,
-            rest,
-            pressure,
-            starts,
-            data_set,
+            node_grace_period,
+            hibernation,
+            alarms,
+            boot_nonces,
+            cluster_id,
             discards,
-        } = parts;
-        let log = Arc::clone(&journal) as Arc<dyn Log>;
-        let transport = Arc::new(road.clone());
-        let options = Options { rest, ..Options::new(me.node) };
-        let host = Host::new(options, Arc::clone(&log), watermark, transport);
-        let berths = Berths::new(host.clone(), log);
+        } = deps;
+        let log = Arc::clone(&journal) as Arc<dyn RaftJournal>;
+        let raft_transport = Arc::new(transport.clone());
+        let options = Options { hibernation, ..Options::new(local.node) };
+        let host = Host::new(options, Arc::clone(&log), watermark, raft_transport);
+        let replicas = LocalReplicas::new(host.clone(), log);
         Self {
-            me,
-            starts,
-            data_set: Mutex::new(data_set),
+            local,
+            boot_nonces,
+            cluster_id: Mutex::new(cluster_id),
             refused_as_foreign: AtomicBool::new(false),
             name: name.to_owned(),
             host,
-            lanes: Arc::new(Lanes::new(road.clone())),
-            road,
-            group,
-            up: Mutex::default(),
-            berths,
+            send_queues: Arc::new(SendQueues::new(transport.clone())),
+            transport,
+            metadata_group,
+            peers: Mutex::default(),
+            replicas,
             shards,
             pairs,
-            accounts: Accounts::default(),
-            bell: Bell::default(),
-            unfinished: Notify::new(),
-            reply_to: ReplyTo::default(),
+            connection_limits: ConnectionLimits::default(),
+            triggers: Triggers::default(),
+            recovery_wakeup: Notify::new(),
+            reply_to: ReplyToRegistry::default(),
             discards,
-            leads: Mutex::default(),
-            heard: Mutex::default(),
-            patience,
-            pressure,
-            alarm_word: Mutex::default(),
-            lost: Mutex::default(),
-            ended: Mutex::default(),
-            acquaintances: Mutex::default(),
+            led_queues: Mutex::default(),
+            remote_leaders: Mutex::default(),
+            node_grace_period,
+            alarms,
+            alarm_send_lock: Mutex::default(),
+            disconnected_at: Mutex::default(),
+            ended_boots: Mutex::default(),
+            discovered_peers: Mutex::default(),
             journal,
-            strays: Mutex::default(),
-            inquiries: OnceLock::new(),
+            orphaned_streams: Mutex::default(),
+            admin_handler: OnceLock::new(),
         }
     }
 
-    /// Takes note of streams of no queue that the journal has. They are dropped as soon as it is sure
-    /// that this node knows of all queues.
-    pub(crate) fn found_strays(&self, strays: Vec<StreamId>) {
-        *self.strays.lock() = strays;
-        if self.group.is_none() {
-            self.drop_strays(|_| false);
+    /// Registers journal streams that belong to no known queue. A standalone node drops them
+    /// immediately; a clustered node waits until its metadata is up to date.
+    pub(crate) fn set_orphaned_streams(&self, orphaned_streams: Vec<StreamId>) {
+        *self.orphaned_streams.lock() = orphaned_streams;
+        if self.metadata_group.is_none() {
+            self.drop_orphaned_streams(|_| false);
         }
     }
 
-    /// From now on inquiries are answered.
-    pub(crate) fn open_inquiries(&self, inquiries: Box<dyn Inquiries>) {
-        self.inquiries.set(inquiries).expect("a node is made once");
+    pub(crate) fn set_admin_handler(&self, admin_handler: Box<dyn AdminRequestHandler>) {
+        self.admin_handler.set(admin_handler).expect("admin handler is set only once");
     }
 
-    /// Whether there may be streams of no queue.
-    pub(crate) fn has_strays(&self) -> bool {
-        !self.strays.lock().is_empty()
+    pub(crate) fn has_orphaned_streams(&self) -> bool {
+        !self.orphaned_streams.lock().is_empty()
     }
 
-    /// Drops what is of no queue.
-    pub(crate) fn drop_strays(&self, is_used: impl Fn(StreamId) -> bool) {
-        let mut strays = std::mem::take(&mut *self.strays.lock());
-        strays.retain(|stream| !is_used(*stream));
-        if !strays.is_empty() {
-            tracing::info!(streams = strays.len(), "dropping what queues have left that are gone");
-            self.berths.forget(&strays);
-            let ops = strays.into_iter().map(|stream| Op::Drop { stream }).collect();
+    /// Drops the registered orphaned streams, except those for which `is_used` returns `true`.
+    pub(crate) fn drop_orphaned_streams(&self, is_used: impl Fn(StreamId) -> bool) {
+        let mut orphaned_streams = std::mem::take(&mut *self.orphaned_streams.lock());
+        orphaned_streams.retain(|stream| !is_used(*stream));
+        if !orphaned_streams.is_empty() {
+            tracing::info!(
+                streams = orphaned_streams.len(),
+                "dropping orphaned journal streams of deleted queues"
+            );
+            self.replicas.discard_recovered(&orphaned_streams);
+            let ops = orphaned_streams.into_iter().map(|stream| Op::Drop { stream }).collect();
             self.journal.submit(ops);
         }
     }
 
-    /// Who decides on the topology; a node on its own does.
-    pub(crate) fn topology_votes(&self) -> TopologyVotes {
-        let Some(group) = &self.group else {
-            return TopologyVotes { voters: 1, running: 1, own: true };
+    /// Counts the voters of the metadata group. A standalone node counts as the only voter.
+    pub(crate) fn metadata_votes(&self) -> MetadataQuorum {
+        let Some(group) = &self.metadata_group else {
+            return MetadataQuorum { voters: 1, running: 1, local_is_voter: true };
         };
         let (voters, _) = group.proposer.members();
-        let own = voters.contains(&self.me.node);
-        let up = self.up.lock();
-        let others = voters.iter().filter(|voter| up.contains_key(voter)).count();
-        TopologyVotes { voters: voters.len(), running: others + usize::from(own), own }
+        let is_voter = voters.contains(&self.local.node);
+        let peers = self.peers.lock();
+        let connected_voters = voters.iter().filter(|voter| peers.contains_key(voter)).count();
+        MetadataQuorum {
+            voters: voters.len(),
+            running: connected_voters + usize::from(is_voter),
+            local_is_voter: is_voter,
+        }
     }
 
-    /// Gives the leadership of the metadata group to another node, if this one has it.
-    pub(crate) async fn hand_over(&self) {
-        if let Some(group) = &self.group
-            && group.proposer.leader() == Some(self.me.node)
+    /// Transfers leadership to a connected voter if this node is the metadata leader.
+    pub(crate) async fn transfer_metadata_leadership(&self) {
+        if let Some(group) = &self.metadata_group
+            && group.proposer.leader() == Some(self.local.node)
         {
             let (voters, _) = group.proposer.members();
-            let heir = voters.into_iter().find(|voter| self.up.lock().contains_key(voter));
-            if let Some(heir) = heir {
-                let transfer = self.host.transfer(GROUP, heir);
-                // If it fails, the others elect somebody.
-                drop(tokio::time::timeout(HAND_OVER_WAIT, transfer).await);
+            let successor = voters.into_iter().find(|voter| self.peers.lock().contains_key(voter));
+            if let Some(successor) = successor {
+                let transfer = self.host.transfer_leadership(METADATA_GROUP, successor);
+                // Best effort: on failure the remaining voters hold an election.
+                drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, transfer).await);
             }
         }
     }
 
-    /// Ends what this node does with others. Its queues have stopped already.
+    /// Shuts down the links and the Raft host. The queues must already be stopped.
     pub(crate) async fn stop(&self) {
-        self.hand_over().await;
-        if let Some(links) = self.road.links() {
+        self.transfer_metadata_leadership().await;
+        if let Some(links) = self.transport.links() {
             links.stop().await;
         }
         self.host.close().await;
     }
 
-    /// Starts this node's part of the metadata group, if it is not started.
+    /// Starts the local metadata replica. Does nothing if it is already running.
     ///
     /// # Errors
-    /// What is wrong with what the journal has of it.
-    pub(crate) async fn start_group(&self) -> Result<(), String> {
-        let Some(group) = &self.group else { return Ok(()) };
+    /// Returns an error if the replica cannot be restored from the journal.
+    pub(crate) async fn start_metadata_group(&self) -> Result<(), String> {
+        let Some(group) = &self.metadata_group else { return Ok(()) };
         let mut started = group.started.lock().await;
         if *started {
             return Ok(());
         }
-        let recovered = self.berths.take(GROUP.stream());
-        let part = Arc::clone(&group.part);
+        let recovered = self.replicas.take_recovered(METADATA_GROUP.stream());
+        let replica = Arc::clone(&group.replica);
         self.host
-            .start(GROUP, Care::Heartbeats, part, recovered)
+            .start(METADATA_GROUP, FailureDetection::Heartbeats, replica, recovered)
             .await
             .map_err(|error| error.to_string())?;
         *started = true;
         Ok(())
     }
 
-    /// What this node says of itself to one that has no group.
-    fn standing(&self) -> Standing {
-        let Some(group) = &self.group else { return Standing::default() };
+    /// Returns the status reported to peers that are looking for a cluster.
+    fn formation_status(&self) -> FormationStatus {
+        let Some(group) = &self.metadata_group else { return FormationStatus::default() };
         let formed = group.formed.load(Ordering::Acquire);
-        let data_set = self.data_set.lock().filter(|_| formed);
-        Standing {
-            data_set,
-            members: self.members(),
+        let cluster_id = self.cluster_id.lock().filter(|_| formed);
+        FormationStatus {
+            cluster_id,
+            members: self.metadata_members(),
             leader: self.metadata_leader(),
-            nodes: directory(&group.part.topology.state(), self.me.node).into_iter().collect(),
+            nodes: peer_addresses(&group.replica.metadata.state(), self.local.node)
+                .into_iter()
+                .collect(),
         }
     }
 
-    /// The members of the metadata group, as far as this node knows.
-    fn members(&self) -> Vec<NodeId> {
-        let status = self.host.status(GROUP);
-        status.map(|status| status.members).unwrap_or_default().iter().map(|one| one.node).collect()
+    /// Returns the voters and learners known to the local metadata replica.
+    fn metadata_members(&self) -> Vec<NodeId> {
+        let status = self.host.status(METADATA_GROUP);
+        status
+            .map(|status| status.members)
+            .unwrap_or_default()
+            .iter()
+            .map(|member| member.node)
+            .collect()
     }
 
-    fn answer_query(self: Arc<Self>, from: NodeId, query: Query, answer: Answer) {
-        match query {
-            Query::Standing => answer.send(self.standing().encode()),
-            Query::Found { names, members, data_set } => {
+    fn on_formation_request(
+        self: Arc<Self>,
+        from: NodeId,
+        request: FormationRequest,
+        responder: Responder,
+    ) {
+        match request {
+            FormationRequest::Status => responder.send(self.formation_status().encode()),
+            FormationRequest::Bootstrap { names, members, cluster_id } => {
                 tokio::spawn(async move {
-                    let done = self.be_founded(from, &names, &members, data_set).await;
-                    if let Err(reason) = &done {
-                        tracing::warn!(%from, %reason, "cannot take part in founding a cluster");
+                    let result =
+                        self.on_bootstrap_request(from, &names, &members, cluster_id).await;
+                    if let Err(reason) = &result {
+                        tracing::warn!(%from, %reason, "rejected cluster bootstrap request");
                     }
-                    answer.send(formation::agreement(done));
+                    responder.send(formation::encode_result(result));
                 });
             }
-            Query::Leave => {
+            FormationRequest::Leave => {
                 tokio::spawn(async move {
-                    answer.send(formation::agreement(self.remove_for_resync(from).await));
+                    responder.send(formation::encode_result(self.remove_for_resync(from).await));
                 });
             }
-            Query::Join { name } => {
+            FormationRequest::Join { name } => {
                 tokio::spawn(async move {
-                    answer.send(formation::agreement(self.let_in(from, &name).await));
+                    responder
+                        .send(formation::encode_result(self.on_join_request(from, &name).await));
                 });
             }
         }
     }
 
-    /// Another node proposes commands by this one.
-    fn take_proposal(&self, proposal: Bytes, answer: Answer) {
-        if self.host.propose(GROUP, proposal).is_ok() {
-            answer.send(Bytes::from_static(TAKEN));
+    /// Proposes metadata commands forwarded by a peer. Responds only on success.
+    fn on_proposal(&self, proposal: Bytes, responder: Responder) {
+        if self.host.propose(METADATA_GROUP, proposal).is_ok() {
+            responder.send(Bytes::from_static(PROPOSAL_ACCEPTED));
         }
     }
 
-    fn heard(&self, from: NodeId, mut message: &[u8]) {
-        if let (Some(group), Ok(index)) = (&self.group, message.try_get_u64_le()) {
-            group.proposer.on_applied(from, index);
+    fn on_applied_index(&self, from: NodeId, mut message: &[u8]) {
+        if let (Some(group), Ok(index)) = (&self.metadata_group, message.try_get_u64_le()) {
+            group.proposer.on_peer_applied(from, index);
         }
     }
 
-    /// The quorum queues that this node has led last, ascending.
-    pub(crate) fn led(&self) -> Vec<QueueId> {
-        self.leads.lock().keys().copied().collect()
+    /// Returns the quorum queues whose last known leader is this node, in ascending order.
+    pub(crate) fn led_queues(&self) -> Vec<QueueId> {
+        self.led_queues.lock().keys().copied().collect()
     }
 
-    /// Who leads the metadata group, if changes can be made; a node on its own leads itself.
+    /// Returns the metadata leader if it and a majority are reachable. A standalone node returns
+    /// its own ID.
     pub(crate) fn metadata_leader(&self) -> Option<NodeId> {
-        match &self.group {
+        match &self.metadata_group {
             Some(group) => group.proposer.leader().filter(|_| group.proposer.is_available()),
-            None => Some(self.me.node),
+            None => Some(self.local.node),
         }
     }
 
-    /// The connected nodes.
-    pub(crate) fn connected(&self) -> Vec<Identity> {
-        self.up.lock().values().cloned().collect()
+    pub(crate) fn connected_peers(&self) -> Vec<Identity> {
+        self.peers.lock().values().cloned().collect()
     }
 }
 
-/// What the links call, and the task that sends proposals. It does not keep the cluster alive: the
-/// cluster has the links.
+/// Forwards calls from the links and the proposer task to the [`Cluster`]. The reference is weak
+/// because the cluster owns the links.
 #[derive(Debug, Clone)]
-pub(crate) struct Ends(pub(crate) Weak<Cluster>);
+pub(crate) struct PeerDispatcher(pub(crate) Weak<Cluster>);
 
-impl proposer::Road for Ends {
-    fn here(&self, proposal: Bytes) -> bool {
-        self.0.upgrade().is_some_and(|cluster| cluster.host.propose(GROUP, proposal).is_ok())
+impl proposer::ProposalTransport for PeerDispatcher {
+    fn propose_local(&self, proposal: Bytes) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|cluster| cluster.host.propose(METADATA_GROUP, proposal).is_ok())
     }
 
-    async fn there(&self, leader: NodeId, proposal: Bytes) -> bool {
+    async fn forward(&self, leader: NodeId, proposal: Bytes) -> bool {
         let Some(cluster) = self.0.upgrade() else { return false };
-        let answer = cluster.road.request(leader, channel::METADATA, proposal, PROPOSAL_WAIT).await;
-        answer.is_some_and(|answer| answer == TAKEN)
+        let response =
+            cluster.transport.request(leader, channel::METADATA, proposal, PROPOSAL_TIMEOUT).await;
+        response.is_some_and(|response| response == PROPOSAL_ACCEPTED)
     }
 }
 
-impl Handler for Ends {
+impl Handler for PeerDispatcher {
     fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
         self.0.upgrade().map_or(Ok(()), |cluster| cluster.admit(peer))
     }
 
-    fn refused(&self, peer: &str, refusal: &Refusal) {
+    fn on_refused(&self, peer: &str, refusal: &Refusal) {
         if let Some(cluster) = self.0.upgrade() {
             cluster.on_refused(peer, refusal);
         }
     }
 
-    fn up(&self, peer: &Identity) {
+    fn on_up(&self, peer: &Identity) {
         if let Some(cluster) = self.0.upgrade() {
             cluster.on_up(peer);
         }
     }
 
-    fn down(&self, peer: &Identity, why: Loss) {
+    fn on_down(&self, peer: &Identity, reason: DisconnectReason) {
         if let Some(cluster) = self.0.upgrade() {
-            cluster.on_down(peer, why);
+            cluster.on_down(peer, reason);
         }
     }
 
-    fn ended(&self, peer: &Identity) {
+    fn on_terminated(&self, peer: &Identity) {
         if let Some(cluster) = self.0.upgrade() {
-            cluster.on_ended(Sender { node: peer.id, boot: peer.boot }, None);
+            cluster.on_boot_ended(NodeBoot { node: peer.id, boot: peer.boot }, None);
         }
     }
 
-    fn not_listening(&self, peer: &str) {
+    fn on_not_listening(&self, peer: &str) {
         if let Some(cluster) = self.0.upgrade() {
             cluster.on_not_listening(peer);
         }
     }
 
-    fn messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
+    fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
         if let Some(cluster) = self.0.upgrade() {
             cluster.on_messages(from, channel, messages);
         }
     }
 
-    fn request(&self, from: NodeId, channel: u8, payload: Bytes, answer: Answer) {
+    fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder) {
         if let Some(cluster) = self.0.upgrade() {
-            cluster.on_request(from, channel, payload, answer);
+            cluster.on_request(from, channel, payload, responder);
         }
     }
 
-    fn failed(&self, error: String) {
-        if let Some(group) = self.0.upgrade().as_ref().and_then(|cluster| cluster.group.as_ref()) {
-            group.part.failed.send_replace(Some(error));
+    fn on_panic(&self, error: String) {
+        if let Some(group) =
+            self.0.upgrade().as_ref().and_then(|cluster| cluster.metadata_group.as_ref())
+        {
+            group.replica.failed.send_replace(Some(error));
         }
     }
 }
 
 impl Cluster {
     fn on_up(&self, peer: &Identity) {
-        tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "connected with a node");
-        self.up.lock().insert(peer.id, peer.clone());
+        tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "peer connected");
+        self.peers.lock().insert(peer.id, peer.clone());
         self.refused_as_foreign.store(false, Ordering::Relaxed);
         self.host.on_up(peer.id);
         self.announce_all(peer.id);
-        self.tell_alarms(peer.id);
+        self.send_alarms(peer.id);
         {
-            // Who is given up in this moment is so before it is here.
-            let mut lost = self.lost.lock();
-            lost.remove(&peer.id);
-            self.ended.lock().retain(|start| start.node != peer.id);
-            let node = Sender { node: peer.id, boot: peer.boot };
-            self.tell_shards(|| Command::Up { node });
+            // Hold the lock so that a concurrent grace period expiry reaches the shards before the
+            // reconnect does.
+            let mut disconnected_at = self.disconnected_at.lock();
+            disconnected_at.remove(&peer.id);
+            self.ended_boots.lock().retain(|boot| boot.node != peer.id);
+            let node = NodeBoot { node: peer.id, boot: peer.boot };
+            self.broadcast_to_shards(|| Command::NodeUp { node });
         }
-        self.pairs.node(peer.id, true);
-        self.unfinished.notify_one();
-        self.bell.nodes();
-        if let Some(group) = &self.group {
+        self.pairs.on_node_status(peer.id, true);
+        self.recovery_wakeup.notify_one();
+        self.triggers.on_peers_changed();
+        if let Some(group) = &self.metadata_group {
             group.proposer.on_up(peer.id);
             group.changed.notify_one();
         }
     }
 
-    fn on_down(self: Arc<Self>, peer: &Identity, why: Loss) {
+    fn on_down(self: Arc<Self>, peer: &Identity, reason: DisconnectReason) {
         let node = peer.id;
-        tracing::warn!(node = %peer.name, id = %node, %why, "lost a node");
-        self.up.lock().remove(&node);
-        self.lanes.lost(node);
-        self.heard.lock().retain(|_, leader| leader.node != node);
-        self.pressure.elsewhere(node, Alarms::default());
+        tracing::warn!(node = %peer.name, id = %node, %reason, "lost connection to peer");
+        self.peers.lock().remove(&node);
+        self.send_queues.on_disconnected(node);
+        self.remote_leaders.lock().retain(|_, leader| leader.node != node);
+        self.alarms.set_remote(node, Alarms::default());
         self.host.on_down(node);
-        self.bell.nodes();
-        self.tell_shards(|| Command::Lost { node });
-        self.pairs.node(node, false);
-        match why {
-            // Nothing of that process is left.
-            Loss::Refused | Loss::Restarted | Loss::Removed => {
-                self.on_ended(Sender { node, boot: peer.boot }, None);
+        self.triggers.on_peers_changed();
+        self.broadcast_to_shards(|| Command::NodeLost { node });
+        self.pairs.on_node_status(node, false);
+        match reason {
+            // The peer's process is known to be gone, so no grace period applies.
+            DisconnectReason::Refused | DisconnectReason::Restarted | DisconnectReason::Removed => {
+                self.on_boot_ended(NodeBoot { node, boot: peer.boot }, None);
             }
-            Loss::Reset => {}
-            Loss::Gone | Loss::Silent => {
-                Arc::clone(&self).wait_for(Sender { node, boot: peer.boot });
+            DisconnectReason::Reset => {}
+            DisconnectReason::Unreachable | DisconnectReason::TimedOut => {
+                Arc::clone(&self).start_grace_period(NodeBoot { node, boot: peer.boot });
             }
         }
-        if let Some(group) = &self.group {
-            let led = group.proposer.leader() == Some(node);
+        if let Some(group) = &self.metadata_group {
+            let was_leader = group.proposer.leader() == Some(node);
             group.proposer.on_down(peer.id);
             group.changed.notify_one();
-            if led {
-                Arc::clone(&self).stand_soon();
+            if was_leader {
+                Arc::clone(&self).schedule_campaign();
             }
         }
     }
 
-    /// The node that led the metadata group is lost: those that are left stand for election, one
-    /// after the other, without waiting for its heartbeats to stay away.
-    fn stand_soon(self: Arc<Self>) {
-        let Some(group) = &self.group else { return };
+    /// Campaigns after the metadata leader disconnects, without waiting for the election timeout.
+    /// Voters are staggered by node ID.
+    fn schedule_campaign(self: Arc<Self>) {
+        let Some(group) = &self.metadata_group else { return };
         let (voters, _) = group.proposer.members();
-        if !voters.contains(&self.me.node) {
+        if !voters.contains(&self.local.node) {
             return;
         }
-        let up = self.up.lock();
-        let before = voters.iter().filter(|voter| **voter < self.me.node && up.contains_key(voter));
-        let rank = u32::try_from(before.count()).unwrap_or(u32::MAX);
-        drop(up);
+        let peers = self.peers.lock();
+        let lower_ids =
+            voters.iter().filter(|voter| **voter < self.local.node && peers.contains_key(voter));
+        let rank = u32::try_from(lower_ids.count()).unwrap_or(u32::MAX);
+        drop(peers);
         let cluster = Arc::downgrade(&self);
         tokio::spawn(async move {
-            // The others have to notice first.
-            tokio::time::sleep(NOTICE + STAGGER.saturating_mul(rank)).await;
+            // Give the other voters time to detect the disconnect.
+            tokio::time::sleep(CAMPAIGN_DELAY + CAMPAIGN_STAGGER.saturating_mul(rank)).await;
             let Some(cluster) = cluster.upgrade() else { return };
-            let Some(group) = &cluster.group else { return };
+            let Some(group) = &cluster.metadata_group else { return };
             if group.proposer.has_leader() {
                 return;
             }
-            if let Err(error) = cluster.host.elect(GROUP).await {
-                tracing::warn!(%error, "cannot stand for election to the metadata group");
+            if let Err(error) = cluster.host.campaign(METADATA_GROUP).await {
+                tracing::warn!(%error, "failed to campaign for metadata leadership");
             }
         });
     }
 
-    /// Nothing is left of a start of a node that is not connected; or it has been away for too long,
-    /// if it has been away since then.
-    fn on_ended(&self, start: Sender, since: Option<Instant>) {
-        let node = start.node;
+    /// Marks a boot of a disconnected node as terminated. `since` is the start of the grace period
+    /// that expired, or `None` if the process is known to be gone.
+    fn on_boot_ended(&self, boot: NodeBoot, since: Option<Instant>) {
+        let node = boot.node;
         {
-            let mut lost = self.lost.lock();
-            if since.is_some_and(|since| lost.get(&node) != Some(&since)) {
-                // It has come back, and perhaps been lost again.
+            let mut disconnected_at = self.disconnected_at.lock();
+            if since.is_some_and(|since| disconnected_at.get(&node) != Some(&since)) {
+                // Stale timer: the node has reconnected since the timer was started.
                 return;
             }
-            lost.remove(&node);
-            self.ended.lock().insert(start);
-            self.tell_shards(|| Command::LostForLong { node });
+            disconnected_at.remove(&node);
+            self.ended_boots.lock().insert(boot);
+            self.broadcast_to_shards(|| Command::NodeExpired { node });
         }
-        if let Some(group) = &self.group {
+        if let Some(group) = &self.metadata_group {
             group.changed.notify_one();
         }
     }
 
     /// Covers nodes that stopped before this one started: the links never report those as down.
     fn on_not_listening(&self, name: &str) {
-        let Some(group) = &self.group else { return };
-        let state = group.part.topology.state();
+        let Some(group) = &self.metadata_group else { return };
+        let state = group.replica.metadata.state();
         for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
-            if self.start_of(node.id).is_none() && !self.has_ended(node.id) {
-                self.on_ended(Sender { node: node.id, boot: node.boot }, None);
+            if self.boot_of(node.id).is_none() && !self.is_presumed_down(node.id) {
+                self.on_boot_ended(NodeBoot { node: node.id, boot: node.boot }, None);
             }
         }
     }
 
-    /// Gives nodes up that are not here and that this start has never seen, if they do not come in
-    /// time either: `starts` are the last that are known of them.
-    pub(crate) fn wait_for_unseen(self: &Arc<Self>, starts: impl Iterator<Item = Sender>) {
-        for start in starts {
-            let known = start.node == self.me.node
-                || self.up.lock().contains_key(&start.node)
-                || self.lost.lock().contains_key(&start.node)
-                || self.has_ended(start.node);
-            if !known {
-                Arc::clone(self).wait_for(start);
+    /// Starts a grace period for nodes that have not connected since this node booted. `boots`
+    /// yields the last recorded boot of each node.
+    pub(crate) fn start_grace_for_unseen(self: &Arc<Self>, boots: impl Iterator<Item = NodeBoot>) {
+        for boot in boots {
+            let is_tracked = boot.node == self.local.node
+                || self.peers.lock().contains_key(&boot.node)
+                || self.disconnected_at.lock().contains_key(&boot.node)
+                || self.is_presumed_down(boot.node);
+            if !is_tracked {
+                Arc::clone(self).start_grace_period(boot);
             }
         }
     }
 
-    /// Gives a node up if it does not come back in time.
-    fn wait_for(self: Arc<Self>, start: Sender) {
-        let (node, since) = (start.node, Instant::now());
-        self.lost.lock().insert(node, since);
-        let (cluster, patience) = (Arc::downgrade(&self), self.patience);
+    /// Marks `boot` as terminated unless the node reconnects within the grace period.
+    fn start_grace_period(self: Arc<Self>, boot: NodeBoot) {
+        let (node, since) = (boot.node, Instant::now());
+        self.disconnected_at.lock().insert(node, since);
+        let (cluster, node_grace_period) = (Arc::downgrade(&self), self.node_grace_period);
         tokio::spawn(async move {
-            tokio::time::sleep(patience).await;
+            tokio::time::sleep(node_grace_period).await;
             if let Some(cluster) = cluster.upgrade() {
-                cluster.on_ended(start, Some(since));
+                cluster.on_boot_ended(boot, Some(since));
             }
         });
     }
 
-    /// Hands a reply to the requester that its routing key stands for; `false` if nobody waits for it any
-    /// more, or his node is not connected.
-    pub(crate) fn reply(&self, message: &Message) -> bool {
+    /// Sends a direct reply to the consumer identified by its routing key. Returns `false` if a
+    /// local consumer is gone or a remote consumer's node is disconnected.
+    pub(crate) fn send_direct_reply(&self, message: &Message) -> bool {
         let name = message.routing_key();
-        match reply_to::node_of(name).filter(|node| *node != self.me.node) {
+        match reply_to::parse_node(name).filter(|node| *node != self.local.node) {
             Some(node) => {
                 let mut reply = BytesMut::with_capacity(message.encoded_len());
                 message.encode_into(&mut reply);
-                self.lanes.send(node, channel::REPLIES, reply.freeze())
+                self.send_queues.send(node, channel::DIRECT_REPLIES, reply.freeze())
             }
             None => self.reply_to.deliver(name, message),
         }
     }
 
-    /// Whether somebody waits for replies under this name, on any node.
-    pub(crate) async fn awaits_reply(&self, name: &str) -> bool {
-        match reply_to::node_of(name).filter(|node| *node != self.me.node) {
+    /// Returns whether the direct reply-to consumer `name` exists on any node.
+    pub(crate) async fn has_reply_consumer(&self, name: &str) -> bool {
+        match reply_to::parse_node(name).filter(|node| *node != self.local.node) {
             Some(node) => {
                 let name = Bytes::copy_from_slice(name.as_bytes());
-                let answer = self.road.request(node, channel::REPLIES, name, REPLY_WAIT).await;
-                answer.is_some_and(|answer| *answer == [1])
+                let response = self
+                    .transport
+                    .request(node, channel::DIRECT_REPLIES, name, REPLY_LOOKUP_TIMEOUT)
+                    .await;
+                response.is_some_and(|response| *response == [1])
             }
-            None => self.reply_to.is_open(name),
+            None => self.reply_to.is_registered(name),
         }
     }
 
@@ -674,57 +702,77 @@ impl Cluster {
         match Message::decode(reply) {
             Ok(message) if self.reply_to.deliver(message.routing_key(), &message) => {}
             Ok(_) => self.discards.add(DiscardReason::DirectReply, 1),
-            Err(error) => tracing::warn!(%from, ?error, "a reply"),
+            Err(error) => tracing::warn!(%from, ?error, "failed to decode direct reply from peer"),
         }
     }
 
     fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
         match channel {
             channel::RAFT_MESSAGES => self.host.on_messages(from, messages),
-            channel::METADATA => messages.drain(..).for_each(|message| self.heard(from, &message)),
-            channel::ORDERS => messages.drain(..).for_each(|orders| self.on_orders(from, orders)),
-            channel::NOTICES => messages.drain(..).for_each(|notice| self.on_notice(from, notice)),
-            channel::LOANS => messages.drain(..).for_each(|loan| self.on_loan(from, loan)),
-            channel::ALARMS => messages.drain(..).for_each(|word| self.on_alarms(from, &word)),
-            channel::REPLIES => messages.drain(..).for_each(|reply| self.on_reply(from, reply)),
-            channel::PAIRS => messages.drain(..).for_each(|word| self.pairs.word(from, word)),
-            channel::ANNOUNCEMENTS => {
+            channel::METADATA => {
+                messages.drain(..).for_each(|message| self.on_applied_index(from, &message))
+            }
+            channel::QUEUE_COMMANDS => {
+                messages.drain(..).for_each(|batch| self.on_queue_commands(from, batch))
+            }
+            channel::QUEUE_RESPONSES => {
+                messages.drain(..).for_each(|response| self.on_queue_response(from, response))
+            }
+            channel::BODY_FETCH => {
+                messages.drain(..).for_each(|fetch| self.on_body_fetch(from, fetch))
+            }
+            channel::ALARMS => {
+                messages.drain(..).for_each(|message| self.on_alarms(from, &message))
+            }
+            channel::DIRECT_REPLIES => {
+                messages.drain(..).for_each(|reply| self.on_reply(from, reply))
+            }
+            channel::PAIRS => {
+                messages.drain(..).for_each(|message| self.pairs.on_frame(from, message))
+            }
+            channel::LEADER_ANNOUNCEMENTS => {
                 messages.drain(..).for_each(|message| self.on_announcements(from, message));
             }
             other => {
-                tracing::warn!(%from, channel = other, "messages that this version does not know");
+                tracing::warn!(%from, channel = other, "dropping peer messages on unknown channel");
             }
         }
     }
 
-    fn on_request(self: Arc<Self>, from: NodeId, channel: u8, payload: Bytes, answer: Answer) {
+    fn on_request(
+        self: Arc<Self>,
+        from: NodeId,
+        channel: u8,
+        payload: Bytes,
+        responder: Responder,
+    ) {
         match channel {
             channel::RAFT_REQUESTS => {
-                self.host.on_request(from, payload, Box::new(move |bytes| answer.send(bytes)));
+                self.host.on_request(from, payload, Box::new(move |bytes| responder.send(bytes)));
             }
-            channel::METADATA => self.take_proposal(payload, answer),
-            channel::QUERIES => match Query::decode(payload) {
-                Ok(query) => self.answer_query(from, query, answer),
-                Err(error) => tracing::warn!(%from, %error, "a query"),
+            channel::METADATA => self.on_proposal(payload, responder),
+            channel::FORMATION => match FormationRequest::decode(payload) {
+                Ok(request) => self.on_formation_request(from, request, responder),
+                Err(error) => tracing::warn!(%from, %error, "failed to decode formation request"),
             },
-            channel::REPLIES => {
-                let open =
-                    std::str::from_utf8(&payload).is_ok_and(|name| self.reply_to.is_open(name));
-                answer.send(Bytes::from_static(if open { &[1] } else { &[0] }));
+            channel::DIRECT_REPLIES => {
+                let open = std::str::from_utf8(&payload)
+                    .is_ok_and(|name| self.reply_to.is_registered(name));
+                responder.send(Bytes::from_static(if open { &[1] } else { &[0] }));
             }
             channel::CLIENT_COUNTS => {
-                if let Some(count) = self.accounts.answer(&payload) {
-                    answer.send(count);
+                if let Some(count) = self.connection_limits.on_count_request(&payload) {
+                    responder.send(count);
                 }
             }
-            // A node that is still starting says that it does not answer.
-            channel::INQUIRIES => {
-                if let Some(inquiries) = self.inquiries.get() {
-                    inquiries.ask(from, payload, answer);
+            // During startup the responder is dropped, which fails the peer's request.
+            channel::ADMIN_REQUESTS => {
+                if let Some(admin_handler) = self.admin_handler.get() {
+                    admin_handler.handle(from, payload, responder);
                 }
             }
             other => {
-                tracing::warn!(%from, channel = other, "a request that this version does not know");
+                tracing::warn!(%from, channel = other, "dropping peer request on unknown channel");
             }
         }
     }

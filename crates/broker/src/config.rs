@@ -1,37 +1,39 @@
-//! The configuration as meant: plain values, checked, each with its origin.
+//! The validated node configuration.
 //!
 //! ```text
-//! defaults < file < environment < --set        later ones override
-//!      written::* ──▶ judged by keys::KEYS ──▶ Config
+//! defaults < file < environment < --set        (increasing precedence)
+//!      sources::* ──▶ validated against keys::KEYS ──▶ Config
 //! ```
 //!
-//! All complaints are made at once. Nothing below `main` reads a file, the environment or arguments again.
+//! All errors are reported together. Components receive plain values and never read the file, the
+//! environment or the arguments themselves.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub mod complaint;
+pub mod error;
 pub mod keys;
 pub mod reconciliation;
+pub mod sources;
 #[cfg(test)]
 mod tests;
 pub mod value;
-pub mod written;
 
-use complaint::{Complaint, Origin};
+use error::{ConfigError, Origin};
 use keys::{KEYS, Key};
-use model::address::{Address, Peer, is_node_name};
+use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
-use reconciliation::Reconciliation;
+use reconciliation::ReconciliationConfig;
+use sources::ConfigEntry;
 use value::Value;
-use written::Written;
 
-/// The shortest secret of a cluster.
-pub(crate) const SECRET_MIN: usize = 16;
+/// Minimum length of `cluster.secret`, in bytes.
+pub(crate) const MIN_SECRET_LEN: usize = 16;
 
-/// Everything that a node is told. Meaning, unit, default and bounds of each key: `config/leveret.toml`.
+/// Configuration of a node. `config/leveret.toml` documents the meaning, unit, default and bounds
+/// of each key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
     /// `node.*`
@@ -50,7 +52,7 @@ pub struct Config {
     pub disk: Disk,
     /// `limits.*`
     pub limits: Limits,
-    /// `heartbeat`; whole seconds, `None` offers none.
+    /// `heartbeat`, in whole seconds. With `None` the node proposes no heartbeats.
     pub heartbeat: Option<Duration>,
     /// `handshake_timeout`
     pub handshake_timeout: Duration,
@@ -61,7 +63,7 @@ pub struct Config {
     /// `journal.*`
     pub journal: Journal,
     /// `default_*`
-    pub first_start: FirstStart,
+    pub first_boot: FirstBoot,
     /// `auth.*` and `loopback_users`
     pub auth: Auth,
     /// `tls.*`
@@ -70,29 +72,28 @@ pub struct Config {
     pub log: Log,
 }
 
-/// This node.
+/// The `node.*` settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Letters, digits, '.', '-', '_'; not empty.
     pub name: String,
     /// Number of queue shards; 0 means one per processor.
     pub shards: usize,
-    /// What it does in a cluster.
     pub role: Role,
-    /// What members of a quorum queue are spread over, such as a rack; `None`: nothing is known.
+    /// Failure domain, such as a rack. Quorum queue members are spread across zones.
     pub zone: Option<String>,
 }
 
-/// What a node does in a cluster.
+/// Role of a node in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Everything.
+    /// Can host all types of queue.
     Full,
-    /// It votes on the topology and keeps no quorum queues.
+    /// Votes in the metadata Raft group but hosts no quorum queue members.
     Witness,
 }
 
-/// Where to listen; `None` is off.
+/// Listen addresses; `None` disables a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listeners {
     /// AMQP without TLS.
@@ -103,33 +104,40 @@ pub struct Listeners {
     pub http: Option<Address>,
     /// Prometheus.
     pub metrics: Option<Address>,
-    /// Other nodes. If there are any, it is set.
+    /// Connections from other nodes. Always set on a clustered node.
     pub peer: Option<Address>,
 }
 
-/// The cluster.
+/// The `cluster.*` settings.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// What clients are told; the node's name if none was given.
+    /// `cluster.name`, or the node name if that is empty.
     pub name: String,
-    /// The name as it was given, on which nodes must agree; may be empty.
-    pub given_name: String,
-    /// Where the others reach this node, if the list of nodes says so.
+    /// `cluster.name` as configured, possibly empty. Must match on all nodes.
+    pub configured_name: String,
+    /// Address of this node's own entry in `cluster.peers`, if any.
     pub advertised: Option<Address>,
-    /// The other nodes; none: the node is on its own.
+    /// The other nodes; empty on a standalone node.
     pub peers: Vec<Peer>,
-    /// Known to all nodes. If there are others, it is set.
+    /// Shared secret that authenticates nodes. Always set on a clustered node.
     pub secret: String,
-    /// A node that is not heard for so long counts as down.
+    /// A peer is considered down if nothing is received from it for this long.
     pub silence_timeout: Duration,
-    /// `cluster.tls.*`; none: nodes talk in the clear.
+    /// `cluster.tls.*`; with `None`, links are not encrypted.
     pub tls: Option<TlsFiles>,
 }
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, given_name: _, advertised: _, peers, secret: _, silence_timeout, tls } =
-            self;
+        let Self {
+            name,
+            configured_name: _,
+            advertised: _,
+            peers,
+            secret: _,
+            silence_timeout,
+            tls,
+        } = self;
         f.debug_struct("Cluster")
             .field("name", name)
             .field("peers", peers)
@@ -139,101 +147,100 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// Quorum queues.
+/// The `quorum_queue.*` settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuorumQueues {
-    /// Members of one that does not say how many it wants.
+    /// Number of members of a queue declared without `x-quorum-initial-group-size`.
     pub initial_group_size: u64,
     /// How long messages wait for a leader with a majority.
     pub publish_timeout: Duration,
-    /// How long the messages of a consumer are kept for it whose node is silent.
+    /// How long the messages of a consumer on an unreachable node stay assigned to it.
     pub consumer_disconnected_timeout: Duration,
-    /// After how long without use a group sleeps; `None`: never.
+    /// Idle time after which a Raft group hibernates; `None` disables hibernation.
     pub hibernate_after: Option<Duration>,
-    /// With more groups awake than this, they sleep sooner.
+    /// Number of awake groups above which idle groups hibernate early.
     pub awake_max: u64,
-    /// How groups are kept whole.
-    pub reconciliation: Reconciliation,
+    pub reconciliation: ReconciliationConfig,
     /// Whether members may be changed over HTTP.
     pub replica_operations: bool,
 }
 
-/// Memory.
+/// The `memory.*` settings.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Memory {
-    /// Mark of the memory alarm; `limits::Budget` turns it into bytes.
+    /// Threshold of the memory alarm, resolved to bytes by `limits::ResourceLimits`.
     pub limit: MemoryLimit,
-    /// Bytes for bodies of waiting messages that the journal holds too; `limits::Budget` may lower it.
+    /// Size in bytes of the cache for message bodies that are also in the journal.
+    /// `limits::ResourceLimits` may lower it.
     pub message_cache: u64,
 }
 
-/// How the memory limit was given.
+/// An absolute or relative memory limit.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum MemoryLimit {
     /// Resident bytes.
     Bytes(u64),
-    /// Percent of what the cgroup or the machine has; above 0, up to 100.
+    /// Percentage of the cgroup's or the host's memory; above 0 and at most 100.
     Percent(f64),
 }
 
-/// Disk.
+/// The `disk.*` settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// Mark of the disk alarm, in free bytes.
+    /// Threshold of the disk alarm, in free bytes.
     pub free_limit: u64,
 }
 
-/// Limits; `None` is unlimited.
+/// The `limits.*` settings; `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Client connections of the node.
+    /// Client connections to this node.
     pub connections: Option<u64>,
-    /// Channels of the node.
+    /// Open channels on this node.
     pub channels: Option<u64>,
-    /// Channels of one connection, from 1 (`channel_max`).
+    /// Offered as `channel_max`; at least 1.
     pub channels_per_connection: u16,
-    /// Consumers of one channel.
     pub consumers_per_channel: Option<u64>,
-    /// Queues of the node.
+    /// Queues across all virtual hosts.
     pub queues: Option<u64>,
-    /// Bytes of one message's body.
+    /// Maximum body size in bytes.
     pub message_size: u64,
-    /// Bytes of one frame (`frame_max`), from 4096.
+    /// Maximum frame size in bytes (`frame_max`); at least 4096.
     pub frame_size: u32,
-    /// Bytes of one frame before login, from 4096, at most `frame_size`.
+    /// Maximum frame size before authentication; from 4096 to `frame_size`.
     pub initial_frame_size: u32,
-    /// Bytes of one connection's publishes that no queue has taken safely yet, up to 1 GiB.
+    /// Published bytes per connection that queues have not yet safely stored; at most 1 GiB.
     pub publish_window: u64,
-    /// Bytes on their way to one consumer, up to 1 GiB.
+    /// Bytes in flight to one consumer; at most 1 GiB.
     pub consumer_window: u32,
 }
 
-/// The journal.
+/// The `journal.*` settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Journal {
-    /// Bytes of one segment, 1 MiB to 1 GiB.
+    /// Segment size in bytes, 1 MiB to 1 GiB.
     pub segment_size: u64,
-    /// Empty segments that publishing may not touch, 2 to 64.
+    /// Number of empty segments that are unavailable to publishers, 2 to 64.
     pub reserve_segments: u32,
     /// How long acknowledgements may wait for an `fdatasync`, up to 1 s.
     pub sync_delay: Duration,
     /// How long acknowledgements may wait to be written, at most `sync_delay`.
     pub write_delay: Duration,
-    /// How long the lock of a journal on two nodes lasts after each renewal, 500 ms to 1 min.
+    /// Lease duration of a journal pair's lock, 500 ms to 1 min.
     pub lease: Duration,
-    /// How long its replica may leave a request unanswered, 100 ms to 1 min.
+    /// How long the active node waits for a response from the passive node, 100 ms to 1 min.
     pub replica_timeout: Duration,
-    /// Whether the node that a journal was made on gets it back once it is in sync.
+    /// Whether a pair switches back to its primary once that is in sync.
     pub allow_failback: bool,
-    /// Copies that were replaced and are kept; `None`: all of them.
+    /// Number of superseded copies to retain; `None` retains all.
     pub max_saved_copies: Option<u64>,
 }
 
 impl Journal {
-    /// Goes on with what of `new` can change while the node runs. The lease is not of that kind: both
-    /// nodes of a pair count with it.
+    /// Returns `self` with the settings that can change at runtime taken from `new`. The lease
+    /// cannot change, because both nodes of a pair must agree on it.
     #[must_use]
-    pub fn reloaded(self, new: Self) -> Self {
+    pub fn with_reloadable_from(self, new: Self) -> Self {
         Self {
             replica_timeout: new.replica_timeout,
             allow_failback: new.allow_failback,
@@ -243,33 +250,32 @@ impl Journal {
     }
 }
 
-/// What is made at the first start on an empty data folder.
+/// Definitions created on the first boot with an empty data directory.
 #[derive(Clone, PartialEq, Eq)]
-pub struct FirstStart {
-    /// The virtual host.
+pub struct FirstBoot {
     pub vhost: String,
-    /// The administrator; `None` makes none.
+    /// Name of the administrator; `None` creates no user.
     pub user: Option<String>,
     /// The administrator's password.
     pub password: String,
 }
 
-impl fmt::Debug for FirstStart {
+impl fmt::Debug for FirstBoot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { vhost, user, password: _ } = self;
-        f.debug_struct("FirstStart")
+        f.debug_struct("FirstBoot")
             .field("vhost", vhost)
             .field("user", user)
             .finish_non_exhaustive()
     }
 }
 
-/// Logging in.
+/// Authentication settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Auth {
     /// In the order in which they are offered.
     pub mechanisms: Vec<Mechanism>,
-    /// User of ANONYMOUS; `None` means that it is not offered.
+    /// User for the ANONYMOUS mechanism; `None` disables the mechanism.
     pub anonymous_user: Option<String>,
     /// Users that may log in from loopback addresses only.
     pub loopback_users: Vec<String>,
@@ -280,11 +286,11 @@ pub struct Auth {
 pub enum Mechanism {
     /// User and password.
     Plain,
-    /// The same in a field table.
+    /// User and password, encoded as a field table.
     Amqplain,
     /// The verified client certificate names the user.
     External,
-    /// `auth.anonymous_user`.
+    /// Logs in as `auth.anonymous_user`.
     Anonymous,
 }
 
@@ -295,26 +301,25 @@ pub struct Tls {
     pub certificate: Option<PathBuf>,
     /// PEM file of the private key.
     pub key: Option<PathBuf>,
-    /// PEM file of the authorities for client certificates.
+    /// PEM file of the CA certificates used to verify clients.
     pub ca: Option<PathBuf>,
-    /// Client certificates. Unless `None`, `ca` is set.
+    /// Unless this is [`Verify::None`], `ca` is set.
     pub verify: Verify,
-    /// Which part of a client's certificate is the user of EXTERNAL.
     pub login_from: LoginFrom,
 }
 
-/// What is asked of a client's certificate.
+/// Client certificate verification mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verify {
-    /// Nothing; none is requested.
+    /// No certificate is requested.
     None,
-    /// One that is sent must be valid.
+    /// A certificate is verified if presented.
     Optional,
-    /// One must be sent and be valid.
+    /// A valid certificate is required.
     Required,
 }
 
-/// Which part of a client's certificate is the user of EXTERNAL.
+/// The certificate field that the EXTERNAL mechanism uses as the user name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoginFrom {
     /// The subject in the form of RFC 4514.
@@ -323,27 +328,26 @@ pub enum LoginFrom {
     CommonName,
 }
 
-/// Logs.
+/// The `log.*` settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Log {
     /// A level, or a filter per module.
     pub level: String,
-    /// How a line looks.
     pub format: LogFormat,
 }
 
-/// How a log line looks.
+/// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// Every key with its value and origin, in the order of the documented file.
+/// The effective value and origin of every key.
 #[derive(Debug, Clone)]
-pub struct Effective {
+pub struct EffectiveConfig {
     settings: BTreeMap<&'static str, Setting>,
 }
 
@@ -354,57 +358,59 @@ struct Setting {
 }
 
 impl Default for Config {
-    /// What a node without any configuration runs with. Reads nothing.
+    /// Returns the built-in defaults, without reading any file or variable.
     fn default() -> Self {
-        let (effective, complaints) = Effective::judge(Vec::new());
-        assert!(complaints.is_empty(), "the defaults are valid: {complaints:?}");
-        effective.config().expect("the defaults are consistent")
+        let (effective, errors) = EffectiveConfig::resolve(Vec::new());
+        assert!(errors.is_empty(), "invalid defaults: {errors:?}");
+        effective.build().expect("the defaults are consistent")
     }
 }
 
 impl Config {
-    /// Judges everything that was written, in ascending order of precedence.
+    /// Builds a configuration from `entries`, given in increasing order of precedence.
     ///
     /// # Errors
-    /// Every complaint at once.
-    pub fn read(written: Vec<Written>) -> Result<(Self, Effective), Vec<Complaint>> {
-        let (effective, mut complaints) = Effective::judge(written);
-        match effective.config() {
-            Ok(config) if complaints.is_empty() => Ok((config, effective)),
-            Ok(_) => Err(complaints),
-            Err(more) => {
-                complaints.extend(more);
-                Err(complaints)
+    /// Returns all validation errors.
+    pub fn from_entries(
+        entries: Vec<ConfigEntry>,
+    ) -> Result<(Self, EffectiveConfig), Vec<ConfigError>> {
+        let (effective, mut errors) = EffectiveConfig::resolve(entries);
+        match effective.build() {
+            Ok(config) if errors.is_empty() => Ok((config, effective)),
+            Ok(_) => Err(errors),
+            Err(validation_errors) => {
+                errors.extend(validation_errors);
+                Err(errors)
             }
         }
     }
 }
 
-impl Effective {
-    /// Takes what each key accepts, else its default.
-    fn judge(written: Vec<Written>) -> (Self, Vec<Complaint>) {
+impl EffectiveConfig {
+    /// Applies the valid entries over the defaults and returns an error for each invalid entry.
+    fn resolve(entries: Vec<ConfigEntry>) -> (Self, Vec<ConfigError>) {
         let mut settings: BTreeMap<_, _> = KEYS.iter().map(default_setting).collect();
-        let mut complaints = Vec::new();
-        for Written { name, raw, origin } in written {
+        let mut errors = Vec::new();
+        for ConfigEntry { name, raw, origin } in entries {
             match keys::find(&name) {
-                None if is_foreign(&name, &origin) => {}
-                None => complaints.push(Complaint::unknown(origin, &name)),
-                Some(key) => match key.kind.read(&raw) {
-                    None => complaints.push(Complaint::refused(origin, key, &raw)),
+                None if is_unrelated_variable(&name, &origin) => {}
+                None => errors.push(ConfigError::unknown_key(origin, &name)),
+                Some(key) => match key.kind.parse(&raw) {
+                    None => errors.push(ConfigError::invalid_value(origin, key, &raw)),
                     Some(value) => {
                         settings.insert(key.name, Setting { value, origin });
                     }
                 },
             }
         }
-        (Self { settings }, complaints)
+        (Self { settings }, errors)
     }
 
-    /// Builds the configuration and checks what concerns several keys or the form of a text.
-    fn config(&self) -> Result<Config, Vec<Complaint>> {
-        let mut complaints = Vec::new();
-        let mut complain =
-            |name: &str, text: String| complaints.push(Complaint::new(self.origin(name), text));
+    /// Builds the [`Config`], checking constraints between keys and the syntax of string values.
+    fn build(&self) -> Result<Config, Vec<ConfigError>> {
+        let mut errors = Vec::new();
+        let mut reject =
+            |name: &str, text: String| errors.push(ConfigError::new(self.origin(name), text));
 
         let node = Node {
             name: self.text("node.name"),
@@ -413,19 +419,21 @@ impl Effective {
                 "witness" => Role::Witness,
                 _ => Role::Full,
             },
-            zone: self.optional("node.zone"),
+            zone: self.optional_text("node.zone"),
         };
-        if !is_node_name(&node.name) {
-            let text =
-                format!("node.name: {:?} may have letters, digits, '.', '-', '_'", node.name);
-            complain("node.name", text);
+        if !is_valid_node_name(&node.name) {
+            let text = format!(
+                "node.name: {:?} may contain only letters, digits, '.', '-' and '_'",
+                node.name
+            );
+            reject("node.name", text);
         }
 
         let mut peers = Vec::new();
         for entry in self.list("cluster.peers") {
             match Peer::parse(&entry) {
                 Some(peer) => peers.push(peer),
-                None => complain(
+                None => reject(
                     "cluster.peers",
                     format!("cluster.peers: {entry:?} is not \"NAME@ADDRESS:PORT\""),
                 ),
@@ -433,13 +441,13 @@ impl Effective {
         }
         for (index, peer) in peers.iter().enumerate() {
             if peers[..index].iter().any(|earlier| earlier.name == peer.name) {
-                complain("cluster.peers", format!("cluster.peers: {} is listed twice", peer.name));
+                reject("cluster.peers", format!("cluster.peers: {} is listed twice", peer.name));
             }
         }
-        let own = peers.iter().find(|peer| peer.name == node.name);
-        let advertised = own.map(|peer| peer.address.clone());
+        let local_entry = peers.iter().find(|peer| peer.name == node.name);
+        let advertised = local_entry.map(|peer| peer.address.clone());
         peers.retain(|peer| peer.name != node.name);
-        let path = |name: &str| self.optional(name).map(PathBuf::from);
+        let path = |name: &str| self.optional_text(name).map(PathBuf::from);
         let cluster_tls = ["cluster.tls.certificate", "cluster.tls.key", "cluster.tls.ca"];
         let tls = match cluster_tls.map(path) {
             [Some(certificate), Some(key), Some(authorities)] => Some(TlsFiles {
@@ -453,48 +461,50 @@ impl Effective {
                 if let Some((given, _)) = given {
                     let missing = cluster_tls.iter().zip(&files).filter(|(_, file)| file.is_none());
                     let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
-                    complain(given, format!("{given}: needs {} too", missing.join(" and ")));
+                    reject(given, format!("{given}: also requires {}", missing.join(" and ")));
                 }
                 None
             }
         };
         let cluster = Cluster {
             tls,
-            name: self.optional("cluster.name").unwrap_or_else(|| node.name.clone()),
-            given_name: self.text("cluster.name"),
+            name: self.optional_text("cluster.name").unwrap_or_else(|| node.name.clone()),
+            configured_name: self.text("cluster.name"),
             advertised,
             peers,
             secret: self.text("cluster.secret"),
-            silence_timeout: self.time("cluster.silence_timeout"),
+            silence_timeout: self.duration("cluster.silence_timeout"),
         };
         if !cluster.peers.is_empty() {
-            if cluster.secret.len() < SECRET_MIN {
-                complain(
+            if cluster.secret.len() < MIN_SECRET_LEN {
+                reject(
                     "cluster.secret",
                     format!(
-                        "cluster.secret: needs {SECRET_MIN} characters or more with cluster.peers"
+                        "cluster.secret: must have at least {MIN_SECRET_LEN} characters when \
+                         cluster.peers is set"
                     ),
                 );
             }
             if self.address("listeners.peer").is_none() {
-                complain(
+                reject(
                     "listeners.peer",
-                    "listeners.peer: is needed with cluster.peers".to_owned(),
+                    "listeners.peer: required when cluster.peers is set".to_owned(),
                 );
             }
         }
         let quorum_queues = QuorumQueues {
             initial_group_size: self.count("quorum_queue.initial_group_size"),
-            publish_timeout: self.time("quorum_queue.publish_timeout"),
-            consumer_disconnected_timeout: self.time("quorum_queue.consumer_disconnected_timeout"),
-            hibernate_after: self.span("quorum_queue.hibernate_after"),
+            publish_timeout: self.duration("quorum_queue.publish_timeout"),
+            consumer_disconnected_timeout: self
+                .duration("quorum_queue.consumer_disconnected_timeout"),
+            hibernate_after: self.optional_duration("quorum_queue.hibernate_after"),
             awake_max: self.count("quorum_queue.awake_max"),
             reconciliation: self.reconciliation(),
             replica_operations: !self
                 .flag("management.restrictions.quorum_queue_replica_operations.disabled"),
         };
-        if let Some((name, complaint)) = quorum_queues.reconciliation.complaint() {
-            complain(name, complaint);
+        if let Some((name, error)) = quorum_queues.reconciliation.validation_error() {
+            reject(name, error);
         }
 
         let listeners = Listeners {
@@ -504,19 +514,19 @@ impl Effective {
             metrics: self.address("listeners.metrics"),
             peer: self.address("listeners.peer"),
         };
-        let places = [
+        let addresses = [
             ("listeners.amqp", &listeners.amqp),
             ("listeners.amqps", &listeners.amqps),
             ("listeners.http", &listeners.http),
             ("listeners.metrics", &listeners.metrics),
             ("listeners.peer", &listeners.peer),
         ];
-        for (index, (name, place)) in places.iter().enumerate() {
-            for (earlier, other) in &places[..index] {
-                if let Some(address) = place.as_ref().filter(|a| a.port != 0)
+        for (index, (name, configured)) in addresses.iter().enumerate() {
+            for (earlier, other) in &addresses[..index] {
+                if let Some(address) = configured.as_ref().filter(|a| a.port != 0)
                     && Some(address) == other.as_ref()
                 {
-                    complain(name, format!("{name}: {address} is taken by {earlier}"));
+                    reject(name, format!("{name}: {address} is already used by {earlier}"));
                 }
             }
         }
@@ -536,16 +546,16 @@ impl Effective {
             },
         };
         if listeners.amqps.is_some() && (tls.certificate.is_none() || tls.key.is_none()) {
-            complain(
+            reject(
                 "listeners.amqps",
-                "listeners.amqps: needs tls.certificate and tls.key".to_owned(),
+                "listeners.amqps: requires tls.certificate and tls.key".to_owned(),
             );
         }
         if tls.verify != Verify::None && tls.ca.is_none() {
-            complain("tls.verify", "tls.verify: needs tls.ca".to_owned());
+            reject("tls.verify", "tls.verify: requires tls.ca".to_owned());
         }
 
-        let narrow = |name: &str| u32::try_from(self.size(name)).expect("bounded to 1 GiB");
+        let size_u32 = |name: &str| u32::try_from(self.size(name)).expect("bounded to 1 GiB");
         let limits = Limits {
             connections: self.limit("limits.connections"),
             channels: self.limit("limits.channels"),
@@ -554,15 +564,15 @@ impl Effective {
             consumers_per_channel: self.limit("limits.consumers_per_channel"),
             queues: self.limit("limits.queues"),
             message_size: self.size("limits.message_size"),
-            frame_size: narrow("limits.frame_size"),
-            initial_frame_size: narrow("limits.initial_frame_size"),
+            frame_size: size_u32("limits.frame_size"),
+            initial_frame_size: size_u32("limits.initial_frame_size"),
             publish_window: self.size("limits.publish_window"),
-            consumer_window: narrow("limits.consumer_window"),
+            consumer_window: size_u32("limits.consumer_window"),
         };
         if limits.initial_frame_size > limits.frame_size
             && self.origin("limits.initial_frame_size") != Origin::Default
         {
-            complain(
+            reject(
                 "limits.initial_frame_size",
                 format!(
                     "limits.initial_frame_size: {} exceeds limits.frame_size {}",
@@ -577,7 +587,7 @@ impl Effective {
 
         let memory = Memory {
             limit: match self.value("memory.limit") {
-                Value::Percent(share) => MemoryLimit::Percent(*share),
+                Value::Percent(percent) => MemoryLimit::Percent(*percent),
                 Value::Size(bytes) => MemoryLimit::Bytes(*bytes),
                 other => unreachable!("memory.limit holds {other}"),
             },
@@ -587,22 +597,22 @@ impl Effective {
             segment_size: self.size("journal.segment_size"),
             reserve_segments: u32::try_from(self.count("journal.reserve_segments"))
                 .expect("bounded to 64"),
-            sync_delay: self.time("journal.sync_delay"),
-            write_delay: self.time("journal.write_delay"),
-            lease: self.time("journal.lease"),
-            replica_timeout: self.time("journal.replica_timeout"),
+            sync_delay: self.duration("journal.sync_delay"),
+            write_delay: self.duration("journal.write_delay"),
+            lease: self.duration("journal.lease"),
+            replica_timeout: self.duration("journal.replica_timeout"),
             allow_failback: self.flag("journal.allow_failback"),
             max_saved_copies: self.limit("journal.max_saved_copies"),
         };
         if journal.write_delay > journal.sync_delay
             && self.origin("journal.write_delay") != Origin::Default
         {
-            complain(
+            reject(
                 "journal.write_delay",
                 format!(
                     "journal.write_delay: {} exceeds journal.sync_delay {}",
-                    value::Span(journal.write_delay),
-                    value::Span(journal.sync_delay)
+                    value::DisplayDuration(journal.write_delay),
+                    value::DisplayDuration(journal.sync_delay)
                 ),
             );
         }
@@ -610,9 +620,9 @@ impl Effective {
         let journal =
             Journal { write_delay: journal.write_delay.min(journal.sync_delay), ..journal };
 
-        let heartbeat = self.span("heartbeat");
+        let heartbeat = self.optional_duration("heartbeat");
         if heartbeat.is_some_and(|interval| interval.subsec_millis() != 0) {
-            complain("heartbeat", "heartbeat: is not a whole number of seconds".to_owned());
+            reject("heartbeat", "heartbeat: must be a whole number of seconds".to_owned());
         }
 
         let anonymous_user =
@@ -620,7 +630,7 @@ impl Effective {
         let mechanisms: Vec<Mechanism> = self
             .list("auth.mechanisms")
             .iter()
-            .map(|word| match word.as_str() {
+            .map(|name| match name.as_str() {
                 "PLAIN" => Mechanism::Plain,
                 "AMQPLAIN" => Mechanism::Amqplain,
                 "EXTERNAL" => Mechanism::External,
@@ -629,7 +639,7 @@ impl Effective {
             .filter(|mechanism| *mechanism != Mechanism::Anonymous || anonymous_user.is_some())
             .collect();
         if mechanisms.is_empty() {
-            complain("auth.mechanisms", "auth.mechanisms: nobody could log in".to_owned());
+            reject("auth.mechanisms", "auth.mechanisms: no usable mechanism is enabled".to_owned());
         }
 
         let log = Log {
@@ -640,7 +650,7 @@ impl Effective {
             },
         };
         if let Err(reason) = crate::logging::check_filter(&log.level) {
-            complain("log.level", format!("log.level: {:?} is no filter: {reason}", log.level));
+            reject("log.level", format!("log.level: invalid filter {:?}: {reason}", log.level));
         }
 
         let config = Config {
@@ -653,32 +663,32 @@ impl Effective {
             disk: Disk { free_limit: self.size("disk.free_limit") },
             limits,
             heartbeat,
-            handshake_timeout: self.time("handshake_timeout"),
-            shutdown_timeout: self.time("shutdown_timeout"),
-            consumer_timeout: self.span("consumer_timeout"),
+            handshake_timeout: self.duration("handshake_timeout"),
+            shutdown_timeout: self.duration("shutdown_timeout"),
+            consumer_timeout: self.optional_duration("consumer_timeout"),
             journal,
-            first_start: FirstStart {
+            first_boot: FirstBoot {
                 vhost: self.text("default_vhost"),
-                user: self.optional("default_user"),
+                user: self.optional_text("default_user"),
                 password: self.text("default_pass"),
             },
             auth: Auth { mechanisms, anonymous_user, loopback_users: self.list("loopback_users") },
             tls,
             log,
         };
-        if complaints.is_empty() { Ok(config) } else { Err(complaints) }
+        if errors.is_empty() { Ok(config) } else { Err(errors) }
     }
 
     fn setting(&self, name: &str) -> &Setting {
-        self.settings.get(name).unwrap_or_else(|| panic!("KEYS lists {name}"))
+        self.settings.get(name).unwrap_or_else(|| panic!("{name} is missing from KEYS"))
     }
 
-    /// The value of a key. Panics if there is no such key.
+    /// Returns the value of a key. Panics if the key does not exist.
     pub fn value(&self, name: &str) -> &Value {
         &self.setting(name).value
     }
 
-    /// Where that value was written. Panics if there is no such key.
+    /// Returns where a key was set. Panics if the key does not exist.
     pub fn origin(&self, name: &str) -> Origin {
         self.setting(name).origin.clone()
     }
@@ -690,7 +700,7 @@ impl Effective {
         }
     }
 
-    fn optional(&self, name: &str) -> Option<String> {
+    fn optional_text(&self, name: &str) -> Option<String> {
         Some(self.text(name)).filter(|text| !text.is_empty())
     }
 
@@ -709,7 +719,7 @@ impl Effective {
     }
 
     fn count(&self, name: &str) -> u64 {
-        self.limit(name).expect("its kind knows no \"unlimited\"")
+        self.limit(name).expect("the key does not accept \"unlimited\"")
     }
 
     fn flag(&self, name: &str) -> bool {
@@ -726,15 +736,15 @@ impl Effective {
         }
     }
 
-    fn span(&self, name: &str) -> Option<Duration> {
+    fn optional_duration(&self, name: &str) -> Option<Duration> {
         match self.value(name) {
-            Value::Span(span) => *span,
+            Value::Duration(duration) => *duration,
             other => unreachable!("{name} holds {other}"),
         }
     }
 
-    fn time(&self, name: &str) -> Duration {
-        self.span(name).expect("its kind knows no \"none\"")
+    fn duration(&self, name: &str) -> Duration {
+        self.optional_duration(name).expect("the key does not accept \"none\"")
     }
 
     fn address(&self, name: &str) -> Option<Address> {
@@ -745,7 +755,7 @@ impl Effective {
     }
 }
 
-impl fmt::Display for Effective {
+impl fmt::Display for EffectiveConfig {
     /// One line per key: valid TOML, the origin as a comment. Secrets are hidden unless they are defaults.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for key in KEYS {
@@ -761,18 +771,19 @@ impl fmt::Display for Effective {
     }
 }
 
-/// Whether a variable merely begins like ours: no table in its name, and like none of our keys.
-fn is_foreign(name: &str, origin: &Origin) -> bool {
-    matches!(origin, Origin::Environment(_)) && !name.contains('.') && keys::nearest(name).is_none()
+/// Returns whether an unknown `LEVERET_*` variable should be ignored rather than reported as a
+/// typo: its name has no table and resembles no key.
+fn is_unrelated_variable(name: &str, origin: &Origin) -> bool {
+    matches!(origin, Origin::Environment(_)) && !name.contains('.') && keys::suggest(name).is_none()
 }
 
 fn default_setting(key: &'static Key) -> (&'static str, Setting) {
     let line = format!("{} = {}", key.name, key.default);
-    let (written, complaints) = written::file(PathBuf::new(), &line);
-    let value = match (written.as_slice(), complaints.as_slice()) {
-        ([one], []) => key.kind.read(&one.raw),
+    let (entries, errors) = sources::parse_file(PathBuf::new(), &line);
+    let value = match (entries.as_slice(), errors.as_slice()) {
+        ([entry], []) => key.kind.parse(&entry.raw),
         _ => None,
     };
-    let value = value.unwrap_or_else(|| panic!("{line} is a valid default"));
+    let value = value.unwrap_or_else(|| panic!("invalid default: {line}"));
     (key.name, Setting { value, origin: Origin::Default })
 }

@@ -1,4 +1,4 @@
-//! All client connections of the node.
+//! Registry of the node's client connections.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,45 +13,50 @@ use metadata::state::State;
 use model::id::ConnectionId;
 use parking_lot::Mutex;
 
-use crate::cluster::unique::Unique;
-use crate::gateway::Peer;
-use crate::origin::{InFlight, Origin};
-use crate::outlet::Outlet;
+use crate::cluster::id_generator::IdGenerator;
+use crate::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::event_sink::EventSink;
+use crate::gateway::ClientEndpoint;
 use crate::shard;
 
-/// One connection, as others see it.
+/// The state of a connection that is visible outside its task.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct ConnectionRecord {
     pub(crate) id: ConnectionId,
     pub(crate) name: String,
-    pub(crate) peer: Peer,
-    pub(crate) origin: Arc<Origin>,
+    pub(crate) peer: ClientEndpoint,
+    pub(crate) handle: Arc<ConnectionHandle>,
     pub(crate) connected_at_ms: u64,
-    /// Whether the broker has closed it, as opposed to the client.
+    /// Whether the broker, rather than the client, closed the connection.
     pub(crate) force_closed: AtomicBool,
-    login: Mutex<Login>,
+    login: Mutex<LoginState>,
 }
 
-/// What became known of it.
+/// The results of authentication and `connection.open`.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Login {
+pub(crate) struct LoginState {
     pub(crate) user: Option<Arc<User>>,
-    /// The virtual host and the permissions last checked, once it is open.
+    /// The virtual host and the permissions last checked; `None` before `connection.open`.
     pub(crate) access: Option<Access>,
 }
 
-impl Record {
+impl ConnectionRecord {
     fn internal(id: ConnectionId) -> Self {
-        let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
+        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
         Self {
             id,
             name: "operator".to_owned(),
-            peer: Peer { local: nowhere, remote: nowhere, tls: None, certificate_user: None },
-            origin: Arc::new(Origin {
+            peer: ClientEndpoint {
+                local: unspecified,
+                remote: unspecified,
+                tls: None,
+                certificate_user: None,
+            },
+            handle: Arc::new(ConnectionHandle {
                 id,
-                outlet: Outlet::new(Mailbox::new()),
+                sink: EventSink::new(Mailbox::new()),
                 totals: Arc::default(),
-                in_flight: InFlight::default(),
+                in_flight: InFlightBytes::default(),
             }),
             connected_at_ms: 0,
             force_closed: AtomicBool::new(false),
@@ -59,7 +64,7 @@ impl Record {
         }
     }
 
-    pub(crate) fn login(&self) -> Login {
+    pub(crate) fn login(&self) -> LoginState {
         self.login.lock().clone()
     }
 
@@ -77,78 +82,77 @@ impl Record {
         let access = login.access.as_mut()?;
         let before = access.clone();
         access.refresh(state);
-        (!access.has_same_grant(&before)).then(|| access.clone())
+        (!access.has_same_permission(&before)).then(|| access.clone())
     }
 
-    /// Closes it with 320.
+    /// Closes the connection with 320 (`CONNECTION_FORCED`).
     pub(crate) fn close(&self, reason: &str) {
         self.force_closed.store(true, Ordering::Relaxed);
         let error = Error { code: 320, text: reason.to_owned() };
-        self.origin.outlet.post_one(Event::Close(error));
+        self.handle.sink.post_one(Event::Close(error));
     }
 }
 
-/// See the module head.
+/// Assigns connection IDs and tracks the open connections.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
-    ids: Unique,
-    open: Mutex<Open>,
+    ids: IdGenerator,
+    open: Mutex<OpenConnections>,
 }
 
 #[derive(Debug, Default)]
-struct Open {
-    records: BTreeMap<ConnectionId, Arc<Record>>,
-    /// The alarm that they were told of. Under the same lock, so that a new connection hears of
-    /// every change once.
+struct OpenConnections {
+    records: BTreeMap<ConnectionId, Arc<ConnectionRecord>>,
+    /// The resource alarm last sent to the connections. Shares a lock with `records`, so that a new
+    /// connection sees each change exactly once.
     alarm: Option<&'static str>,
 }
 
 impl Connections {
-    /// A new connection. If an alarm is on, it finds that in its mailbox.
+    /// Registers a connection, and posts `Blocked` to its mailbox if an alarm is active.
     pub(crate) fn add(
         &self,
-        peer: Peer,
-        origin: impl FnOnce(ConnectionId) -> Origin,
-    ) -> Arc<Record> {
+        peer: ClientEndpoint,
+        make_handle: impl FnOnce(ConnectionId) -> ConnectionHandle,
+    ) -> Arc<ConnectionRecord> {
         let id = self.next_id();
-        let record = Arc::new(Record {
+        let record = Arc::new(ConnectionRecord {
             id,
             name: format!("{} -> {}", peer.remote, peer.local),
             peer,
-            origin: Arc::new(origin(id)),
+            handle: Arc::new(make_handle(id)),
             connected_at_ms: shard::now().0,
             force_closed: AtomicBool::new(false),
             login: Mutex::default(),
         });
         let mut open = self.open.lock();
         if open.alarm.is_some() {
-            record.origin.outlet.post_one(alarm_event(open.alarm));
+            record.handle.sink.post_one(alarm_event(open.alarm));
         }
         open.records.insert(id, Arc::clone(&record));
         record
     }
 
-    /// Stands for an operator, who has no connection: it has an id of its own and is not among the
-    /// node's connections.
-    pub(crate) fn internal(&self) -> Record {
-        Record::internal(self.next_id())
+    /// Creates a record for a management request. The record has a unique ID but is not registered.
+    pub(crate) fn internal(&self) -> ConnectionRecord {
+        ConnectionRecord::internal(self.next_id())
     }
 
     fn next_id(&self) -> ConnectionId {
         ConnectionId(self.ids.next())
     }
 
-    /// From now on connections are named as those of this start of this node.
-    pub(crate) fn belong_to(&self, node: u16, boot: u64) {
-        self.ids.belong_to(node, boot);
+    /// Sets the node and boot numbers embedded in new connection IDs.
+    pub(crate) fn set_node_boot(&self, node: u16, boot: u64) {
+        self.ids.set_node(node, boot);
     }
 
     pub(crate) fn remove(&self, id: ConnectionId) {
         self.open.lock().records.remove(&id);
     }
 
-    /// All of them, oldest first.
-    pub(crate) fn all(&self) -> Vec<Arc<Record>> {
+    /// Returns the open connections, oldest first.
+    pub(crate) fn all(&self) -> Vec<Arc<ConnectionRecord>> {
         self.open.lock().records.values().map(Arc::clone).collect()
     }
 
@@ -156,11 +160,15 @@ impl Connections {
         self.open.lock().records.len()
     }
 
-    /// Closes those that `which` says; returns how many.
-    pub(crate) fn close(&self, reason: &str, which: impl Fn(&Record) -> bool) -> usize {
+    /// Closes the connections that match `predicate` and returns their number.
+    pub(crate) fn close(
+        &self,
+        reason: &str,
+        predicate: impl Fn(&ConnectionRecord) -> bool,
+    ) -> usize {
         let mut count = 0;
         for record in self.all() {
-            if which(&record) {
+            if predicate(&record) {
                 record.close(reason);
                 count += 1;
             }
@@ -168,20 +176,20 @@ impl Connections {
         count
     }
 
-    /// Tells all of them that an alarm began, that its reason changed or that the last one ended.
-    pub(crate) fn tell(&self, reason: Option<&'static str>) {
+    /// Notifies all connections if the alarm reason has changed. `None` means that no alarm is
+    /// active.
+    pub(crate) fn notify_alarm(&self, reason: Option<&'static str>) {
         let mut open = self.open.lock();
         if open.alarm == reason {
             return;
         }
         open.alarm = reason;
         for record in open.records.values() {
-            record.origin.outlet.post_one(alarm_event(reason));
+            record.handle.sink.post_one(alarm_event(reason));
         }
     }
 }
 
-/// What a connection is told of alarms.
 fn alarm_event(reason: Option<&'static str>) -> Event {
     match reason {
         Some(reason) => Event::Blocked { reason: reason.to_owned() },

@@ -4,8 +4,7 @@
 
 use budget::{Pool, Reservation};
 
-/// The smallest standing credit.
-const BYTES_MIN: u64 = 4 << 10;
+const MIN_CREDIT_BYTES: u64 = 4 << 10;
 
 /// The standing credit of one consumer, returned on drop. The default is unlimited.
 #[derive(Debug, Default)]
@@ -24,7 +23,8 @@ impl StandingCredit {
     /// Takes a fraction of what the node and the connection have left, up to four windows.
     pub(crate) fn reserve(node: &Pool, connection: &Pool, window: u32) -> Self {
         let share = (node.available() / 16).min(connection.available() / 4);
-        let bytes = share.max(node.capacity() / 4096).min(4 * u64::from(window)).max(BYTES_MIN);
+        let bytes =
+            share.max(node.capacity() / 4096).min(4 * u64::from(window)).max(MIN_CREDIT_BYTES);
         Self {
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             _reservations: Some([node.charge(bytes), connection.charge(bytes)]),

@@ -1,17 +1,18 @@
 //! Node-wide counters of discarded and dead-lettered messages.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 pub(crate) use management::view::discards::DiscardReason;
 use management::view::discards::{DeadLetterSource, DiscardCounters};
-use queue::effect::{Reason, Removals};
-use queue::settings::{Settings, Style};
+use queue::effect::{DeadLetterReason, Removals};
+use queue::settings::{QueueType, Settings};
 
-/// The live form of [`DiscardCounters`].
+/// The atomic counters behind [`DiscardCounters`].
 #[derive(Debug, Default)]
 pub(crate) struct Discards {
     discarded: [AtomicU64; DiscardReason::ALL.len()],
-    dead_lettered: [[AtomicU64; Reason::ALL.len()]; DeadLetterSource::ALL.len()],
+    dead_lettered: [[AtomicU64; DeadLetterReason::ALL.len()]; DeadLetterSource::ALL.len()],
     confirmed: AtomicU64,
 }
 
@@ -20,7 +21,7 @@ impl Discards {
         add(&self.discarded[reason as usize], count);
     }
 
-    /// Counts publishes of clients that a queue with these settings has refused.
+    /// Counts refused client publishes, unless the queue dead-letters them.
     pub(crate) fn add_refused(&self, settings: &Settings, count: u64) {
         if !settings.dead_letters_refusals() {
             self.add(DiscardReason::PublishRefused, count);
@@ -32,13 +33,13 @@ impl Discards {
         add(&self.confirmed, 1);
     }
 
-    /// Counts what the state machine of a queue with these settings has removed.
+    /// Counts the messages removed by a queue's state machine.
     pub(crate) fn add_removals(&self, settings: &Settings, removals: &Removals) {
         use DeadLetterSource as Source;
-        let (disabled, enabled) = match (settings.style, settings.at_least_once) {
-            (Style::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
-            (Style::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
-            (Style::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
+        let (disabled, enabled) = match (settings.queue_type, settings.at_least_once) {
+            (QueueType::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
+            (QueueType::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
+            (QueueType::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
         };
         for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
             self.add(reason, removals.dropped[index]);

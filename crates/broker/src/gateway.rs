@@ -1,19 +1,20 @@
-//! One connection's way into the broker: checks, routes and hands on what its session asks for.
+//! The broker side of one connection: authorizes, routes and dispatches the requests of its
+//! session.
 //!
 //! ```text
-//!  Publish ─► exchange, permission, properties ─► Routes snapshot ─► staged, by shard ─┐
-//!  Settle, Sent, Grant ────────────────────────────────────────────► staged, by shard ─┤
-//!                                                                    end of a read ────┴─► inboxes
-//!  declare, bind, delete … ─► topology      consume, get, purge … ─► shard, answer awaited
+//!  Publish ─► exchange, permission, properties ─► routing snapshot ─► staged per shard ─┐
+//!  Settle, Sent, Grant ─────────────────────────────────────────────► staged per shard ─┤
+//!                                                           end of a socket read: flush ┴─► inboxes
+//!  declare, bind, delete … ─► metadata store      consume, get, purge … ─► shard, reply awaited
 //! ```
 //!
-//! The way in is [`amqp::broker::Broker`]. What one read brought is handed on as one batch for each shard. Before an answered request is
-//! performed, everything staged is handed on, so that a client's requests never overtake each other.
+//! The requests from one socket read are flushed as one batch per shard. Staged commands are also
+//! flushed before any request that needs a reply, so a client's requests are never reordered.
 
-pub(crate) mod account;
 mod calls;
 pub(crate) mod declare;
 mod firehose;
+pub(crate) mod lifecycle;
 mod publish;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,11 +22,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use amqp::outbox::Written;
+use amqp::outbox::WrittenDeliveries;
 use amqp::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, Outcome, Publish, Reply, Request, Unsettled,
 };
-use amqp::session::Failure;
+use amqp::session::MethodFailure;
 use amqp::tls::TlsPeer;
 use journal::op::Lsn;
 use management::view::counters::MessageCounters;
@@ -41,101 +42,100 @@ use model::time::Millis;
 use queue::command::Detach;
 use tokio::sync::oneshot;
 
-use crate::accounts::Permit;
-use crate::connections::Record;
+use crate::connection_handle::ConnectionHandle;
+use crate::connection_limits::Permit;
+use crate::connections::ConnectionRecord;
 use crate::node::Node;
-use crate::origin::Origin;
-use crate::reply_to;
 use crate::shard::command::{Batch, Command, Settlement};
 use crate::totals::Counters;
-use crate::traffic::Meter;
-use crate::{exchange_counts, sizes};
+use crate::traffic::TrafficMeter;
+use crate::{exchange_counts, message_sizes, reply_to};
 
-/// Where a connection comes from, as its listener knows it.
+/// The addresses and TLS identity of a connection, as reported by its listener.
 #[derive(Debug, Clone)]
-pub(crate) struct Peer {
+pub(crate) struct ClientEndpoint {
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
-    /// What its TLS handshake told, if there was one.
+    /// The result of the TLS handshake; `None` for plain TCP.
     pub(crate) tls: Option<TlsPeer>,
-    /// The user that its verified certificate names, if there is one.
+    /// The user name from the verified client certificate.
     pub(crate) certificate_user: Option<String>,
 }
 
-/// What is staged for one shard.
+/// Commands for one shard that have not been flushed yet.
 #[derive(Debug, Default)]
-struct Staged {
+struct StagedCommands {
     bytes: usize,
     commands: Vec<Command>,
 }
 
-/// Who is logged in, and where.
+/// The virtual host that a connection has opened, with the user's permissions in it.
 #[derive(Debug)]
-struct Place {
+struct VhostSession {
     vhost: Name,
     access: Access,
-    /// The snapshot that `access` and `routes` were made from.
+    /// The metadata snapshot that `access` and `routes` were derived from.
     state: Arc<State>,
     routes: Arc<VhostRoutes>,
-    /// Copies of what goes through here are published.
+    /// Whether firehose tracing is enabled for the virtual host.
     is_traced: bool,
 }
 
-/// The route of the last message, valid for the snapshot that it was found in.
+/// The last cacheable routing result. Valid until the metadata snapshot changes.
 #[derive(Debug, Default)]
-struct LastRoute {
+struct CachedRoute {
     route: Vec<u8>,
     targets: Vec<Target>,
 }
 
 /// Routing work after which a connection yields its worker thread; about a millisecond.
-const ROUTING_STEPS_PER_TURN: usize = 100_000;
+const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
 
-/// See the module head.
+/// Implements [`amqp::broker::Broker`] for one client connection or management request.
 #[derive(Debug)]
 pub(crate) struct Gateway {
     node: Arc<Node>,
-    origin: Arc<Origin>,
-    peer: Peer,
-    record: Arc<Record>,
+    handle: Arc<ConnectionHandle>,
+    peer: ClientEndpoint,
+    record: Arc<ConnectionRecord>,
     user: Option<Name>,
-    place: Option<Place>,
-    staged: Vec<Staged>,
-    /// The bytes of all that is staged.
+    session: Option<VhostSession>,
+    staged: Vec<StagedCommands>,
+    /// Total size of the staged publishes.
     staged_bytes: usize,
     /// Routing work since the end of the last batch.
     routing_steps: usize,
-    /// What closed channels held and is not staged yet, so that the channels of a closing
-    /// connection reach each queue as one command.
+    /// Consumers and fetched messages of closed channels. Collected before staging, so that all
+    /// channels of a closing connection reach each queue as one command.
     detached: BTreeMap<QueueId, Detach>,
     /// Queues that lost a consumer to a channel close that has not been answered yet.
     unsubscribed: BTreeSet<QueueId>,
-    /// For this connection itself: returns, confirms of what no queue takes.
+    /// Events generated without a shard: returns, and confirms of unroutable messages.
     events: Vec<Event>,
     routes: RouteSet,
-    last: LastRoute,
+    last_route: CachedRoute,
     /// The consumer timeout looked up last, so that polling does not match policies every time.
     last_timeout: Option<(QueueId, Option<Millis>)>,
-    /// Reply consumers: at most one on each channel, and the name that stands for it.
-    replies: BTreeMap<ChannelId, (ConsumerId, String)>,
+    /// The direct reply-to consumer of each channel, with its reply address.
+    reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
     /// This connection's share of the standing credit of the node.
     consumer_credit: budget::Pool,
-    counted: Counters,
-    meter: Meter,
-    sizes: sizes::Counting,
-    exchange: exchange_counts::Counting,
+    pending_counters: Counters,
+    meter: TrafficMeter,
+    sizes: message_sizes::SizeMeter,
+    exchange_meter: exchange_counts::ExchangeMeter,
     /// Channels that have published, with the number of their messages dropped as unroutable.
     publishers: BTreeMap<ChannelId, u64>,
     /// The channel that published last.
-    publisher: Option<ChannelId>,
-    /// Replies wait until the journal has synced this.
-    unsynced: Option<Lsn>,
-    /// It acts for an operator: there is no client, and nobody counts it.
+    last_publisher: Option<ChannelId>,
+    /// Replies are withheld until this LSN is durable.
+    unsynced_lsn: Option<Lsn>,
+    /// Whether the gateway serves a management request, which is not counted as a connection.
     internal: bool,
-    /// It has let go of everything that it held.
+    /// Whether the connection has shut down cleanly and released its resources.
     disconnected: bool,
-    /// Questions to shards that were asked and not answered.
-    unanswered: u32,
+    /// Number of shard requests that have not received a reply.
+    pending_requests: u32,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
     /// Counts this connection against the connection limits.
@@ -144,26 +144,26 @@ pub(crate) struct Gateway {
     channel_permits: Vec<[Permit; 2]>,
 }
 
-/// What becomes of a question to a shard.
+/// The outcome of a request to a shard.
 #[derive(Debug)]
-enum Asked<T> {
-    Answered(T),
-    /// Nobody leads the queue for too long. The answer may come yet.
-    Late(oneshot::Receiver<T>, Error),
+enum ShardReply<T> {
+    Received(T),
+    /// The queue did not respond in time. The reply may still arrive on the receiver.
+    TimedOut(oneshot::Receiver<T>, Error),
 }
 
 impl Gateway {
-    pub(crate) fn new(node: Arc<Node>, record: Arc<Record>) -> Self {
-        let (origin, peer) = (Arc::clone(&record.origin), record.peer.clone());
-        let staged = (0..node.shards.len()).map(|_| Staged::default()).collect();
+    pub(crate) fn new(node: Arc<Node>, record: Arc<ConnectionRecord>) -> Self {
+        let (handle, peer) = (Arc::clone(&record.handle), record.peer.clone());
+        let staged = (0..node.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
             consumer_credit: budget::Pool::new(node.memory.consumer_credit.capacity() / 4),
             node,
-            origin,
+            handle,
             peer,
             record,
             user: None,
-            place: None,
+            session: None,
             staged,
             staged_bytes: 0,
             routing_steps: 0,
@@ -171,30 +171,30 @@ impl Gateway {
             unsubscribed: BTreeSet::new(),
             events: Vec::new(),
             routes: RouteSet::new(),
-            last: LastRoute::default(),
+            last_route: CachedRoute::default(),
             last_timeout: None,
-            replies: BTreeMap::new(),
-            counted: Counters::default(),
-            meter: Meter::default(),
-            sizes: sizes::Counting::default(),
-            exchange: exchange_counts::Counting::default(),
+            reply_consumers: BTreeMap::new(),
+            pending_counters: Counters::default(),
+            meter: TrafficMeter::default(),
+            sizes: message_sizes::SizeMeter::default(),
+            exchange_meter: exchange_counts::ExchangeMeter::default(),
             publishers: BTreeMap::new(),
-            publisher: None,
-            unsynced: None,
+            last_publisher: None,
+            unsynced_lsn: None,
             internal: false,
             disconnected: false,
-            unanswered: 0,
+            pending_requests: 0,
             client_name: None,
             connection_permits: Vec::new(),
             channel_permits: Vec::new(),
         }
     }
 
-    /// A way in for an operator who is this user, without a client: the same checks apply.
+    /// Creates a gateway for a management request by `user`, with the same checks as for a client.
     ///
     /// # Errors
-    /// 530 if the user may not use the virtual host.
-    pub(crate) fn for_operator(node: Arc<Node>, user: &str, vhost: &str) -> Result<Self, Refusal> {
+    /// Returns 530 if the user has no access to the virtual host.
+    pub(crate) fn for_admin(node: Arc<Node>, user: &str, vhost: &str) -> Result<Self, Refusal> {
         let state = node.router.state();
         let access = state.access(user, vhost)?;
         let record = Arc::new(node.connections.internal());
@@ -204,12 +204,13 @@ impl Gateway {
         gateway.user = Some(Arc::clone(&access.user.name));
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
         let routes = state.routes().vhost(vhost).map(Arc::clone).unwrap_or_default();
-        gateway.place = Some(Place { vhost: vhost.into(), access, state, routes, is_traced });
+        gateway.session =
+            Some(VhostSession { vhost: vhost.into(), access, state, routes, is_traced });
         Ok(gateway)
     }
 
     fn id(&self) -> ConnectionId {
-        self.origin.id
+        self.handle.id
     }
 
     fn stage(&mut self, queue: QueueId, command: Command) {
@@ -218,17 +219,17 @@ impl Gateway {
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
-        self.meter.deliveries(queue, || Some(self.place.as_ref()?.state.queue_by_id(queue)?.kind))
+        self.meter.deliveries(queue, || Some(self.session.as_ref()?.state.queue_by_id(queue)?.kind))
     }
 
-    /// Requests that have no answer.
-    fn accept(&mut self, request: Request) {
+    /// Handles a request that has no reply.
+    fn handle_cast(&mut self, request: Request) {
         if !matches!(request, Request::ChannelClosed { .. }) {
             self.stage_detached();
         }
         match request {
             Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
-            Request::Limit { consumer, queue } => {
+            Request::RequireGrants { consumer, queue } => {
                 self.stage(queue, Command::Limit { queue, consumer });
             }
             Request::Grant { consumer, queue, count } => {
@@ -239,31 +240,33 @@ impl Gateway {
                 self.stage(queue, Command::Detach { queue, connection: self.id(), detach });
             }
             Request::ChannelClosed { channel, consumers, unsettled } => {
-                self.channel_closed(channel, consumers, unsettled);
+                self.on_channel_closed(channel, consumers, unsettled);
             }
-            other => debug_assert!(false, "{other:?} wants an answer"),
+            other => {
+                debug_assert!(false, "{other:?} requires a reply and must be sent with `call`")
+            }
         }
     }
 
-    /// Splits a settlement by queues, keeping the order.
+    /// Stages one settlement per queue, preserving the order within each queue.
     fn settle(&mut self, unsettled: Vec<Unsettled>, outcome: Outcome) {
         let outcome = Settlement::Client(outcome);
         let Some(first) = unsettled.first() else { return };
         let queue = first.queue;
         if outcome == Settlement::Client(Outcome::Accept) {
-            for run in unsettled.chunk_by(|one, next| one.queue == next.queue) {
+            for run in unsettled.chunk_by(|delivery, next| delivery.queue == next.queue) {
                 self.delivery_counters(run[0].queue).ack += run.len() as u64;
             }
         }
-        if unsettled.iter().all(|one| one.queue == queue) {
+        if unsettled.iter().all(|delivery| delivery.queue == queue) {
             self.stage(queue, Command::Settle { queue, unsettled, outcome });
             return;
         }
         let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
-        for one in unsettled {
-            match by_queue.iter_mut().find(|(queue, _)| *queue == one.queue) {
-                Some((_, list)) => list.push(one),
-                None => by_queue.push((one.queue, vec![one])),
+        for delivery in unsettled {
+            match by_queue.iter_mut().find(|(queue, _)| *queue == delivery.queue) {
+                Some((_, list)) => list.push(delivery),
+                None => by_queue.push((delivery.queue, vec![delivery])),
             }
         }
         for (queue, unsettled) in by_queue {
@@ -271,23 +274,23 @@ impl Gateway {
         }
     }
 
-    fn channel_closed(
+    fn on_channel_closed(
         &mut self,
         channel: ChannelId,
         consumers: Vec<(ConsumerId, QueueId)>,
         unsettled: Vec<Unsettled>,
     ) {
-        self.counted.channels_closed += 1;
+        self.pending_counters.channels_closed += 1;
         if self.publishers.remove(&channel).is_some() {
-            self.publisher = None;
+            self.last_publisher = None;
             self.node.publishers.fetch_sub(1, Ordering::Relaxed);
         }
-        if let Some((_, name)) = self.replies.remove(&channel) {
-            self.node.cluster.reply_to.close(&name);
+        if let Some((_, name)) = self.reply_consumers.remove(&channel) {
+            self.node.cluster.reply_to.unregister(&name);
         }
         self.detach_holders(unsettled);
         for (consumer, queue) in consumers {
-            if queue != reply_to::QUEUE {
+            if queue != reply_to::PSEUDO_QUEUE_ID {
                 self.unsubscribed.insert(queue);
                 self.detached.entry(queue).or_default().consumers.insert(consumer);
             }
@@ -316,165 +319,165 @@ impl Gateway {
         }
     }
 
-    /// Hands on what one read has brought.
-    fn hand_on(&mut self) {
+    /// Posts the staged commands and local events, and flushes the counters.
+    fn flush(&mut self) {
         self.stage_detached();
         self.staged_bytes = 0;
         for (index, staged) in self.staged.iter_mut().enumerate() {
             if staged.commands.is_empty() {
                 continue;
             }
-            let Staged { bytes, commands } = std::mem::take(staged);
+            let StagedCommands { bytes, commands } = std::mem::take(staged);
             if bytes > 0 {
-                self.origin.in_flight.add(bytes);
+                self.handle.in_flight.add(bytes);
             }
-            let origin = Some(Arc::clone(&self.origin));
-            self.node.shards.inbox(index).post(Batch { origin, bytes, commands });
+            let handle = Some(Arc::clone(&self.handle));
+            self.node.shards.inbox(index).post(Batch { connection: handle, bytes, commands });
         }
         if !self.events.is_empty() {
-            self.origin.outlet.post(&mut self.events);
+            self.handle.sink.post(&mut self.events);
         }
-        self.node.totals.add(&mut self.counted);
+        self.node.totals.add(&mut self.pending_counters);
         self.meter.flush(&self.node.totals.traffic);
         self.node.sizes.add(&mut self.sizes);
-        self.exchange.report();
+        self.exchange_meter.flush();
     }
 
-    /// Whether more may be taken: not too much of its is in flight, or about to be. Alarms are the
-    /// session's, which tells the client when it stops reading.
-    fn has_room(&self) -> bool {
-        self.origin.in_flight.bytes() + self.staged_bytes < self.node.limits.in_flight
-            && self.routing_steps < ROUTING_STEPS_PER_TURN
+    /// Whether the in-flight and staged bytes and the routing work allow another publish. Resource
+    /// alarms are handled by the session, which notifies the client when it stops reading.
+    fn is_within_limits(&self) -> bool {
+        self.handle.in_flight.bytes() + self.staged_bytes < self.node.limits.publish_window
+            && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
     }
 
-    /// Resolves when there may be room. Safe to drop and call again.
-    async fn room(&mut self) {
-        self.origin.in_flight.below(self.node.limits.in_flight).await;
-    }
-
-    /// Asks the shard of a queue, after everything that was staged.
+    /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
     ///
     /// # Errors
-    /// 541 if a quorum queue has no leader for too long: what was asked may still be done later.
-    async fn ask<T>(
+    /// Returns 541 if the node is stopping, or if a quorum or paired queue does not respond in
+    /// time. After a timeout the request may still take effect.
+    async fn call_shard<T>(
         &mut self,
         queue: QueueId,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Result<T, Error> {
-        match self.ask_in_time(queue, command).await? {
-            Asked::Answered(answer) => Ok(answer),
-            Asked::Late(_, error) => Err(error),
+        match self.try_call_shard(queue, command).await? {
+            ShardReply::Received(reply) => Ok(reply),
+            ShardReply::TimedOut(_, error) => Err(error),
         }
     }
 
-    /// The same, for who has to do with the answer that comes too late.
-    async fn ask_in_time<T>(
+    /// Like [`Self::call_shard`], but returns the receiver on timeout so that the caller can handle
+    /// a late reply.
+    async fn try_call_shard<T>(
         &mut self,
         queue: QueueId,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
-    ) -> Result<Asked<T>, Error> {
-        self.hand_on();
-        let (answer, mut answered) = oneshot::channel();
+    ) -> Result<ShardReply<T>, Error> {
+        self.flush();
+        let (reply_tx, mut reply_rx) = oneshot::channel();
         self.node.shards.post(
             queue,
             Batch {
-                origin: Some(Arc::clone(&self.origin)),
+                connection: Some(Arc::clone(&self.handle)),
                 bytes: 0,
-                commands: vec![command(answer)],
+                commands: vec![command(reply_tx)],
             },
         );
-        // One that is never answered stays counted: the answer may have been a message.
-        self.unanswered += 1;
+        // An abandoned request stays counted: its reply may carry a message, which must be requeued
+        // when the gateway is dropped.
+        self.pending_requests += 1;
         let state = self.node.router.state();
         let may_wait =
             |queue: &&Arc<Queue>| queue.kind == QueueKind::Quorum || queue.journal.is_some();
-        let known = state.queue_by_id(queue).filter(may_wait);
-        let answer = if let Some(queue) = known {
-            let patience = self.node.config.quorum_queues.publish_timeout;
-            let Ok(answer) = tokio::time::timeout(patience, &mut answered).await else {
+        let replicated = state.queue_by_id(queue).filter(may_wait);
+        let reply = if let Some(queue) = replicated {
+            let timeout = self.node.config.quorum_queues.publish_timeout;
+            let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await else {
                 let (name, vhost) = (&queue.name, &queue.vhost);
                 let text = match &queue.journal {
                     Some(journal) => format!(
-                        "queue '{name}' in vhost '{vhost}': no node has served its journal '{journal}' in time"
+                        "queue '{name}' in vhost '{vhost}': timed out waiting for a node to \
+                         serve its journal '{journal}'"
                     ),
                     None => format!(
-                        "queue '{name}' in vhost '{vhost}': no majority of its members has answered in time"
+                        "queue '{name}' in vhost '{vhost}': no majority of its members responded \
+                         in time"
                     ),
                 };
-                return Ok(Asked::Late(answered, Error { code: 541, text }));
+                return Ok(ShardReply::TimedOut(reply_rx, Error { code: 541, text }));
             };
-            answer
+            reply
         } else {
-            answered.await
+            reply_rx.await
         };
-        self.unanswered -= 1;
+        self.pending_requests -= 1;
         let stopping = |_| Error { code: 541, text: "the node is stopping".into() };
-        answer.map(Asked::Answered).map_err(stopping)
+        reply.map(ShardReply::Received).map_err(stopping)
     }
 
-    /// The end that nobody planned: a defect has ended the connection's task, or an operator does
-    /// not wait for an answer any more, which may have been a message. The shards find out
-    /// themselves what was held.
-    fn vanish(&mut self) {
+    /// Cleans up after the connection task panicked or a shard request was abandoned. The gateway
+    /// does not know which messages the connection holds, so every shard searches its queues.
+    fn clean_up_after_abort(&mut self) {
         for index in 0..self.node.shards.len() {
-            let gone = Command::ConnectionGone { connection: self.origin.id };
-            self.node.shards.inbox(index).post(Batch::one(gone));
+            let command = Command::ConnectionAborted { connection: self.handle.id };
+            self.node.shards.inbox(index).post(Batch::single(command));
         }
-        // When the node stops they go with the next start.
+        // During shutdown, exclusive queues are left for the next boot to delete.
         if !self.internal && !self.node.stopping.load(Ordering::Acquire) {
-            self.closing_later();
+            self.schedule_cleanup();
         }
     }
 
-    fn place(&self) -> Result<&Place, Error> {
-        self.place
+    fn session(&self) -> Result<&VhostSession, Error> {
+        self.session
             .as_ref()
             .ok_or_else(|| Error { code: 504, text: "expected 'connection.open'".into() })
     }
 
-    /// Makes the snapshot of this connection the current one.
-    fn refresh(&mut self) {
-        let Some(place) = &mut self.place else { return };
-        if self.node.router.is_current(&place.state) {
+    /// Switches to the current metadata snapshot and invalidates the caches derived from the old
+    /// snapshot.
+    fn refresh_metadata(&mut self) {
+        let Some(session) = &mut self.session else { return };
+        if self.node.router.is_current(&session.state) {
             return;
         }
-        self.last.route.clear();
+        self.last_route.route.clear();
         self.last_timeout = None;
-        self.exchange.leave();
-        place.state = self.node.router.state();
-        if let Some(routes) = place.state.routes().vhost(&place.vhost) {
-            place.routes = Arc::clone(routes);
+        self.exchange_meter.reset();
+        session.state = self.node.router.state();
+        if let Some(routes) = session.state.routes().vhost(&session.vhost) {
+            session.routes = Arc::clone(routes);
         }
-        place.is_traced = place.state.vhost(&place.vhost).is_some_and(|vhost| vhost.tracing);
-        place.access.refresh(&place.state);
+        session.is_traced = session.state.vhost(&session.vhost).is_some_and(|vhost| vhost.tracing);
+        session.access.refresh(&session.state);
     }
 }
 
-impl amqp::broker::Broker for Gateway {
+impl amqp::client_session::ClientSession for Gateway {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
-        self.take(publish)
+        self.handle_publish(publish)
     }
 
     async fn call(&mut self, request: Request) -> Reply {
-        self.answer(request).await
+        self.handle_call(request).await
     }
 
     fn cast(&mut self, request: Request) {
-        self.accept(request);
+        self.handle_cast(request);
     }
 
     fn end_of_batch(&mut self) {
         self.routing_steps = 0;
-        self.hand_on();
+        self.flush();
     }
 
-    fn channel_failed(&mut self, failure: &Failure) {
+    fn on_channel_failure(&mut self, failure: &MethodFailure) {
         tracing::warn!(
             peer = %self.peer.remote,
             connection_name = self.client_name,
             user = self.user.as_deref(),
-            vhost = self.place.as_ref().map(|place| &*place.vhost),
+            vhost = self.session.as_ref().map(|session| &*session.vhost),
             channel = failure.channel,
             method = failure.method_name(),
             code = failure.error.code,
@@ -483,28 +486,28 @@ impl amqp::broker::Broker for Gateway {
         );
     }
 
-    fn delivering(&mut self, delivery: &Delivery) {
+    fn before_delivery(&mut self, delivery: &Delivery) {
         self.trace_delivery(delivery);
     }
 
-    fn delivered(&mut self, delivery: &Delivery, no_ack: bool) {
+    fn on_delivery_sent(&mut self, delivery: &Delivery, no_ack: bool) {
         let counters = self.delivery_counters(delivery.queue);
         counters.deliver += u64::from(!no_ack);
         counters.deliver_no_ack += u64::from(no_ack);
         counters.redeliver += u64::from(delivery.redelivered);
     }
 
-    fn confirmed(&mut self) {
+    fn on_confirm_sent(&mut self) {
         self.meter.publishes().confirm += 1;
     }
 
-    fn dropped(&self, channel: ChannelId) -> u64 {
+    fn dropped_unroutable(&self, channel: ChannelId) -> u64 {
         self.publishers.get(&channel).copied().unwrap_or(0)
     }
 
-    fn written(&mut self, written: Written) {
-        let Written { consumer, queue, count, bytes } = written;
-        if queue != reply_to::QUEUE {
+    fn on_written(&mut self, written: WrittenDeliveries) {
+        let WrittenDeliveries { consumer, queue, count, bytes } = written;
+        if queue != reply_to::PSEUDO_QUEUE_ID {
             self.stage(queue, Command::Sent { queue, consumer, messages: count, bytes });
         }
     }
@@ -515,47 +518,46 @@ impl amqp::broker::Broker for Gateway {
     }
 
     fn has_capacity(&self) -> bool {
-        self.has_room()
+        self.is_within_limits()
     }
 
-    async fn capacity(&mut self) {
-        self.room().await;
+    async fn wait_for_capacity(&mut self) {
+        self.handle.in_flight.wait_below(self.node.limits.publish_window).await;
     }
 
-    async fn disconnected(&mut self) {
-        self.hand_on();
-        self.closing().await;
+    async fn on_disconnected(&mut self) {
+        self.flush();
+        self.on_close().await;
         self.disconnected = true;
     }
 
-    async fn settled(&mut self) {
+    async fn wait_until_durable(&mut self) {
         self.auto_delete().await;
-        if let Some(lsn) = self.unsynced.take() {
-            self.node.topology.durable(lsn).await;
+        if let Some(lsn) = self.unsynced_lsn.take() {
+            self.node.metadata_store.wait_durable(lsn).await;
         }
     }
 }
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        for (_, name) in self.replies.values() {
-            self.node.cluster.reply_to.close(name);
+        for (_, name) in self.reply_consumers.values() {
+            self.node.cluster.reply_to.unregister(name);
         }
-        self.hand_on();
-        if self.unanswered > 0 || !(self.internal || self.disconnected) {
-            self.vanish();
+        self.flush();
+        if self.pending_requests > 0 || !(self.internal || self.disconnected) {
+            self.clean_up_after_abort();
         }
         if self.internal {
             return;
         }
         self.node.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
-        self.counted.connections_closed += u64::from(self.meter.is_open());
-        self.node.totals.add(&mut self.counted);
+        self.pending_counters.connections_closed += u64::from(self.meter.is_open());
+        self.node.totals.add(&mut self.pending_counters);
         self.node.connections.remove(self.record.id);
     }
 }
 
-/// A refusal as the session sends it.
-fn error(refusal: Refusal) -> Error {
+fn to_amqp_error(refusal: Refusal) -> Error {
     Error { code: refusal.code, text: refusal.text }
 }

@@ -1,8 +1,8 @@
-//! A shard's inbox: what connections, timers and other shards want of the queues that it owns.
+//! A shard's inbox: commands from connections, other shards and background tasks.
 //!
-//! Posting never waits. What bounds it is that every poster bounds itself: a connection by the
-//! bytes that it has in flight ([`crate::origin::InFlight`]), a consumer by its window, a caller by
-//! the answer that it waits for.
+//! Posting never blocks. The inbox is bounded because each sender limits itself: a connection by
+//! its in-flight bytes ([`crate::origin::InFlightBytes`]), a consumer by its window, and a caller
+//! by waiting for the reply.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -12,68 +12,68 @@ use tokio::sync::Notify;
 
 use crate::shard::command::Batch;
 
-/// See the module head.
+/// A multi-producer queue of command batches with a wake-up signal for the shard.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    waiting: Mutex<Waiting>,
+    state: Mutex<InboxState>,
     woken: AtomicBool,
     notify: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct InboxState {
     batches: VecDeque<Batch>,
     /// The shard has stopped.
     closed: bool,
 }
 
 impl Inbox {
-    /// Adds a batch. Once the shard has stopped it is dropped, and who waits for an answer hears
-    /// that there is none.
+    /// Appends a batch. If the shard has stopped, the batch is dropped, which closes its reply
+    /// channels.
     pub(crate) fn post(&self, batch: Batch) {
-        let first = {
-            let mut waiting = self.waiting.lock().expect("no poster panics");
-            if waiting.closed {
-                drop(waiting);
+        let was_empty = {
+            let mut state = self.state.lock().expect("inbox lock poisoned");
+            if state.closed {
+                drop(state);
                 return;
             }
-            waiting.batches.push_back(batch);
-            waiting.batches.len() == 1
+            state.batches.push_back(batch);
+            state.batches.len() == 1
         };
-        if first {
+        if was_empty {
             self.wake();
         }
     }
 
-    /// Makes the shard look around: something that it watches has changed.
+    /// Wakes the shard without a command, for example when the durable watermark advances.
     pub(crate) fn wake(&self) {
         if !self.woken.swap(true, Ordering::AcqRel) {
             self.notify.notify_one();
         }
     }
 
-    /// Waits until there may be something to do.
-    pub(crate) async fn woken(&self) {
+    /// Waits for a post or a wake-up. May return spuriously.
+    pub(crate) async fn notified(&self) {
         self.notify.notified().await;
     }
 
-    /// Takes everything that waits, behind what was taken before.
-    pub(crate) fn take(&self, into: &mut VecDeque<Batch>) {
+    /// Moves all queued batches to the end of `out`.
+    pub(crate) fn drain_into(&self, out: &mut VecDeque<Batch>) {
         self.woken.store(false, Ordering::Release);
-        let mut waiting = self.waiting.lock().expect("no poster panics");
-        if into.is_empty() {
-            std::mem::swap(&mut waiting.batches, into);
+        let mut state = self.state.lock().expect("inbox lock poisoned");
+        if out.is_empty() {
+            std::mem::swap(&mut state.batches, out);
         } else {
-            into.append(&mut waiting.batches);
+            out.append(&mut state.batches);
         }
     }
 
-    /// Drops what waits, and from now on what is posted.
+    /// Drops the queued batches and all batches posted later.
     pub(crate) fn close(&self) {
-        let mut waiting = self.waiting.lock().expect("no poster panics");
-        waiting.closed = true;
-        let rest = std::mem::take(&mut waiting.batches);
-        drop(waiting);
-        drop(rest);
+        let mut state = self.state.lock().expect("inbox lock poisoned");
+        state.closed = true;
+        let discarded = std::mem::take(&mut state.batches);
+        drop(state);
+        drop(discarded);
     }
 }

@@ -1,9 +1,9 @@
-//! Composes everything into the binary leveret.
+//! The `leveret` server: configuration, startup, and the wiring of a node's components.
 //!
 //! ```text
-//!  cli, config ─► start ─► node ─┬─ front ─► gateway (one for each connection) ─► shards
-//!                                ├─ operator (HTTP API, metrics)
-//!                                └─ topology ─► metadata machine, journal, store
+//!  cli, config ─► start ─► node ─┬─ acceptor ─► gateway (one per connection) ─► shards
+//!                                ├─ admin (HTTP API, metrics)
+//!                                └─ metadata store ─► state machine, journal, RocksDB
 //! ```
 
 pub mod cli;
@@ -16,43 +16,43 @@ mod start;
 
 mod node;
 
-mod front;
+mod acceptor;
+mod admin;
 mod gateway;
-mod operator;
 
 mod cluster;
+mod metadata_store;
 mod router;
-mod topology;
 
 mod shard;
 mod shards;
 
-mod accounts;
 mod audit;
-mod chores;
+mod cc_bcc;
 mod clock;
+mod connection_handle;
+mod connection_limits;
 mod connections;
-mod copies;
 mod credit;
-mod death;
+mod critical_task;
+mod dead_letter;
 mod discards;
+mod event_sink;
 mod exchange_counts;
 mod inbox;
 mod login;
 mod loss_log;
 mod maintenance;
-mod origin;
-mod outlet;
+mod message_sizes;
 mod pair;
-mod pressure;
+mod queue_reaper;
 mod replicated;
 mod reply_to;
+mod resource_alarms;
 mod revocation;
-mod sizes;
-mod slots;
+mod sparse_map;
 mod totals;
 mod traffic;
-mod vital;
 
 #[cfg(test)]
 mod tests;

@@ -9,14 +9,14 @@ use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 use crate::config::{Log, LogFormat};
 
-/// Sends everything that the process logs to standard error, as configured, panics included. Call it once,
-/// early.
-pub fn start(log: &Log) {
-    // openraft warns of what is ordinary here (links that break, queues that are deleted); what matters comes back
-    // from it as errors, which are logged where they are met. Who asks for it by name gets it.
-    let quiet = if log.level.contains("openraft") { "" } else { ",openraft=off" };
-    let filter =
-        EnvFilter::try_new(format!("{}{quiet}", log.level)).expect("log.level was checked");
+/// Installs the global logger, which writes to standard error, and a panic hook that logs. Call
+/// once, early in `main`.
+pub fn init(log: &Log) {
+    // openraft warns about routine events such as broken links and deleted queues. Real failures
+    // are returned as errors and logged by the caller, so silence it unless the filter names it.
+    let openraft_filter = if log.level.contains("openraft") { "" } else { ",openraft=off" };
+    let filter = EnvFilter::try_new(format!("{}{openraft_filter}", log.level))
+        .expect("log.level was checked");
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(std::io::stderr().is_terminal())
@@ -27,15 +27,15 @@ pub fn start(log: &Log) {
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
     };
     if installed.is_err() {
-        tracing::debug!("logging was started before");
+        tracing::debug!("logging is already initialised");
         return;
     }
     std::panic::set_hook(Box::new(|panic| {
-        // A panic is a defect, so its place and the way to it matter more than a tidy line.
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
-        let text = panic.payload_as_str().unwrap_or("no text");
+        // A panic is a bug, so always log its location and backtrace.
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        let text = panic.payload_as_str().unwrap_or("no message");
         let backtrace = std::backtrace::Backtrace::force_capture();
-        tracing::error!(place, %backtrace, "panic: {text}");
+        tracing::error!(location, %backtrace, "panic: {text}");
     }));
 }
 
@@ -58,16 +58,17 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-/// Judges `log.level`.
+/// Validates `log.level`.
 ///
 /// # Errors
-/// Why it is neither a level nor a filter.
+/// Returns the reason if the value is neither a level nor a valid filter.
 pub fn check_filter(level: &str) -> Result<(), String> {
-    // A bare word that is no level would be taken for a module's name, so "inf" would silence everything.
-    let known = ["off", "error", "warn", "info", "debug", "trace"];
+    // `EnvFilter` treats an unknown word as a module name, so a typo like "inf" would disable
+    // logging.
+    let levels = ["off", "error", "warn", "info", "debug", "trace"];
     for part in level.split(',') {
-        if !part.contains('=') && !known.contains(&part.trim().to_ascii_lowercase().as_str()) {
-            return Err(format!("{part:?} is none of {}", known.join(", ")));
+        if !part.contains('=') && !levels.contains(&part.trim().to_ascii_lowercase().as_str()) {
+            return Err(format!("{part:?} is not one of {}", levels.join(", ")));
         }
     }
     EnvFilter::try_new(level).map(|_| ()).map_err(|error| error.to_string())

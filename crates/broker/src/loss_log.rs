@@ -6,21 +6,21 @@ use std::path::Path;
 
 use journal::disk::real::RealDisk;
 
-const FILE: &str = "journal-losses";
+const FILE_NAME: &str = "journal-losses";
 
 /// Logs and durably records that `journal` has lost data. Blocks.
 ///
 /// # Errors
 /// If the file cannot be written. The loss must not be accepted then.
-pub(crate) fn record(data_dir: &Path, journal: &Path, what: &str) -> io::Result<()> {
-    let line = format!("journal {} has lost data: {what}", journal.display());
+pub(crate) fn record(data_dir: &Path, journal: &Path, description: &str) -> io::Result<()> {
+    let line = format!("journal {} has lost data: {description}", journal.display());
     tracing::error!("{line}; confirmed messages that have no copy on another node may be lost");
-    journal::audit::append(&RealDisk, data_dir, FILE, &line)
+    journal::audit::append(&RealDisk, data_dir, FILE_NAME, &line)
 }
 
 /// Returns the text for logs and health checks if there is an unacknowledged loss.
 pub(crate) fn unacknowledged(data_dir: &Path) -> Option<String> {
-    let path = data_dir.join(FILE);
+    let path = data_dir.join(FILE_NAME);
     path.exists().then(|| {
         format!(
             "a journal on this node has lost data; see {}, and delete that file to acknowledge \

@@ -1,15 +1,17 @@
-//! `leveret`, the node.
+//! Entry point of the `leveret` server.
 
 use std::process::ExitCode;
 
 use broker::cli::{
-    Cli, Command, ConfigCommand, Sources, check_config, recover_metadata, refuse, reincarnate,
+    Cli, Command, ConfigCommand, ConfigSources, check_config, recover_metadata, reincarnate,
+    report_config_errors,
 };
 use clap::Parser;
 use rustix::fs::Mode;
 use tikv_jemallocator::Jemalloc;
 
-/// After a backlog of a gigabyte the system's allocator kept a gigabyte; this one gives it back.
+/// jemalloc returns freed memory to the OS. The system allocator retained a gigabyte after a
+/// backlog of that size had drained.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
@@ -26,12 +28,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(sources: &Sources) -> ExitCode {
+fn run(sources: &ConfigSources) -> ExitCode {
     match sources.load() {
         Ok((config, _)) => {
-            broker::logging::start(&config.log);
+            broker::logging::init(&config.log);
             broker::run::run(config, sources.clone())
         }
-        Err(complaints) => refuse(&complaints),
+        Err(errors) => report_config_errors(&errors),
     }
 }

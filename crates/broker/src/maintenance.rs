@@ -1,75 +1,87 @@
-//! Maintenance mode: a node that is about to be stopped gives away what others can do.
+//! Maintenance mode, which moves work off a node before it is stopped.
 //!
 //! ```text
-//!  drain   listeners of clients close ─► connections close ─► leaders and journals move ─► the node may stop
-//!  revive  listeners open again; new queues and members come here again
+//!  drain   close client listeners ─► close connections ─► move leaders and active journals
+//!  revive  reopen client listeners; the node is eligible for new queues and members again
 //! ```
 //!
-//! The mode is part of the topology, so that all nodes leave this one out, and it ends with the
-//! process. Members stay, and vote.
+//! The mode is recorded in the metadata so that all nodes exclude this node from placement. It does
+//! not survive a restart. Quorum queue members stay on the node and keep voting.
 
 use std::sync::Arc;
 
-use management::members::Drained;
+use management::members::DrainReport;
 use metadata::command::Command;
 use metadata::refusal::Refusal;
 
 use crate::node::Node;
 
-/// What clients are told.
-const REASON: &str = "Node was put into maintenance mode";
+/// Sent to clients in `connection.close`.
+const CLOSE_REASON: &str = "Node was put into maintenance mode";
 
-/// Enters maintenance mode. Doing it again moves what has come to lead here meanwhile.
+/// Enters maintenance mode. Calling it again transfers any leadership acquired in the meantime.
 ///
 /// # Errors
-/// If the topology cannot be changed; then nothing has happened.
-pub(crate) async fn drain(node: &Arc<Node>) -> Result<Drained, Refusal> {
-    set(node, true).await?;
-    tracing::warn!("entering maintenance mode: no clients, no leaders");
+/// Fails without draining anything if the metadata cannot be updated.
+pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
+    set_maintenance(node, true).await?;
+    tracing::warn!(
+        "entering maintenance mode: closing client connections and transferring leadership"
+    );
     node.maintenance.send_replace(true);
-    let connections = node.connections.close(REASON, |_| true);
-    let (moved, stay) = node.members.hand_over_all().await;
-    let journals = node.cluster.pairs.hand_over_all().await;
-    node.cluster.hand_over().await;
+    let connections = node.connections.close(CLOSE_REASON, |_| true);
+    let (leaders_moved, failed_transfers) = node.members.transfer_all_leadership().await;
+    let journals = node.cluster.pairs.switch_over_all().await;
+    node.cluster.transfer_metadata_leadership().await;
     let state = node.router.state();
-    let stayed = stay.into_iter().filter_map(|(id, error)| {
+    let stayed = failed_transfers.into_iter().filter_map(|(id, error)| {
         let queue = state.queue_by_id(id)?;
         Some((queue.vhost.to_string(), queue.name.to_string(), error.to_string()))
     });
-    let stayed: Vec<_> = stayed.collect();
-    if !stayed.is_empty() {
-        tracing::warn!(count = stayed.len(), "leaders of quorum queues that nobody can take over");
+    let leaders_remaining: Vec<_> = stayed.collect();
+    if !leaders_remaining.is_empty() {
+        tracing::warn!(
+            count = leaders_remaining.len(),
+            "failed to transfer leadership of some quorum queues; see the drain result"
+        );
     }
-    let (mut journals_moved, mut journals_stayed) = (0, Vec::new());
-    for (uid, handed_over) in journals {
-        match handed_over {
+    let (mut journals_moved, mut journals_remaining) = (0, Vec::new());
+    for (uid, switchover) in journals {
+        match switchover {
             Ok(moved) => journals_moved += usize::from(moved),
             Err(reason) => {
                 let journal = state.journal_by_uid(&uid.to_string());
-                let name = journal.map_or_else(|| uid.to_string(), |known| known.name.to_string());
-                tracing::warn!(journal = %name, %reason, "a journal that nobody can take over");
-                journals_stayed.push((name, reason));
+                let name =
+                    journal.map_or_else(|| uid.to_string(), |journal| journal.name.to_string());
+                tracing::warn!(journal = %name, %reason, "failed to switch over journal during drain");
+                journals_remaining.push((name, reason));
             }
         }
     }
-    Ok(Drained { connections, moved, stayed, journals_moved, journals_stayed })
+    Ok(DrainReport {
+        connections,
+        leaders_moved,
+        leaders_remaining,
+        journals_moved,
+        journals_remaining,
+    })
 }
 
 /// Leaves maintenance mode.
 ///
 /// # Errors
-/// If the topology cannot be changed; then nothing has happened.
+/// Fails and keeps the listeners closed if the metadata cannot be updated.
 pub(crate) async fn revive(node: &Arc<Node>) -> Result<(), Refusal> {
-    set(node, false).await?;
+    set_maintenance(node, false).await?;
     node.maintenance.send_replace(false);
-    tracing::info!("out of maintenance mode");
+    tracing::info!("left maintenance mode");
     Ok(())
 }
 
-async fn set(node: &Arc<Node>, on: bool) -> Result<(), Refusal> {
-    let me = node.cluster.me.node;
-    if node.cluster.group.is_some() {
-        node.topology.submit(Command::SetMaintenance { id: me.0, on }).await?;
+async fn set_maintenance(node: &Arc<Node>, enabled: bool) -> Result<(), Refusal> {
+    let local_id = node.cluster.local.node;
+    if node.cluster.metadata_group.is_some() {
+        node.metadata_store.submit(Command::SetMaintenance { id: local_id.0, enabled }).await?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A running node: its parts, and what more than one of them needs.
+//! The shared state of a running node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,30 +11,30 @@ use model::id::{ConsumerId, QueueId};
 use tokio::sync::{oneshot, watch};
 
 use crate::cluster::Cluster;
-use crate::cluster::members::Members;
+use crate::cluster::id_generator::IdGenerator;
+use crate::cluster::members::MembershipService;
 use crate::cluster::reconciler::Reconciler;
-use crate::cluster::unique::Unique;
 use crate::config::Config;
 use crate::connections::Connections;
 use crate::exchange_counts::ExchangeCounts;
 use crate::gateway::declare::delete_command;
-use crate::limits::Budget;
+use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::login::Throttle;
-use crate::pressure::Pressure;
+use crate::message_sizes::SizeHistogram;
+use crate::metadata_store::MetadataStore;
+use crate::resource_alarms::ResourceAlarms;
 use crate::router::Router;
 use crate::shard::command::{Batch, Command};
 use crate::shard::view::QueueView;
 use crate::shards::Shards;
-use crate::sizes::Sizes;
-use crate::topology::Topology;
 use crate::totals::Totals;
 
-/// Limits that gateways check, as configured.
+/// Configured limits and login settings that gateways enforce.
 #[derive(Debug, Clone)]
-pub(crate) struct Limits {
-    /// Bytes of a connection's publishes that may be in flight.
-    pub(crate) in_flight: usize,
+pub(crate) struct GatewayLimits {
+    /// Maximum bytes of in-flight publishes per connection.
+    pub(crate) publish_window: usize,
     pub(crate) connections: Option<u64>,
     pub(crate) channels: Option<u64>,
     pub(crate) queues: Option<u64>,
@@ -42,104 +42,104 @@ pub(crate) struct Limits {
     pub(crate) anonymous_user: Option<String>,
 }
 
-/// A node's name as tools want it: they take it apart at the '@'.
-pub(crate) fn tool_name(name: &str) -> String {
+/// Returns `leveret@<name>`. RabbitMQ tools expect to split node names at the `@`.
+pub(crate) fn qualified_node_name(name: &str) -> String {
     format!("leveret@{name}")
 }
 
-/// Where the node listens, once it does.
+/// The protocol and bound address of an open listener.
 #[derive(Debug, Clone)]
-pub(crate) struct Listening {
-    /// RabbitMQ's word: `amqp`, `amqp/ssl`, `http`, `http/prometheus`.
+pub(crate) struct BoundListener {
+    /// RabbitMQ's protocol name: `amqp`, `amqp/ssl`, `http`, `http/prometheus` or `clustering`.
     pub(crate) protocol: &'static str,
     pub(crate) address: std::net::SocketAddr,
 }
 
-/// See the module head.
+/// Handles to the components of a running node, shared by gateways, the admin backend and
+/// background tasks.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) config_file: Option<PathBuf>,
-    pub(crate) budget: Budget,
+    pub(crate) resource_limits: ResourceLimits,
     pub(crate) memory: budget::MemoryBudget,
     pub(crate) sockets: sockets::SocketBudget,
-    pub(crate) limits: Limits,
+    pub(crate) limits: GatewayLimits,
     pub(crate) started_at_ms: u64,
     pub(crate) shards: Arc<Shards>,
     pub(crate) router: Arc<Router>,
-    pub(crate) topology: Arc<Topology>,
+    pub(crate) metadata_store: Arc<MetadataStore>,
     pub(crate) cluster: Arc<Cluster>,
-    /// What changes the members of quorum queues.
-    pub(crate) members: Arc<Members>,
-    /// What keeps them as many as wanted.
+    /// Executes membership changes of quorum queues.
+    pub(crate) members: Arc<MembershipService>,
+    /// Keeps quorum queues at their target group size.
     pub(crate) reconciler: Arc<Reconciler>,
-    /// Its number in the cluster; none as long as the cluster does not know it, and 0 if it is on
-    /// its own.
+    /// The node number assigned by the cluster: `None` until the node has joined, 0 if standalone.
     pub(crate) number: watch::Receiver<Option<u16>>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) login_throttle: Throttle,
     pub(crate) connections: Connections,
     pub(crate) exchange_counts: Arc<ExchangeCounts>,
-    pub(crate) sizes: Sizes,
-    /// Channels that have published.
+    pub(crate) sizes: SizeHistogram,
+    /// Number of channels that have published.
     pub(crate) publishers: AtomicU64,
-    pub(crate) pressure: Arc<Pressure>,
+    pub(crate) resource_alarms: Arc<ResourceAlarms>,
     pub(crate) usage: watch::Receiver<Usage>,
-    pub(crate) listening: parking_lot::Mutex<Vec<Listening>>,
+    pub(crate) listeners: parking_lot::Mutex<Vec<BoundListener>>,
     /// The TLS configuration of the `amqps` listener, once that has been opened.
     pub(crate) amqps: parking_lot::Mutex<Option<Arc<amqp::tls::Tls>>>,
     pub(crate) stopping: AtomicBool,
-    /// It is in maintenance mode.
+    /// Whether the node is in maintenance mode.
     pub(crate) maintenance: watch::Sender<bool>,
-    pub(crate) consumer_ids: Unique,
+    pub(crate) consumer_ids: IdGenerator,
 }
 
 impl Node {
-    /// A name for a new consumer.
-    pub(crate) fn next_consumer(&self) -> ConsumerId {
+    pub(crate) fn next_consumer_id(&self) -> ConsumerId {
         ConsumerId(self.consumer_ids.next())
     }
 
-    /// Gives names of connections and consumers, once the node has its number.
-    pub(crate) async fn take_number(
+    /// Waits for the node number, then initialises the connection and consumer ID generators with
+    /// it.
+    pub(crate) async fn init_id_generators(
         self: Arc<Self>,
         mut number: watch::Receiver<Option<u16>>,
         boot: u64,
     ) {
         if let Ok(number) = number.wait_for(Option::is_some).await {
             let number = number.unwrap_or_default();
-            self.connections.belong_to(number, boot);
-            self.consumer_ids.belong_to(number, boot);
+            self.connections.set_node_boot(number, boot);
+            self.consumer_ids.set_node(number, boot);
         }
     }
 
-    /// The cluster's name: the one that an operator gave it, else the configured one, else that of
-    /// its first node.
+    /// Returns the `cluster_name` global parameter, falling back to `cluster.name` and then to the
+    /// name of the first node.
     pub(crate) fn cluster_name(&self) -> String {
         let state = self.router.state();
-        let given = state.global_parameter("cluster_name");
-        if let Some(name) = given.and_then(|given| given.value.as_str()) {
+        let parameter = state.global_parameter("cluster_name");
+        if let Some(name) = parameter.and_then(|parameter| parameter.value.as_str()) {
             return name.to_owned();
         }
-        let configured = &self.config.cluster.given_name;
+        let configured = &self.config.cluster.configured_name;
         if !configured.is_empty() {
             return configured.clone();
         }
         let first = state.nodes().min_by_key(|node| node.number);
         let first = first.map_or(self.config.node.name.as_str(), |node| &node.name);
-        tool_name(first)
+        qualified_node_name(first)
     }
 
-    /// Whether clients may come: the node's number is known.
+    /// Returns whether the node has its node number and can therefore accept clients.
     pub(crate) fn is_joined(&self) -> bool {
         self.number.borrow().is_some()
     }
 
-    /// Whether the node may have one more queue.
+    /// Checks that `limits.queues` allows another queue.
     ///
     /// # Errors
-    /// 406, in the words of a virtual host's limit.
+    /// Returns a 406 refusal, worded like that for a virtual host's queue limit.
     pub(crate) fn check_queue_limit(&self, state: &State) -> Result<(), Refusal> {
         let Some(limit) = self.limits.queues else { return Ok(()) };
         if (state.all_queues().count() as u64) < limit {
@@ -148,68 +148,72 @@ impl Node {
         Err(Refusal::precondition(format!("queue limit of this node ({limit}) is reached")))
     }
 
-    /// Asks a shard about one of its queues; `None` if the node is stopping.
-    pub(crate) async fn ask<T>(
+    /// Sends a command to the shard of `queue` and awaits the reply. Returns `None` if the node is
+    /// stopping.
+    pub(crate) async fn call_shard<T>(
         &self,
         queue: QueueId,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Option<T> {
-        let (answer, answered) = oneshot::channel();
-        self.shards.post(queue, Batch::one(command(answer)));
-        answered.await.ok()
+        let (reply, reply_rx) = oneshot::channel();
+        self.shards.post(queue, Batch::single(command(reply)));
+        reply_rx.await.ok()
     }
 
-    /// Deletes a queue, whatever is in it.
+    /// Deletes a queue unconditionally.
     ///
     /// # Errors
-    /// Those of the metadata machine.
-    pub(crate) async fn delete_by_id(&self, queue: QueueId) -> Result<(), Refusal> {
-        let Some(known) = self.router.state().queue_by_id(queue).map(Arc::clone) else {
+    /// Returns the refusal of the metadata store.
+    pub(crate) async fn delete_queue_by_id(&self, queue: QueueId) -> Result<(), Refusal> {
+        let Some(record) = self.router.state().queue_by_id(queue).map(Arc::clone) else {
             return Ok(());
         };
-        self.topology.submit(delete_command(&known)).await.map(|_| ())
+        self.metadata_store.submit(delete_command(&record)).await.map(|_| ())
     }
 
-    /// Tells all connections when alarms begin and end, for as long as the node lives.
-    pub(crate) async fn spread_alarms(self: Arc<Self>) {
-        let mut reason = self.pressure.subscribe();
+    /// Notifies all connections whenever an alarm is raised or cleared. Runs for the lifetime of
+    /// the node.
+    pub(crate) async fn notify_connections_of_alarms(self: Arc<Self>) {
+        let mut reason = self.resource_alarms.subscribe();
         loop {
-            let now = *reason.borrow_and_update();
-            self.connections.tell(now);
+            let current = *reason.borrow_and_update();
+            self.connections.notify_alarm(current);
             if reason.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// A look at every queue, as this node knows it.
+    /// Returns this node's view of every queue.
     #[cfg(test)]
-    pub(crate) async fn views(&self) -> Vec<QueueView> {
-        self.look(true).await
+    pub(crate) async fn all_queue_views(&self) -> Vec<QueueView> {
+        self.collect_queue_views(true).await
     }
 
-    /// A look at every queue that this node keeps or leads, and at its replicas without a leader.
-    pub(crate) async fn own_views(&self) -> Vec<QueueView> {
-        self.look(false).await
+    /// Returns views of the queues that this node hosts or leads, and of its leaderless replicas.
+    pub(crate) async fn local_queue_views(&self) -> Vec<QueueView> {
+        self.collect_queue_views(false).await
     }
 
-    /// A look at every queue, `copies` of what others lead too if wanted. Shards that are stopping
-    /// are left out.
-    async fn look(&self, copies: bool) -> Vec<QueueView> {
-        let mut answers = Vec::with_capacity(self.shards.len());
+    /// Collects queue views from all shards, skipping those that are stopping. `include_followers`
+    /// adds queues that other nodes lead.
+    async fn collect_queue_views(&self, include_followers: bool) -> Vec<QueueView> {
+        let mut receivers = Vec::with_capacity(self.shards.len());
         for index in 0..self.shards.len() {
-            let (answer, answered) = oneshot::channel();
-            self.shards.inbox(index).post(Batch::one(Command::ViewAll { copies, answer }));
-            answers.push(answered);
+            let (reply, reply_rx) = oneshot::channel();
+            self.shards
+                .inbox(index)
+                .post(Batch::single(Command::ViewAll { include_followers, reply_tx: reply }));
+            receivers.push(reply_rx);
         }
         for inbox in self.cluster.pairs.inboxes() {
-            let (answer, answered) = oneshot::channel();
-            inbox.post(Batch::one(Command::ViewAll { copies, answer }));
-            answers.push(answered);
+            let (reply, reply_rx) = oneshot::channel();
+            inbox.post(Batch::single(Command::ViewAll { include_followers, reply_tx: reply }));
+            receivers.push(reply_rx);
         }
         let mut views = Vec::new();
-        for answered in answers {
-            if let Ok(mut shard) = answered.await {
+        for reply_rx in receivers {
+            if let Ok(mut shard) = reply_rx.await {
                 if views.is_empty() {
                     views = shard.queues;
                 } else {
@@ -217,7 +221,8 @@ impl Node {
                 }
             }
         }
-        // Each shard's are in order already, which makes this cheap. The last one to know a queue has it.
+        // Sorting is cheap because each shard's views are already sorted. If several shards report
+        // a queue, the last view wins.
         views.sort_by_key(|queue| queue.id);
         views.dedup_by(|later, kept| {
             let is_same = later.id == kept.id;

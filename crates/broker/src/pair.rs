@@ -1,44 +1,45 @@
-//! Named journals on this node: the drivers of the activation machine, and what they move.
+//! Named journals on this node: runs the activation state machine and replication for each.
 //!
 //! ```text
-//!  keeper ─ one driver for each journal that is on this node
-//!    driver ── activation::Machine ──► lock and register   (quorum, over the metadata group)
-//!      │                          ├──► state file, copies   (folder)
-//!      │                          ├──► active side:  a shard of its own on a ground of its own
-//!      │                          │      submit ─► local journal ─┐
-//!      │                          │             └► replica ───────┴► what may be confirmed
-//!      │                          └──► replica's side (standby): stores what comes, answers
-//!      └─ words of the other node of the pair (line)
+//!  supervisor ─ one driver per journal assigned to this node
+//!    driver ── state machine ──► lock and register   (lock_client, via the metadata group)
+//!      │                    ├──► state file, copies  (dir)
+//!      │                    ├──► active node: a dedicated shard on a ReplicatedJournal
+//!      │                    │      submit ─► local journal ─┐
+//!      │                    │             └► backup ────────┴► confirms
+//!      │                    └──► backup: stores and acknowledges requests (backup_session)
+//!      └─ messages to and from the other node of the pair (transport)
 //!
-//!  queue of a journal, on every node:  normal shard ─ orders ─► the pair's shard, where it is active
-//!                                                  ◄─ notices ─┘
+//!  queue of a journal, on every node:  regular shard ─ commands ──► journal's shard on the active node
+//!                                                   ◄─ responses ─┘
 //! ```
 //!
-//! Every node reaches the queues of a journal in the same way, the active one too: by orders and
-//! notices, as it reaches a queue that another node keeps. What the orders bring is answered when the
-//! pair's ground says so; when the journal moves, orders without an answer go to the next active node.
+//! Every node, including the active node, reaches a journal's queues through queue commands and
+//! responses, like a classic queue with a remote home node. A command is confirmed once the
+//! replicated journal reports it durable. After a failover or switchover, unconfirmed commands are
+//! resent to the new active node.
 
-pub(crate) mod aside;
-pub(crate) mod backfill;
+pub(crate) mod abandoned;
+pub(crate) mod active;
+pub(crate) mod backup_session;
 pub(crate) mod clock;
+pub(crate) mod cluster_handle;
+pub(crate) mod dir;
 pub(crate) mod driver;
-pub(crate) mod ear;
-pub(crate) mod fabric;
-pub(crate) mod folder;
-pub(crate) mod ground;
-pub(crate) mod hold;
+pub(crate) mod initial_sync;
 mod integrity;
-pub(crate) mod keeper;
-pub(crate) mod left;
-pub(crate) mod line;
+pub(crate) mod io_progress;
+pub(crate) mod lease_deadline;
+pub(crate) mod listener;
+pub(crate) mod lock_client;
 pub(crate) mod ops;
-pub(crate) mod pulse;
-pub(crate) mod quorum;
 pub(crate) mod registry;
-pub(crate) mod stage;
-pub(crate) mod standby;
+pub(crate) mod replicated_journal;
+pub(crate) mod runtime;
 mod stats;
-pub(crate) mod works;
+pub(crate) mod storage;
+pub(crate) mod supervisor;
+pub(crate) mod transport;
 
 #[cfg(test)]
 #[allow(
@@ -46,6 +47,6 @@ pub(crate) mod works;
     clippy::duration_suboptimal_units,
     clippy::needless_pass_by_value,
     clippy::print_stdout,
-    reason = "a simulation counts small numbers, and says what it does"
+    reason = "the simulation uses small numbers and prints a trace"
 )]
 pub(crate) mod sim;

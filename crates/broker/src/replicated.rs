@@ -1,29 +1,29 @@
-//! Quorum queues on this node.
+//! Quorum queues, and access to queues on other nodes.
 //!
 //! ```text
-//!                 ┌──────────────── queue ────────────────┐
+//!                 ┌──────────────── queue ─────────────────┐
 //!  connections ─► │ client ── batches ──► replica ──► Raft │ ─► other members
 //!  connections ◄─ │    ▲                     │ committed   │
-//!                 │    └──── notices ◄── machine           │ ─► notices to other nodes
+//!                 │    └── responses ◄── state machine     │ ─► responses to other nodes
 //!                 └────────────────────────────────────────┘
 //! ```
 //!
-//! `client` is there on every node, `replica` on members; the one that leads makes entries of
-//! everybody's orders and performs what follows from them.
+//! Every node has a `client` for the queue; only members have a `replica`. The leader batches the
+//! commands of all nodes into log entries and executes the outputs of the state machine.
 
+pub(crate) mod body_fetch;
+pub(crate) mod body_index;
 pub(crate) mod client;
-pub(crate) mod containers;
-pub(crate) mod fabric;
-pub(crate) mod loan;
-pub(crate) mod machine;
-pub(crate) mod member;
-pub(crate) mod notice;
-pub(crate) mod numbered;
-pub(crate) mod order;
+pub(crate) mod cluster_handle;
+pub(crate) mod command;
+mod local_consumer;
 pub(crate) mod queue;
+pub(crate) mod raft_adapter;
 pub(crate) mod refusals;
 pub(crate) mod replica;
-mod seat;
+pub(crate) mod response;
+pub(crate) mod sequencing;
+pub(crate) mod state_machine;
 pub(crate) mod version;
 
 #[cfg(test)]
@@ -33,7 +33,7 @@ pub(crate) mod version;
     clippy::needless_pass_by_value,
     clippy::print_stdout,
     clippy::unused_async,
-    reason = "a simulation counts small numbers, and says what it does"
+    reason = "the simulation uses small numbers and prints its progress"
 )]
 pub(crate) mod sim;
 #[cfg(test)]

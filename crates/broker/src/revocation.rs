@@ -12,15 +12,15 @@ use futures_util::future::join_all;
 use metadata::access::{Access, Right};
 use model::id::{ConsumerId, QueueId};
 
-use crate::connections::Record;
+use crate::connections::ConnectionRecord;
 use crate::node::Node;
 use crate::reply_to;
-use crate::shard::command::{Command, OnlyIf};
+use crate::shard::command::{Command, DeleteConditions};
 
 /// Runs for the lifetime of the node.
 pub(crate) async fn run(node: Arc<Node>) {
     loop {
-        node.topology.access_changed().await;
+        node.metadata_store.access_changed().await;
         for record in node.connections.all() {
             if let Some(reason) = close_reason(&node, &record) {
                 record.close(&reason);
@@ -32,8 +32,8 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Why a connection must be closed, if its user or vhost has been deleted.
-pub(crate) fn close_reason(node: &Node, record: &Record) -> Option<String> {
+/// Returns the reason to close a connection if its user or vhost has been deleted.
+pub(crate) fn close_reason(node: &Node, record: &ConnectionRecord) -> Option<String> {
     let login = record.login();
     // Read after the login: in an older state a new user would appear to be deleted.
     let state = node.router.state();
@@ -45,17 +45,21 @@ pub(crate) fn close_reason(node: &Node, record: &Record) -> Option<String> {
     access.is_vhost_deleted(&state).then(|| format!("vhost '{}' is deleted", access.vhost))
 }
 
-async fn cancel_forbidden_consumers(node: Arc<Node>, record: Arc<Record>, mut access: Access) {
-    let Some(mailbox) = record.origin.outlet.mailbox() else { return };
+async fn cancel_forbidden_consumers(
+    node: Arc<Node>,
+    record: Arc<ConnectionRecord>,
+    mut access: Access,
+) {
+    let Some(mailbox) = record.handle.sink.mailbox() else { return };
     // The session answers between requests, so this includes a `basic.consume` that was authorised
     // just before the change.
-    let Ok(status) = mailbox.ask_status().await else { return };
+    let Ok(status) = mailbox.request_status().await else { return };
     access.refresh(&node.router.state());
     let mut cancellations = Vec::new();
     for channel in status.session.channels {
         for consumer in channel.consumers {
             let queue = consumer.queue;
-            if queue == reply_to::QUEUE {
+            if queue == reply_to::PSEUDO_QUEUE_ID {
                 // No shard knows a direct reply-to consumer; it ends with its channel.
                 if let Err(refusal) = access.check_not_revoked() {
                     let error = Error::new(refusal.code, refusal.text);
@@ -81,9 +85,10 @@ async fn cancel(
     queue: QueueId,
     consumer: ConsumerId,
 ) {
-    let auto_delete = node.ask(queue, |answer| Command::Cancel { queue, consumer, answer }).await;
+    let auto_delete =
+        node.call_shard(queue, |reply| Command::Cancel { queue, consumer, reply_tx: reply }).await;
     mailbox.post_one(Event::ConsumerCancelled { channel, consumer });
     if auto_delete == Some(true) {
-        node.delete_unused(queue, OnlyIf::UNUSED).await;
+        node.delete_unused(queue, DeleteConditions::UNUSED).await;
     }
 }

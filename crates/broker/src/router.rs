@@ -1,4 +1,4 @@
-//! The published topology, and what routing needs of a message.
+//! The shared metadata snapshot, and the message properties used for routing.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use model::message::Message;
 use model::time::Millis;
 use wire::properties::Properties;
 
-use crate::death::DeadLetter;
+use crate::dead_letter::DeadLetter;
 
-/// The state as everybody reads it: one snapshot, replaced whole.
+/// Holds the current metadata snapshot, which is read without locks and replaced atomically.
 #[derive(Debug)]
 pub(crate) struct Router {
     state: ArcSwap<State>,
 }
 
-/// What a queue needs to know of a message.
+/// The message properties that affect how a queue stores and delivers a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct DeliveryOptions {
     pub(crate) persistent: bool,
     pub(crate) priority: Option<u8>,
     pub(crate) ttl: Option<Millis>,
@@ -35,12 +35,11 @@ impl Router {
         Self { state: ArcSwap::from_pointee(state) }
     }
 
-    /// The snapshot of now.
+    /// Returns the current snapshot.
     pub(crate) fn state(&self) -> Arc<State> {
         self.state.load_full()
     }
 
-    /// Whether `state` is still the snapshot of now.
     pub(crate) fn is_current(&self, state: &Arc<State>) -> bool {
         Arc::ptr_eq(&self.state.load(), state)
     }
@@ -49,30 +48,29 @@ impl Router {
         self.state.store(Arc::new(state));
     }
 
-    /// Persistence, priority and expiration of a message that the broker made itself, whose
-    /// properties need no checks.
-    pub(crate) fn facts(message: &Message) -> Facts {
-        let properties = Properties::scan(message.properties()).unwrap_or_default();
-        Facts {
+    /// Reads the options of a message built by the broker, without validating its properties.
+    pub(crate) fn delivery_options(message: &Message) -> DeliveryOptions {
+        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        DeliveryOptions {
             persistent: properties.is_persistent(),
             priority: properties.priority,
             ttl: properties.expiration.and_then(|text| parse_expiration(text).ok()),
         }
     }
 
-    /// The queues that a dead message goes to, with their names, and the routing steps used. No
-    /// queues if its exchange is gone or routing is too expensive.
+    /// Returns the target queues of a dead letter and the routing steps used. There are no targets
+    /// if the exchange does not exist or routing is too expensive.
     pub(crate) fn dead_letter_targets(
         &self,
         vhost: &str,
         exchange: &str,
-        dead: &DeadLetter,
+        dead_letter: &DeadLetter,
     ) -> (Vec<(QueueId, Name)>, usize) {
         let state = self.state.load();
         let Some(routes) = state.routes().vhost(vhost) else { return (Vec::new(), 0) };
         let Some(exchange) = routes.exchange(exchange) else { return (Vec::new(), 0) };
-        let properties = Properties::scan(dead.message.properties()).unwrap_or_default();
-        let keys: Vec<&str> = dead.routing_keys.iter().map(String::as_str).collect();
+        let properties = Properties::parse(dead_letter.message.properties()).unwrap_or_default();
+        let keys: Vec<&str> = dead_letter.routing_keys.iter().map(String::as_str).collect();
         let mut set = RouteSet::new();
         let routed =
             routes.route_keys(exchange, &keys, &MessageContent::new(&properties), &mut set);
@@ -88,7 +86,7 @@ impl Router {
     }
 }
 
-/// A message as exchanges see it; headers are parsed when one asks for them.
+/// Exposes message properties to exchanges. Headers are parsed on first use.
 #[derive(Debug)]
 pub(crate) struct MessageContent<'a> {
     properties: &'a Properties<'a>,
@@ -111,11 +109,11 @@ impl Content for MessageContent<'_> {
     }
 
     fn message_id(&self) -> Option<&str> {
-        text(self.properties.message_id)
+        as_utf8(self.properties.message_id)
     }
 
     fn correlation_id(&self) -> Option<&str> {
-        text(self.properties.correlation_id)
+        as_utf8(self.properties.correlation_id)
     }
 
     fn timestamp(&self) -> Option<u64> {
@@ -127,17 +125,17 @@ impl Content for MessageContent<'_> {
     }
 }
 
-fn text(bytes: Option<&[u8]>) -> Option<&str> {
+fn as_utf8(bytes: Option<&[u8]>) -> Option<&str> {
     bytes.and_then(|bytes| std::str::from_utf8(bytes).ok())
 }
 
-/// Reads an `expiration` property: decimal milliseconds.
+/// Parses an `expiration` property as decimal milliseconds.
 ///
 /// # Errors
-/// Why it is none, as RabbitMQ says it.
+/// Returns RabbitMQ's error term if the value is not an integer or is out of range.
 pub(crate) fn parse_expiration(text: &[u8]) -> Result<Millis, String> {
-    /// Ten years, as RabbitMQ has it.
-    const MAX: i128 = 315_360_000_000;
+    /// Ten years, as in RabbitMQ.
+    const MAX_EXPIRATION_MS: i128 = 315_360_000_000;
     let text = String::from_utf8_lossy(text);
     let sign = usize::from(text.starts_with(['-', '+']));
     let digits = text.chars().skip(sign).take_while(char::is_ascii_digit).count();
@@ -150,7 +148,9 @@ pub(crate) fn parse_expiration(text: &[u8]) -> Result<Millis, String> {
     }
     match number.parse::<i128>() {
         Ok(value) if value < 0 => Err(format!("{{value_negative,{value}}}")),
-        Ok(value) if value <= MAX => Ok(Millis(u64::try_from(value).unwrap_or_default())),
+        Ok(value) if value <= MAX_EXPIRATION_MS => {
+            Ok(Millis(u64::try_from(value).unwrap_or_default()))
+        }
         _ => Err(format!("{{value_too_big,{number}}}")),
     }
 }

@@ -1,4 +1,4 @@
-//! The life of the process: start, listen, wait for a reason to stop, stop.
+//! Process lifecycle: startup, listeners, signal handling and shutdown.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -12,110 +12,111 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::cli::Sources;
+use crate::acceptor::AmqpAcceptor;
+use crate::admin::AdminBackend;
+use crate::cli::ConfigSources;
 use crate::config::{Config, Verify};
-use crate::front::Front;
-use crate::node::{Listening, Node};
-use crate::operator::Operator;
+use crate::node::{BoundListener, Node};
 use crate::start;
 
-/// Runs a node until it is told to stop (SIGTERM, SIGINT) or its journal fails.
+/// Runs a node until it receives SIGTERM or SIGINT, or hits a fatal error.
 ///
-/// Exit code 0 after a stop in good order, 1 if it could not start or its disk failed.
-pub fn run(config: Config, sources: Sources) -> ExitCode {
+/// Returns exit code 0 after a clean shutdown, and 1 if startup, the journal or a critical task
+/// failed.
+pub fn run(config: Config, sources: ConfigSources) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "cannot start the runtime");
+            tracing::error!(%error, "failed to start the async runtime");
             return ExitCode::FAILURE;
         }
     };
-    let code = runtime.block_on(live(config, sources));
-    // Reads of bodies that nobody waits for any more must not hold the process.
+    let code = runtime.block_on(run_node(config, sources));
+    // Abandoned blocking reads of message bodies must not delay the exit.
     runtime.shutdown_background();
     code
 }
 
-async fn live(config: Config, sources: Sources) -> ExitCode {
-    let patience = config.shutdown_timeout;
-    let mut started = match start::start_any(config, sources.config.clone()).await {
-        Ok(started) => started,
-        Err(error) => return refuse(&error.to_string()),
+async fn run_node(config: Config, sources: ConfigSources) -> ExitCode {
+    let shutdown_timeout = config.shutdown_timeout;
+    let mut running = match start::start_node(config, sources.config.clone()).await {
+        Ok(running) => running,
+        Err(error) => return fail_startup(&error.to_string()),
     };
-    let mut signals = match Stop::listen() {
+    let mut signals = match ShutdownSignals::register() {
         Ok(signals) => signals,
         Err(error) => {
-            started.stop(patience).await;
-            return refuse(&format!("listening for signals: {error}"));
+            running.stop(shutdown_timeout).await;
+            return fail_startup(&format!("failed to register signal handlers: {error}"));
         }
     };
     let (stop, stopped) = watch::channel(false);
-    // Operators can look at a node that is not in its cluster yet; clients come later.
-    let mut listeners = match open_operators_listeners(&started.node, &stopped).await {
+    // Open the admin listeners first, so that operators can inspect a node that has not joined yet.
+    let mut listeners = match open_admin_listeners(&running.node, &stopped).await {
         Ok(listeners) => listeners,
         Err(error) => {
-            started.stop(patience).await;
-            return refuse(&error);
+            running.stop(shutdown_timeout).await;
+            return fail_startup(&error);
         }
     };
-    let node = Arc::clone(&started.node);
-    let reloads = tokio::spawn(reload_when_told(Arc::clone(&node), sources));
+    let node = Arc::clone(&running.node);
+    let reload_task = tokio::spawn(reload_on_sighup(Arc::clone(&node), sources));
     let serve = async {
         let mut number = node.number.clone();
         drop(number.wait_for(Option::is_some).await);
-        let opened = open_clients_listeners(&node).await?;
+        let tasks = open_client_listeners(&node).await?;
         tracing::info!(name = %node.config.node.name, "serving");
-        Ok::<_, String>(tokio::spawn(rest(Arc::clone(&node), opened)))
+        Ok::<_, String>(tokio::spawn(pause_listeners_during_maintenance(Arc::clone(&node), tasks)))
     };
-    let good = tokio::select! {
+    let clean_shutdown = tokio::select! {
         biased;
-        good = signals.wait(&mut started.failed) => good,
-        opened = serve => match opened {
-            Ok(opened) => {
-                listeners.push(opened);
-                signals.wait(&mut started.failed).await
+        clean_shutdown = signals.wait(&mut running.failed) => clean_shutdown,
+        tasks = serve => match tasks {
+            Ok(tasks) => {
+                listeners.push(tasks);
+                signals.wait(&mut running.failed).await
             }
             Err(error) => {
-                started.stop(patience).await;
-                return refuse(&error);
+                running.stop(shutdown_timeout).await;
+                return fail_startup(&error);
             }
         },
     };
     drop(node);
-    reloads.abort();
+    reload_task.abort();
     tracing::info!("stopping");
     stop.send_replace(true);
     for listener in listeners {
         listener.abort();
         drop(listener.await);
     }
-    if !good {
-        // What is not on the disk cannot be brought there any more.
+    if !clean_shutdown {
+        // After a fatal error nothing more can be flushed, so skip the clean shutdown.
         return ExitCode::FAILURE;
     }
-    started.stop(patience).await;
+    running.stop(shutdown_timeout).await;
     ExitCode::SUCCESS
 }
 
-fn refuse(reason: &str) -> ExitCode {
+fn fail_startup(reason: &str) -> ExitCode {
     tracing::error!("cannot start: {reason}");
     ExitCode::FAILURE
 }
 
-/// The signals that end the process. They are taken up once and for all: one that comes while
-/// nobody waits is found by whoever waits next.
-struct Stop {
+/// The SIGTERM and SIGINT streams. They are registered once, so that a signal that arrives between
+/// two calls to `wait` is not lost.
+struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Stop {
-    fn listen() -> std::io::Result<Self> {
+impl ShutdownSignals {
+    fn register() -> std::io::Result<Self> {
         let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
         Ok(Self { terminate: signal(terminate)?, interrupt: signal(interrupt)? })
     }
 
-    /// Waits for a reason to stop; `false` if the disk is it. Safe to drop and call again.
+    /// Waits for a signal (`true`) or a fatal error (`false`). Cancel safe.
     async fn wait(&mut self, failed: &mut watch::Receiver<Option<String>>) -> bool {
         tokio::select! {
             _ = self.terminate.recv() => true,
@@ -125,10 +126,10 @@ impl Stop {
     }
 }
 
-/// Tasks that end with what holds them.
-struct Listeners(Vec<JoinHandle<()>>);
+/// Listener tasks, aborted on drop.
+struct ListenerTasks(Vec<JoinHandle<()>>);
 
-impl Drop for Listeners {
+impl Drop for ListenerTasks {
     fn drop(&mut self) {
         for listener in &self.0 {
             listener.abort();
@@ -136,68 +137,71 @@ impl Drop for Listeners {
     }
 }
 
-/// Closes the listeners of clients while the node is in maintenance mode.
-async fn rest(node: Arc<Node>, opened: Vec<JoinHandle<()>>) {
+/// Closes the client listeners when the node enters maintenance mode and reopens them when it
+/// leaves.
+async fn pause_listeners_during_maintenance(node: Arc<Node>, tasks: Vec<JoinHandle<()>>) {
     let mut maintenance = node.maintenance.subscribe();
-    let mut listeners = Listeners(opened);
+    let mut listeners = ListenerTasks(tasks);
     while maintenance.wait_for(|on| *on).await.is_ok() {
         for listener in std::mem::take(&mut listeners.0) {
             listener.abort();
             drop(listener.await);
         }
-        node.listening.lock().retain(|one| !one.protocol.starts_with("amqp"));
+        node.listeners.lock().retain(|bound| !bound.protocol.starts_with("amqp"));
         if maintenance.wait_for(|on| !*on).await.is_err() {
             return;
         }
-        match open_clients_listeners(&node).await {
-            Ok(opened) => listeners.0 = opened,
-            Err(error) => tracing::error!("clients cannot come again: {error}"),
+        match open_client_listeners(&node).await {
+            Ok(tasks) => listeners.0 = tasks,
+            Err(error) => tracing::error!("failed to reopen client listeners: {error}"),
         }
     }
 }
 
-/// Reads the configuration again with each SIGHUP, and goes on with what can change while the node
-/// runs: how quorum queues are kept whole, and some of what concerns journals on two nodes.
-async fn reload_when_told(node: Arc<Node>, sources: Sources) {
+/// Reloads the configuration on each SIGHUP. Only the reconciliation settings and some journal pair
+/// settings take effect at runtime.
+async fn reload_on_sighup(node: Arc<Node>, sources: ConfigSources) {
     let Ok(mut hangup) = signal(SignalKind::hangup()) else {
-        return tracing::error!("cannot listen for SIGHUP");
+        return tracing::error!(
+            "failed to register the SIGHUP handler; configuration reload is unavailable"
+        );
     };
     while hangup.recv().await.is_some() {
         let sources = sources.clone();
         let loaded = tokio::task::spawn_blocking(move || sources.load()).await;
         let config = match loaded {
             Ok(Ok((mut config, _))) => {
-                // A file that cannot be read now was read at the start.
-                drop(start::joined::add(&mut config));
+                // Errors can be ignored: the join file only takes effect at startup.
+                drop(start::join_file::add_seed(&mut config));
                 config
             }
-            Ok(Err(complaints)) => {
-                for complaint in complaints {
-                    tracing::error!(%complaint, "the configuration stays as it is");
+            Ok(Err(errors)) => {
+                for error in errors {
+                    tracing::error!(%error, "invalid configuration; keeping the current settings");
                 }
                 continue;
             }
             Err(error) => {
-                tracing::error!(%error, "the configuration stays as it is");
+                tracing::error!(%error, "failed to reload the configuration; keeping the current settings");
                 continue;
             }
         };
         let settings = config.quorum_queues.reconciliation;
         node.reconciler.reload(settings);
-        let mut known = node.config.clone();
-        known.quorum_queues.reconciliation = settings;
-        known.journal = known.journal.reloaded(config.journal);
+        let mut applied = node.config.clone();
+        applied.quorum_queues.reconciliation = settings;
+        applied.journal = applied.journal.with_reloadable_from(config.journal);
         node.cluster.pairs.reload(config.journal);
-        if known == config {
-            tracing::info!("the configuration was read again");
+        if applied == config {
+            tracing::info!("configuration reloaded");
         } else {
-            tracing::warn!("the configuration was read again; some of it needs another start");
+            tracing::warn!("configuration reloaded; some changes require a restart");
         }
     }
 }
 
-/// Opens the listeners of clients that are configured, or none.
-async fn open_clients_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>, String> {
+/// Opens the configured AMQP and AMQPS listeners.
+async fn open_client_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>, String> {
     let listeners = &node.config.listeners;
     let mut tasks = Vec::new();
     if let Some(address) = &listeners.amqp {
@@ -205,7 +209,7 @@ async fn open_clients_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>,
         tasks.push(tokio::spawn(listen(
             listener,
             None,
-            Arc::new(Front::new(Arc::clone(node), false)),
+            Arc::new(AmqpAcceptor::new(Arc::clone(node), false)),
             node.sockets.clone(),
         )));
     }
@@ -213,46 +217,47 @@ async fn open_clients_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>,
         let tls = Tls::load(tls_files(&node.config)?).map_err(|error| format!("tls: {error}"))?;
         let tls = Arc::clone(node.amqps.lock().insert(Arc::new(tls)));
         let listener = bind(node, "listeners.amqps", "amqp/ssl", address).await?;
-        let front = Arc::new(Front::new(Arc::clone(node), true));
-        tasks.push(tokio::spawn(listen(listener, Some(tls), front, node.sockets.clone())));
+        let acceptor = Arc::new(AmqpAcceptor::new(Arc::clone(node), true));
+        tasks.push(tokio::spawn(listen(listener, Some(tls), acceptor, node.sockets.clone())));
     }
     Ok(tasks)
 }
 
-/// Opens the listeners of operators that are configured, or none.
-async fn open_operators_listeners(
+/// Opens the configured HTTP API and metrics listeners.
+async fn open_admin_listeners(
     node: &Arc<Node>,
     stopped: &watch::Receiver<bool>,
 ) -> Result<Vec<JoinHandle<()>>, String> {
     let listeners = &node.config.listeners;
     let mut tasks = Vec::new();
-    let operator = Arc::new(Operator::new(Arc::clone(node)));
+    let backend = Arc::new(AdminBackend::new(Arc::clone(node)));
     if let Some(address) = &listeners.http {
         let listener = bind(node, "listeners.http", "http", address).await?;
         let serve = management::server::serve(
-            Arc::clone(&operator),
+            Arc::clone(&backend),
             listener,
             node.sockets.clone(),
             stopped_signal(stopped),
         );
-        tasks.push(tokio::spawn(async move { report("listeners.http", serve.await) }));
+        tasks.push(tokio::spawn(async move { log_listener_exit("listeners.http", serve.await) }));
     }
     if let Some(address) = &listeners.metrics {
         let listener = bind(node, "listeners.metrics", "http/prometheus", address).await?;
         let serve = management::server::serve_metrics(
-            operator,
+            backend,
             listener,
             node.sockets.clone(),
             stopped_signal(stopped),
         );
-        tasks.push(tokio::spawn(async move { report("listeners.metrics", serve.await) }));
+        tasks
+            .push(tokio::spawn(async move { log_listener_exit("listeners.metrics", serve.await) }));
     }
     Ok(tasks)
 }
 
-/// Lets the HTTP listener answer 503 with `reason` until the future is dropped. Returns only if the
-/// address cannot be bound, with the error.
-pub(crate) async fn report_unavailable(
+/// Responds to HTTP requests with 503 and `reason` until the future is dropped. Returns only if the
+/// address cannot be bound, with the error message.
+pub(crate) async fn serve_unavailable(
     config: &Config,
     sockets: sockets::SocketBudget,
     reason: &str,
@@ -266,9 +271,9 @@ pub(crate) async fn report_unavailable(
     std::future::pending().await
 }
 
-fn report(key: &str, result: std::io::Result<()>) {
+fn log_listener_exit(key: &str, result: std::io::Result<()>) {
     if let Err(error) = result {
-        tracing::error!(%error, "{key} ended");
+        tracing::error!(%error, "{key}: listener failed");
     }
 }
 
@@ -284,7 +289,7 @@ fn stopped_signal(
 fn tls_files(config: &Config) -> Result<TlsFiles, String> {
     let tls = &config.tls;
     let (Some(certificate), Some(key)) = (tls.certificate.clone(), tls.key.clone()) else {
-        return Err("listeners.amqps needs tls.certificate and tls.key".into());
+        return Err("listeners.amqps requires tls.certificate and tls.key".into());
     };
     Ok(TlsFiles {
         certificate,
@@ -300,11 +305,11 @@ async fn bind(
     protocol: &'static str,
     address: &Address,
 ) -> Result<TcpListener, String> {
-    let failed = |error: std::io::Error| format!("{key} {address}: {error}");
-    let listener = TcpListener::bind(address.to_string()).await.map_err(failed)?;
-    let address: SocketAddr = listener.local_addr().map_err(failed)?;
-    node.listening.lock().push(Listening { protocol, address });
-    tracing::info!(%address, "{protocol} listener");
+    let bind_error = |error: std::io::Error| format!("{key} {address}: {error}");
+    let listener = TcpListener::bind(address.to_string()).await.map_err(bind_error)?;
+    let address: SocketAddr = listener.local_addr().map_err(bind_error)?;
+    node.listeners.lock().push(BoundListener { protocol, address });
+    tracing::info!(%address, "{protocol} listener started");
     Ok(listener)
 }
 
@@ -317,17 +322,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_signal_that_comes_while_nobody_waits_is_found() {
-        let mut signals = Stop::listen().unwrap();
+    async fn signal_received_before_wait_is_not_lost() {
+        let mut signals = ShutdownSignals::register().unwrap();
         let (_sender, mut failed) = watch::channel(None);
-        let mut witness = signal(SignalKind::terminate()).unwrap();
+        let mut observer = signal(SignalKind::terminate()).unwrap();
         kill_process(getpid(), Signal::TERM).unwrap();
-        // It has come: an earlier waiter would have heard it, and who listens from now on does not.
-        witness.recv().await;
+        // Wait until the signal has been delivered. Streams registered after this point miss it.
+        observer.recv().await;
         let mut late = signal(SignalKind::terminate()).unwrap();
-        let found = tokio::time::timeout(Duration::from_secs(10), signals.wait(&mut failed)).await;
-        assert_eq!(found, Ok(true));
-        let heard = tokio::time::timeout(Duration::from_millis(10), late.recv()).await;
-        assert!(heard.is_err(), "so the listener has to be there from the first");
+        let result = tokio::time::timeout(Duration::from_secs(10), signals.wait(&mut failed)).await;
+        assert_eq!(result, Ok(true));
+        let late_result = tokio::time::timeout(Duration::from_millis(10), late.recv()).await;
+        assert!(late_result.is_err(), "a stream registered after the signal must not receive it");
     }
 }

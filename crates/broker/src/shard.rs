@@ -1,32 +1,31 @@
-//! A shard: one task that owns some of the node's queues.
+//! A shard: a task that owns a subset of the node's queues.
 //!
 //! ```text
-//!  inbox ─► [turn]  commands in order ─► deadlines ─► one batch for the journal ─► confirms that
-//!                   are due ─► outboxes
+//!  inbox ─► commands in order ─► deadlines ─► one journal write ─► due confirms ─► outboxes
 //! ```
 //!
-//! A turn takes everything that waits, so that under load its costs (a lock, a wake-up, a journal
-//! batch, a mailbox post for each connection) are shared by many messages. It never waits inside, and
-//! ends after [`TURN_COMMANDS`]: the node's connections and its links to peers are served by the same
-//! threads.
+//! The shard processes everything in its inbox as one batch, so that under load many messages share
+//! the fixed costs: a lock, a wake-up, a journal write and one mailbox post per connection.
+//! Processing never blocks and yields after [`MAX_BATCH_COMMANDS`], because client connections and
+//! peer links run on the same threads.
 
 pub(crate) mod command;
-pub(crate) mod profile;
+pub(crate) mod spec;
 pub(crate) mod view;
 
-pub(crate) mod slot;
+pub(crate) mod classic;
 
-pub(crate) mod bodies;
+pub(crate) mod body_cache;
 pub(crate) mod capacity;
 pub(crate) mod confirms;
-pub(crate) mod desk;
+pub(crate) mod context;
 pub(crate) mod forwarder;
-pub(crate) mod ground;
 pub(crate) mod head_timestamp;
 pub(crate) mod memory;
 pub(crate) mod outboxes;
+pub(crate) mod remote_clients;
 pub(crate) mod spilled;
-pub(crate) mod visitors;
+pub(crate) mod storage;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -40,108 +39,122 @@ use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::discards::DiscardReason;
-use crate::pair::backfill::Survey;
-use crate::replicated::order::Order;
+use crate::pair::initial_sync::MessageScan;
+use crate::replicated::command::QueueCommand;
 use crate::replicated::queue::ClusterQueue;
-use crate::replicated::replica::peek::Unseen;
-use crate::shard::command::{Batch, Command, Consumed, Counts, Deleted, Done, Got, Surveyed};
-use crate::shard::confirms::{Confirms, Owed};
-use crate::shard::desk::Desk;
-use crate::shard::profile::Profile;
-use crate::shard::slot::Slot;
+use crate::replicated::replica::peek::PeekError;
+use crate::shard::classic::ClassicQueue;
+use crate::shard::command::{
+    Batch, Command, ConfirmTarget, ConsumeResult, DeleteResult, GetResult, QueueCounts,
+    ScanCallback,
+};
+use crate::shard::confirms::{ConfirmQueue, PendingConfirms};
+use crate::shard::context::ShardContext;
+use crate::shard::remote_clients::RemoteClients;
+use crate::shard::spec::QueueSpec;
 use crate::shard::view::ShardView;
-use crate::shard::visitors::Visitors;
 use crate::totals::Totals;
 
-/// A turn takes no more batches when it has performed so many commands: some milliseconds.
-const TURN_COMMANDS: usize = 8192;
+/// Number of commands after which the shard ends a batch and yields; a few milliseconds of work.
+const MAX_BATCH_COMMANDS: usize = 8192;
 
-/// The time, for stamping.
+/// The current time, or the simulated time in a simulation.
 pub(crate) fn now() -> Timestamp {
     #[cfg(test)]
-    if let Some(now) = crate::pair::sim::time() {
+    if let Some(now) = crate::pair::sim::virtual_now() {
         return Timestamp(now.0);
     }
     clock::now()
 }
 
-/// See the module head.
+/// Owns a set of queues and applies the commands posted to its inbox.
 #[derive(Debug)]
 pub(crate) struct Shard {
-    slots: HashMap<QueueId, Box<Slot>>,
-    /// Deleted queues whose dead messages are not all where they go yet.
-    leaving: HashMap<QueueId, Box<Slot>>,
-    cluster: HashMap<QueueId, Box<ClusterQueue>>,
-    desk: Desk,
+    classic_queues: HashMap<QueueId, Box<ClassicQueue>>,
+    /// Deleted queues that are still forwarding dead letters.
+    deleted_queues: HashMap<QueueId, Box<ClassicQueue>>,
+    cluster_queues: HashMap<QueueId, Box<ClusterQueue>>,
+    cx: ShardContext,
     deadlines: BTreeSet<(Timestamp, QueueId)>,
-    touched: Vec<QueueId>,
-    /// Those of `cluster` that this turn has touched.
-    busy: Vec<QueueId>,
-    /// Batches of this turn.
-    owed: Vec<(Owed, bool)>,
-    confirms: Confirms,
-    durable: Lsn,
-    /// Bodies were read back in this turn.
-    read: bool,
+    dirty_classic: Vec<QueueId>,
+    /// The cluster queues to flush at the end of the batch.
+    dirty_cluster: Vec<QueueId>,
+    /// The confirms of the current batch, each with whether it must wait for a journal sync.
+    batch_confirms: Vec<(PendingConfirms, bool)>,
+    confirms: ConfirmQueue,
+    durable_lsn: Lsn,
+    /// Whether bodies were read from the journal, which may have overfilled the cache.
+    bodies_loaded: bool,
     totals: Arc<Totals>,
-    visitors: Visitors,
+    remote_clients: RemoteClients,
     /// The highest id of a classic queue that this shard has hosted. Ids ascend with declaration.
     newest_queue: QueueId,
-    /// It has the queues of a journal that may move: what it does not know it does not answer for.
-    of_journal: bool,
-    /// Looks that wait for the end of the turn.
-    surveys: Vec<(QueueId, Seq, usize, Surveyed)>,
-    stopping: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
+    /// Whether the shard serves a paired journal. Such a shard ignores remote commands for unknown
+    /// queues instead of treating the queues as deleted.
+    is_paired: bool,
+    /// Scans deferred until the batch has been submitted to the journal.
+    pending_scans: Vec<(QueueId, Seq, usize, ScanCallback)>,
+    stop_reply: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
 }
 
 impl Shard {
-    /// A shard with the queues that were restored.
-    pub(crate) fn new(desk: Desk, totals: Arc<Totals>, restored: Vec<Slot>) -> Self {
-        let newest_queue = restored.iter().map(|slot| slot.profile.id).max().unwrap_or(QueueId(0));
-        let touched = restored.iter().map(|slot| slot.profile.id).collect();
-        let slots = restored.into_iter().map(|slot| (slot.profile.id, Box::new(slot))).collect();
+    /// Creates a shard with the queues recovered from the journal.
+    pub(crate) fn new(cx: ShardContext, totals: Arc<Totals>, restored: Vec<ClassicQueue>) -> Self {
+        let newest_queue =
+            restored.iter().map(|classic| classic.spec.id).max().unwrap_or(QueueId(0));
+        let dirty_classic = restored.iter().map(|classic| classic.spec.id).collect();
+        let classic_queues =
+            restored.into_iter().map(|classic| (classic.spec.id, Box::new(classic))).collect();
         Self {
-            slots,
-            leaving: HashMap::new(),
-            cluster: HashMap::new(),
-            desk,
+            classic_queues,
+            deleted_queues: HashMap::new(),
+            cluster_queues: HashMap::new(),
+            cx,
             deadlines: BTreeSet::new(),
-            touched,
-            busy: Vec::new(),
-            owed: Vec::new(),
-            confirms: Confirms::default(),
-            durable: Lsn::default(),
-            read: false,
+            dirty_classic,
+            dirty_cluster: Vec::new(),
+            batch_confirms: Vec::new(),
+            confirms: ConfirmQueue::default(),
+            durable_lsn: Lsn::default(),
+            bodies_loaded: false,
             totals,
-            visitors: Visitors::default(),
+            remote_clients: RemoteClients::default(),
             newest_queue,
-            of_journal: false,
-            surveys: Vec::new(),
-            stopping: None,
+            is_paired: false,
+            pending_scans: Vec::new(),
+            stop_reply: None,
         }
     }
 
-    /// The shard of a journal that is served here.
-    pub(crate) fn of_journal(desk: Desk, totals: Arc<Totals>, restored: Vec<Slot>) -> Self {
-        Self { of_journal: true, ..Self::new(desk, totals, restored) }
+    /// Creates the shard of a paired journal that is active on this node.
+    pub(crate) fn new_paired(
+        cx: ShardContext,
+        totals: Arc<Totals>,
+        restored: Vec<ClassicQueue>,
+    ) -> Self {
+        Self { is_paired: true, ..Self::new(cx, totals, restored) }
     }
 
-    /// Turns until it is told to stop.
+    /// Processes batches until [`Command::Stop`] arrives.
     pub(crate) async fn run(mut self) {
-        let (mut batches, mut performed) = (VecDeque::new(), 0);
-        let inbox = Arc::clone(&self.desk.inbox);
+        let (mut batches, mut processed) = (VecDeque::new(), 0);
+        let inbox = Arc::clone(&self.cx.inbox);
         loop {
-            inbox.take(&mut batches);
-            performed += self.turn(&mut batches);
-            if let Some(answer) = self.stopping.take() {
-                let handed_out = self.slots.values().filter_map(|slot| slot.handed_out()).collect();
+            inbox.drain_into(&mut batches);
+            processed += self.process_batch(&mut batches);
+            if let Some(reply_tx) = self.stop_reply.take() {
+                let highest_delivered = self
+                    .classic_queues
+                    .values()
+                    .filter_map(|classic| classic.highest_delivered())
+                    .collect();
                 inbox.close();
-                command::answer(answer, handed_out);
+                command::send_reply(reply_tx, highest_delivered);
                 return;
             }
-            // Keeps a busy shard from holding the thread on which a connection waits.
-            if performed >= TURN_COMMANDS {
-                performed = 0;
+            // Keeps a busy shard from starving connections on the same thread.
+            if processed >= MAX_BATCH_COMMANDS {
+                processed = 0;
                 tokio::task::yield_now().await;
             } else {
                 tokio::task::consume_budget().await;
@@ -150,419 +163,473 @@ impl Shard {
                 continue;
             }
             match self.deadlines.first() {
-                None => inbox.woken().await,
+                None => inbox.notified().await,
                 Some((deadline, _)) => {
                     let wait =
-                        Duration::from_millis(deadline.0.saturating_sub(self.desk.journal.now().0));
-                    // Whichever comes first; the turn looks at both.
-                    drop(tokio::time::timeout(wait, inbox.woken()).await);
+                        Duration::from_millis(deadline.0.saturating_sub(self.cx.journal.now().0));
+                    // The next batch checks both the inbox and the deadlines.
+                    drop(tokio::time::timeout(wait, inbox.notified()).await);
                 }
             }
         }
     }
 
-    /// Returns how many commands it has performed. What is left in `batches` is for the next one.
-    fn turn(&mut self, batches: &mut VecDeque<Batch>) -> usize {
-        self.desk.now = self.desk.journal.now();
-        let mut performed = 0;
-        while performed < TURN_COMMANDS
+    /// Returns the number of commands processed. Input beyond the limit stays in `batches`.
+    fn process_batch(&mut self, batches: &mut VecDeque<Batch>) -> usize {
+        self.cx.now = self.cx.journal.now();
+        let mut processed = 0;
+        while processed < MAX_BATCH_COMMANDS
             && let Some(batch) = batches.pop_front()
         {
-            performed += batch.commands.len();
-            self.perform(batch);
+            processed += batch.commands.len();
+            self.apply_commands(batch);
         }
-        self.tick();
+        self.fire_deadlines();
         self.resume_waiting();
-        self.hand_over_cluster();
-        self.hand_over();
-        for (queue, from, most, then) in std::mem::take(&mut self.surveys) {
-            let gone = || Survey { records: Vec::new(), reached: Seq(from.0 - 1), ends: true };
-            (then.0)(self.slots.get(&queue).map_or_else(gone, |slot| slot.survey(from, most)));
+        self.flush_cluster_queues();
+        self.flush_classic_queues();
+        for (queue, from, max_records, callback) in std::mem::take(&mut self.pending_scans) {
+            let empty_scan = || MessageScan {
+                records: Vec::new(),
+                last_scanned: Seq(from.0 - 1),
+                is_last: true,
+            };
+            (callback.0)(
+                self.classic_queues
+                    .get(&queue)
+                    .map_or_else(empty_scan, |classic| classic.scan(from, max_records)),
+            );
         }
-        self.pay();
-        self.desk.outboxes.flush();
-        self.totals.add(&mut self.desk.counted);
-        performed
+        self.send_confirms();
+        self.cx.outboxes.flush();
+        self.totals.add(&mut self.cx.pending_counters);
+        processed
     }
 
-    fn perform(&mut self, batch: Batch) {
-        let Batch { origin, bytes, commands } = batch;
-        let mut owed = Owed { origin, bytes, ..Owed::default() };
-        let mut needs_disk = false;
-        let mut now_events = Vec::new();
+    fn apply_commands(&mut self, batch: Batch) {
+        let Batch { connection, bytes, commands } = batch;
+        let mut pending = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
+        let mut needs_sync = false;
+        let mut nacks = Vec::new();
         for command in commands {
             match command {
-                Command::Publish(arrival) if self.cluster.contains_key(&arrival.queue) => {
-                    let weight = if bytes > 0 { arrival.weight() } else { 0 };
-                    owed.bytes -= weight;
-                    let from = owed.origin.as_ref();
-                    if let Some(queue) = busy(&mut self.cluster, &mut self.busy, arrival.queue) {
-                        queue.publish(self.desk.now, from, weight, arrival);
+                Command::Publish(enqueue) if self.cluster_queues.contains_key(&enqueue.queue) => {
+                    let in_flight_bytes = if bytes > 0 { enqueue.in_flight_bytes() } else { 0 };
+                    pending.bytes -= in_flight_bytes;
+                    let connection = pending.connection.as_ref();
+                    if let Some(queue) = mark_cluster_dirty(
+                        &mut self.cluster_queues,
+                        &mut self.dirty_cluster,
+                        enqueue.queue,
+                    ) {
+                        queue.publish(self.cx.now, connection, in_flight_bytes, enqueue);
                     }
                 }
-                Command::Publish(arrival) => {
-                    let (accepted, durable) = match self.slots.get_mut(&arrival.queue) {
-                        Some(slot) => {
-                            touch(&mut self.touched, slot);
-                            let (accepted, durable) = slot.publish(&mut self.desk, &arrival);
-                            if !accepted && !arrival.is_dead_letter() {
-                                self.desk.discards.add_refused(&slot.profile.settings, 1);
+                Command::Publish(enqueue) => {
+                    let (accepted, durable) = match self.classic_queues.get_mut(&enqueue.queue) {
+                        Some(classic) => {
+                            mark_classic_dirty(&mut self.dirty_classic, classic);
+                            let (accepted, durable) = classic.publish(&mut self.cx, &enqueue);
+                            if !accepted && !enqueue.is_dead_letter() {
+                                self.cx.discards.add_refused(&classic.spec.settings, 1);
                             }
                             (accepted, durable)
                         }
-                        // Its source routes it again.
-                        None if arrival.is_dead_letter() => continue,
-                        // Deleted meanwhile: as if it had been deleted just after.
+                        // Dropping the receipt makes the source queue route the message again.
+                        None if enqueue.is_dead_letter() => continue,
+                        // The queue was deleted after routing. Confirm as if the publish had come
+                        // first.
                         None => {
-                            self.desk.discards.add(DiscardReason::QueueDeleted, 1);
+                            self.cx.discards.add(DiscardReason::QueueDeleted, 1);
                             (true, false)
                         }
                     };
-                    match (arrival.done, accepted) {
-                        (Done::Nothing, _) => {}
-                        (Done::Confirm { channel, number }, true) => {
-                            owed.confirms.push((channel, number));
+                    match (enqueue.confirm_target, accepted) {
+                        (ConfirmTarget::None, _) => {}
+                        (ConfirmTarget::Confirm { channel, number }, true) => {
+                            pending.confirms.push((channel, number));
                         }
-                        (Done::Confirm { channel, number }, false) => {
-                            now_events.push(Event::Confirmed { channel, number, accepted: false });
+                        (ConfirmTarget::Confirm { channel, number }, false) => {
+                            nacks.push(Event::Confirmed { channel, number, accepted: false });
                         }
-                        (Done::Group(group), true) => owed.groups.push(group),
-                        (Done::Group(group), false) => group.answer(false),
-                        (Done::DeadLetter(receipt), true) => owed.dead_letters.push(*receipt),
+                        (ConfirmTarget::Fanout(fanout), true) => pending.fanouts.push(fanout),
+                        (ConfirmTarget::Fanout(fanout), false) => fanout.complete_one(false),
+                        (ConfirmTarget::DeadLetter(receipt), true) => {
+                            pending.dead_letters.push(*receipt)
+                        }
                         // `reject-publish-dlx` stored it, so the source must wait for the sync.
-                        (Done::DeadLetter(receipt), false) if durable => {
-                            owed.dead_letters.push(*receipt);
+                        (ConfirmTarget::DeadLetter(receipt), false) if durable => {
+                            pending.dead_letters.push(*receipt);
                         }
-                        (Done::DeadLetter(receipt), false) => receipt.answer(false),
+                        (ConfirmTarget::DeadLetter(receipt), false) => receipt.complete(false),
                     }
-                    needs_disk |= durable;
+                    needs_sync |= durable;
                 }
-                other => self.route(other),
+                other => self.dispatch(other),
             }
         }
-        if let Some(origin) = &owed.origin
-            && !now_events.is_empty()
+        if let Some(connection) = &pending.connection
+            && !nacks.is_empty()
         {
-            origin.outlet.post(&mut now_events);
+            connection.sink.post(&mut nacks);
         }
-        if owed.bytes > 0
-            || !owed.confirms.is_empty()
-            || !owed.groups.is_empty()
-            || !owed.dead_letters.is_empty()
+        if pending.bytes > 0
+            || !pending.confirms.is_empty()
+            || !pending.fanouts.is_empty()
+            || !pending.dead_letters.is_empty()
         {
-            self.owed.push((owed, needs_disk));
+            self.batch_confirms.push((pending, needs_sync));
         }
     }
 
-    /// To a queue that is reached through the cluster, if that is what it is for.
-    fn route(&mut self, command: Command) {
-        let queue = command.queue().filter(|queue| self.cluster.contains_key(queue));
+    /// Dispatches a command according to the type of its queue.
+    fn dispatch(&mut self, command: Command) {
+        let queue = command.queue().filter(|queue| self.cluster_queues.contains_key(queue));
         match queue {
-            Some(queue) => self.cluster_command(queue, command),
-            None => self.command(command),
+            Some(queue) => self.handle_cluster_command(queue, command),
+            None => self.handle_command(command),
         }
     }
 
-    fn cluster_command(&mut self, id: QueueId, command: Command) {
-        let Some(queue) = busy(&mut self.cluster, &mut self.busy, id) else { return };
-        let desk = &mut self.desk;
-        let now = desk.now;
+    fn handle_cluster_command(&mut self, id: QueueId, command: Command) {
+        let Some(queue) = mark_cluster_dirty(&mut self.cluster_queues, &mut self.dirty_cluster, id)
+        else {
+            return;
+        };
+        let cx = &mut self.cx;
+        let now = cx.now;
         match command {
             Command::Settle { unsettled, outcome, .. } => queue.settle(now, &unsettled, outcome),
             Command::Sent { consumer, messages, bytes, .. } => {
-                queue.cast(now, Order::Sent { consumer, messages, bytes });
+                queue.submit(now, QueueCommand::Sent { consumer, messages, bytes });
             }
-            Command::Limit { consumer, .. } => queue.cast(now, Order::Limit { consumer }),
+            Command::Limit { consumer, .. } => queue.submit(now, QueueCommand::Limit { consumer }),
             Command::Grant { consumer, count, .. } => {
-                queue.cast(now, Order::Grant { consumer, count });
+                queue.submit(now, QueueCommand::Grant { consumer, count });
             }
             Command::Credit { consumer, last, .. } => {
-                queue.cast(now, Order::Credit { consumer, last });
+                queue.submit(now, QueueCommand::Credit { consumer, last });
             }
-            Command::Detach { connection, detach, .. } => queue.detach(desk, connection, detach),
-            Command::Consume(consume) => queue.consume(desk, *consume),
-            Command::Cancel { consumer, answer, .. } => queue.cancel(now, consumer, answer),
-            Command::Get { connection, no_ack, max_bytes, answer, .. } => {
-                queue.get(now, connection, no_ack, max_bytes, answer);
+            Command::Detach { connection, detach, .. } => queue.detach(cx, connection, detach),
+            Command::Consume(consume) => queue.consume(cx, *consume),
+            Command::Cancel { consumer, reply_tx, .. } => queue.cancel(now, consumer, reply_tx),
+            Command::Get { connection, no_ack, max_bytes, reply_tx, .. } => {
+                queue.get(now, connection, no_ack, max_bytes, reply_tx);
             }
-            Command::Purge { answer, .. } => queue.purge(now, answer),
-            Command::Configure(profile) => queue.configure(desk, *profile),
-            Command::Delete { only, answer, .. } => queue.delete(now, only, answer),
+            Command::Purge { reply_tx, .. } => queue.purge(now, reply_tx),
+            Command::Configure(spec) => queue.configure(cx, *spec),
+            Command::Delete { conditions, reply_tx, .. } => queue.delete(now, conditions, reply_tx),
             Command::Remove { .. } => {
-                if let Some(gone) = self.cluster.remove(&id) {
-                    if let Some(deadline) = gone.deadline {
+                if let Some(removed) = self.cluster_queues.remove(&id) {
+                    if let Some(deadline) = removed.deadline {
                         self.deadlines.remove(&(deadline, id));
                     }
-                    gone.end(&mut self.desk);
+                    removed.close(&mut self.cx);
                 }
-                self.desk.fabric.forget(id);
-                self.busy.retain(|busy| *busy != id);
+                self.cx.cluster.forget_queue(id);
+                self.dirty_cluster.retain(|dirty| *dirty != id);
             }
-            Command::Count { answer, .. } => queue.count(now, answer),
-            Command::Bodies { stream, bodies, carry, .. } => {
-                self.read = true;
-                queue.on_bodies(desk, stream, bodies, carry);
+            Command::Count { reply_tx, .. } => queue.count(now, reply_tx),
+            Command::ReplicaBodiesRead { stream, bodies, compact, .. } => {
+                self.bodies_loaded = true;
+                queue.on_bodies(cx, stream, bodies, compact);
             }
-            Command::Lend { to, seqs, .. } => queue.lend(desk, to, seqs),
-            Command::Lent { from, bodies, .. } => queue.lent(desk, from, bodies),
+            Command::ServeBodies { to, seqs, .. } => queue.serve_bodies(cx, to, seqs),
+            Command::BodiesFetched { from, bodies, .. } => {
+                queue.on_bodies_fetched(cx, from, bodies)
+            }
             Command::Raft { stream, input, .. } => {
-                if let Some(leader) = queue.input(desk, stream, input) {
-                    desk.fabric.announce(id, leader);
+                if let Some(leader) = queue.on_raft_event(cx, stream, input) {
+                    cx.cluster.announce_leader(id, leader);
                 }
             }
-            Command::Orders { batch, .. } => queue.orders(desk, batch),
-            Command::Notice(notice) => queue.notice(desk, *notice),
-            Command::Leads { leader, .. } => queue.leads(now, leader),
-            Command::DeadLettered { answer, .. } => queue.dead_lettered(desk, answer),
-            Command::View { answer, .. } => command::answer(answer, Some(queue.view())),
-            Command::Peek { peek, .. } => queue.peek(desk, peek),
+            Command::RemoteCommands { batch, .. } => queue.on_commands(cx, batch),
+            Command::Response(notice) => queue.on_response(cx, *notice),
+            Command::LeaderAnnounced { leader, .. } => queue.on_leader_announced(now, leader),
+            Command::DeadLettered { result, .. } => queue.on_forward_result(cx, result),
+            Command::View { reply_tx, .. } => command::send_reply(reply_tx, Some(queue.view())),
+            Command::Peek { peek, .. } => queue.peek(cx, peek),
             Command::Touch { .. } => queue.touch(now),
             Command::Publish(_)
-            | Command::Keep(_)
-            | Command::Survey { .. }
+            | Command::EnsurePaired(_)
+            | Command::Scan { .. }
             | Command::Create(_)
             | Command::Open(_)
-            | Command::Read { .. }
+            | Command::BodiesRead { .. }
             | Command::ViewAll { .. }
-            | Command::ConnectionGone { .. }
-            | Command::Up { .. }
-            | Command::Lost { .. }
-            | Command::LostForLong { .. }
+            | Command::ConnectionAborted { .. }
+            | Command::NodeUp { .. }
+            | Command::NodeLost { .. }
+            | Command::NodeExpired { .. }
             | Command::Stop { .. } => {}
         }
     }
 
-    /// Something happens to every queue that is reached through the cluster.
-    fn all_cluster(&mut self, work: impl Fn(&mut ClusterQueue, &mut Desk)) {
-        let mut queues: Vec<QueueId> = self.cluster.keys().copied().collect();
+    /// Runs `action` on every cluster queue in ID order and marks each dirty.
+    fn for_each_cluster_queue(&mut self, action: impl Fn(&mut ClusterQueue, &mut ShardContext)) {
+        let mut queues: Vec<QueueId> = self.cluster_queues.keys().copied().collect();
         queues.sort_unstable();
         for id in queues {
-            if let Some(queue) = busy(&mut self.cluster, &mut self.busy, id) {
-                work(queue, &mut self.desk);
+            if let Some(queue) =
+                mark_cluster_dirty(&mut self.cluster_queues, &mut self.dirty_cluster, id)
+            {
+                action(queue, &mut self.cx);
             }
         }
     }
 
-    fn open_cluster(&mut self, profile: Profile) {
-        let id = profile.id;
-        let queue = ClusterQueue::open(profile, &self.desk, self.desk.now);
-        self.cluster.insert(id, Box::new(queue));
-        busy(&mut self.cluster, &mut self.busy, id);
+    fn open_cluster_queue(&mut self, spec: QueueSpec) {
+        let id = spec.id;
+        let queue = ClusterQueue::open(spec, &self.cx, self.cx.now);
+        self.cluster_queues.insert(id, Box::new(queue));
+        mark_cluster_dirty(&mut self.cluster_queues, &mut self.dirty_cluster, id);
     }
 
-    fn lost(&mut self, node: NodeId) {
-        self.all_cluster(|queue, desk| queue.lost(desk, node));
-        self.visitors_lost(node);
+    fn on_node_lost(&mut self, node: NodeId) {
+        self.for_each_cluster_queue(|queue, cx| queue.on_node_down(cx, node));
+        self.on_remote_node_lost(node);
     }
 
-    fn command(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
-            // Handled by the caller, who collects what is owed for it.
+            // Handled in `apply_commands`, which collects the confirms.
             Command::Publish(_) => {}
             Command::Settle { queue, unsettled, outcome } => {
-                self.with(queue, |slot, desk| slot.settle(desk, &unsettled, outcome));
+                self.with_classic(queue, |classic, cx| classic.settle(cx, &unsettled, outcome));
             }
             Command::Sent { queue, consumer, messages, bytes } => {
-                self.with(queue, |slot, desk| slot.sent(desk, consumer, messages, bytes));
+                self.with_classic(queue, |classic, cx| {
+                    classic.on_sent(cx, consumer, messages, bytes)
+                });
             }
             Command::Limit { queue, consumer } => {
-                self.with(queue, |slot, desk| slot.limit(desk, consumer));
+                self.with_classic(queue, |classic, cx| classic.limit(cx, consumer));
             }
             Command::Grant { queue, consumer, count } => {
-                self.with(queue, |slot, desk| slot.grant(desk, consumer, count));
+                self.with_classic(queue, |classic, cx| classic.grant(cx, consumer, count));
             }
             Command::Credit { queue, consumer, last } => {
-                self.with(queue, |slot, desk| slot.credit(desk, consumer, last));
+                self.with_classic(queue, |classic, cx| classic.credit(cx, consumer, last));
             }
             Command::Detach { queue, connection, detach } => {
-                self.with(queue, |slot, desk| slot.channels_closed(desk, connection, *detach));
+                self.with_classic(queue, |classic, cx| {
+                    classic.on_channels_closed(cx, connection, *detach)
+                });
             }
-            Command::ConnectionGone { connection } => self.connection_gone(connection),
-            Command::Consume(consume) => match self.slots.get_mut(&consume.queue) {
-                Some(slot) => {
-                    touch(&mut self.touched, slot);
-                    slot.consume(&mut self.desk, *consume);
+            Command::ConnectionAborted { connection } => self.on_connection_aborted(connection),
+            Command::Consume(consume) => match self.classic_queues.get_mut(&consume.queue) {
+                Some(classic) => {
+                    mark_classic_dirty(&mut self.dirty_classic, classic);
+                    classic.consume(&mut self.cx, *consume);
                 }
-                None => command::answer(consume.answer, Consumed::NoQueue),
+                None => command::send_reply(consume.reply_tx, ConsumeResult::NoQueue),
             },
-            Command::Cancel { queue, consumer, answer } => match self.slots.get_mut(&queue) {
-                Some(slot) => {
-                    touch(&mut self.touched, slot);
-                    slot.cancel(&mut self.desk, consumer, answer);
-                }
-                None => command::answer(answer, false),
-            },
-            Command::Get { queue, connection, no_ack, max_bytes, answer } => {
-                match self.slots.get_mut(&queue) {
-                    Some(slot) => {
-                        touch(&mut self.touched, slot);
-                        slot.get(&mut self.desk, connection, no_ack, max_bytes, answer);
+            Command::Cancel { queue, consumer, reply_tx } => {
+                match self.classic_queues.get_mut(&queue) {
+                    Some(classic) => {
+                        mark_classic_dirty(&mut self.dirty_classic, classic);
+                        classic.cancel(&mut self.cx, consumer, reply_tx);
                     }
-                    None => command::answer(answer, Got::NoQueue),
+                    None => command::send_reply(reply_tx, false),
                 }
             }
-            Command::Purge { queue, answer } => {
-                command::answer(answer, self.with(queue, Slot::purge));
+            Command::Get { queue, connection, no_ack, max_bytes, reply_tx } => {
+                match self.classic_queues.get_mut(&queue) {
+                    Some(classic) => {
+                        mark_classic_dirty(&mut self.dirty_classic, classic);
+                        classic.get(&mut self.cx, connection, no_ack, max_bytes, reply_tx);
+                    }
+                    None => command::send_reply(reply_tx, GetResult::NoQueue),
+                }
             }
-            Command::Create(profile) if profile.is_of_cluster(self.desk.fabric.me().node) => {
-                self.open_cluster(*profile);
+            Command::Purge { queue, reply_tx } => {
+                command::send_reply(reply_tx, self.with_classic(queue, ClassicQueue::purge));
             }
-            Command::Open(profile) => self.open_cluster(*profile),
-            Command::Create(profile) => {
-                let id = profile.id;
-                let slot = Box::new(Slot::new(*profile, self.desk.now));
-                self.slots.insert(id, slot);
+            Command::Create(spec) if spec.is_cluster_queue(self.cx.cluster.local_boot().node) => {
+                self.open_cluster_queue(*spec);
+            }
+            Command::Open(spec) => self.open_cluster_queue(*spec),
+            Command::Create(spec) => {
+                let id = spec.id;
+                let classic = Box::new(ClassicQueue::new(*spec, self.cx.now));
+                self.classic_queues.insert(id, classic);
                 self.newest_queue = self.newest_queue.max(id);
-                self.with(id, |_, _| ());
+                self.with_classic(id, |_, _| ());
             }
-            Command::Keep(profile) => {
-                let (id, now) = (profile.id, self.desk.now);
-                self.slots.entry(id).or_insert_with(|| Box::new(Slot::new(*profile, now)));
-                self.with(id, |_, _| ());
+            Command::EnsurePaired(spec) => {
+                let (id, now) = (spec.id, self.cx.now);
+                self.classic_queues
+                    .entry(id)
+                    .or_insert_with(|| Box::new(ClassicQueue::new(*spec, now)));
+                self.with_classic(id, |_, _| ());
             }
-            Command::Survey { queue, from, most, then } => {
-                self.surveys.push((queue, from, most, then));
+            Command::Scan { queue, from, max_records, callback } => {
+                self.pending_scans.push((queue, from, max_records, callback));
             }
-            Command::Configure(profile) => {
-                self.with(profile.id, |slot, desk| slot.configure(desk, *profile));
+            Command::Configure(spec) => {
+                self.with_classic(spec.id, |classic, cx| classic.configure(cx, *spec));
             }
-            Command::Delete { queue, only, answer } => {
-                let deleted = self.with(queue, |slot, desk| slot.delete(desk, only));
-                if let Some(Deleted::Done(_)) = deleted {
-                    if let Some(gone) = self.slots.remove(&queue) {
-                        if let Some(deadline) = gone.deadline {
+            Command::Delete { queue, conditions, reply_tx } => {
+                let deleted =
+                    self.with_classic(queue, |classic, cx| classic.delete(cx, conditions));
+                if let Some(DeleteResult::Deleted(_)) = deleted {
+                    if let Some(removed) = self.classic_queues.remove(&queue) {
+                        if let Some(deadline) = removed.deadline {
                             self.deadlines.remove(&(deadline, queue));
                         }
-                        self.leaving.insert(queue, gone);
-                        self.follow_up(queue, |_, _| ());
+                        self.deleted_queues.insert(queue, removed);
+                        self.with_live_or_deleted(queue, |_, _| ());
                     }
-                    self.touched.retain(|touched| *touched != queue);
-                    self.visitors.remove_queue(queue);
+                    self.dirty_classic.retain(|dirty| *dirty != queue);
+                    self.remote_clients.remove_queue(queue);
                 }
-                command::answer(answer, deleted.unwrap_or(Deleted::NoQueue));
+                command::send_reply(reply_tx, deleted.unwrap_or(DeleteResult::NoQueue));
             }
             Command::Touch { queue } => {
-                self.with(queue, Slot::touch);
+                self.with_classic(queue, ClassicQueue::touch);
             }
-            Command::Count { queue, answer } => {
-                let counts = self
-                    .slots
-                    .get(&queue)
-                    .map(|slot| Counts { ready: slot.ready(), consumers: slot.consumer_count() });
-                command::answer(answer, counts);
+            Command::Count { queue, reply_tx } => {
+                let counts = self.classic_queues.get(&queue).map(|classic| QueueCounts {
+                    ready: classic.ready(),
+                    consumers: classic.consumer_count(),
+                });
+                command::send_reply(reply_tx, counts);
             }
-            Command::Read { queue, bodies } => {
-                self.read = true;
-                self.follow_up(queue, |slot, desk| slot.on_read(desk, bodies));
+            Command::BodiesRead { queue, bodies } => {
+                self.bodies_loaded = true;
+                self.with_live_or_deleted(queue, |classic, cx| classic.on_read(cx, bodies));
             }
-            Command::DeadLettered { queue, answer } => {
-                self.follow_up(queue, |slot, desk| slot.on_dead_lettered(desk, answer));
+            Command::DeadLettered { queue, result } => {
+                self.with_live_or_deleted(queue, |classic, cx| {
+                    classic.on_dead_lettered(cx, result)
+                });
             }
-            Command::View { queue, answer } => {
-                command::answer(answer, self.slots.get(&queue).map(|slot| slot.view(&self.desk)));
+            Command::View { queue, reply_tx } => {
+                command::send_reply(
+                    reply_tx,
+                    self.classic_queues.get(&queue).map(|classic| classic.view(&self.cx)),
+                );
             }
-            // The queue is gone, or is no quorum queue.
-            Command::Peek { peek, .. } => peek.answer(Err(Unseen::NotLeader)),
-            // The queue is gone.
+            // The queue was deleted or is not a quorum queue.
+            Command::Peek { peek, .. } => peek.reply(Err(PeekError::NotLeader)),
+            // The cluster queue was deleted.
             Command::Remove { .. }
-            | Command::Bodies { .. }
-            | Command::Lend { .. }
-            | Command::Lent { .. }
+            | Command::ReplicaBodiesRead { .. }
+            | Command::ServeBodies { .. }
+            | Command::BodiesFetched { .. }
             | Command::Raft { .. }
-            | Command::Notice(_)
-            | Command::Leads { .. } => {}
-            Command::Orders { queue, batch } => self.visit(queue, batch),
-            Command::Up { node } => self.all_cluster(|queue, desk| queue.up(desk, node)),
-            Command::Lost { node } => self.lost(node),
-            Command::LostForLong { node } => self.all_cluster(|queue, _| queue.lost_for_long(node)),
-            Command::ViewAll { copies, answer } => {
-                let shown = |queue: &ClusterQueue| {
-                    copies || queue.led_in().is_some() || queue.is_leaderless()
+            | Command::Response(_)
+            | Command::LeaderAnnounced { .. } => {}
+            Command::RemoteCommands { queue, batch } => self.on_remote_commands(queue, batch),
+            Command::NodeUp { node } => {
+                self.for_each_cluster_queue(|queue, cx| queue.on_node_up(cx, node))
+            }
+            Command::NodeLost { node } => self.on_node_lost(node),
+            Command::NodeExpired { node } => {
+                self.for_each_cluster_queue(|queue, _| queue.on_node_lost(node))
+            }
+            Command::ViewAll { include_followers, reply_tx } => {
+                let is_included = |queue: &ClusterQueue| {
+                    include_followers || queue.leader_term().is_some() || queue.is_leaderless()
                 };
-                let cluster = self.cluster.iter().filter(|(_, queue)| shown(queue));
-                let ids = self.slots.keys().chain(cluster.map(|(id, _)| id));
-                // Views are large: the numbers are sorted.
+                let cluster = self.cluster_queues.iter().filter(|(_, queue)| is_included(queue));
+                let ids = self.classic_queues.keys().chain(cluster.map(|(id, _)| id));
+                // Views are large, so sort the IDs instead.
                 let mut ids: Vec<QueueId> = ids.copied().collect();
                 ids.sort_unstable();
-                let cluster = |id| self.cluster.get(id).map(|queue| queue.view());
+                let cluster = |id| self.cluster_queues.get(id).map(|queue| queue.view());
                 let view = |id| {
-                    self.slots.get(id).map(|slot| slot.view(&self.desk)).or_else(|| cluster(id))
+                    self.classic_queues
+                        .get(id)
+                        .map(|classic| classic.view(&self.cx))
+                        .or_else(|| cluster(id))
                 };
                 let mut queues = Vec::with_capacity(ids.len());
                 queues.extend(ids.iter().filter_map(view));
-                command::answer(answer, ShardView { queues });
+                command::send_reply(reply_tx, ShardView { queues });
             }
-            Command::Stop { answer } => self.stopping = Some(answer),
+            Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
         }
     }
 
-    /// Looks through all queues, which is rare: connections that end in order say themselves what
-    /// they held.
-    fn connection_gone(&mut self, connection: ConnectionId) {
+    /// Searches all queues for the connection's consumers and messages. This is rare, because a
+    /// connection that closes cleanly detaches them explicitly.
+    fn on_connection_aborted(&mut self, connection: ConnectionId) {
         let mut queues: Vec<QueueId> = self
-            .slots
+            .classic_queues
             .values()
-            .filter(|slot| slot.serves(connection))
-            .map(|slot| slot.profile.id)
+            .filter(|classic| classic.is_used_by(connection))
+            .map(|classic| classic.spec.id)
             .collect();
         queues.sort_unstable();
         for queue in queues {
-            self.with(queue, |slot, desk| slot.connections_gone(desk, |id| id == connection, true));
+            self.with_classic(queue, |classic, cx| {
+                classic.detach_connections(cx, |id| id == connection, true)
+            });
         }
-        self.all_cluster(|queue, desk| queue.connection_gone(desk, connection));
+        self.for_each_cluster_queue(|queue, cx| queue.on_connection_lost(cx, connection));
     }
 
-    /// Goes on with what a queue began, also if it was deleted meanwhile.
-    fn follow_up(&mut self, queue: QueueId, work: impl FnOnce(&mut Slot, &mut Desk)) {
-        let Some(slot) = self.leaving.get_mut(&queue) else {
-            self.with(queue, work);
+    /// Runs `action` on a classic queue, even if it is deleted and only forwarding its remaining
+    /// dead letters.
+    fn with_live_or_deleted(
+        &mut self,
+        queue: QueueId,
+        action: impl FnOnce(&mut ClassicQueue, &mut ShardContext),
+    ) {
+        let Some(classic) = self.deleted_queues.get_mut(&queue) else {
+            self.with_classic(queue, action);
             return;
         };
-        work(slot, &mut self.desk);
-        if slot.leave(&mut self.desk) {
-            self.leaving.remove(&queue);
-        } else if let Some(deadline) = slot.dead_letter_deadline() {
+        action(classic, &mut self.cx);
+        if classic.try_finish_delete(&mut self.cx) {
+            self.deleted_queues.remove(&queue);
+        } else if let Some(deadline) = classic.dead_letter_deadline() {
             self.deadlines.insert((deadline, queue));
         }
     }
 
-    /// Works on a queue, if it is there.
-    fn with<T>(
+    /// Runs `action` on a classic queue and marks it dirty. Returns `None` if the queue does not
+    /// exist.
+    fn with_classic<T>(
         &mut self,
         queue: QueueId,
-        work: impl FnOnce(&mut Slot, &mut Desk) -> T,
+        action: impl FnOnce(&mut ClassicQueue, &mut ShardContext) -> T,
     ) -> Option<T> {
-        let slot = self.slots.get_mut(&queue)?;
-        touch(&mut self.touched, slot);
-        Some(work(slot, &mut self.desk))
+        let classic = self.classic_queues.get_mut(&queue)?;
+        mark_classic_dirty(&mut self.dirty_classic, classic);
+        Some(action(classic, &mut self.cx))
     }
 
-    /// Queues whose time has come.
-    fn tick(&mut self) {
+    /// Ticks the queues whose deadlines have passed.
+    fn fire_deadlines(&mut self) {
         while let Some(&(deadline, queue)) = self.deadlines.first() {
-            if deadline > self.desk.now {
+            if deadline > self.cx.now {
                 return;
             }
             self.deadlines.remove(&(deadline, queue));
-            if let Some(slot) = self.slots.get_mut(&queue) {
-                slot.deadline = None;
-                touch(&mut self.touched, slot);
-                slot.tick(&mut self.desk);
-            } else if let Some(known) = busy(&mut self.cluster, &mut self.busy, queue) {
-                known.deadline = None;
-                known.tick(&self.desk);
+            if let Some(classic) = self.classic_queues.get_mut(&queue) {
+                classic.deadline = None;
+                mark_classic_dirty(&mut self.dirty_classic, classic);
+                classic.tick(&mut self.cx);
+            } else if let Some(cluster_queue) =
+                mark_cluster_dirty(&mut self.cluster_queues, &mut self.dirty_cluster, queue)
+            {
+                cluster_queue.deadline = None;
+                cluster_queue.tick(&self.cx);
             } else {
-                self.follow_up(queue, |_, _| ());
+                self.with_live_or_deleted(queue, |_, _| ());
             }
         }
     }
 
-    /// Queues that are reached through the cluster send, propose and tell what they have gathered.
-    fn hand_over_cluster(&mut self) {
-        for id in std::mem::take(&mut self.busy) {
-            let Some(queue) = self.cluster.get_mut(&id) else { continue };
-            queue.touched = false;
-            queue.hand_over(&mut self.desk);
+    /// Flushes the commands, proposals and responses of the dirty cluster queues and updates their
+    /// deadlines.
+    fn flush_cluster_queues(&mut self) {
+        for id in std::mem::take(&mut self.dirty_cluster) {
+            let Some(queue) = self.cluster_queues.get_mut(&id) else { continue };
+            queue.dirty = false;
+            queue.flush(&mut self.cx);
             let deadline = queue.next_deadline();
             if deadline != queue.deadline {
                 if let Some(old) = queue.deadline {
@@ -576,113 +643,115 @@ impl Shard {
         }
     }
 
-    /// One batch for the journal, and what the touched queues have to report.
-    fn hand_over(&mut self) {
-        let mut ops = std::mem::take(&mut self.desk.ops);
-        let mut puts = false;
-        for queue in &self.touched {
-            if let Some(slot) = self.slots.get_mut(queue) {
-                slot.flush_dead_letters(&mut self.desk);
-                puts |= slot.hand_over(&mut ops);
+    /// Submits the operations of the dirty classic queues as one journal write, updates their
+    /// statistics and deadlines, and schedules the batch's confirms.
+    fn flush_classic_queues(&mut self) {
+        let mut ops = std::mem::take(&mut self.cx.ops);
+        let mut has_puts = false;
+        for queue in &self.dirty_classic {
+            if let Some(classic) = self.classic_queues.get_mut(queue) {
+                classic.flush_dead_letters(&mut self.cx);
+                has_puts |= classic.flush(&mut ops);
             }
         }
         let mut lsn = Lsn::default();
         if !ops.is_empty() {
             tracing::trace!(target: "walk", "journal");
             let next = Vec::with_capacity(ops.len().min(1024));
-            lsn = self.desk.journal.submit(std::mem::replace(&mut ops, next));
+            lsn = self.cx.journal.submit(std::mem::replace(&mut ops, next));
         }
-        self.desk.ops = ops;
-        for queue in self.touched.drain(..) {
-            let Some(slot) = self.slots.get_mut(&queue) else { continue };
-            slot.touched = false;
-            slot.handed(lsn, self.durable);
-            slot.report(&mut self.desk);
-            let deadline = slot.next_deadline();
-            if deadline != slot.deadline {
-                if let Some(old) = slot.deadline {
+        self.cx.ops = ops;
+        for queue in self.dirty_classic.drain(..) {
+            let Some(classic) = self.classic_queues.get_mut(&queue) else { continue };
+            classic.dirty = false;
+            classic.on_submitted(lsn, self.durable_lsn);
+            classic.report_stats(&mut self.cx);
+            let deadline = classic.next_deadline();
+            if deadline != classic.deadline {
+                if let Some(old) = classic.deadline {
                     self.deadlines.remove(&(old, queue));
                 }
                 if let Some(new) = deadline {
                     self.deadlines.insert((new, queue));
                 }
-                slot.deadline = deadline;
+                classic.deadline = deadline;
             }
         }
-        while let Some(queue) = self.desk.must_detach() {
-            if let Some(slot) = self.slots.get_mut(&queue) {
-                slot.detach_oldest();
+        while let Some(queue) = self.cx.pop_excess_pin() {
+            if let Some(classic) = self.classic_queues.get_mut(&queue) {
+                classic.detach_oldest();
             }
         }
-        for (owed, needs_disk) in self.owed.drain(..) {
-            if needs_disk && puts {
-                self.confirms.push(lsn, owed);
+        for (pending, needs_sync) in self.batch_confirms.drain(..) {
+            if needs_sync && has_puts {
+                self.confirms.push(lsn, pending);
             } else {
-                self.desk.counted.confirmed += self.confirms.settle(owed);
+                self.cx.pending_counters.confirmed += self.confirms.send_or_defer(pending);
             }
         }
     }
 
-    /// Confirms what the journal has synced, and drops bodies that it now holds.
-    fn pay(&mut self) {
-        let durable = self.desk.journal.durable();
-        let moved = durable != self.durable;
-        if moved {
-            self.durable = durable;
-            self.desk.counted.confirmed += self.confirms.durable(durable);
+    /// Sends the confirms covered by the durable watermark, then evicts bodies if the cache is over
+    /// budget.
+    fn send_confirms(&mut self) {
+        let durable = self.cx.journal.durable();
+        let advanced = durable != self.durable_lsn;
+        if advanced {
+            self.durable_lsn = durable;
+            self.cx.pending_counters.confirmed += self.confirms.on_durable(durable);
         }
-        if (moved || std::mem::take(&mut self.read)) && self.desk.must_evict() {
+        if (advanced || std::mem::take(&mut self.bodies_loaded)) && self.cx.should_evict() {
             self.evict();
         }
     }
 
-    /// Brings the cache under its budget, and a little further, so that not every turn has to look
-    /// at all queues.
+    /// Shrinks the cache to 7/8 of its budget. The margin avoids visiting all queues in every
+    /// batch.
     fn evict(&mut self) {
-        let budget = self.desk.budget.cached;
-        let goal = budget - budget / 8;
-        let queues = (self.slots.len() + self.cluster.len()).max(1) as u64;
-        // A few busy queues may have more than their share, unless all together have too much.
+        let budget = self.cx.budget.cached;
+        let target_bytes = budget - budget / 8;
+        let queues = (self.classic_queues.len() + self.cluster_queues.len()).max(1) as u64;
+        // The first pass lets a few busy queues exceed an equal share; the second enforces it.
         for shares in [queues.min(16), queues] {
-            if self.desk.weight.cached <= goal {
+            if self.cx.usage.cached <= target_bytes {
                 return;
             }
             #[expect(
                 clippy::iter_over_hash_type,
-                reason = "each queue drops its own, in any order"
+                reason = "queues evict independently of each other"
             )]
-            for slot in self.slots.values_mut() {
-                slot.synced(self.durable, goal / shares);
-                slot.report(&mut self.desk);
+            for classic in self.classic_queues.values_mut() {
+                classic.evict_synced(self.durable_lsn, target_bytes / shares);
+                classic.report_stats(&mut self.cx);
             }
             #[expect(
                 clippy::iter_over_hash_type,
-                reason = "each queue drops its own, in any order"
+                reason = "queues evict independently of each other"
             )]
-            for queue in self.cluster.values_mut() {
-                queue.synced(&mut self.desk, self.durable, goal / shares);
+            for queue in self.cluster_queues.values_mut() {
+                queue.on_synced(&mut self.cx, self.durable_lsn, target_bytes / shares);
             }
         }
     }
 }
 
-fn touch(touched: &mut Vec<QueueId>, slot: &mut Slot) {
-    if !slot.touched {
-        slot.touched = true;
-        touched.push(slot.profile.id);
+fn mark_classic_dirty(dirty_classic: &mut Vec<QueueId>, classic: &mut ClassicQueue) {
+    if !classic.dirty {
+        classic.dirty = true;
+        dirty_classic.push(classic.spec.id);
     }
 }
 
-/// A queue of the cluster, to be looked at again at the end of the turn.
-fn busy<'a>(
+/// Looks up a cluster queue and schedules it for flushing at the end of the batch.
+fn mark_cluster_dirty<'a>(
     queues: &'a mut HashMap<QueueId, Box<ClusterQueue>>,
-    list: &mut Vec<QueueId>,
+    dirty: &mut Vec<QueueId>,
     id: QueueId,
 ) -> Option<&'a mut ClusterQueue> {
     let queue = queues.get_mut(&id)?;
-    if !queue.touched {
-        queue.touched = true;
-        list.push(id);
+    if !queue.dirty {
+        queue.dirty = true;
+        dirty.push(id);
     }
     Some(queue)
 }

@@ -1,4 +1,4 @@
-//! All shards of the node, as those see them who post to them.
+//! Maps queues to shard inboxes.
 
 use std::sync::Arc;
 
@@ -7,14 +7,14 @@ use model::id::QueueId;
 use crate::inbox::Inbox;
 use crate::shard::command::Batch;
 
-/// See the module head. A queue's shard never changes.
+/// The inboxes of the node's shards. A queue never moves to another shard.
 #[derive(Debug)]
 pub(crate) struct Shards {
     inboxes: Vec<Arc<Inbox>>,
 }
 
 impl Shards {
-    /// So many shards, at least one.
+    /// Creates `count` inboxes, but at least one.
     pub(crate) fn new(count: usize) -> Self {
         Self { inboxes: (0..count.max(1)).map(|_| Arc::default()).collect() }
     }
@@ -23,7 +23,7 @@ impl Shards {
         self.inboxes.len()
     }
 
-    /// Which shard owns a queue.
+    /// Returns the index of the shard that owns a queue.
     pub(crate) fn index_of(&self, queue: QueueId) -> usize {
         usize::try_from(queue.0 % self.inboxes.len() as u64).unwrap_or_default()
     }
@@ -37,7 +37,6 @@ impl Shards {
         self.inboxes[self.index_of(queue)].post(batch);
     }
 
-    /// Makes all shards look around.
     pub(crate) fn wake_all(&self) {
         for inbox in &self.inboxes {
             inbox.wake();

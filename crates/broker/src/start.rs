@@ -1,17 +1,19 @@
-//! From a data directory to a running node, and back.
+//! Node startup and shutdown.
 //!
 //! ```text
-//!  identity ─► journal ─► store ─┬─ alone: commands that the store lacks ─► first boot? ─┐
-//!                                └─ cluster: the metadata group, as far as it is known ──┴─► queues,
-//!  from their streams ─► shards ─► listeners                      stop: the same backwards
+//!  identity ─► journal ─► store ─┬─ standalone: replay commands, bootstrap if new ─┐
+//!                                └─ clustered: replay the metadata Raft log ───────┤
+//!          listeners ◄─ shards ◄─ restore queues from their streams ◄──────────────┘
 //! ```
+//!
+//! Shutdown stops the components in reverse order.
 
-mod alone;
+mod clustered;
 mod integrity;
-pub(crate) mod joined;
+pub(crate) mod join_file;
 pub(crate) mod recover;
 pub(crate) mod reincarnate;
-mod together;
+mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -28,209 +30,216 @@ use journal::recovery::Recovery;
 use metadata::command::Command;
 use metadata::objects::queue::QueueKind;
 use metadata::state::State;
-use metadata::store::{Kv, Rocks};
+use metadata::store::{KvStore, RocksDbStore};
 use model::id::{QueueId, Seq, StreamId};
 use model::time::Millis;
-use quorum::recovered::Recovered;
-use quorum::rest::Rest;
+use quorum::hibernation_policy::HibernationPolicy;
+use quorum::recovered::RecoveredLog;
 use quorum::watermark::Watermark;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::cluster::identity::Raised;
-use crate::cluster::members::Members;
+use crate::cluster::identity::{self, NodeIdentity};
+use crate::cluster::members::MembershipService;
 use crate::cluster::reconciler::Reconciler;
-use crate::cluster::{Cluster, GROUP, identity, keeper};
+use crate::cluster::{Cluster, METADATA_GROUP, change_recovery};
 use crate::config::Config;
 use crate::exchange_counts::ExchangeCounts;
-use crate::limits::Budget;
+use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
-use crate::node::{Limits, Listening, Node};
-use crate::pair;
-use crate::pair::registry::Pairs;
-use crate::pair::stage::Yard;
-use crate::pressure::Pressure;
-use crate::replicated::fabric::Fabric;
-use crate::replicated::numbered::Sender;
+use crate::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
+use crate::node::{BoundListener, GatewayLimits, Node};
+use crate::pair::active::PairContext;
+use crate::pair::registry::PairRegistry;
+use crate::replicated::cluster_handle::ClusterHandle;
+use crate::replicated::sequencing::NodeBoot;
+use crate::resource_alarms::ResourceAlarms;
 use crate::router::Router;
-use crate::shard::bodies::Weight;
+use crate::shard::body_cache::MemoryUsage;
+use crate::shard::classic::ClassicQueue;
 use crate::shard::command::{Batch, Command as ShardCommand};
-use crate::shard::desk::Desk;
-use crate::shard::ground::Ground;
+use crate::shard::context::ShardContext;
 use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
-use crate::shard::slot::Slot;
+use crate::shard::storage::ShardStorage;
 use crate::shard::{self, Shard};
 use crate::shards::Shards;
-use crate::start::alone::Metadata;
-use crate::topology::{Parts, Place, Topology};
+use crate::start::standalone::MetadataLoader;
 use crate::totals::{Counters, Totals};
-use crate::vital;
+use crate::{critical_task, pair};
 
-/// Bodies that are nowhere but in memory (transient messages that wait) may take this part of the
-/// memory limit; more of them are spilled to the journal.
-const TRANSIENT_SHARE: u64 = 8;
-/// How long the journal is waited for at a stop, when everybody else who had it has been told to end.
-const LAST_WAIT: Duration = Duration::from_secs(2);
-/// How often leases are looked at: when one is about to end, and when there is none.
-const LEASES_TICK: Duration = Duration::from_millis(50);
-const LEASES_REST: Duration = Duration::from_millis(250);
-/// Where the marks of a clean stop are kept in the store: which messages were handed out.
-const HANDED_OUT: &[u8] = b"~handed-out";
+/// Bodies that exist only in memory (queued transient messages) may use the memory limit divided by
+/// this number. The excess is spilled to the journal.
+const TRANSIENT_MEMORY_DIVISOR: u64 = 8;
+/// How long shutdown waits for other tasks to drop their handles to the journal.
+const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Lower bound on the interval between lease checks, reached when a lease is about to expire.
+const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Store key under which a clean shutdown records how far each queue has delivered.
+const DELIVERY_MARKS_KEY: &[u8] = b"~handed-out";
 
-/// Why a node cannot start: one sentence for the operator.
+/// A startup failure, described in one sentence for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct StartError(String);
 
-/// A node with its tasks.
+/// A started node and its background tasks.
 #[derive(Debug)]
-pub(crate) struct Started {
+pub(crate) struct RunningNode {
     pub(crate) node: Arc<Node>,
-    kv: Arc<Rocks>,
+    kv: Arc<RocksDbStore>,
     shard_tasks: Vec<JoinHandle<()>>,
-    janitor: JoinHandle<()>,
+    queue_reaper: JoinHandle<()>,
     tasks: Vec<JoinHandle<()>>,
-    pairs: JoinHandle<()>,
+    pair_supervisor: JoinHandle<()>,
     stop_pairs: oneshot::Sender<oneshot::Sender<()>>,
-    /// Resolves with the reason when the journal has failed for good.
+    /// Set to the reason when the journal or a critical task fails.
     pub(crate) failed: watch::Receiver<Option<String>>,
 }
 
-/// What the journal's thread tells the node.
+/// Forwards events from the journal's writer thread to the node's components.
 #[derive(Debug)]
-struct Ear {
+struct NodeJournalListener {
     shards: Arc<Shards>,
-    /// For the topology, which does not wait for messages that have no room.
-    vital: watch::Sender<Lsn>,
+    /// Durable watermark of reserved writes. The metadata store uses it so that it does not wait
+    /// behind messages that are blocked by a full journal.
+    reserved_durable: watch::Sender<Lsn>,
     watermark: Arc<Watermark>,
-    pressure: Arc<Pressure>,
+    resource_alarms: Arc<ResourceAlarms>,
     failed: watch::Sender<Option<String>>,
 }
 
-impl Listener for Ear {
-    fn durable(&self, lsn: Lsn) {
+impl Listener for NodeJournalListener {
+    fn on_durable(&self, lsn: Lsn) {
         tracing::trace!(target: "walk", "sync");
         self.watermark.advance(lsn);
         self.shards.wake_all();
     }
 
-    fn vital(&self, lsn: Lsn) {
-        self.vital.send_replace(lsn);
-        self.watermark.advance_vital(lsn);
+    fn on_reserved_durable(&self, lsn: Lsn) {
+        self.reserved_durable.send_replace(lsn);
+        self.watermark.advance_reserved(lsn);
     }
 
-    fn full(&self, full: bool) {
+    fn on_full(&self, full: bool) {
         if full {
-            tracing::warn!("the journal has no room for more messages; publishers are blocked");
+            tracing::warn!("the journal is full; publishers are blocked");
         } else {
-            tracing::info!("the journal has room again");
+            tracing::info!("the journal has free space again");
         }
-        self.pressure.journal_full(full);
+        self.resource_alarms.set_journal_full(full);
     }
 
-    fn failed(&self, error: &io::Error) {
-        tracing::error!(%error, "the journal has failed; the node stops, since it can no longer keep what it confirms");
+    fn on_failed(&self, error: &io::Error) {
+        tracing::error!(%error, "the journal has failed; stopping the node because durability can no longer be \
+             guaranteed");
         self.watermark.fail(error);
         self.failed.send_replace(Some(error.to_string()));
     }
 }
 
-/// What a node has before it knows its topology.
-struct Opened {
+/// The first stage of startup: the data directory is open, but the metadata is not loaded yet.
+struct OpenedStorage {
     config: Config,
     config_file: Option<PathBuf>,
-    budget: Budget,
-    me: Sender,
-    /// What this start and those before it have drawn.
-    starts: Vec<u64>,
-    /// The data set of the cluster's topology, if the journal has to have a part of one.
-    data_set: Option<u64>,
-    /// A recovery of the topology was cut off.
+    resource_limits: ResourceLimits,
+    local: NodeBoot,
+    /// The random numbers drawn by this boot and earlier boots, used to detect copied data
+    /// directories.
+    boot_nonces: Vec<u64>,
+    /// The cluster ID, if the journal is expected to hold a metadata replica.
+    cluster_id: Option<u64>,
+    /// A run of `leveret recover-metadata` was interrupted.
     recovering: bool,
-    /// Its cluster has refused it for good.
-    overtaken: bool,
+    /// The cluster has permanently refused this data directory as a stale copy.
+    superseded: bool,
     /// The journal has lost data; see [`crate::cluster::resync`].
     resync: bool,
     shards: Arc<Shards>,
-    pressure: Arc<Pressure>,
+    resource_alarms: Arc<ResourceAlarms>,
     durable: watch::Receiver<Lsn>,
     watermark: Arc<Watermark>,
     failed_sender: watch::Sender<Option<String>>,
     failed: watch::Receiver<Option<String>>,
     journal: Arc<Journal>,
     recovery: Recovery,
-    kv: Arc<Rocks>,
-    handed_out: Option<HashMap<QueueId, Seq>>,
+    kv: Arc<RocksDbStore>,
+    delivery_marks: Option<HashMap<QueueId, Seq>>,
     totals: Arc<Totals>,
     exchange_counts: Arc<ExchangeCounts>,
-    pairs: Arc<Pairs>,
+    pairs: Arc<PairRegistry>,
 }
 
-/// What it is then given to go on with.
-struct Ready {
+/// The components whose construction differs between standalone and clustered nodes.
+struct ClusterComponents {
     router: Arc<Router>,
-    topology: Arc<Topology>,
+    metadata_store: Arc<MetadataStore>,
     cluster: Arc<Cluster>,
-    /// The node's number; none as long as the cluster does not know it.
+    /// The node number; `None` until the node has joined the cluster.
     number: watch::Receiver<Option<u16>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// Opens the data directory and starts everything but listeners.
+/// Opens the data directory and starts everything except the client and admin listeners.
 ///
 /// # Errors
-/// What is wrong with the data directory, the store, the journal, or the address for other nodes.
-pub(crate) async fn start_any(
+/// Fails if the data directory, the store or the journal is unusable, or if the peer listener
+/// cannot be bound.
+pub(crate) async fn start_node(
     mut config: Config,
     config_file: Option<PathBuf>,
-) -> Result<Started, StartError> {
-    joined::add(&mut config)?;
+) -> Result<RunningNode, StartError> {
+    join_file::add_seed(&mut config)?;
     if config.cluster.peers.is_empty() {
-        return start(config, config_file);
+        return start_standalone(config, config_file);
     }
-    let opened = Opened::open(config, config_file)?.if_whole()?;
-    let ready = together::join(&opened).await?;
-    opened.go_on(ready)
+    let opened = OpenedStorage::open(config, config_file)?.ensure_startable()?;
+    let ready = clustered::join(&opened).await?;
+    opened.launch(ready)
 }
 
-/// The same for a node on its own.
+/// Like [`start_node`], for a standalone node.
 ///
 /// # Errors
-/// What is wrong with the data directory, the store or the journal.
-pub(crate) fn start(config: Config, config_file: Option<PathBuf>) -> Result<Started, StartError> {
-    let opened = Opened::open(config, config_file)?.if_whole()?;
-    if opened.data_set.is_some() {
+/// Fails if the data directory, the store or the journal is unusable.
+pub(crate) fn start_standalone(
+    config: Config,
+    config_file: Option<PathBuf>,
+) -> Result<RunningNode, StartError> {
+    let opened = OpenedStorage::open(config, config_file)?.ensure_startable()?;
+    if opened.cluster_id.is_some() {
         return Err(StartError(format!(
-            "data_dir {} belongs to a node of a cluster; cluster.peers must name the others",
+            "data_dir {} belongs to a clustered node; list the other nodes in cluster.peers",
             opened.config.data_dir.display()
         )));
     }
-    let mut metadata = Metadata::load(&*opened.kv, &opened.journal, &opened.recovery)?;
+    let mut metadata = MetadataLoader::load(&*opened.kv, &opened.journal, &opened.recovery)?;
     if !metadata.state.is_bootstrapped() {
-        metadata.run(alone::bootstrap(&opened.config))?;
-        tracing::info!(vhost = %opened.config.first_start.vhost, "first start on an empty data directory");
+        metadata.execute(standalone::bootstrap_command(&opened.config))?;
+        tracing::info!(vhost = %opened.config.first_boot.vhost, "first boot with an empty data directory");
     }
-    metadata.run(Command::Restarted)?;
-    let Metadata { state, applied, .. } = metadata;
+    metadata.execute(Command::Restarted)?;
+    let MetadataLoader { state, applied, .. } = metadata;
     let router = Arc::new(Router::new(state.clone()));
-    let place = opened.place(None);
-    let topology = Topology::new(opened.parts(&router, place), state, applied, 0);
-    let cluster = Cluster::alone(opened.me, &opened.config.node.name, opened.host_parts());
+    let local_node = opened.local_node(None);
+    let metadata_store =
+        MetadataStore::new(opened.metadata_store_parts(&router, local_node), state, applied, 0);
+    let cluster = Cluster::standalone(opened.local, &opened.config.node.name, opened.host_parts());
     let (_, number) = watch::channel(Some(0));
-    opened.go_on(Ready {
+    opened.launch(ClusterComponents {
         router,
-        topology: Arc::new(topology),
+        metadata_store: Arc::new(metadata_store),
         cluster: Arc::new(cluster),
         number,
         tasks: Vec::new(),
     })
 }
 
-impl Opened {
+impl OpenedStorage {
     fn open(config: Config, config_file: Option<PathBuf>) -> Result<Self, StartError> {
-        let budget = Budget::detect(&config);
-        tracing::info!("{budget}");
+        let resource_limits = ResourceLimits::detect(&config);
+        tracing::info!("{resource_limits}");
         // An unsupported format is refused before anything is created.
         let is_new = identity::read(&config.data_dir).map_err(StartError)?.is_none();
         std::fs::create_dir_all(&config.data_dir).map_err(|error| {
@@ -240,17 +249,17 @@ impl Opened {
         let journal_uid = integrity::prepare_journal(&config.data_dir, &journal_dir)?;
 
         let shard_count =
-            if config.node.shards == 0 { budget.processors } else { config.node.shards };
+            if config.node.shards == 0 { resource_limits.processors } else { config.node.shards };
         let shards = Arc::new(Shards::new(shard_count));
-        let pressure = Arc::new(Pressure::new());
+        let resource_alarms = Arc::new(ResourceAlarms::new());
         let watermark = Arc::new(Watermark::default());
         let (durable_sender, durable) = watch::channel(Lsn::default());
         let (failed_sender, failed) = watch::channel(None);
-        let ear = Arc::new(Ear {
+        let listener = Arc::new(NodeJournalListener {
             shards: Arc::clone(&shards),
-            vital: durable_sender,
+            reserved_durable: durable_sender,
             watermark: Arc::clone(&watermark),
-            pressure: Arc::clone(&pressure),
+            resource_alarms: Arc::clone(&resource_alarms),
             failed: failed_sender.clone(),
         });
 
@@ -259,44 +268,44 @@ impl Opened {
         options.reserve_segments = config.journal.reserve_segments;
         options.sync_delay = config.journal.sync_delay;
         options.write_delay = config.journal.write_delay;
-        let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), ear)
+        let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), listener)
             .map_err(|error| StartError(error.to_string()))?;
         log_recovery(&recovery);
 
-        let kv: Arc<Rocks> = Arc::new(
-            Rocks::open(&config.data_dir.join("metadata"))
+        let kv: Arc<RocksDbStore> = Arc::new(
+            RocksDbStore::open(&config.data_dir.join("metadata"))
                 .map_err(|error| StartError(error.to_string()))?,
         );
-        // Taken out first: it is no object of the metadata.
-        let handed_out = take_handed_out(&*kv);
-        let has_group = has_stream(&recovery, GROUP.stream());
+        // Remove the marks before the store is loaded, because they are not a metadata object.
+        let delivery_marks = take_delivery_marks(&*kv);
+        let has_group = has_stream(&recovery, METADATA_GROUP.stream());
         if is_new && (has_group || has_quorum_queues(&*kv)?) {
             // Raft members are tied to the node id. No new identity is written, so that the next
             // start is refused too.
-            return Err(integrity::lost_identity(&config.data_dir));
+            return Err(integrity::lost_identity_error(&config.data_dir));
         }
-        let Raised { me, starts, overtaken, data_set, recovering, resync, .. } =
-            identity::raise(&config.data_dir, |identity| {
+        let NodeIdentity { local, boot_nonces, superseded, cluster_id, recovering, resync, .. } =
+            identity::begin_boot(&config.data_dir, |identity| {
                 identity.journal = Some(journal_uid);
                 identity.resync |= identity.formed && !has_group;
                 if !has_group && !identity.resync {
                     // An attempt to join a cluster, if any, ended before the first Raft record.
-                    identity.data_set = 0;
+                    identity.cluster_id = 0;
                 }
             })
             .map_err(StartError)?;
         Ok(Self {
             config,
             config_file,
-            budget,
-            me,
-            starts,
-            data_set: (has_group || resync).then_some(data_set),
+            resource_limits,
+            local,
+            boot_nonces,
+            cluster_id: (has_group || resync).then_some(cluster_id),
             resync,
             recovering,
-            overtaken,
+            superseded,
             shards,
-            pressure,
+            resource_alarms,
             durable,
             watermark,
             failed_sender,
@@ -304,25 +313,26 @@ impl Opened {
             journal: Arc::new(journal),
             recovery,
             kv,
-            handed_out,
+            delivery_marks,
             totals: Arc::default(),
             exchange_counts: Arc::default(),
             pairs: Arc::default(),
         })
     }
 
-    /// Refuses what a recovery has left half done, and what is a copy.
-    fn if_whole(self) -> Result<Self, StartError> {
-        if self.overtaken {
+    /// Refuses to start from a stale copy of a data directory or after an interrupted recovery.
+    fn ensure_startable(self) -> Result<Self, StartError> {
+        if self.superseded {
             return Err(StartError(format!(
-                "data_dir {0} is a copy, or was put back from a backup: its cluster has refused it, because \
-                 the node has run elsewhere since; start the node there, or run `leveret reincarnate {0}`",
+                "data_dir {0} is a copy or was restored from a backup: the cluster refused it \
+                 because the node has since run from another directory; start the node from that \
+                 directory, or run `leveret reincarnate {0}`",
                 self.config.data_dir.display()
             )));
         }
         if self.recovering {
             return Err(StartError(format!(
-                "the recovery of the topology in data_dir {} was cut off; run `leveret \
+                "metadata recovery in data_dir {} was interrupted; run `leveret \
                  recover-metadata` again",
                 self.config.data_dir.display()
             )));
@@ -330,82 +340,93 @@ impl Opened {
         Ok(self)
     }
 
-    fn place(&self, proposer: Option<Arc<crate::cluster::proposer::Proposer>>) -> Place {
-        let group_size = self.config.quorum_queues.initial_group_size;
-        let capacity = self.budget.topology_capacity();
-        Place { me: self.me, group_size, capacity, proposer }
+    fn local_node(&self, proposer: Option<Arc<crate::cluster::proposer::Proposer>>) -> LocalNode {
+        let default_group_size = self.config.quorum_queues.initial_group_size;
+        let capacity = self.resource_limits.metadata_capacity();
+        LocalNode { local: self.local, default_group_size, capacity, proposer }
     }
 
-    fn parts(&self, router: &Arc<Router>, place: Place) -> Parts {
-        Parts {
+    fn metadata_store_parts(
+        &self,
+        router: &Arc<Router>,
+        local_node: LocalNode,
+    ) -> MetadataStoreDeps {
+        MetadataStoreDeps {
             router: Arc::clone(router),
             journal: Arc::clone(&self.journal),
             shards: Arc::clone(&self.shards),
-            kv: Arc::clone(&self.kv) as Arc<dyn Kv>,
+            kv: Arc::clone(&self.kv) as Arc<dyn KvStore>,
             durable: self.durable.clone(),
             totals: Arc::clone(&self.totals),
             exchange_counts: Arc::clone(&self.exchange_counts),
             consumer_timeout: self.config.consumer_timeout.map(millis),
             pairs: Arc::clone(&self.pairs),
-            place,
+            local_node,
         }
     }
 
-    fn host_parts(&self) -> crate::cluster::HostParts {
-        crate::cluster::HostParts {
+    fn host_parts(&self) -> crate::cluster::ClusterDeps {
+        crate::cluster::ClusterDeps {
             discards: Arc::clone(&self.totals.discards),
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
             shards: Arc::clone(&self.shards),
             pairs: Arc::clone(&self.pairs),
-            patience: self.config.quorum_queues.consumer_disconnected_timeout,
-            rest: Rest {
-                after: self.config.quorum_queues.hibernate_after,
-                awake_max: usize::try_from(self.config.quorum_queues.awake_max)
+            node_grace_period: self.config.quorum_queues.consumer_disconnected_timeout,
+            hibernation: HibernationPolicy {
+                idle_timeout: self.config.quorum_queues.hibernate_after,
+                max_awake: usize::try_from(self.config.quorum_queues.awake_max)
                     .unwrap_or(usize::MAX),
             },
-            pressure: Arc::clone(&self.pressure),
-            starts: self.starts.clone(),
-            data_set: self.data_set,
+            alarms: Arc::clone(&self.resource_alarms),
+            boot_nonces: self.boot_nonces.clone(),
+            cluster_id: self.cluster_id,
         }
     }
 
-    /// Fills the queues and starts the shards.
-    fn go_on(self, ready: Ready) -> Result<Started, StartError> {
+    /// Restores the queues and spawns the shards and background tasks.
+    fn launch(self, ready: ClusterComponents) -> Result<RunningNode, StartError> {
         let Self {
             config,
             config_file,
-            budget,
-            me,
+            resource_limits,
+            local,
             shards,
-            pressure,
+            resource_alarms,
             failed_sender,
             failed,
             journal,
             recovery,
             kv,
-            handed_out,
+            delivery_marks,
             totals,
             exchange_counts,
             pairs,
             ..
         } = self;
-        let Ready { router, topology, cluster, number, tasks: more_tasks } = ready;
-        let state = topology.begin();
-        integrity::report_loss(&config.data_dir, &state, me.node);
-        let Restored { shards: restored, groups, strays } =
-            restore(&topology, &state, &journal, recovery, handed_out.as_ref(), &shards)?;
-        cluster.berths.recovered(groups);
-        for queue in state.all_queues().filter(|queue| topology.is_of_cluster(queue)) {
-            let open = ShardCommand::Open(Box::new(topology.profile(&state, queue)));
-            shards.post(queue.id, Batch::one(open));
+        let ClusterComponents { router, metadata_store, cluster, number, tasks: cluster_tasks } =
+            ready;
+        let state = metadata_store.finish_startup();
+        integrity::report_loss(&config.data_dir, &state, local.node);
+        let RestoredQueues { shards: restored, groups, orphaned_streams } = restore_queues(
+            &metadata_store,
+            &state,
+            &journal,
+            recovery,
+            delivery_marks.as_ref(),
+            &shards,
+        )?;
+        cluster.replicas.add_recovered(groups);
+        for queue in state.all_queues().filter(|queue| metadata_store.uses_queue_rpc(queue)) {
+            let open = ShardCommand::Open(Box::new(metadata_store.queue_spec(&state, queue)));
+            shards.post(queue.id, Batch::single(open));
         }
-        cluster.found_strays(strays);
+        cluster.set_orphaned_streams(orphaned_streams);
 
         let (usage_sender, usage) = watch::channel(Usage::default());
         let (alarms_sender, alarms) = watch::channel(crate::limits::alarms::Alarms::default());
-        let limits = Limits {
-            in_flight: usize::try_from(config.limits.publish_window).unwrap_or(usize::MAX),
+        let limits = GatewayLimits {
+            publish_window: usize::try_from(config.limits.publish_window).unwrap_or(usize::MAX),
             connections: config.limits.connections,
             channels: config.limits.channels,
             queues: config.limits.queues,
@@ -413,27 +434,31 @@ impl Opened {
             anonymous_user: config.auth.anonymous_user.clone(),
         };
         let data_dir = config.data_dir.clone();
-        pressure.sampled(crate::limits::first_alarms(&budget, &data_dir));
-        let members = Arc::new(Members::new(Arc::clone(&cluster), Arc::clone(&topology)));
+        resource_alarms.set_sampled(crate::limits::initial_alarms(&resource_limits, &data_dir));
+        let members =
+            Arc::new(MembershipService::new(Arc::clone(&cluster), Arc::clone(&metadata_store)));
         let reconciler = Arc::new(Reconciler::new(
             Arc::clone(&cluster),
-            Arc::clone(&topology),
+            Arc::clone(&metadata_store),
             Arc::clone(&members),
             config.quorum_queues.reconciliation,
         ));
-        let memory = budget::MemoryBudget::new(budget.memory_limit);
+        let memory = budget::MemoryBudget::new(resource_limits.memory_limit);
         let node = Arc::new(Node {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
             limits,
             config_file,
-            sockets: sockets::SocketBudget::new(budget.open_files, memory.handshakes.clone()),
-            budget: budget.clone(),
+            sockets: sockets::SocketBudget::new(
+                resource_limits.open_files,
+                memory.handshakes.clone(),
+            ),
+            resource_limits: resource_limits.clone(),
             memory,
             started_at_ms: shard::now().0,
             shards: Arc::clone(&shards),
             router,
-            topology,
+            metadata_store,
             cluster,
             number: number.clone(),
             journal: Arc::clone(&journal),
@@ -441,132 +466,159 @@ impl Opened {
             login_throttle: crate::login::Throttle::default(),
             connections: crate::connections::Connections::default(),
             exchange_counts,
-            sizes: crate::sizes::Sizes::default(),
+            sizes: crate::message_sizes::SizeHistogram::default(),
             publishers: AtomicU64::new(0),
-            pressure: Arc::clone(&pressure),
+            resource_alarms: Arc::clone(&resource_alarms),
             usage,
-            listening: parking_lot::Mutex::default(),
+            listeners: parking_lot::Mutex::default(),
             amqps: parking_lot::Mutex::default(),
             stopping: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
-            consumer_ids: crate::cluster::unique::Unique::default(),
+            consumer_ids: crate::cluster::id_generator::IdGenerator::default(),
             config,
         });
-        if let Some(links) = node.cluster.road.links() {
+        if let Some(links) = node.cluster.transport.links() {
             let address = links.local_addr();
-            node.listening.lock().push(Listening { protocol: "clustering", address });
+            node.listeners.lock().push(BoundListener { protocol: "clustering", address });
         }
-        crate::operator::inquiries::open(&node);
-        let named = Arc::clone(&node).take_number(number, me.boot);
-        let close = crate::revocation::run(Arc::clone(&node));
+        crate::admin::rpc::register_server(&node);
+        let init_ids = Arc::clone(&node).init_id_generators(number, local.boot);
+        let revocation = crate::revocation::run(Arc::clone(&node));
 
-        let (chores, chores_to_do) = mpsc::unbounded_channel();
-        let bodies = Weight {
-            cached: budget.message_cache / shards.len() as u64,
-            only: budget.memory_limit / TRANSIENT_SHARE / shards.len() as u64,
+        let (delete_tx, delete_rx) = mpsc::unbounded_channel();
+        let body_budget = MemoryUsage {
+            cached: resource_limits.message_cache / shards.len() as u64,
+            memory_only: resource_limits.memory_limit
+                / TRANSIENT_MEMORY_DIVISOR
+                / shards.len() as u64,
         };
         let mut shard_tasks = Vec::new();
-        for (index, slots) in restored.into_iter().enumerate() {
-            let desk = Desk {
+        for (index, queues) in restored.into_iter().enumerate() {
+            let cx = ShardContext {
                 now: shard::now(),
                 discards: Arc::clone(&totals.discards),
                 outboxes: Outboxes::default(),
                 ops: Vec::new(),
                 effects: Vec::new(),
-                counted: Counters::default(),
-                weight: Weight::default(),
-                budget: bodies,
-                attached: std::collections::VecDeque::new(),
+                pending_counters: Counters::default(),
+                usage: MemoryUsage::default(),
+                budget: body_budget,
+                pinned_buffers: std::collections::VecDeque::new(),
                 consumer_window: node.config.limits.consumer_window,
                 memory: ShardMemory::new(node.memory.clone()),
-                journal: Arc::clone(&journal) as Arc<dyn Ground>,
+                journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
                 inbox: Arc::clone(shards.inbox(index)),
                 shards: Arc::clone(&shards),
                 router: Arc::clone(&node.router),
-                fabric: Arc::clone(&node.cluster) as Arc<dyn Fabric>,
+                cluster: Arc::clone(&node.cluster) as Arc<dyn ClusterHandle>,
                 publish_timeout: millis(node.config.quorum_queues.publish_timeout),
-                chores: chores.clone(),
+                delete_requests: delete_tx.clone(),
             };
-            let shard = Shard::new(desk, Arc::clone(&totals), slots).run();
-            shard_tasks.push(vital::spawn("a shard", &failed_sender, shard));
+            let shard = Shard::new(cx, Arc::clone(&totals), queues).run();
+            shard_tasks.push(critical_task::spawn_critical("shard", &failed_sender, shard));
         }
-        let yard = Yard {
-            me: node.cluster.me,
-            line: Arc::clone(&node.cluster) as _,
-            fabric: Arc::clone(&node.cluster) as _,
-            works: Arc::new(pair::works::DataDir(data_dir.clone())),
-            topology: Arc::clone(&node.topology),
+        let pair_context = PairContext {
+            local: node.cluster.local,
+            transport: Arc::clone(&node.cluster) as _,
+            cluster: Arc::clone(&node.cluster) as _,
+            dirs: Arc::new(pair::storage::FsJournalDirs(data_dir.clone())),
+            metadata: Arc::clone(&node.metadata_store),
             router: Arc::clone(&node.router),
             shards: Arc::clone(&shards),
             pairs,
             totals: Arc::clone(&totals),
-            chores,
+            delete_requests: delete_tx,
             failed: failed_sender.clone(),
-            pressure: Arc::clone(&pressure),
-            bodies,
+            alarms: Arc::clone(&resource_alarms),
+            body_budget,
             consumer_window: node.config.limits.consumer_window,
             memory: node.memory.clone(),
             publish_timeout: millis(node.config.quorum_queues.publish_timeout),
             settings: node.config.journal,
         };
         let (stop_pairs, pairs_stop) = oneshot::channel();
-        let janitor = Arc::clone(&node).do_chores(chores_to_do);
-        let watch = crate::limits::watch(budget, data_dir, alarms_sender, usage_sender);
+        let queue_reaper = Arc::clone(&node).run_queue_reaper(delete_rx);
+        let monitor =
+            crate::limits::run_monitor(resource_limits, data_dir, alarms_sender, usage_sender);
         let mut tasks = vec![
-            vital::spawn("the node's number", &failed_sender, named),
-            vital::spawn("access revocation", &failed_sender, close),
-            vital::spawn("the alarms", &failed_sender, Arc::clone(&node).spread_alarms()),
-            vital::spawn(
-                "the alarms for other nodes",
+            critical_task::spawn_critical("ID generator setup", &failed_sender, init_ids),
+            critical_task::spawn_critical("access revocation", &failed_sender, revocation),
+            critical_task::spawn_critical(
+                "alarm notifier",
                 &failed_sender,
-                Arc::clone(&node.cluster).spread_alarms(),
+                Arc::clone(&node).notify_connections_of_alarms(),
             ),
-            vital::spawn("the watch of memory and disk", &failed_sender, watch),
-            vital::spawn("the keeper of members", &failed_sender, keeper::run(members)),
-            vital::spawn("what keeps groups whole", &failed_sender, reconciler.run()),
-            vital::spawn("the watch's follower", &failed_sender, follow(alarms, pressure)),
-            vital::spawn(
-                "the count of leases",
+            critical_task::spawn_critical(
+                "alarm broadcaster",
                 &failed_sender,
-                count_leases(Arc::clone(&node.topology)),
+                Arc::clone(&node.cluster).broadcast_alarms(),
+            ),
+            critical_task::spawn_critical("resource monitor", &failed_sender, monitor),
+            critical_task::spawn_critical(
+                "membership change recovery",
+                &failed_sender,
+                change_recovery::run(members),
+            ),
+            critical_task::spawn_critical("reconciler", &failed_sender, reconciler.run()),
+            critical_task::spawn_critical(
+                "alarm forwarder",
+                &failed_sender,
+                forward_alarms(alarms, resource_alarms),
+            ),
+            critical_task::spawn_critical(
+                "lease expiry",
+                &failed_sender,
+                expire_leases(Arc::clone(&node.metadata_store)),
             ),
         ];
-        tasks.extend(more_tasks);
-        let janitor = vital::spawn("the janitor", &failed_sender, janitor);
-        let keeper = pair::keeper::run(yard, pairs_stop);
-        let pairs = vital::spawn("the keeper of journals", &failed_sender, keeper);
-        Ok(Started { node, kv, shard_tasks, janitor, tasks, pairs, stop_pairs, failed })
+        tasks.extend(cluster_tasks);
+        let queue_reaper =
+            critical_task::spawn_critical("queue reaper", &failed_sender, queue_reaper);
+        let supervisor = pair::supervisor::run(pair_context, pairs_stop);
+        let pair_supervisor =
+            critical_task::spawn_critical("journal pair supervisor", &failed_sender, supervisor);
+        Ok(RunningNode {
+            node,
+            kv,
+            shard_tasks,
+            queue_reaper,
+            tasks,
+            pair_supervisor,
+            stop_pairs,
+            failed,
+        })
     }
 }
 
 fn has_stream(recovery: &Recovery, stream: StreamId) -> bool {
-    recovery.streams().iter().any(|known| known.stream == stream && known.records > 0)
+    recovery.streams().iter().any(|info| info.stream == stream && info.records > 0)
 }
 
 /// Whether the store of a standalone node has a quorum queue.
-fn has_quorum_queues(kv: &dyn Kv) -> Result<bool, StartError> {
+fn has_quorum_queues(kv: &dyn KvStore) -> Result<bool, StartError> {
     let stored = metadata::store::load(kv).map_err(|error| StartError(error.to_string()))?;
-    Ok(stored.is_some_and(|(state, _)| state.all_queues().any(|it| it.kind == QueueKind::Quorum)))
+    Ok(stored
+        .is_some_and(|(state, _)| state.all_queues().any(|queue| queue.kind == QueueKind::Quorum)))
 }
 
-/// Looks for leases of locks that are over, on whichever node leads the metadata group.
-async fn count_leases(topology: Arc<Topology>) {
+/// Expires lock leases. Has an effect only while this node leads the metadata Raft group.
+async fn expire_leases(metadata_store: Arc<MetadataStore>) {
     loop {
-        let next = topology.end_leases().unwrap_or(LEASES_REST);
-        tokio::time::sleep(next.clamp(LEASES_TICK, LEASES_REST)).await;
+        let next = metadata_store.expire_leases().unwrap_or(MAX_LEASE_CHECK_INTERVAL);
+        tokio::time::sleep(next.clamp(MIN_LEASE_CHECK_INTERVAL, MAX_LEASE_CHECK_INTERVAL)).await;
     }
 }
 
-fn millis(span: Duration) -> Millis {
-    Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+fn millis(duration: Duration) -> Millis {
+    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
-async fn follow(
+async fn forward_alarms(
     mut alarms: watch::Receiver<crate::limits::alarms::Alarms>,
-    pressure: Arc<Pressure>,
+    resource_alarms: Arc<ResourceAlarms>,
 ) {
     while alarms.changed().await.is_ok() {
-        pressure.sampled(*alarms.borrow_and_update());
+        resource_alarms.set_sampled(*alarms.borrow_and_update());
     }
 }
 
@@ -581,165 +633,167 @@ fn log_recovery(recovery: &Recovery) {
         "journal opened"
     );
     if let Some(torn) = &report.torn {
-        tracing::warn!(file = %torn.file, offset = torn.offset, "cut the torn tail of the journal: the last write was interrupted or is damaged");
+        tracing::warn!(file = %torn.file, offset = torn.offset, "truncated the torn tail of the journal: the last write was interrupted or is corrupt");
     }
     for damage in &report.quarantined {
         tracing::error!(
             file = %damage.file, offset = damage.offset, bytes = damage.bytes, stream = ?damage.stream,
-            "a part of the journal is damaged and was quarantined; the rest is served"
+            "quarantined a corrupt part of the journal; continuing with the remaining data"
         );
     }
 }
 
-/// What the journal had of queues.
-struct Restored {
-    /// The queues of each shard.
-    shards: Vec<Vec<Slot>>,
-    /// The records of members of quorum queues, which are their Raft groups'.
-    groups: BTreeMap<StreamId, Recovered>,
-    /// Streams of no queue.
-    strays: Vec<StreamId>,
+/// Queue state recovered from the journal.
+struct RestoredQueues {
+    /// The classic queues, indexed by shard.
+    shards: Vec<Vec<ClassicQueue>>,
+    /// The Raft logs of the local quorum queue members.
+    groups: BTreeMap<StreamId, RecoveredLog>,
+    /// Streams that belong to no known queue.
+    orphaned_streams: Vec<StreamId>,
 }
 
-/// Fills the durable queues from their streams.
-fn restore(
-    topology: &Topology,
+/// Restores the durable queues from their journal streams.
+fn restore_queues(
+    metadata_store: &MetadataStore,
     state: &State,
     journal: &Journal,
     recovery: Recovery,
-    handed_out: Option<&HashMap<QueueId, Seq>>,
+    delivery_marks: Option<&HashMap<QueueId, Seq>>,
     shards: &Shards,
-) -> Result<Restored, StartError> {
+) -> Result<RestoredQueues, StartError> {
     let now = shard::now();
-    // Without the marks of a clean stop any message may have been handed out.
-    let marks = handed_out.filter(|_| recovery.clean());
-    let mut slots: HashMap<StreamId, Slot> = HashMap::new();
+    // Without the marks of a clean shutdown, any message may already have been delivered.
+    let marks = delivery_marks.filter(|_| recovery.is_clean());
+    let mut queues: HashMap<StreamId, ClassicQueue> = HashMap::new();
     let mut ops = Vec::new();
     let mut used: BTreeSet<StreamId> = BTreeSet::new();
-    let mut groups: BTreeMap<StreamId, Recovered> = BTreeMap::new();
+    let mut groups: BTreeMap<StreamId, RecoveredLog> = BTreeMap::new();
     let highest: HashMap<StreamId, Seq> =
-        recovery.streams().iter().map(|known| (known.stream, known.highest)).collect();
+        recovery.streams().iter().map(|info| (info.stream, info.highest_seq)).collect();
     for queue in state.all_queues() {
-        // Of other nodes' queues there may be nothing here, and what there is of queues that this
-        // node was a member of is nobody's any more.
-        let Some(stream) = queue.stream(topology.me()) else { continue };
+        // Skip queues that are hosted elsewhere. A stream left by a former local member is treated
+        // as orphaned below.
+        let Some(stream) = queue.stream(metadata_store.local_id()) else { continue };
         used.insert(stream);
         if queue.kind == QueueKind::Quorum {
             let highest = highest.get(&stream).copied().unwrap_or(Seq(0));
-            groups.insert(stream, Recovered::new(highest));
+            groups.insert(stream, RecoveredLog::new(highest));
         }
-        if topology.is_of_cluster(queue) {
+        if metadata_store.uses_queue_rpc(queue) {
             continue;
         }
-        let profile = topology.profile(state, queue);
+        let spec = metadata_store.queue_spec(state, queue);
         let next = highest.get(&stream).map_or(Seq(1), |highest| highest.next());
         let mark = marks.map(|marks| marks.get(&queue.id).copied().unwrap_or(Seq(0)));
-        slots.insert(stream, Slot::restored(profile, next, mark, now));
+        queues.insert(stream, ClassicQueue::for_recovery(spec, next, mark, now));
     }
-    let mut strays = Vec::new();
-    for known in recovery.streams() {
-        if known.stream.0 >= State::FIRST_QUEUE.0 && !used.contains(&known.stream) {
-            strays.push(known.stream);
-            // The topology may be behind: it may yet turn out to be a member's.
-            groups.insert(known.stream, Recovered::new(known.highest));
+    let mut orphaned_streams = Vec::new();
+    for info in recovery.streams() {
+        if info.stream.0 >= State::FIRST_QUEUE_ID.0 && !used.contains(&info.stream) {
+            orphaned_streams.push(info.stream);
+            // The local metadata may be stale, so the stream could still belong to a member.
+            groups.insert(info.stream, RecoveredLog::new(info.highest_seq));
         }
     }
-    let mut last: Option<(StreamId, Slot)> = None;
+    let mut last: Option<(StreamId, ClassicQueue)> = None;
     recovery
-        .for_each(|stream, seq, head, bytes| {
+        .for_each(|stream, seq, meta, bytes| {
             if let Some(group) = groups.get_mut(&stream) {
-                return group.note(seq, head, bytes);
+                return group.add_record(seq, meta, bytes);
             }
             if last.as_ref().is_none_or(|(current, _)| *current != stream) {
-                if let Some((current, slot)) = last.take() {
-                    slots.insert(current, slot);
+                if let Some((current, queue)) = last.take() {
+                    queues.insert(current, queue);
                 }
-                last = slots.remove(&stream).map(|slot| (stream, slot));
+                last = queues.remove(&stream).map(|queue| (stream, queue));
             }
-            if let Some((_, slot)) = &mut last
-                && !slot.restore(seq, head)
+            if let Some((_, queue)) = &mut last
+                && !queue.restore_message(seq, meta)
             {
                 ops.push(Op::Release { stream, first: seq, last: seq });
             }
         })
         .map_err(|error| StartError(format!("journal: {error}")))?;
-    if let Some((current, slot)) = last {
-        slots.insert(current, slot);
+    if let Some((current, queue)) = last {
+        queues.insert(current, queue);
     }
     if !ops.is_empty() {
         journal.submit(ops);
     }
-    let mut by_shard: Vec<Vec<Slot>> = (0..shards.len()).map(|_| Vec::new()).collect();
-    let messages: u64 = slots.values().map(Slot::ready).sum();
-    tracing::info!(queues = slots.len(), messages, "queues restored");
-    for slot in slots.into_values() {
-        by_shard[shards.index_of(slot.profile.id)].push(slot);
+    let mut by_shard: Vec<Vec<ClassicQueue>> = (0..shards.len()).map(|_| Vec::new()).collect();
+    let messages: u64 = queues.values().map(ClassicQueue::ready).sum();
+    tracing::info!(queues = queues.len(), messages, "queues restored");
+    for queue in queues.into_values() {
+        by_shard[shards.index_of(queue.spec.id)].push(queue);
     }
-    Ok(Restored { shards: by_shard, groups, strays })
+    Ok(RestoredQueues { shards: by_shard, groups, orphaned_streams })
 }
 
-/// Reads and forgets the marks of the last stop; `None` if it left none.
-fn take_handed_out(kv: &dyn Kv) -> Option<HashMap<QueueId, Seq>> {
-    let bytes = kv.get(HANDED_OUT).ok()??;
-    if let Err(error) = kv.delete(HANDED_OUT) {
-        tracing::error!(%error, "cannot write the metadata store");
+/// Reads and deletes the delivery marks of the last shutdown. Returns `None` if there are none.
+fn take_delivery_marks(kv: &dyn KvStore) -> Option<HashMap<QueueId, Seq>> {
+    let bytes = kv.get(DELIVERY_MARKS_KEY).ok()??;
+    if let Err(error) = kv.delete(DELIVERY_MARKS_KEY) {
+        tracing::error!(%error, "failed to delete the delivery marks from the metadata store");
         return None;
     }
-    let number = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
+    let read_u64 = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
     Some(
         bytes
             .chunks_exact(16)
-            .map(|pair| (QueueId(number(&pair[..8])), Seq(number(&pair[8..]))))
+            .map(|pair| (QueueId(read_u64(&pair[..8])), Seq(read_u64(&pair[8..]))))
             .collect(),
     )
 }
 
-impl Started {
-    /// Ends the node in good order: clients were told and are gone; what is left is brought to the
-    /// disk.
-    pub(crate) async fn stop(self, patience: Duration) {
-        let Self { node, kv, shard_tasks, janitor, tasks, pairs, stop_pairs, .. } = self;
+impl RunningNode {
+    /// Shuts the node down cleanly: closes client connections, stops all tasks and flushes to disk.
+    /// `timeout` applies to each phase separately.
+    pub(crate) async fn stop(self, timeout: Duration) {
+        let Self {
+            node, kv, shard_tasks, queue_reaper, tasks, pair_supervisor, stop_pairs, ..
+        } = self;
         node.stopping.store(true, Ordering::Release);
         node.connections.close("broker forced connection closure with reason 'shutdown'", |_| true);
-        let gone = async {
+        let connections_closed = async {
             while node.connections.count() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        if tokio::time::timeout(patience, gone).await.is_err() {
+        if tokio::time::timeout(timeout, connections_closed).await.is_err() {
             tracing::warn!(
                 connections = node.connections.count(),
-                "connections did not end in time"
+                "timed out waiting for connections to close"
             );
         }
-        // While the others can still be told.
-        let (answer, answered) = oneshot::channel();
-        drop(stop_pairs.send(answer));
-        if tokio::time::timeout(patience, answered).await.is_err() {
-            tracing::warn!("journals on two nodes did not end in time");
-            pairs.abort();
+        // Stop the journal pairs while the links are still up, so that peers can be notified.
+        let (reply, reply_rx) = oneshot::channel();
+        drop(stop_pairs.send(reply));
+        if tokio::time::timeout(timeout, reply_rx).await.is_err() {
+            tracing::warn!("timed out waiting for journal pairs to stop");
+            pair_supervisor.abort();
         }
-        drop(pairs.await);
-        let mut handed_out = Vec::new();
+        drop(pair_supervisor.await);
+        let mut delivery_marks = Vec::new();
         for index in 0..node.shards.len() {
-            let (answer, answered) = oneshot::channel();
-            node.shards.inbox(index).post(Batch::one(ShardCommand::Stop { answer }));
-            for (queue, seq) in answered.await.unwrap_or_default() {
-                handed_out.extend_from_slice(&queue.0.to_le_bytes());
-                handed_out.extend_from_slice(&seq.0.to_le_bytes());
+            let (reply, reply_rx) = oneshot::channel();
+            node.shards.inbox(index).post(Batch::single(ShardCommand::Stop { reply_tx: reply }));
+            for (queue, seq) in reply_rx.await.unwrap_or_default() {
+                delivery_marks.extend_from_slice(&queue.0.to_le_bytes());
+                delivery_marks.extend_from_slice(&seq.0.to_le_bytes());
             }
         }
         for task in shard_tasks {
             drop(task.await);
         }
-        // It ends by itself, since nobody is left who could give it something to do.
-        if tokio::time::timeout(patience, janitor).await.is_err() {
-            tracing::warn!("deletions of queues did not end in time");
+        // The reaper exits once it has drained its channel, because all senders are gone.
+        if tokio::time::timeout(timeout, queue_reaper).await.is_err() {
+            tracing::warn!("timed out waiting for queue deletions to finish");
         }
         node.cluster.stop().await;
-        node.topology.flush_all();
-        if let Err(error) = kv.put(HANDED_OUT, &handed_out).and_then(|()| kv.flush()) {
-            tracing::error!(%error, "cannot write the metadata store");
+        node.metadata_store.flush_all();
+        if let Err(error) = kv.put(DELIVERY_MARKS_KEY, &delivery_marks).and_then(|()| kv.flush()) {
+            tracing::error!(%error, "failed to flush the metadata store during shutdown");
         }
         for task in tasks {
             task.abort();
@@ -747,20 +801,20 @@ impl Started {
         }
         let journal = Arc::clone(&node.journal);
         drop(node);
-        // What the Raft groups had running ends on its own, a moment after them.
-        let last = async {
+        // Tasks of the Raft groups drop their journal handles shortly after the groups stop.
+        let journal_released = async {
             while Arc::strong_count(&journal) > 1 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        drop(tokio::time::timeout(LAST_WAIT, last).await);
+        drop(tokio::time::timeout(JOURNAL_RELEASE_TIMEOUT, journal_released).await);
         match Arc::into_inner(journal).map(Journal::close) {
             Some(Ok(())) => tracing::info!("stopped"),
             Some(Err(error)) => {
-                tracing::error!(%error, "the journal could not be closed in good order");
+                tracing::error!(%error, "failed to close the journal cleanly");
             }
             None => tracing::warn!(
-                "stopped while a client was still served; the next start takes a little longer"
+                "stopped while the journal was still in use; the next startup will take longer"
             ),
         }
     }

@@ -1,4 +1,4 @@
-//! Counters, in RabbitMQ's families.
+//! Node and queue counters, matching RabbitMQ's metric families.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,20 +8,20 @@ use crate::traffic::Traffic;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// Counts since the start of the node, or of the queue.
+        /// Event counts of a node, a queue or a single batch.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub(crate) struct Counters {
             $($(#[$doc])* pub(crate) $name: u64,)*
         }
 
         impl Counters {
-            /// Adds what was counted between two looks at the same counters.
+            /// Adds the difference between two snapshots of the same counters.
             pub(crate) fn add_difference(&mut self, now: &Self, before: &Self) {
                 $(self.$name += now.$name - before.$name;)*
             }
         }
 
-        /// The same for the whole node, shared by everything that counts.
+        /// The node-wide atomic counters.
         #[derive(Debug, Default)]
         pub(crate) struct Totals {
             $($name: AtomicU64,)*
@@ -30,7 +30,7 @@ macro_rules! counters {
         }
 
         impl Totals {
-            /// Adds what somebody counted for himself, and sets that back to nothing.
+            /// Adds locally accumulated counts and resets them to zero.
             pub(crate) fn add(&self, counted: &mut Counters) {
                 $(if counted.$name != 0 {
                     self.$name.fetch_add(counted.$name, Ordering::Relaxed);
@@ -39,7 +39,7 @@ macro_rules! counters {
                 *counted = Counters::default();
             }
 
-            /// All counts as they are now.
+            /// Returns a snapshot of the counters.
             pub(crate) fn get(&self) -> Counters {
                 Counters { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
@@ -50,29 +50,29 @@ macro_rules! counters {
 counters! {
     /// Messages published on channels in confirm mode.
     published_confirm,
-    /// Messages that reached a queue (each queue counts).
+    /// Messages routed to at least one queue.
     routed,
     /// Confirms sent.
     confirmed,
-    /// Messages that a queue took (each queue counts).
+    /// Messages accepted by a queue, counted once per queue.
     enqueued,
     /// Publishes that a queue refused.
     refused,
-    /// Messages without a queue, dropped.
+    /// Unroutable messages that were dropped.
     unroutable_dropped,
-    /// Deliveries to consumers that settle.
+    /// Deliveries with manual acknowledgement.
     delivered,
-    /// Deliveries to consumers that do not.
+    /// Deliveries with automatic acknowledgement.
     delivered_no_ack,
-    /// `basic.get` with settlement.
-    got,
-    /// `basic.get` without.
-    got_no_ack,
-    /// `basic.get` that found nothing.
-    got_empty,
-    /// Deliveries of messages that were handed out before.
+    /// `basic.get` deliveries with manual acknowledgement.
+    gets,
+    /// `basic.get` deliveries with automatic acknowledgement.
+    gets_no_ack,
+    /// `basic.get` requests on an empty queue.
+    gets_empty,
+    /// Deliveries with the `redelivered` flag.
     redelivered,
-    /// Settlements that accept.
+    /// Messages acknowledged by consumers.
     acknowledged,
     /// Bodies read back from the journal.
     disk_reads,

@@ -23,7 +23,7 @@ struct Inner {
 }
 
 impl Traffic {
-    pub(crate) fn of_node(&self) -> ClientCounters {
+    pub(crate) fn node_totals(&self) -> ClientCounters {
         self.0.lock().node
     }
 
@@ -37,16 +37,16 @@ impl Traffic {
     }
 }
 
-/// What one connection has counted since its last flush, which happens once per batch.
+/// A connection's counts since its last flush, which happens once per batch.
 #[derive(Debug, Default)]
-pub(crate) struct Meter {
+pub(crate) struct TrafficMeter {
     vhost: Option<Name>,
     pending: Option<ClientCounters>,
     /// Saves a lookup for consecutive messages of one queue.
     last_queue: Option<(QueueId, QueueKind)>,
 }
 
-impl Meter {
+impl TrafficMeter {
     /// Starts counting for a virtual host.
     pub(crate) fn open(&mut self, traffic: &Traffic, vhost: &str) {
         let vhost = self.vhost.insert(vhost.into());

@@ -1,4 +1,4 @@
-//! The walk of one message, as `ARCHITECTURE.md` documents it.
+//! Checks that a message passes through the steps documented in `ARCHITECTURE.md`.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -13,26 +13,26 @@ use lapin::options::{
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Connection, ConnectionProperties};
 
-/// The bold names of the walk's numbered steps.
-fn documented() -> Vec<String> {
+/// Returns the bold names of the numbered steps in `ARCHITECTURE.md`.
+fn documented_steps() -> Vec<String> {
     let text = include_str!("../../../ARCHITECTURE.md");
-    let (_, walk) = text.split_once("## The walk of one message").expect("it has a walk");
+    let (_, walk) = text.split_once("## The walk of one message").expect("the section exists");
     let (walk, _) = walk.split_once("\n## ").expect("another section follows");
     walk.lines()
         .filter_map(|line| line.split_once(". **"))
         .filter(|(number, _)| number.bytes().all(|byte| byte.is_ascii_digit()))
-        .filter_map(|(_, rest)| rest.split_once("**"))
+        .filter_map(|(_, remaining)| remaining.split_once("**"))
         .map(|(name, _)| name.to_owned())
         .collect()
 }
 
-/// A node that is killed with its owner.
-struct Node(Child);
+/// A node process, killed on drop.
+struct NodeProcess(Child);
 
-impl Drop for Node {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ended = (self.0.kill(), self.0.wait());
+        // The process may have exited already.
+        let _ignored = (self.0.kill(), self.0.wait());
     }
 }
 
@@ -42,7 +42,7 @@ async fn connect(port: u16) -> Connection {
     loop {
         match Connection::connect(&uri, ConnectionProperties::default()).await {
             Ok(connection) => return connection,
-            Err(error) => assert!(Instant::now() < deadline, "the node does not answer: {error}"),
+            Err(error) => assert!(Instant::now() < deadline, "failed to connect: {error}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -50,64 +50,64 @@ async fn connect(port: u16) -> Connection {
 
 #[tokio::test]
 async fn the_walk_is_as_documented() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("create temporary directory");
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
-    let port = listener.local_addr().expect("it is bound").port();
+    let port = listener.local_addr().expect("the listener is bound").port();
     drop(listener);
     let mut child = Command::new(env!("CARGO_BIN_EXE_leveret"))
         .args(["--set", "log.level=off,walk=trace"])
         .args(["--set", "listeners.http=none", "--set", "listeners.metrics=none"])
         .args(["--set", &format!("listeners.amqp=127.0.0.1:{port}")])
-        .args(["--set", &format!("data_dir={}", folder.path().join("data").display())])
+        .args(["--set", &format!("data_dir={}", dir.path().join("data").display())])
         .stderr(Stdio::piped())
         .spawn()
         .expect("the node starts");
-    let log = BufReader::new(child.stderr.take().expect("it is piped"));
+    let log = BufReader::new(child.stderr.take().expect("stderr is piped"));
     let reader = std::thread::spawn(move || {
         log.lines()
             .map_while(Result::ok)
             .filter_map(|line| line.split_once(" walk: ").map(|(_, step)| step.to_owned()))
             .collect::<Vec<String>>()
     });
-    let mut node = Node(child);
+    let mut node = NodeProcess(child);
 
     let connection = connect(port).await;
     let channel = connection.create_channel().await.expect("a channel");
     let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-    let nothing = FieldTable::default();
-    channel.queue_declare("walk".into(), durable, nothing.clone()).await.expect("a queue");
+    let no_arguments = FieldTable::default();
+    channel.queue_declare("walk".into(), durable, no_arguments.clone()).await.expect("a queue");
     channel.confirm_select(ConfirmSelectOptions::default()).await.expect("confirms");
     let persistent = BasicProperties::default().with_delivery_mode(2);
     let options = BasicPublishOptions::default();
     let confirm = channel
         .basic_publish("".into(), "walk".into(), options, b"hello", persistent)
         .await
-        .expect("it is sent")
+        .expect("publish")
         .await
-        .expect("it is answered");
+        .expect("receive confirm");
     assert!(confirm.is_ack());
     let mut consumer = channel
-        .basic_consume("walk".into(), "".into(), BasicConsumeOptions::default(), nothing)
+        .basic_consume("walk".into(), "".into(), BasicConsumeOptions::default(), no_arguments)
         .await
         .expect("a consumer");
-    let delivery = consumer.next().await.expect("a delivery").expect("the connection is good");
+    let delivery = consumer.next().await.expect("a delivery").expect("the connection is open");
     assert_eq!(delivery.data, b"hello");
-    delivery.ack(BasicAckOptions::default()).await.expect("it is sent");
-    // The answer to this comes after the ack was taken.
+    delivery.ack(BasicAckOptions::default()).await.expect("send ack");
+    // The node processes the ack before it replies to the close.
     channel.close(200, "done".into()).await.expect("the channel closes");
     connection.close(200, "done".into()).await.expect("the connection closes");
 
     let pid = node.0.id().to_string();
     Command::new("kill").args(["-TERM", &pid]).status().expect("kill runs");
-    assert!(node.0.wait().expect("it can be waited for").success(), "a stop in good order");
+    assert!(node.0.wait().expect("wait for the node").success(), "unclean shutdown");
     let steps = reader.join().expect("the reader ends with the log");
 
-    let documented = documented();
+    let documented = documented_steps();
     eprintln!("documented: {}", documented.join(" → "));
     eprintln!("seen:       {}", steps.join(" → "));
     assert_eq!(documented.len(), 9);
-    let mut rest = steps.iter();
+    let mut remaining = steps.iter();
     for name in &documented {
-        assert!(rest.any(|step| step == name), "{name} does not come in its place");
+        assert!(remaining.any(|step| step == name), "step {name} is missing or out of order");
     }
 }

@@ -8,7 +8,7 @@ mod pool;
 pub use pool::{Pool, Reservation, Reserve};
 
 /// Pools are sized for at least this limit: `memory.limit = 0` must stop publishers only.
-const LIMIT_MIN: u64 = 64 << 20;
+const MIN_LIMIT_BYTES: u64 = 64 << 20;
 
 /// The pools of one node. Clones share the pools.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ pub struct MemoryBudget {
 impl MemoryBudget {
     /// Derives the pools from `memory.limit`, in bytes.
     pub fn new(memory_limit: u64) -> Self {
-        let share = |divisor: u64| Pool::new(memory_limit.max(LIMIT_MIN) / divisor);
+        let share = |divisor: u64| Pool::new(memory_limit.max(MIN_LIMIT_BYTES) / divisor);
         Self {
             handshakes: share(16),
             http: share(8),

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
@@ -24,7 +25,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Waiters {
-    tickets: i64,
+    last_ticket: i64,
     queue: BTreeMap<i64, (u64, Waker)>,
 }
 
@@ -100,13 +101,13 @@ pub struct Reserve {
     pool: Pool,
     bytes: u64,
     is_urgent: bool,
-    /// Its key among the waiters. A release that grants the bytes removes the entry.
+    /// The key in `Waiters::queue`. A release that grants the bytes removes the entry.
     ticket: Option<i64>,
 }
 
 impl Reserve {
     /// Queues at the front instead of the back.
-    pub fn ahead_of_others(mut self) -> Self {
+    pub fn with_priority(mut self) -> Self {
         self.is_urgent = true;
         self
     }
@@ -122,8 +123,8 @@ impl Future for Reserve {
         let key = match ticket.take() {
             Some(key) if waiters.queue.contains_key(&key) => key,
             None if !pool.try_add(*bytes) => {
-                waiters.tickets += 1;
-                if *is_urgent { -waiters.tickets } else { waiters.tickets }
+                waiters.last_ticket += 1;
+                if *is_urgent { -waiters.last_ticket } else { waiters.last_ticket }
             }
             _ => return Poll::Ready(Reservation { pool: pool.clone(), bytes: *bytes }),
         };
@@ -211,7 +212,7 @@ mod tests {
         let waker = Waker::from(Arc::clone(&count));
         let poll = |reserve: &mut Reserve| Pin::new(reserve).poll(&mut Context::from_waker(&waker));
         let held = pool.charge(20);
-        let mut all = [pool.reserve(11), pool.reserve(12), pool.reserve(13).ahead_of_others()];
+        let mut all = [pool.reserve(11), pool.reserve(12), pool.reserve(13).with_priority()];
         assert!(all.iter_mut().all(|reserve| poll(reserve).is_pending()));
         let [mut first, second, urgent] = all;
         drop(held);

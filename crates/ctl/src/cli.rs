@@ -1,20 +1,20 @@
-//! The command line.
+//! Command-line definition. The doc comments are the `--help` text.
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-/// Operates a Leveret node.
+/// Manages Leveret nodes and clusters.
 #[derive(Debug, Parser)]
 #[command(name = "leveretctl", version, rename_all = "snake_case")]
 pub struct Arguments {
-    /// Where the HTTP API of the node is.
+    /// Base URL of the node's HTTP API.
     #[arg(long, global = true, env = "LEVERET_URL", default_value = "http://127.0.0.1:15672")]
     pub url: String,
-    /// Who asks.
+    /// User to authenticate as.
     #[arg(long, global = true, env = "LEVERET_USER", default_value = "guest")]
     pub user: String,
-    /// The password.
+    /// Password to authenticate with.
     #[arg(
         long,
         global = true,
@@ -24,33 +24,33 @@ pub struct Arguments {
         hide_default_value = true
     )]
     pub password: String,
-    /// The virtual host that commands are about.
+    /// Virtual host to operate on.
     #[arg(long, short = 'p', global = true, default_value = "/")]
     pub vhost: String,
-    /// How lists are printed.
+    /// Output format.
     #[arg(long, global = true, value_enum, default_value = "table")]
     pub formatter: Formatter,
-    /// Print no header lines.
+    /// Omit table headers.
     #[arg(long = "no-table-headers", global = true)]
     pub no_table_headers: bool,
-    /// Print nothing but results, with header lines.
+    /// Suppress informational messages.
     #[arg(long, short = 'q', global = true)]
     pub quiet: bool,
-    /// Print nothing but results, without header lines.
+    /// Suppress informational messages and table headers.
     #[arg(long, short = 's', global = true)]
     pub silent: bool,
-    /// Seconds to wait for the node.
+    /// Timeout in seconds.
     #[arg(long, short = 't', global = true, default_value_t = 30)]
     pub timeout: u64,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// How lists are printed.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Formatter {
-    /// Columns with tabs between them.
+    /// Tab-separated columns.
     Table,
     /// An array of objects.
     Json,
@@ -58,86 +58,86 @@ pub enum Formatter {
     Csv,
 }
 
-/// What to do.
+/// The command to run.
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum Command {
-    /// Says whether the node answers.
+    /// Checks that the node responds.
     Ping,
     /// Prints the version of the node.
     #[command(alias = "version")]
     ServerVersion,
-    /// Prints what the node is and does.
+    /// Prints the node's version, resource usage, totals and listeners.
     Status,
-    /// Lists the nodes of the cluster and whether they run.
+    /// Lists the cluster's nodes and whether they are running.
     ClusterStatus,
-    /// Lists alarms that are on.
+    /// Lists active resource alarms.
     Alarms,
-    /// Fails if any alarm is on.
+    /// Fails if any node has an active alarm.
     CheckAlarms,
-    /// Fails if an alarm of this node is on.
+    /// Fails if the target node has an active alarm.
     CheckLocalAlarms,
     /// Fails if the node does not serve clients.
     #[command(alias = "is_running")]
     CheckRunning,
-    /// Waits, for as long as `--timeout` says, until the node serves clients.
+    /// Waits up to `--timeout` seconds for the node to start serving clients.
     AwaitStartup,
     /// Fails if a virtual host is down.
     CheckVirtualHosts,
-    /// Fails if nothing listens on a port.
+    /// Fails if the node has no listener on the port.
     CheckPortListener {
-        /// The port.
+        /// Port number.
         port: u16,
     },
-    /// Fails if no listener speaks a protocol.
+    /// Fails if the node has no listener for the protocol.
     CheckProtocolListener {
-        /// Such as `amqp`.
+        /// Protocol name, such as `amqp`.
         protocol: String,
     },
     /// Lists open listeners.
     Listeners,
     /// Lists queues of a virtual host.
     ListQueues {
-        /// Such as `name messages consumers`.
+        /// Columns to print, such as `name messages consumers`.
         columns: Vec<String>,
     },
     /// Lists exchanges of a virtual host.
     ListExchanges {
-        /// Such as `name type`.
+        /// Columns to print, such as `name type`.
         columns: Vec<String>,
     },
     /// Lists bindings of a virtual host.
     ListBindings {
-        /// Such as `source_name destination_name routing_key`.
+        /// Columns to print, such as `source_name destination_name routing_key`.
         columns: Vec<String>,
     },
     /// Lists client connections.
     ListConnections {
-        /// Such as `user peer_host peer_port state`.
+        /// Columns to print, such as `user peer_host peer_port state`.
         columns: Vec<String>,
     },
     /// Lists channels.
     ListChannels {
-        /// Such as `name user consumer_count messages_unacknowledged`.
+        /// Columns to print, such as `name user consumer_count messages_unacknowledged`.
         columns: Vec<String>,
     },
     /// Lists consumers of a virtual host.
     ListConsumers {
-        /// Such as `queue_name consumer_tag`.
+        /// Columns to print, such as `queue_name consumer_tag`.
         columns: Vec<String>,
     },
     /// Lists users.
     ListUsers,
     /// Lists virtual hosts.
     ListVhosts {
-        /// Such as `name description`.
+        /// Columns to print, such as `name description`.
         columns: Vec<String>,
     },
     /// Lists permissions in a virtual host.
     ListPermissions,
     /// Lists the permissions of a user.
     ListUserPermissions {
-        /// Whose.
+        /// User name.
         username: String,
     },
     /// Lists policies of a virtual host.
@@ -146,68 +146,68 @@ pub enum Command {
     ListOperatorPolicies,
     /// Lists limits of a virtual host.
     ListVhostLimits {
-        /// Those of all virtual hosts.
+        /// List the limits of all virtual hosts.
         #[arg(long)]
         global: bool,
     },
     /// Lists limits of users.
     ListUserLimits {
-        /// Whose; without it, those of all users. (`--user` says who asks.)
+        /// User whose limits to list. Defaults to all users (`--user` only sets the credentials).
         username: Option<String>,
-        /// Those of all users.
+        /// List the limits of all users.
         #[arg(long, conflicts_with = "username")]
         global: bool,
     },
-    /// Lists what nodes of this version can do; all of it is always on.
+    /// Lists feature flags. All flags are always enabled.
     ListFeatureFlags {
-        /// Such as `name state stability`.
+        /// Columns to print, such as `name state stability`.
         columns: Vec<String>,
     },
     /// Lists runtime parameters of a virtual host.
     ListParameters,
     /// Lists runtime parameters of the cluster.
     ListGlobalParameters,
-    /// Makes a user.
+    /// Creates a user.
     AddUser {
-        /// The login.
+        /// User name.
         username: String,
         /// The password.
         new_password: String,
     },
     /// Deletes a user.
     DeleteUser {
-        /// The login.
+        /// User name.
         username: String,
     },
-    /// Gives a user another password.
+    /// Changes a user's password.
     ChangePassword {
-        /// The login.
+        /// User name.
         username: String,
-        /// The password.
+        /// New password.
         new_password: String,
     },
-    /// Says whether a password is right.
+    /// Checks a user's credentials.
     AuthenticateUser {
-        /// The login.
+        /// User name.
         username: String,
-        /// The password.
+        /// Password to check.
         candidate: String,
     },
-    /// Prints the salted hash of a password, as definitions have it.
+    /// Prints a salted password hash for use in a definitions file.
     HashPassword {
-        /// The password.
+        /// Password to hash.
         cleartext: String,
     },
-    /// Limits a user.
+    /// Sets limits for a user.
     SetUserLimits {
-        /// The login.
+        /// User name.
         username: String,
-        /// Such as `{"max-connections": 10, "max-channels": 100}`.
+        /// Limits as JSON, such as `{"max-connections": 10, "max-channels": 100}`.
         definition: String,
     },
     /// Removes limits of a user.
     ClearUserLimits {
-        /// The login.
+        /// User name.
         username: String,
         /// `max-connections`, `max-channels` or `all`.
         #[arg(value_parser = ["max-connections", "max-channels", "all"])]
@@ -215,106 +215,106 @@ pub enum Command {
     },
     /// Replaces the tags of a user.
     SetUserTags {
-        /// The login.
+        /// User name.
         username: String,
-        /// Such as `administrator`; none removes them all.
+        /// Tags, such as `administrator`. Omit to remove all tags.
         tags: Vec<String>,
     },
-    /// Gives a user permissions in a virtual host.
+    /// Sets a user's permissions in a virtual host.
     SetPermissions {
-        /// The login.
+        /// User name.
         username: String,
-        /// A regular expression.
+        /// Regular expression matching the resources the user may configure.
         configure: String,
-        /// A regular expression.
+        /// Regular expression matching the resources the user may write to.
         write: String,
-        /// A regular expression.
+        /// Regular expression matching the resources the user may read from.
         read: String,
     },
-    /// Takes a user's permissions in a virtual host.
+    /// Revokes a user's permissions in a virtual host.
     ClearPermissions {
-        /// The login.
+        /// User name.
         username: String,
     },
-    /// Gives a user permissions on a topic exchange.
+    /// Sets a user's topic permissions for an exchange.
     SetTopicPermissions {
-        /// The login.
+        /// User name.
         username: String,
-        /// The exchange.
+        /// Topic exchange name.
         exchange: String,
-        /// A regular expression.
+        /// Regular expression matching the routing keys the user may publish with.
         write: String,
-        /// A regular expression.
+        /// Regular expression matching the routing keys the user may bind with.
         read: String,
     },
-    /// Takes a user's permissions on topic exchanges.
+    /// Clears a user's topic permissions.
     ClearTopicPermissions {
-        /// The login.
+        /// User name.
         username: String,
     },
-    /// Makes a virtual host, or changes what is given.
+    /// Creates a virtual host, or updates the given fields if it exists.
     AddVhost {
-        /// Its name.
+        /// Virtual host name.
         name: String,
-        /// For people.
+        /// Free-form description.
         #[arg(long)]
         description: Option<String>,
-        /// For people, with commas.
+        /// Comma-separated tags.
         #[arg(long)]
         tags: Option<String>,
-        /// Of queues that are declared without a type.
+        /// Type of queues declared without `x-queue-type`.
         #[arg(long = "default-queue-type")]
         default_queue_type: Option<String>,
     },
     /// Deletes a virtual host with everything in it.
     DeleteVhost {
-        /// Its name.
+        /// Virtual host name.
         name: String,
     },
-    /// Limits a virtual host.
+    /// Sets limits for a virtual host.
     SetVhostLimits {
-        /// Such as `{"max-queues": 10}`.
+        /// Limits as JSON, such as `{"max-queues": 10}`.
         definition: String,
     },
     /// Removes the limits of a virtual host.
     ClearVhostLimits,
     /// Sets a runtime parameter of a virtual host.
     SetParameter {
-        /// The component that it is of, such as `vhost-limits`.
+        /// Component name, such as `vhost-limits`.
         component: String,
-        /// Its name.
+        /// Parameter name.
         name: String,
-        /// JSON.
+        /// Parameter value as JSON.
         value: String,
     },
     /// Removes a runtime parameter of a virtual host.
     ClearParameter {
-        /// The component that it is of.
+        /// Component name, such as `vhost-limits`.
         component: String,
-        /// Its name.
+        /// Parameter name.
         name: String,
     },
     /// Sets a runtime parameter of the cluster.
     SetGlobalParameter {
-        /// Its name.
+        /// Parameter name.
         name: String,
-        /// JSON.
+        /// Parameter value as JSON.
         value: String,
     },
     /// Removes a runtime parameter of the cluster.
     ClearGlobalParameter {
-        /// Its name.
+        /// Parameter name.
         name: String,
     },
-    /// Makes or replaces a policy.
+    /// Creates or replaces a policy.
     SetPolicy {
-        /// Its name.
+        /// Policy name.
         name: String,
-        /// A regular expression over names of queues and exchanges.
+        /// Regular expression matching queue and exchange names.
         pattern: String,
-        /// Such as `{"max-length": 100}`.
+        /// Policy definition as JSON, such as `{"max-length": 100}`.
         definition: String,
-        /// The highest one that matches wins.
+        /// The matching policy with the highest priority applies.
         #[arg(long, default_value_t = 0)]
         priority: i64,
         /// `all`, `queues`, `exchanges`, `classic_queues` or `quorum_queues`.
@@ -323,18 +323,18 @@ pub enum Command {
     },
     /// Deletes a policy.
     ClearPolicy {
-        /// Its name.
+        /// Policy name.
         name: String,
     },
-    /// Makes or replaces an operator policy.
+    /// Creates or replaces an operator policy.
     SetOperatorPolicy {
-        /// Its name.
+        /// Policy name.
         name: String,
-        /// A regular expression over names of queues.
+        /// Regular expression matching queue names.
         pattern: String,
-        /// Such as `{"max-length": 100}`.
+        /// Policy definition as JSON, such as `{"max-length": 100}`.
         definition: String,
-        /// The highest one that matches wins.
+        /// The matching policy with the highest priority applies.
         #[arg(long, default_value_t = 0)]
         priority: i64,
         /// `queues`, `classic_queues` or `quorum_queues`.
@@ -343,328 +343,334 @@ pub enum Command {
     },
     /// Deletes an operator policy.
     ClearOperatorPolicy {
-        /// Its name.
+        /// Policy name.
         name: String,
     },
     /// Deletes a queue.
     DeleteQueue {
-        /// Its name.
+        /// Queue name.
         name: String,
-        /// Only if it holds no messages.
+        /// Delete the queue only if it is empty.
         #[arg(long = "if-empty", short = 'e')]
         if_empty: bool,
-        /// Only if it has no consumers.
+        /// Delete the queue only if it has no consumers.
         #[arg(long = "if-unused", short = 'u')]
         if_unused: bool,
     },
-    /// Removes all messages that wait in a queue.
+    /// Removes all ready messages from a queue.
     PurgeQueue {
-        /// Its name.
+        /// Queue name.
         name: String,
     },
-    /// Prints what each member of a quorum queue says of itself.
+    /// Prints the Raft status of each member of a quorum queue.
     QuorumStatus {
-        /// The queue.
+        /// Queue name.
         queue: String,
     },
-    /// Gives the leadership of a quorum queue to a node.
+    /// Transfers leadership of a quorum queue to a node.
     TransferLeadership {
-        /// The queue.
+        /// Queue name.
         queue: String,
-        /// The node, such as `leveret@n1`; it has to be a member.
+        /// Node name, such as `leveret@n1`. It must host a member of the queue.
         node: String,
     },
-    /// Prints a message that waits in a quorum queue, and leaves it where it is.
+    /// Prints a ready message of a quorum queue without consuming it.
     Peek {
-        /// The queue.
+        /// Queue name.
         queue: String,
-        /// Counted from 1, in the order in which messages are delivered.
-        #[arg(value_parser = position)]
+        /// Position in delivery order, starting at 1.
+        #[arg(value_parser = parse_position)]
         position: u64,
     },
-    /// Gives a quorum queue a member on a node.
+    /// Adds a quorum queue member on a node.
     AddMember {
-        /// The queue.
+        /// Queue name.
         queue: String,
-        /// The node, such as `leveret@n1`.
+        /// Node name, such as `leveret@n1`.
         node: String,
-        /// `promotable` or `voter`: in the end the member has a vote.
+        /// `promotable` or `voter`. Either way the member eventually becomes a voter.
         #[arg(long, default_value = "promotable")]
         membership: String,
     },
-    /// Takes the member on a node from a quorum queue. The node need not run.
+    /// Removes a quorum queue member from a node. The node may be down.
     DeleteMember {
-        /// The queue.
+        /// Queue name.
         queue: String,
-        /// The node, such as `leveret@n1`; one that was forgotten is named by its number.
+        /// Node name, such as `leveret@n1`, or the ID of a forgotten node.
         node: String,
-        /// Even if too few running members are left to go on.
+        /// Proceed even if the remaining running members do not form a majority.
         #[arg(long)]
         force: bool,
     },
-    /// Gives quorum queues a member on a node.
+    /// Adds a member on a node to all matching quorum queues.
     Grow {
-        /// The node, such as `leveret@n1`.
+        /// Node name, such as `leveret@n1`.
         node: String,
         /// `all` queues that match, or those with an `even` number of members.
         #[arg(value_parser = ["all", "even"])]
         strategy: String,
-        /// Which queues.
+        /// Queue selection and output options.
         #[command(flatten)]
-        matching: Matching,
+        options: GrowOptions,
     },
-    /// Gives quorum queues members until they have so many.
+    /// Adds members to all matching quorum queues until they reach a target count.
     GrowToCount {
-        /// How many.
+        /// Target number of members.
         count: u32,
         /// `all` queues that match, or those with an `even` number of members.
         #[arg(value_parser = ["all", "even"])]
         strategy: String,
-        /// Which queues.
+        /// Queue selection and output options.
         #[command(flatten)]
-        matching: Matching,
+        options: GrowOptions,
     },
-    /// Takes the members on a node from all quorum queues. The node need not run.
+    /// Removes all quorum queue members from a node. The node may be down.
     Shrink {
-        /// The node, such as `leveret@n1`; one that was forgotten is named by its number.
+        /// Node name, such as `leveret@n1`, or the ID of a forgotten node.
         node: String,
-        /// Print only queues that it did not work for.
+        /// Print only queues for which the operation failed.
         #[arg(long = "errors-only")]
         errors_only: bool,
-        /// Even if too few running members are left to go on.
+        /// Proceed even if the remaining running members do not form a majority.
         #[arg(long)]
         force: bool,
     },
-    /// Lets a quorum queue that has lost its majority for good go on with one member alone. Messages
-    /// that only the others have are lost.
+    /// Shrinks a quorum queue that has permanently lost its majority to a single member. Messages
+    /// stored only on other members are lost.
     ForceShrink {
-        /// The queue.
+        /// Queue name.
         queue: String,
-        /// The node of the member that goes on, such as `leveret@n1`.
+        /// Node of the member to keep, such as `leveret@n1`.
         node: String,
-        /// Says that messages may be lost.
+        /// Accept that messages may be lost.
         #[arg(long)]
         force: bool,
     },
-    /// The same for all quorum queues that have a member on a node and no majority any more.
+    /// Runs `force_shrink` on all quorum queues that have a member on a node and have lost their
+    /// majority.
     ForceShrinkAll {
-        /// The node of the members that go on, such as `leveret@n1`.
+        /// Node of the members to keep, such as `leveret@n1`.
         node: String,
-        /// A regular expression over names of virtual hosts.
+        /// Regular expression matching virtual host names.
         #[arg(long = "vhost-pattern", default_value = ".*")]
         vhost_pattern: String,
-        /// A regular expression over names of queues.
+        /// Regular expression matching queue names.
         #[arg(long = "queue-pattern", default_value = ".*")]
         queue_pattern: String,
-        /// Print only queues that it did not work for.
+        /// Print only queues for which the operation failed.
         #[arg(long = "errors-only")]
         errors_only: bool,
-        /// Says that messages may be lost.
+        /// Accept that messages may be lost.
         #[arg(long)]
         force: bool,
     },
-    /// Lets all members of quorum queues take a checkpoint, so that their logs can be shortened.
+    /// Takes a snapshot on all members of matching quorum queues so that their logs can be
+    /// truncated.
     ForceCheckpoint {
-        /// A regular expression over names of virtual hosts.
+        /// Regular expression matching virtual host names.
         #[arg(long = "vhost-pattern", default_value = ".*")]
         vhost_pattern: String,
-        /// A regular expression over names of queues.
+        /// Regular expression matching queue names.
         #[arg(long = "queue-pattern", default_value = ".*")]
         queue_pattern: String,
-        /// Print only queues that it did not work for.
+        /// Print only queues for which the operation failed.
         #[arg(long = "errors-only")]
         errors_only: bool,
     },
-    /// Lets a quorum queue's members drop what they keep of the log in memory and on disk beyond its
-    /// messages.
+    /// Frees the memory and disk space of log entries that a quorum queue no longer needs.
     ReclaimQuorumMemory {
-        /// The queue.
+        /// Queue name.
         queue: String,
     },
-    /// Moves leaders of quorum queues until all nodes lead about as many.
+    /// Distributes quorum queue leaders evenly across nodes.
     Rebalance {
-        /// `all` or `quorum`; classic queues stay where they are.
+        /// Queue type. Only quorum queues are rebalanced; `classic` has no effect.
         #[arg(value_parser = ["all", "classic", "quorum"])]
         kind: String,
-        /// A regular expression over names of virtual hosts.
+        /// Regular expression matching virtual host names.
         #[arg(long = "vhost-pattern", default_value = ".*")]
         vhost_pattern: String,
-        /// A regular expression over names of queues.
+        /// Regular expression matching queue names.
         #[arg(long = "queue-pattern", default_value = ".*")]
         queue_pattern: String,
     },
-    /// Puts a node into maintenance mode: it closes its clients' connections and leads no queues.
+    /// Puts a node into maintenance mode: closes client connections and moves queue leaders to
+    /// other nodes.
     Drain {
-        /// The node, such as `leveret@n1`; without it the one that is asked.
+        /// Node name, such as `leveret@n1`. Defaults to the target node (`--url`).
         node: Option<String>,
     },
-    /// Ends the maintenance mode of a node.
+    /// Takes a node out of maintenance mode.
     Revive {
-        /// The node, such as `leveret@n1`; without it the one that is asked.
+        /// Node name, such as `leveret@n1`. Defaults to the target node (`--url`).
         node: Option<String>,
     },
-    /// Takes a node that does not run out of the cluster, with its members of quorum queues.
+    /// Removes a stopped node and its quorum queue members from the cluster.
     ForgetClusterNode {
-        /// The node, such as `leveret@n1`.
+        /// Node name, such as `leveret@n1`.
         node: String,
-        /// Even if queues are lost that are only there.
+        /// Proceed even if queues that exist only on that node are lost.
         #[arg(long)]
         force: bool,
-        /// Leave its members of quorum queues, which dangle then, to reconciliation.
+        /// Leave the node's quorum queue members for membership reconciliation to remove.
         #[arg(long = "keep-members")]
         keep_members: bool,
     },
-    /// Tells a node that has not started yet which cluster it belongs to: it joins when it starts. Its
-    /// configuration needs what all nodes have (`cluster.secret`, `cluster.name`) and a
-    /// `listeners.peer` that they can reach, and nobody's list of nodes. To be run as the user that the
-    /// node runs as.
+    /// Prepares a new node to join a cluster on its first start.
+    ///
+    /// The node's configuration needs the cluster's `cluster.secret` and `cluster.name`, and a
+    /// `listeners.peer` address that other nodes can reach. No node needs a change to
+    /// `cluster.peers`. Run this command as the OS user that runs the node.
     Join {
         /// The node's data directory.
         directory: PathBuf,
-        /// A node of the cluster and its peer listener, `NAME@ADDRESS:PORT`, as in `cluster.peers`.
+        /// Seed node and its peer listener as `NAME@ADDRESS:PORT`, the format of `cluster.peers`.
         peer: String,
     },
-    /// Takes a node that does not run out of its cluster and deletes all that it has. Ask another
-    /// node of the cluster (`--url`).
+    /// Removes a stopped node from its cluster and deletes all its data. Point `--url` at another
+    /// node of the cluster.
     Reset {
         /// The node's data directory.
         directory: PathBuf,
-        /// Delete even if the cluster cannot be told, or queues are lost that are only there.
+        /// Proceed even if the cluster is unreachable or queues that exist only on this node are
+        /// lost.
         #[arg(long)]
         force: bool,
     },
-    /// Fails if members of quorum queues on the node have not got the whole log yet.
+    /// Fails if a quorum queue member on the node has not finished its initial sync.
     CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync,
-    /// Fails if quorum queues have members whose nodes are gone for good.
+    /// Fails if a quorum queue has a member on a node that is no longer in the cluster.
     CheckForQuorumQueuesWithGhostMembers,
     /// Fails if the loss of the node would leave a quorum queue without a majority.
     CheckIfNodeIsQuorumCritical,
-    /// Waits, for as long as `--timeout` says, until no quorum queue would lose its majority with the
-    /// node.
+    /// Waits up to `--timeout` seconds until the node can stop without any quorum queue losing its
+    /// majority.
     AwaitOnlineQuorumPlusOne,
-    /// Fails if nobody serves some named journal; says who may, and why the others wait.
+    /// Fails if a named journal has no active node. Reports which node may activate and why the
+    /// others are waiting.
     CheckIfJournalsAreServed,
-    /// The same if some journal that has a backup is not in sync on two nodes.
+    /// Fails if a named journal has no active node or its backup is not in sync.
     CheckIfJournalsAreInSync,
     /// Fails if a quorum queue of the virtual host has no leader.
     CheckForQuorumQueuesWithoutAnElectedLeader {
-        /// Only queues that this regular expression matches.
+        /// Regular expression matching queue names.
         #[arg(default_value = ".*")]
         pattern: String,
-        /// Those of all virtual hosts.
+        /// Check all virtual hosts.
         #[arg(long = "across-all-vhosts")]
         across_all_vhosts: bool,
     },
     /// Closes a client connection.
     CloseConnection {
-        /// Its name, as listed.
+        /// Connection name, as printed by `list_connections name`.
         name: String,
-        /// The client is told so.
+        /// Reason sent to the client.
         reason: String,
     },
     /// Closes all client connections of a virtual host.
     CloseAllConnections {
-        /// The clients are told so.
+        /// Reason sent to the client.
         reason: String,
     },
     /// Closes all client connections of a user.
     CloseAllUserConnections {
-        /// The login.
+        /// User name.
         username: String,
-        /// The clients are told so.
+        /// Reason sent to the client.
         reason: String,
     },
-    /// Writes the definitions of everything but messages to a file; `-` is standard output.
+    /// Exports definitions (users, virtual hosts, queues and so on) as JSON.
     ExportDefinitions {
-        /// The file.
+        /// Output file, or `-` for standard output.
         file: PathBuf,
     },
-    /// Reads definitions from a file.
+    /// Imports definitions from JSON.
     ImportDefinitions {
-        /// The file.
+        /// Input file, or `-` for standard input.
         file: PathBuf,
     },
-    /// Shows how the members of quorum queues are kept as many as wanted.
+    /// Inspects and triggers quorum queue membership reconciliation.
     #[command(subcommand)]
     Reconcile(ReconcileCommand),
-    /// Shows and changes named journals, or works on a journal's directory while no node uses it.
+    /// Manages named journals, or inspects a journal directory offline.
     #[command(subcommand)]
     Journal(JournalCommand),
-    /// Shows and sets how old the copies of journals are.
+    /// Lists and sets the activation sequences of journal copies.
     #[command(subcommand)]
     Activation(ActivationCommand),
 }
 
-/// The activation sequence: of a running cluster or, with a data directory, offline.
+/// Activation sequence commands. They work offline if given a data directory.
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum ActivationCommand {
-    /// Lists the copies of journals, with the coordinated sequence (negative: a claim) and what each
-    /// copy is worth. Changes nothing.
+    /// Lists journal copies with their classification and the coordinated sequence (negative for a
+    /// claim). Read-only.
     List {
-        /// The data directory of a node, which may be running; without it the cluster is asked.
+        /// Data directory to read; the node may be running. Omit to query the cluster.
         directory: Option<PathBuf>,
-        /// Only this journal.
+        /// List only this journal.
         #[arg(long)]
         journal: Option<String>,
-        /// Also say what each copy is worth against this coordinated sequence; a claim is negative.
+        /// Classify each copy against this coordinated sequence (negative for a claim).
         #[arg(long, allow_negative_numbers = true, requires = "directory")]
         coordinated: Option<i64>,
-        /// The node is the founder of the journals: it may serve one that nobody has served yet.
+        /// Treat the node as the journals' initial member, which may activate a journal that has
+        /// never been active.
         #[arg(long, requires = "directory")]
         founder: bool,
     },
-    /// Sets a sequence: of a copy in a data directory, or in the cluster. What may lose something
-    /// needs `--force` and `--confirm`.
+    /// Sets an activation sequence, offline or in the cluster. Changes that may lose data require
+    /// `--force` and `--confirm`.
     Set {
-        /// The data directory of a node that does not run; without it the cluster is asked.
+        /// Data directory of a stopped node. Omit to apply the change through the cluster.
         directory: Option<PathBuf>,
-        /// Which journal.
+        /// Journal name.
         #[arg(long)]
         journal: String,
-        /// The sequence.
+        /// New activation sequence.
         #[arg(long)]
         to: u64,
-        /// Only the sequence of a copy that is not in use.
+        /// Set only the local sequence. The copy must not be in use.
         #[arg(long, conflicts_with_all = ["coordinated", "directory"])]
         local: bool,
-        /// Only the coordinated sequence.
+        /// Set only the coordinated sequence.
         #[arg(long, conflicts_with = "directory")]
         coordinated: bool,
-        /// The node whose copy is set, or is to be gone on with; without it, the one that is asked, or
-        /// whichever has a copy of that sequence.
+        /// Node whose copy to change or continue from. Defaults to the target node for the local
+        /// sequence, and to any node with a matching copy for the coordinated sequence.
         #[arg(long, conflicts_with = "directory")]
         node: Option<String>,
-        /// What others have more may be lost.
+        /// Accept that data stored only in other copies may be lost.
         #[arg(long)]
         force: bool,
-        /// The journal's name once more.
+        /// Repeat the journal name to confirm.
         #[arg(long)]
         confirm: Option<String>,
-        /// Only say what would be done.
+        /// Print the change without applying it.
         #[arg(long = "dry_run", alias = "dry-run")]
         dry_run: bool,
     },
 }
 
-fn position(text: &str) -> Result<u64, String> {
+fn parse_position(text: &str) -> Result<u64, String> {
     let position = text.parse().ok().filter(|position| *position > 0);
     position.ok_or_else(|| "position value must be a positive integer".to_owned())
 }
 
-/// Which quorum queues are meant, and which of them are printed.
+/// Options shared by `grow` and `grow_to_count`.
 #[derive(Debug, Args)]
-pub struct Matching {
-    /// A regular expression over names of virtual hosts.
+pub struct GrowOptions {
+    /// Regular expression matching virtual host names.
     #[arg(long = "vhost-pattern", default_value = ".*")]
     pub vhost_pattern: String,
-    /// A regular expression over names of queues.
+    /// Regular expression matching queue names.
     #[arg(long = "queue-pattern", default_value = ".*")]
     pub queue_pattern: String,
-    /// `promotable` or `voter`: in the end the member has a vote.
+    /// `promotable` or `voter`. Either way the member eventually becomes a voter.
     #[arg(long, default_value = "promotable")]
     pub membership: String,
-    /// Print only queues that it did not work for.
+    /// Print only queues for which the operation failed.
     #[arg(long = "errors-only")]
     pub errors_only: bool,
 }
@@ -672,141 +678,143 @@ pub struct Matching {
 /// Continuous membership reconciliation.
 #[derive(Debug, Subcommand)]
 pub enum ReconcileCommand {
-    /// Prints how it is getting on, on each node.
+    /// Prints the reconciler status of each node.
     Status,
-    /// Lets all nodes look at the quorum queues that they lead at once.
+    /// Triggers an immediate reconciliation pass on all nodes.
     Now,
-    /// Prints what would be done about the members of a quorum queue, and what stands in the way.
+    /// Prints the planned membership changes for a quorum queue and anything that blocks them.
     Plan {
-        /// The queue.
+        /// Queue name.
         queue: String,
     },
 }
 
-/// Named journals, and offline work on a journal.
+/// Named journal management and offline inspection.
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum JournalCommand {
-    /// Lists the named journals of the cluster, and how they are on the node that is asked.
+    /// Lists the cluster's named journals and their state on the target node.
     List,
-    /// Makes a named journal.
+    /// Creates a named journal.
     Create {
-        /// Its name.
+        /// Journal name.
         name: String,
-        /// The node that serves it first; without it, the one that is asked.
+        /// Primary node. Defaults to the target node (`--url`).
         #[arg(long, default_value = "")]
         node: String,
-        /// The node that holds a copy of it; without it, none.
+        /// Backup node. By default the journal has no backup.
         #[arg(long, default_value = "")]
         backup: String,
     },
-    /// Gives a journal that is on one node a backup, while it is served.
+    /// Adds a backup to an unreplicated journal while it stays active.
     SetBackup {
-        /// Its name.
+        /// Journal name.
         name: String,
-        /// The node that shall hold a copy.
+        /// Backup node.
         node: String,
     },
-    /// Lets the node that does not serve a journal leave the pair.
+    /// Removes the passive node from a journal pair.
     RemoveBackup {
-        /// Its name.
+        /// Journal name.
         name: String,
     },
     /// Deletes a journal that has no queues.
     Delete {
-        /// Its name.
+        /// Journal name.
         name: String,
     },
-    /// Lists journals that lie on the disks of nodes and that the cluster knows nothing of.
+    /// Lists journals that exist on disk but not in the cluster metadata.
     ListAbandoned,
-    /// Goes on with the copy of a node, whatever its state file says; or brings a journal back that
-    /// only a disk knows, with its queues. What may lose something needs `--force` and `--confirm`.
+    /// Activates a node's copy regardless of its state file, or restores an abandoned journal with
+    /// its queues. Changes that may lose data require `--force` and `--confirm`.
     Adopt {
-        /// Its name.
+        /// Journal name.
         name: String,
-        /// The node; without it the one that is asked or, of one that the cluster does not know, the
-        /// one with the newest copy.
+        /// Node with the copy. Defaults to the target node or, for an abandoned journal, the node
+        /// with the newest copy.
         #[arg(long, default_value = "")]
         node: String,
-        /// Which one, if there are several of that name on the disks.
+        /// Journal UID, needed if several journals on disk have this name.
         #[arg(long, default_value = "")]
         uid: String,
-        /// What was said to its dangers.
+        /// Data loss confirmation.
         #[command(flatten)]
-        consent: Consent,
+        confirmation: Confirmation,
     },
-    /// Puts a copy that was put aside in the place of what a node has, and goes on with it. Everything
-    /// is lost that was confirmed since.
+    /// Replaces a node's copy with a saved copy and activates it. All messages confirmed since it
+    /// was saved are lost.
     #[command(alias = "restore-copy")]
     RestoreCopy {
-        /// Its name.
+        /// Journal name.
         name: String,
-        /// The sequence of the copy; of several, the one that was put aside last.
+        /// Activation sequence of the saved copy. If several match, the most recently saved is
+        /// used.
         sequence: u64,
-        /// The node; without it, the one that is asked.
+        /// Node name, such as `leveret@n1`. Defaults to the target node (`--url`).
         #[arg(long, default_value = "")]
         node: String,
-        /// What was said to its dangers.
+        /// Data loss confirmation.
         #[command(flatten)]
-        consent: Consent,
+        confirmation: Confirmation,
     },
-    /// Puts the copy of a node aside that nobody uses, so that it is copied afresh.
+    /// Moves a node's unused copy to the saved copies, forcing a new initial sync.
     #[command(alias = "discard-copy")]
     DiscardCopy {
-        /// Its name.
+        /// Journal name.
         name: String,
-        /// The node; without it, the one that is asked.
+        /// Node name, such as `leveret@n1`. Defaults to the target node (`--url`).
         #[arg(long, default_value = "")]
         node: String,
-        /// What was said to its dangers.
+        /// Data loss confirmation.
         #[command(flatten)]
-        consent: Consent,
+        confirmation: Confirmation,
     },
     /// Prints the segments and streams.
     Inspect {
-        /// The journal's directory, or the one that it lies in: a data directory, or that of a named
-        /// journal, of which the activation sequence and the saved copies are printed too.
+        /// Journal directory, data directory or named journal directory. For a named journal, the
+        /// activation sequence and saved copies are also printed.
         directory: PathBuf,
-        /// Look although a node uses it: what is seen may be torn.
+        /// Read the journal even if a node is using it. The result may be inconsistent.
         #[arg(long = "even-if-in-use")]
         even_if_in_use: bool,
     },
-    /// Checks every record; fails if one is damaged.
+    /// Verifies every record and fails if any is corrupt.
     Verify {
-        /// The journal's directory, or the data directory that it lies in.
+        /// Journal directory, or the data directory that contains it.
         directory: PathBuf,
-        /// Look although a node uses it: what is seen may be torn.
+        /// Read the journal even if a node is using it. The result may be inconsistent.
         #[arg(long = "even-if-in-use")]
         even_if_in_use: bool,
     },
 }
 
-/// To a change that may lose something.
+/// Confirmation flags for operations that may lose data.
 #[derive(Debug, Args)]
-pub struct Consent {
-    /// What may be lost may be lost.
+pub struct Confirmation {
+    /// Accept possible data loss.
     #[arg(long)]
     pub force: bool,
-    /// The journal's name once more.
+    /// Repeat the journal name to confirm.
     #[arg(long, default_value = "")]
     pub confirm: String,
-    /// Only say what would be done.
+    /// Print the change without applying it.
     #[arg(long = "dry_run", alias = "dry-run")]
     pub dry_run: bool,
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::CommandFactory as _;
 
+    use super::*;
+
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn options_may_stand_behind_the_command() {
+    fn global_options_may_follow_the_command() {
         let arguments = Arguments::try_parse_from([
             "leveretctl",
             "list_queues",
@@ -820,7 +828,9 @@ mod tests {
         .unwrap();
         assert_eq!(arguments.vhost, "v");
         assert_eq!(arguments.formatter, Formatter::Json);
-        let Command::ListQueues { columns } = arguments.command else { panic!("another command") };
+        let Command::ListQueues { columns } = arguments.command else {
+            panic!("expected list_queues")
+        };
         assert_eq!(columns, ["name", "messages"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Requests to the HTTP API.
+//! HTTP API client.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -8,27 +8,26 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use ureq::http::{Method, Request};
 
-use crate::exit::{Exit, Failed};
+use crate::exit::{CommandError, Exit};
 
-/// A node, seen over HTTP.
+/// A blocking client for one node's HTTP API.
 #[derive(Debug)]
 pub struct Client {
     agent: ureq::Agent,
-    base: String,
+    base_url: String,
     authorization: String,
 }
 
-/// What a node answered.
+/// An HTTP response with a JSON body.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Response {
-    /// The HTTP status.
     pub status: u16,
-    /// The body; null if it was empty or no JSON.
+    /// `Null` if the body was empty or not valid JSON.
     pub body: Value,
 }
 
 impl Response {
-    /// What the node says about a refusal.
+    /// The `reason` field of an error response, falling back to the status code.
     pub fn reason(&self) -> String {
         match self.body.get("reason").and_then(Value::as_str) {
             Some(reason) => reason.to_owned(),
@@ -38,7 +37,7 @@ impl Response {
 }
 
 impl Client {
-    /// For a node at `url`, such as `http://127.0.0.1:15672`.
+    /// Creates a client for the node at `url`, such as `http://127.0.0.1:15672`.
     pub fn new(url: &str, user: &str, password: &str, timeout: Duration) -> Self {
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(timeout))
@@ -46,82 +45,83 @@ impl Client {
             .build();
         Self {
             agent: config.into(),
-            base: url.trim_end_matches('/').trim_end_matches("/api").to_owned(),
+            base_url: url.trim_end_matches('/').trim_end_matches("/api").to_owned(),
             authorization: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
         }
     }
 
-    /// Sends a request to a path below `/api`. Statuses of refusals are answers too.
+    /// Sends a request to `/api/{path}` and returns the response regardless of its status.
     ///
     /// # Errors
-    /// If the node cannot be reached or does not answer in time.
+    /// Returns an error if the node is unreachable or the request times out.
     pub fn send(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
         headers: &[(&str, &str)],
-    ) -> Result<Response, Failed> {
+    ) -> Result<Response, CommandError> {
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("{}/api/{path}", self.base))
+            .uri(format!("{}/api/{path}", self.base_url))
             .header("authorization", &self.authorization)
             .header("content-type", "application/json");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let body = body.map(Value::to_string).unwrap_or_default();
-        let request =
-            request.body(body).map_err(|error| Failed::new(Exit::Usage, error.to_string()))?;
-        let mut response = self.agent.run(request).map_err(|error| self.unreachable(&error))?;
+        let request = request
+            .body(body)
+            .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
+        let mut response = self.agent.run(request).map_err(|error| self.transport_error(&error))?;
         let status = response.status().as_u16();
         let text = response
             .body_mut()
             .with_config()
             .limit(1 << 30)
             .read_to_string()
-            .map_err(|error| self.unreachable(&error))?;
+            .map_err(|error| self.transport_error(&error))?;
         Ok(Response { status, body: serde_json::from_str(&text).unwrap_or_default() })
     }
 
-    /// A successful answer's body.
+    /// Sends a `GET` request and returns the response body.
     ///
     /// # Errors
-    /// As [`Client::send`], and if the node refuses.
-    pub fn get(&self, path: &str) -> Result<Value, Failed> {
-        Ok(accept(self.send(Method::GET, path, None, &[])?)?.body)
+    /// Returns an error if [`Client::send`] fails or the status is not 2xx.
+    pub fn get(&self, path: &str) -> Result<Value, CommandError> {
+        Ok(error_for_status(self.send(Method::GET, path, None, &[])?)?.body)
     }
 
-    /// Makes or changes something.
+    /// Sends a `PUT` request.
     ///
     /// # Errors
-    /// As [`Client::get`].
-    pub fn put(&self, path: &str, body: &Value) -> Result<(), Failed> {
-        accept(self.send(Method::PUT, path, Some(body), &[])?).map(drop)
+    /// See [`Client::get`].
+    pub fn put(&self, path: &str, body: &Value) -> Result<(), CommandError> {
+        error_for_status(self.send(Method::PUT, path, Some(body), &[])?).map(drop)
     }
 
-    /// Deletes something.
+    /// Sends a `DELETE` request.
     ///
     /// # Errors
-    /// As [`Client::get`].
-    pub fn delete(&self, path: &str) -> Result<(), Failed> {
-        accept(self.send(Method::DELETE, path, None, &[])?).map(drop)
+    /// See [`Client::get`].
+    pub fn delete(&self, path: &str) -> Result<(), CommandError> {
+        error_for_status(self.send(Method::DELETE, path, None, &[])?).map(drop)
     }
 
-    fn unreachable(&self, error: &ureq::Error) -> Failed {
+    fn transport_error(&self, error: &ureq::Error) -> CommandError {
         let exit = match error {
             ureq::Error::Timeout(_) => Exit::Timeout,
             _ => Exit::Unavailable,
         };
-        Failed::new(exit, format!("unable to reach the node at {}: {error}", self.base))
+        CommandError::new(exit, format!("unable to reach the node at {}: {error}", self.base_url))
     }
 }
 
-/// Lets successes pass.
+/// Maps an HTTP error status to an exit code.
 ///
 /// # Errors
-/// If the status says that the node refuses.
-pub fn accept(response: Response) -> Result<Response, Failed> {
+/// Returns an error if the status is not 2xx.
+pub fn error_for_status(response: Response) -> Result<Response, CommandError> {
     let exit = match response.status {
         200..=299 => return Ok(response),
         401 => Exit::NoUser,
@@ -129,17 +129,17 @@ pub fn accept(response: Response) -> Result<Response, Failed> {
         500 => Exit::Software,
         _ => Exit::Data,
     };
-    Err(Failed::new(exit, response.reason()))
+    Err(CommandError::new(exit, response.reason()))
 }
 
-/// One segment of a path.
-pub fn segment(text: &str) -> String {
+/// Percent-encodes a URL path segment.
+pub fn encode_segment(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             encoded.push(char::from(byte));
         } else {
-            write!(encoded, "%{byte:02X}").expect("a string takes everything");
+            write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail");
         }
     }
     encoded

@@ -1,32 +1,32 @@
-//! Exit codes, those of `sysexits.h` that `rabbitmqctl` uses.
+//! The `sysexits.h` exit codes used by `rabbitmqctl`.
 
 use std::process::ExitCode;
 
-/// How a command ended.
+/// The exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// 0: it is done.
-    Done,
-    /// 64: the command line is wrong.
+    /// 0: the command succeeded.
+    Success,
+    /// 64: invalid command line.
     Usage,
-    /// 65: the node refused what was asked, or stored data is damaged.
+    /// 65: the node refused the request, or stored data is corrupt.
     Data,
     /// 67: no such user, or wrong credentials.
     NoUser,
-    /// 69: the node does not answer, or a check failed.
+    /// 69: the node is unreachable, or a check failed.
     Unavailable,
-    /// 70: something broke.
+    /// 70: internal or I/O error.
     Software,
-    /// 75: no answer in time.
+    /// 75: the operation timed out.
     Timeout,
-    /// 75: it is in use now; later it may be possible.
+    /// 75: the resource is in use; a retry may succeed.
     Busy,
 }
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(match exit {
-            Exit::Done => 0,
+            Exit::Success => 0,
             Exit::Usage => 64,
             Exit::Data => 65,
             Exit::NoUser => 67,
@@ -37,23 +37,21 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// A command that did not succeed.
+/// A command failure with its exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failed {
-    /// The exit code.
+pub struct CommandError {
     pub exit: Exit,
-    /// For people.
+    /// The message printed to standard error.
     pub reason: String,
 }
 
-impl Failed {
-    /// With a reason.
+impl CommandError {
     pub fn new(exit: Exit, reason: impl Into<String>) -> Self {
         Self { exit, reason: reason.into() }
     }
 }
 
-impl From<std::io::Error> for Failed {
+impl From<std::io::Error> for CommandError {
     fn from(error: std::io::Error) -> Self {
         Self::new(Exit::Software, error.to_string())
     }

@@ -1,129 +1,132 @@
-//! `journal list|create|set_backup|remove_backup|delete` and what an operator decides about copies:
-//! named journals of a cluster.
+//! `journal` subcommands that manage and recover named journals through the HTTP API.
 
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::{Command, Consent, Formatter, JournalCommand};
-use crate::client::{accept, segment};
-use crate::exit::Failed;
+use crate::activation_online::error_for_status_or_busy;
+use crate::cli::{Command, Confirmation, Formatter, JournalCommand};
+use crate::client::{encode_segment, error_for_status};
+use crate::exit::CommandError;
 use crate::list;
-use crate::run::Session;
-use crate::sequences::taken;
+use crate::run::CommandContext;
 
-/// Performs the command if it is one of these.
+/// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
-/// If the node refuses.
-pub(crate) fn perform(session: &mut Session<'_>) -> Result<bool, Failed> {
-    let Command::Journal(command) = &session.arguments.command else { return Ok(false) };
+/// Returns an error if an argument is invalid or the request fails.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+    let Command::Journal(command) = &cx.arguments.command else { return Ok(false) };
     match command {
-        JournalCommand::List => list(session)?,
+        JournalCommand::List => list_journals(cx)?,
         JournalCommand::Create { name, node, backup } => {
-            session.say(&format!("Creating journal \"{name}\" ..."))?;
+            cx.print_info(&format!("Creating journal \"{name}\" ..."))?;
             let body = json!({ "node": node, "backup": backup });
-            change(session, Method::PUT, &path(name, ""), Some(&body))?;
+            send_change(cx, Method::PUT, &journal_path(name, ""), Some(&body))?;
         }
         JournalCommand::SetBackup { name, node } => {
-            session.say(&format!("Setting the backup of journal \"{name}\" to {node} ..."))?;
+            cx.print_info(&format!("Setting the backup of journal \"{name}\" to {node} ..."))?;
             let body = json!({ "node": node });
-            change(session, Method::PUT, &path(name, "/backup"), Some(&body))?;
+            send_change(cx, Method::PUT, &journal_path(name, "/backup"), Some(&body))?;
         }
         JournalCommand::RemoveBackup { name } => {
-            session.say(&format!("Removing the backup of journal \"{name}\" ..."))?;
-            change(session, Method::DELETE, &path(name, "/backup"), None)?;
+            cx.print_info(&format!("Removing the backup of journal \"{name}\" ..."))?;
+            send_change(cx, Method::DELETE, &journal_path(name, "/backup"), None)?;
         }
         JournalCommand::Delete { name } => {
-            session.say(&format!("Deleting journal \"{name}\" ..."))?;
-            change(session, Method::DELETE, &path(name, ""), None)?;
+            cx.print_info(&format!("Deleting journal \"{name}\" ..."))?;
+            send_change(cx, Method::DELETE, &journal_path(name, ""), None)?;
         }
-        JournalCommand::ListAbandoned => abandoned(session)?,
-        JournalCommand::Adopt { name, node, uid, consent } => {
-            session.say(&format!("Adopting journal \"{name}\" ..."))?;
-            let body = with(consent, &json!({ "node": node, "uid": uid }));
-            decide(session, &path(name, "/adopt"), &body)?;
+        JournalCommand::ListAbandoned => list_abandoned(cx)?,
+        JournalCommand::Adopt { name, node, uid, confirmation } => {
+            cx.print_info(&format!("Adopting journal \"{name}\" ..."))?;
+            let body = with_confirmation(confirmation, &json!({ "node": node, "uid": uid }));
+            run_recovery(cx, &journal_path(name, "/adopt"), &body)?;
         }
-        JournalCommand::RestoreCopy { name, sequence, node, consent } => {
-            session.say(&format!("Restoring copy {sequence} of journal \"{name}\" ..."))?;
-            let body = with(consent, &json!({ "node": node, "sequence": sequence }));
-            decide(session, &path(name, "/restore-copy"), &body)?;
+        JournalCommand::RestoreCopy { name, sequence, node, confirmation } => {
+            cx.print_info(&format!("Restoring copy {sequence} of journal \"{name}\" ..."))?;
+            let body =
+                with_confirmation(confirmation, &json!({ "node": node, "sequence": sequence }));
+            run_recovery(cx, &journal_path(name, "/restore-copy"), &body)?;
         }
-        JournalCommand::DiscardCopy { name, node, consent } => {
-            session.say(&format!("Putting a copy of journal \"{name}\" aside ..."))?;
-            let body = with(consent, &json!({ "node": node }));
-            decide(session, &path(name, "/discard-copy"), &body)?;
+        JournalCommand::DiscardCopy { name, node, confirmation } => {
+            cx.print_info(&format!(
+                "Discarding a copy of journal \"{name}\" (it is kept as a saved copy) ..."
+            ))?;
+            let body = with_confirmation(confirmation, &json!({ "node": node }));
+            run_recovery(cx, &journal_path(name, "/discard-copy"), &body)?;
         }
         JournalCommand::Inspect { .. } | JournalCommand::Verify { .. } => return Ok(false),
     }
     Ok(true)
 }
 
-fn with(consent: &Consent, body: &Value) -> Value {
+fn with_confirmation(confirmation: &Confirmation, body: &Value) -> Value {
     let mut body = body.clone();
-    body["force"] = json!(consent.force);
-    body["confirm"] = json!(consent.confirm);
-    body["dry_run"] = json!(consent.dry_run);
+    body["force"] = json!(confirmation.force);
+    body["confirm"] = json!(confirmation.confirm);
+    body["dry_run"] = json!(confirmation.dry_run);
     body
 }
 
-/// Lets the cluster do what may lose something, and prints what it says.
-fn decide(session: &mut Session<'_>, path: &str, body: &Value) -> Result<(), Failed> {
-    let done = taken(session.client.send(Method::POST, path, Some(body), &[])?)?.body;
-    if session.arguments.formatter == Formatter::Json {
-        writeln!(session.out, "{done}")?;
+/// Requests a recovery operation that may lose data, and prints its result and warnings.
+fn run_recovery(cx: &mut CommandContext<'_>, path: &str, body: &Value) -> Result<(), CommandError> {
+    let result =
+        error_for_status_or_busy(cx.client.send(Method::POST, path, Some(body), &[])?)?.body;
+    if cx.arguments.formatter == Formatter::Json {
+        writeln!(cx.out, "{result}")?;
         return Ok(());
     }
-    let fields = done.as_object().into_iter().flatten();
-    let shown = fields
+    let fields = result.as_object().into_iter().flatten();
+    let visible = fields
         .filter(|(name, value)| !value.is_null() && !matches!(name.as_str(), "done" | "dangers"));
     let pairs: Vec<(&str, Value)> =
-        shown.map(|(name, value)| (name.as_str(), value.clone())).collect();
-    session.print_pairs(&pairs)?;
-    for danger in done["dangers"].as_array().into_iter().flatten() {
-        writeln!(session.out, "- {}", danger.as_str().unwrap_or_default())?;
+        visible.map(|(name, value)| (name.as_str(), value.clone())).collect();
+    cx.print_pairs(&pairs)?;
+    for warning in result["dangers"].as_array().into_iter().flatten() {
+        writeln!(cx.out, "- {}", warning.as_str().unwrap_or_default())?;
     }
-    if done["done"] == false {
-        writeln!(session.out, "nothing was changed")?;
+    if result["done"] == false {
+        writeln!(cx.out, "nothing was changed")?;
     }
     Ok(())
 }
 
-fn abandoned(session: &mut Session<'_>) -> Result<(), Failed> {
-    let left = session.client.get("abandoned-journals")?;
-    if session.arguments.formatter == Formatter::Json {
-        writeln!(session.out, "{left}")?;
+fn list_abandoned(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+    let journals = cx.client.get("abandoned-journals")?;
+    if cx.arguments.formatter == Formatter::Json {
+        writeln!(cx.out, "{journals}")?;
         return Ok(());
     }
-    session.say("Listing abandoned journals ...")?;
-    let items: Vec<Value> = left.as_array().cloned().unwrap_or_default();
+    cx.print_info("Listing abandoned journals ...")?;
+    let items: Vec<Value> = journals.as_array().cloned().unwrap_or_default();
     let columns = ["name", "uid", "node", "sequence", "standing", "queues", "reason"];
-    session.print(&list::rows(&items, columns.map(str::to_owned).to_vec(), &[])?)
+    cx.print(&list::select_columns(&items, columns.map(str::to_owned).to_vec(), &[])?)
 }
 
-fn path(name: &str, rest: &str) -> String {
-    format!("journals/{}{rest}", segment(name))
+fn journal_path(name: &str, suffix: &str) -> String {
+    format!("journals/{}{suffix}", encode_segment(name))
 }
 
-fn change(
-    session: &mut Session<'_>,
+fn send_change(
+    cx: &mut CommandContext<'_>,
     method: Method,
     path: &str,
     body: Option<&Value>,
-) -> Result<(), Failed> {
-    let answer = session.client.send(method, path, body, &[])?;
-    accept(answer).map(drop)
+) -> Result<(), CommandError> {
+    let response = cx.client.send(method, path, body, &[])?;
+    error_for_status(response).map(drop)
 }
 
-fn list(session: &mut Session<'_>) -> Result<(), Failed> {
-    let journals = session.client.get("journals")?;
-    if session.arguments.formatter == Formatter::Json {
-        writeln!(session.out, "{journals}")?;
+fn list_journals(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+    let journals = cx.client.get("journals")?;
+    if cx.arguments.formatter == Formatter::Json {
+        writeln!(cx.out, "{journals}")?;
         return Ok(());
     }
-    session.say("Listing journals ...")?;
+    cx.print_info("Listing journals ...")?;
     let row = |journal: &Value| {
-        let here = &journal["here"];
-        let state = match (here["state"].as_str(), here["reason"].as_str()) {
+        let local = &journal["here"];
+        let state = match (local["state"].as_str(), local["reason"].as_str()) {
             (Some(state), Some(reason)) => format!("{state}: {reason}"),
             (Some(state), None) => state.to_owned(),
             (None, _) => String::new(),
@@ -134,7 +137,7 @@ fn list(session: &mut Session<'_>) -> Result<(), Failed> {
             "backup": journal["backup"],
             "coordinated_sequence": journal["coordinated_sequence"],
             "queues": journal["queues"],
-            "local_sequence": here["sequence"],
+            "local_sequence": local["sequence"],
             "state_here": state,
         })
     };
@@ -148,5 +151,5 @@ fn list(session: &mut Session<'_>) -> Result<(), Failed> {
         "local_sequence",
         "state_here",
     ];
-    session.print(&list::rows(&items, columns.map(str::to_owned).to_vec(), &[])?)
+    cx.print(&list::select_columns(&items, columns.map(str::to_owned).to_vec(), &[])?)
 }

@@ -1,7 +1,8 @@
-//! `leveretctl`, the operator's command line: over the HTTP API of a running node, and offline on a
-//! journal's directory.
+//! `leveretctl`, the administration CLI. It uses the HTTP API of a running node or works offline on
+//! a data directory.
 //!
-//! Command names, columns and exit codes are those of `rabbitmqctl`, so that scripts keep working.
+//! Command names, columns and exit codes follow `rabbitmqctl`, so that existing scripts keep
+//! working.
 
 pub mod cli;
 pub mod client;
@@ -9,15 +10,15 @@ pub mod exit;
 pub mod output;
 pub mod run;
 
-mod act;
-mod activation;
-mod age;
-mod check;
+mod activation_offline;
+mod activation_online;
+mod copy_state;
+mod diagnostics;
 mod journals;
 mod list;
+mod manage;
 mod members;
 mod nodes;
 mod offline;
 mod parameters;
 mod reconcile;
-mod sequences;

@@ -1,129 +1,126 @@
-//! Commands that list.
+//! Fetching and column selection for the `list_*` commands.
 
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::exit::{Exit, Failed};
-use crate::output::Rows;
+use crate::exit::{CommandError, Exit};
+use crate::output::Table;
 
-/// A list: where it comes from, its columns, and how `rabbitmqctl` names those whose JSON name is
-/// another one.
+/// The endpoint and columns of a `list_*` command.
 #[derive(Debug)]
-pub(crate) struct List {
-    /// What is listed, for the line above.
-    pub(crate) what: &'static str,
+pub(crate) struct ListSpec {
+    /// The noun printed in the "Listing ..." line.
+    pub(crate) label: &'static str,
     /// The path below `/api`.
     pub(crate) path: String,
-    /// Columns if none are asked for.
-    pub(crate) default: &'static [&'static str],
-    /// Column and dotted JSON path.
+    pub(crate) default_columns: &'static [&'static str],
+    /// Maps `rabbitmqctl` column names to dotted JSON paths where they differ.
     pub(crate) aliases: &'static [(&'static str, &'static str)],
-    /// Whether it is of the virtual host on the command line.
-    pub(crate) is_of_vhost: bool,
+    pub(crate) is_vhost_scoped: bool,
 }
 
-/// Columns of queues whose JSON name is another one.
-pub(crate) const QUEUE: &[(&str, &str)] =
+pub(crate) const QUEUE_ALIASES: &[(&str, &str)] =
     &[("pid", "node"), ("owner_pid", "owner_pid_details.name")];
 
-/// Columns of bindings whose JSON name is another one.
-pub(crate) const BINDING: &[(&str, &str)] = &[
+pub(crate) const BINDING_ALIASES: &[(&str, &str)] = &[
     ("source_name", "source"),
     ("destination_name", "destination"),
     ("destination_kind", "destination_type"),
 ];
 
-/// Columns of connections whose JSON name is another one.
-pub(crate) const CONNECTION: &[(&str, &str)] = &[("pid", "name")];
+pub(crate) const CONNECTION_ALIASES: &[(&str, &str)] = &[("pid", "name")];
 
-/// Columns of channels whose JSON name is another one.
-pub(crate) const CHANNEL: &[(&str, &str)] =
+pub(crate) const CHANNEL_ALIASES: &[(&str, &str)] =
     &[("pid", "name"), ("connection", "connection_details.name")];
 
-/// Columns of consumers whose JSON name is another one.
-pub(crate) const CONSUMER: &[(&str, &str)] =
+pub(crate) const CONSUMER_ALIASES: &[(&str, &str)] =
     &[("queue_name", "queue.name"), ("channel_pid", "channel_details.name")];
 
-/// Columns of users whose JSON name is another one.
-pub(crate) const USER: &[(&str, &str)] = &[("user", "name")];
+pub(crate) const USER_ALIASES: &[(&str, &str)] = &[("user", "name")];
 
-/// No columns have another name.
-pub(crate) const OTHER: &[(&str, &str)] = &[];
+pub(crate) const NO_ALIASES: &[(&str, &str)] = &[];
 
-impl List {
-    /// Fetches the rows with these columns.
+impl ListSpec {
+    /// Fetches the listing. An empty `columns` selects the default columns.
     ///
     /// # Errors
-    /// If the node refuses, or knows none of a column's name.
-    pub(crate) fn fetch(&self, client: &Client, columns: &[String]) -> Result<Rows, Failed> {
+    /// Returns an error if the request fails or a column is unknown.
+    pub(crate) fn fetch(&self, client: &Client, columns: &[String]) -> Result<Table, CommandError> {
         let columns: Vec<String> = if columns.is_empty() {
-            self.default.iter().map(|column| (*column).to_owned()).collect()
+            self.default_columns.iter().map(|column| (*column).to_owned()).collect()
         } else {
             columns.to_vec()
         };
         let Value::Array(items) = client.get(&self.path)? else {
-            return Err(Failed::new(Exit::Software, "the node's answer is no list"));
+            return Err(CommandError::new(
+                Exit::Software,
+                "unexpected response from the node: expected a JSON array",
+            ));
         };
-        rows(&items, columns, self.aliases)
+        select_columns(&items, columns, self.aliases)
     }
 }
 
-/// Picks columns out of objects.
+/// Projects JSON objects onto `columns`.
 ///
 /// # Errors
-/// If there are objects and none of them knows a column.
-pub(crate) fn rows(
+/// Returns an error if `items` is not empty and no item has a requested column.
+pub(crate) fn select_columns(
     items: &[Value],
     columns: Vec<String>,
     aliases: &[(&str, &str)],
-) -> Result<Rows, Failed> {
+) -> Result<Table, CommandError> {
     let path = |column: &str| {
         let alias = aliases.iter().find(|(name, _)| *name == column);
         alias.map_or(column.to_owned(), |(_, path)| (*path).to_owned())
     };
     let paths: Vec<String> = columns.iter().map(|column| path(column)).collect();
     for (column, path) in columns.iter().zip(&paths) {
-        // Unavailable queues have no statistics, so they do not tell which columns exist.
+        // Unavailable queues have no statistics, so they cannot be used to validate columns.
         let is_unavailable = |item: &Value| item["state"] == "down" || item["state"] == "minority";
-        let known =
-            items.iter().all(is_unavailable) || items.iter().any(|item| at(item, path).is_some());
+        let is_known = items.iter().all(is_unavailable)
+            || items.iter().any(|item| lookup(item, path).is_some());
         let optional = ["policy", "operator_policy", "owner_pid_details.name", "idle_since"];
-        if !known && !optional.contains(&path.as_str()) && column != "source_kind" {
-            return Err(Failed::new(Exit::Usage, format!("unknown column: {column}")));
+        if !is_known && !optional.contains(&path.as_str()) && column != "source_kind" {
+            return Err(CommandError::new(Exit::Usage, format!("unknown column: {column}")));
         }
     }
     let row = |item: &Value| {
         let value = |path: &String| match path.as_str() {
-            // The source of a binding is always an exchange, which the API does not say.
+            // The API omits this field because a binding's source is always an exchange.
             "source_kind" => Value::from("exchange"),
-            path => at(item, path).cloned().unwrap_or_default(),
+            path => lookup(item, path).cloned().unwrap_or_default(),
         };
         paths.iter().map(value).collect()
     };
-    Ok(Rows { rows: items.iter().map(row).collect(), columns })
+    Ok(Table { rows: items.iter().map(row).collect(), columns })
 }
 
-fn at<'a>(item: &'a Value, path: &str) -> Option<&'a Value> {
+fn lookup<'a>(item: &'a Value, path: &str) -> Option<&'a Value> {
     path.split('.').try_fold(item, |value, key| value.get(key))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
 
+    use super::*;
+
     #[test]
-    fn columns_have_the_names_of_rabbitmqctl() {
+    fn columns_use_rabbitmqctl_names() {
         let items = [json!({"source": "x", "destination": "q", "routing_key": "k"})];
         let columns = ["source_name", "source_kind", "routing_key"].map(str::to_owned).to_vec();
-        let rows = rows(&items, columns, BINDING).unwrap();
+        let rows = select_columns(&items, columns, BINDING_ALIASES).unwrap();
         assert_eq!(rows.rows, [[json!("x"), json!("exchange"), json!("k")]]);
     }
 
     #[test]
     fn unknown_columns_are_refused() {
-        let failed = rows(&[json!({"name": "q"})], vec!["nmae".into()], QUEUE).unwrap_err();
-        assert_eq!(failed, Failed::new(Exit::Usage, "unknown column: nmae"));
-        assert!(rows(&[json!({"name": "q"})], vec!["policy".into()], QUEUE).is_ok());
+        let error = select_columns(&[json!({"name": "q"})], vec!["nmae".into()], QUEUE_ALIASES)
+            .unwrap_err();
+        assert_eq!(error, CommandError::new(Exit::Usage, "unknown column: nmae"));
+        assert!(
+            select_columns(&[json!({"name": "q"})], vec!["policy".into()], QUEUE_ALIASES).is_ok()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The binary.
+//! Entry point of `leveretctl`.
 
 use std::process::ExitCode;
 
@@ -13,8 +13,8 @@ fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
-            let code = if error.use_stderr() { Exit::Usage } else { Exit::Done };
-            // Nothing can be done if the terminal is gone.
+            let code = if error.use_stderr() { Exit::Usage } else { Exit::Success };
+            // A failure to print cannot be reported anywhere.
             let _ignored = error.print();
             return code.into();
         }

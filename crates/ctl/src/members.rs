@@ -1,111 +1,118 @@
-//! Commands about the members of quorum queues.
+//! Quorum queue membership and maintenance commands.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::{Command, Formatter, Matching};
-use crate::client::{Client, Response, accept, segment};
-use crate::exit::{Exit, Failed};
+use crate::cli::{Command, Formatter, GrowOptions};
+use crate::client::{Client, Response, encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit};
 use crate::list;
-use crate::output::Rows;
-use crate::run::Session;
+use crate::output::Table;
+use crate::run::CommandContext;
 
-/// Seconds that a command about many queues may take at least.
-const MANY: u64 = 3600;
+/// Lower bound on the timeout of commands that affect many queues.
+const MIN_BULK_TIMEOUT_SECS: u64 = 3600;
 
-/// Performs the command if it is one of these.
+/// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
-/// If the node refuses, or it did not work for some queue.
-pub(crate) fn perform(session: &mut Session<'_>) -> Result<bool, Failed> {
-    match &session.arguments.command {
+/// Returns an error if the request fails or the operation fails for any queue.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+    match &cx.arguments.command {
         Command::AddMember { queue, node, membership } => {
-            session.say(&format!("Adding a member for queue {queue} on node {node}..."))?;
+            cx.print_info(&format!("Adding a member for queue {queue} on node {node}..."))?;
             let body = json!({"node": node, "membership": membership});
-            change(session, &Method::POST, queue, "add", &body)?;
+            change_members(cx, &Method::POST, queue, "add", &body)?;
         }
         Command::DeleteMember { queue, node, force } => {
-            session.say(&format!("Removing a replica of queue {queue} on node {node}..."))?;
+            cx.print_info(&format!("Removing a replica of queue {queue} on node {node}..."))?;
             let body = json!({"node": node, "force": force});
-            change(session, &Method::DELETE, queue, "delete", &body)?;
+            change_members(cx, &Method::DELETE, queue, "delete", &body)?;
         }
-        Command::Grow { node, strategy, matching } => {
-            session.say(&format!("Growing {strategy} quorum queues on {node}..."))?;
-            let path = format!("queues/quorum/replicas/on/{}/grow", segment(node));
-            let body = body_of(matching, strategy);
-            many(session, Method::POST, &path, &body, matching.errors_only)?;
+        Command::Grow { node, strategy, options } => {
+            cx.print_info(&format!("Growing {strategy} quorum queues on {node}..."))?;
+            let path = format!("queues/quorum/replicas/on/{}/grow", encode_segment(node));
+            let body = grow_body(options, strategy);
+            change_members_bulk(cx, Method::POST, &path, &body, options.errors_only)?;
         }
-        Command::GrowToCount { count, strategy, matching } => {
-            session.say(&format!("Growing {strategy} quorum queues to {count} members..."))?;
-            let mut body = body_of(matching, strategy);
+        Command::GrowToCount { count, strategy, options } => {
+            cx.print_info(&format!("Growing {strategy} quorum queues to {count} members..."))?;
+            let mut body = grow_body(options, strategy);
             body["count"] = json!(count);
             let path = "queues/quorum/replicas/grow";
-            many(session, Method::POST, path, &body, matching.errors_only)?;
+            change_members_bulk(cx, Method::POST, path, &body, options.errors_only)?;
         }
         Command::Shrink { node, errors_only, force } => {
-            session.say(&format!("Shrinking quorum queues on {node}..."))?;
-            let path = format!("queues/quorum/replicas/on/{}/shrink", segment(node));
-            many(session, Method::DELETE, &path, &json!({ "force": force }), *errors_only)?;
+            cx.print_info(&format!("Shrinking quorum queues on {node}..."))?;
+            let path = format!("queues/quorum/replicas/on/{}/shrink", encode_segment(node));
+            change_members_bulk(
+                cx,
+                Method::DELETE,
+                &path,
+                &json!({ "force": force }),
+                *errors_only,
+            )?;
         }
         Command::ForceShrink { queue, node, force } => {
-            session
-                .say(&format!("Letting queue {queue} go on with its member on {node} alone..."))?;
+            cx.print_info(&format!("Force-shrinking queue {queue} to its member on {node}..."))?;
             let body = json!({"node": node, "force": force});
-            change(session, &Method::POST, queue, "force-shrink", &body)?;
+            change_members(cx, &Method::POST, queue, "force-shrink", &body)?;
         }
         Command::ForceShrinkAll { node, vhost_pattern, queue_pattern, errors_only, force } => {
-            session.say(&format!("Letting quorum queues go on with members on {node} alone..."))?;
-            let path = format!("queues/quorum/replicas/on/{}/force-shrink", segment(node));
+            cx.print_info(&format!("Force-shrinking quorum queues to their members on {node}..."))?;
+            let path = format!("queues/quorum/replicas/on/{}/force-shrink", encode_segment(node));
             let body = json!({
                 "vhost_pattern": vhost_pattern,
                 "queue_pattern": queue_pattern,
                 "force": force,
             });
-            many(session, Method::POST, &path, &body, *errors_only)?;
+            change_members_bulk(cx, Method::POST, &path, &body, *errors_only)?;
         }
         Command::ForceCheckpoint { vhost_pattern, queue_pattern, errors_only } => {
-            session.say("Forcing checkpoint for all matching quorum queues...")?;
+            cx.print_info("Forcing checkpoint for all matching quorum queues...")?;
             let body = json!({"vhost_pattern": vhost_pattern, "queue_pattern": queue_pattern});
             let columns = ["vhost", "name", "result"];
             let path = "queues/quorum/replicas/checkpoint";
-            rows(session, Method::POST, path, &body, *errors_only, &columns)?;
+            run_bulk(cx, Method::POST, path, &body, *errors_only, &columns)?;
         }
         Command::Peek { queue, position } => {
-            session.say(&format!("Peeking at quorum queue {queue} at position {position} ..."))?;
-            peek(session, queue, *position)?;
+            cx.print_info(&format!("Peeking at quorum queue {queue} at position {position} ..."))?;
+            peek(cx, queue, *position)?;
         }
         Command::ReclaimQuorumMemory { queue } => {
-            session.say(&format!("Will reclaim memory of quorum queue {queue}..."))?;
-            reclaim(session, queue)?;
+            cx.print_info(&format!("Will reclaim memory of quorum queue {queue}..."))?;
+            reclaim_memory(cx, queue)?;
         }
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-fn reclaim(session: &Session<'_>, queue: &str) -> Result<(), Failed> {
-    let place = &session.arguments.vhost;
-    let path = format!("queues/quorum/{}/{}/checkpoint", segment(place), segment(queue));
-    let response = session.client.send(Method::POST, &path, Some(&json!({})), &[])?;
+fn reclaim_memory(cx: &CommandContext<'_>, queue: &str) -> Result<(), CommandError> {
+    let vhost = &cx.arguments.vhost;
+    let path =
+        format!("queues/quorum/{}/{}/checkpoint", encode_segment(vhost), encode_segment(queue));
+    let response = cx.client.send(Method::POST, &path, Some(&json!({})), &[])?;
     if response.status == 400 && response.reason() == "not a quorum queue" {
-        return Err(Failed::new(Exit::Data, "Cannot reclaim memory of a classic queue"));
+        return Err(CommandError::new(Exit::Data, "Cannot reclaim memory of a classic queue"));
     }
-    about_queue(session, queue, "", response).map(drop)
+    queue_response_body(cx, queue, "", response).map(drop)
 }
 
-/// Bytes of a body that are printed.
-const PEEK_BYTES: usize = 64;
+const MAX_PEEK_BYTES: usize = 64;
 
-fn peek(session: &mut Session<'_>, queue: &str, position: u64) -> Result<(), Failed> {
-    let place = segment(&session.arguments.vhost);
-    let path =
-        format!("queues/quorum/{place}/{}/peek/{position}?truncate={PEEK_BYTES}", segment(queue));
-    let response = session.client.send(Method::GET, &path, None, &[])?;
-    let peeked = about_queue(session, queue, "", response)?;
+fn peek(cx: &mut CommandContext<'_>, queue: &str, position: u64) -> Result<(), CommandError> {
+    let vhost = encode_segment(&cx.arguments.vhost);
+    let path = format!(
+        "queues/quorum/{vhost}/{}/peek/{position}?truncate={MAX_PEEK_BYTES}",
+        encode_segment(queue)
+    );
+    let response = cx.client.send(Method::GET, &path, None, &[])?;
+    let peeked = queue_response_body(cx, queue, "", response)?;
     let mut message = vec![
-        (format!("payload (max {PEEK_BYTES} bytes)"), peeked["payload"].clone()),
+        (format!("payload (max {MAX_PEEK_BYTES} bytes)"), peeked["payload"].clone()),
         ("payload_encoding".to_owned(), peeked["payload_encoding"].clone()),
         ("exchange".to_owned(), peeked["exchange"].clone()),
         ("routing_keys".to_owned(), json!([peeked["routing_key"]])),
@@ -118,89 +125,94 @@ fn peek(session: &mut Session<'_>, queue: &str, position: u64) -> Result<(), Fai
             None => message.push((name.clone(), value.clone())),
         }
     }
-    if session.arguments.formatter == Formatter::Json {
+    if cx.arguments.formatter == Formatter::Json {
         let message: serde_json::Map<String, Value> = message.into_iter().collect();
-        writeln!(session.out, "{}", json!({"result": "ok", "message": message}))?;
+        writeln!(cx.out, "{}", json!({"result": "ok", "message": message}))?;
         return Ok(());
     }
     let columns = ["keys", "values"].map(str::to_owned).to_vec();
     let rows = message.into_iter().map(|(key, value)| vec![json!(key), value]).collect();
-    session.print(&Rows { columns, rows })
+    cx.print(&Table { columns, rows })
 }
 
-fn body_of(matching: &Matching, strategy: &str) -> Value {
+fn grow_body(options: &GrowOptions, strategy: &str) -> Value {
     json!({
         "strategy": strategy,
-        "vhost_pattern": matching.vhost_pattern,
-        "queue_pattern": matching.queue_pattern,
-        "membership": matching.membership,
+        "vhost_pattern": options.vhost_pattern,
+        "queue_pattern": options.queue_pattern,
+        "membership": options.membership,
     })
 }
 
-/// One queue's members.
-fn change(
-    session: &Session<'_>,
+fn change_members(
+    cx: &CommandContext<'_>,
     method: &Method,
     queue: &str,
-    what: &str,
+    action: &str,
     body: &Value,
-) -> Result<(), Failed> {
-    let place = &session.arguments.vhost;
-    let path = format!("queues/quorum/{}/{}/replicas/{what}", segment(place), segment(queue));
-    let response = session.client.send(method.clone(), &path, Some(body), &[])?;
+) -> Result<(), CommandError> {
+    let vhost = &cx.arguments.vhost;
+    let path = format!(
+        "queues/quorum/{}/{}/replicas/{action}",
+        encode_segment(vhost),
+        encode_segment(queue)
+    );
+    let response = cx.client.send(method.clone(), &path, Some(body), &[])?;
     if response.status == 404 {
-        return Err(missing(session, queue, body["node"].as_str().unwrap_or_default()));
+        return Err(not_found_error(cx, queue, body["node"].as_str().unwrap_or_default()));
     }
     if response.status == 400 && response.reason() == "not a quorum queue" {
         let text = match *method {
-            _ if what == "force-shrink" => "Cannot shrink a classic queue",
+            _ if action == "force-shrink" => "Cannot shrink a classic queue",
             Method::POST => "Cannot add members to a classic queue",
             _ => "Cannot delete members from a classic queue",
         };
-        return Err(Failed::new(Exit::Data, text));
+        return Err(CommandError::new(Exit::Data, text));
     }
-    accept(explained(response)).map(drop)
+    error_for_status(expand_reason(response)).map(drop)
 }
 
-/// What a node answered about a queue that may not be there.
+/// Returns the body of a response to a queue request, turning a 404 into a specific error.
 ///
 /// # Errors
-/// If the node refuses.
-pub(crate) fn about_queue(
-    session: &Session<'_>,
+/// Returns an error if the status is not 2xx.
+pub(crate) fn queue_response_body(
+    cx: &CommandContext<'_>,
     queue: &str,
     node: &str,
     response: Response,
-) -> Result<Value, Failed> {
+) -> Result<Value, CommandError> {
     if response.status == 404 {
-        return Err(missing(session, queue, node));
+        return Err(not_found_error(cx, queue, node));
     }
-    Ok(accept(response)?.body)
+    Ok(error_for_status(response)?.body)
 }
 
-/// What is not there: the queue, or the node.
-fn missing(session: &Session<'_>, queue: &str, node: &str) -> Failed {
-    let place = &session.arguments.vhost;
-    let path = format!("queues/{}/{}?columns=name", segment(place), segment(queue));
-    match session.client.send(Method::GET, &path, None, &[]) {
+/// Determines with a second request whether a 404 referred to the queue or the node.
+fn not_found_error(cx: &CommandContext<'_>, queue: &str, node: &str) -> CommandError {
+    let vhost = &cx.arguments.vhost;
+    let path = format!("queues/{}/{}?columns=name", encode_segment(vhost), encode_segment(queue));
+    match cx.client.send(Method::GET, &path, None, &[]) {
         Ok(response) if response.status == 404 => {
-            let text = format!("Queue '{queue}' in virtual host '{place}' does not exist");
-            Failed::new(Exit::Data, text)
+            let text = format!("Queue '{queue}' in virtual host '{vhost}' does not exist");
+            CommandError::new(Exit::Data, text)
         }
-        Ok(_) => Failed::new(Exit::Data, format!("Node {node} is not a member of the cluster")),
-        Err(failed) => failed,
+        Ok(_) => {
+            CommandError::new(Exit::Data, format!("Node {node} is not a member of the cluster"))
+        }
+        Err(error) => error,
     }
 }
 
-/// Words for what the node says in one.
-fn explained(mut response: Response) -> Response {
+/// Replaces a machine-readable `reason` code with a sentence.
+fn expand_reason(mut response: Response) -> Response {
     let text = match response.reason().as_str() {
         "last_node" => "the last node cannot be removed",
         "timeout" => "the operation timed out and may not have been completed",
         "node_not_running" => "the node is not running",
-        "no_local_member" => "the node has no member of the queue that could go on",
+        "no_local_member" => "the node has no usable member of the queue",
         "cluster_change_not_permitted" => {
-            "another change of the queue's members is under way (cluster_change_not_permitted)"
+            "another membership change is in progress (cluster_change_not_permitted)"
         }
         _ => return response,
     };
@@ -208,35 +220,34 @@ fn explained(mut response: Response) -> Response {
     response
 }
 
-/// Many queues' members; one row for each.
-fn many(
-    session: &mut Session<'_>,
+fn change_members_bulk(
+    cx: &mut CommandContext<'_>,
     method: Method,
     path: &str,
     body: &Value,
     errors_only: bool,
-) -> Result<(), Failed> {
-    rows(session, method, path, body, errors_only, &["vhost", "name", "size", "result"])
+) -> Result<(), CommandError> {
+    run_bulk(cx, method, path, body, errors_only, &["vhost", "name", "size", "result"])
 }
 
-/// What became of many queues; one row for each.
-fn rows(
-    session: &mut Session<'_>,
+/// Runs an operation on many queues and prints one result row per queue.
+fn run_bulk(
+    cx: &mut CommandContext<'_>,
     method: Method,
     path: &str,
     body: &Value,
     errors_only: bool,
     columns: &[&str],
-) -> Result<(), Failed> {
-    let arguments = session.arguments;
-    let patience = Duration::from_secs(arguments.timeout.max(MANY));
-    let client = Client::new(&arguments.url, &arguments.user, &arguments.password, patience);
+) -> Result<(), CommandError> {
+    let arguments = cx.arguments;
+    let timeout = Duration::from_secs(arguments.timeout.max(MIN_BULK_TIMEOUT_SECS));
+    let client = Client::new(&arguments.url, &arguments.user, &arguments.password, timeout);
     let response = client.send(method, path, Some(body), &[])?;
     if response.status == 404 {
-        return Err(Failed::new(Exit::Data, "the node is not a member of the cluster"));
+        return Err(CommandError::new(Exit::Data, "the node is not a member of the cluster"));
     }
-    let answer = accept(response)?.body;
-    let mut items = answer.as_array().cloned().unwrap_or_default();
+    let results = error_for_status(response)?.body;
+    let mut items = results.as_array().cloned().unwrap_or_default();
     let is_error = |item: &Value| item["result"] != "ok";
     let failed = items.iter().filter(|item| is_error(item)).count();
     let count = items.len();
@@ -244,12 +255,12 @@ fn rows(
         items.retain(is_error);
     }
     let columns = columns.iter().map(|column| (*column).to_owned()).collect();
-    session.print(&list::rows(&items, columns, &[])?)?;
+    cx.print(&list::select_columns(&items, columns, &[])?)?;
     match failed {
         0 => Ok(()),
-        failed => Err(Failed::new(
+        failed => Err(CommandError::new(
             Exit::Unavailable,
-            format!("it did not work for {failed} of {count} queues"),
+            format!("the operation failed for {failed} of {count} queues"),
         )),
     }
 }

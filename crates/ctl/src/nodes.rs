@@ -1,195 +1,211 @@
-//! Commands about nodes of a cluster.
+//! Cluster node commands: rebalance, drain, revive, forget, join and reset.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use journal::atomic_file;
 use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::inspect::inspect;
-use journal::whole;
 use model::address::Peer;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
 use crate::cli::Command;
-use crate::client::{Client, accept, segment};
-use crate::exit::{Exit, Failed};
+use crate::client::{Client, encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit};
 use crate::list;
-use crate::run::Session;
+use crate::run::CommandContext;
 
-/// Seconds that a command about all of a node may take at least.
-const MANY: u64 = 3600;
+/// Lower bound on the timeout of commands that affect all queues of a node.
+const MIN_BULK_TIMEOUT_SECS: u64 = 3600;
 
-/// Performs the command if it is one of these.
+/// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
-/// If a node refuses.
-pub(crate) fn perform(session: &mut Session<'_>) -> Result<bool, Failed> {
-    match &session.arguments.command {
+/// Returns an error if an argument is invalid or the request fails.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+    match &cx.arguments.command {
         Command::Rebalance { kind, vhost_pattern, queue_pattern } => {
-            session.say(&format!("Re-balancing leaders of {kind} queues..."))?;
+            cx.print_info(&format!("Re-balancing leaders of {kind} queues..."))?;
             let body = json!({"vhost_pattern": vhost_pattern, "queue_pattern": queue_pattern});
             if kind != "classic" {
-                rebalance(session, &body)?;
+                rebalance(cx, &body)?;
             }
         }
         Command::Drain { node } => {
-            let node = named(session, node.as_deref())?;
-            session.say(&format!("Will put node {node} into maintenance mode..."))?;
-            drain(session, &node)?;
+            let node = resolve_node(cx, node.as_deref())?;
+            cx.print_info(&format!("Will put node {node} into maintenance mode..."))?;
+            drain(cx, &node)?;
         }
         Command::Revive { node } => {
-            let node = named(session, node.as_deref())?;
-            session.say(&format!("Will revive node {node} from maintenance..."))?;
-            let path = format!("nodes/{}/revive", segment(&node));
-            send(session, Method::POST, &path, &json!({}), &node)?;
+            let node = resolve_node(cx, node.as_deref())?;
+            cx.print_info(&format!("Will revive node {node} from maintenance..."))?;
+            let path = format!("nodes/{}/revive", encode_segment(&node));
+            send(cx, Method::POST, &path, &json!({}), &node)?;
         }
         Command::ForgetClusterNode { node, force, keep_members } => {
-            session.say(&format!("Removing node {node} from the cluster"))?;
-            forget(session, node, *force, *keep_members)?;
+            cx.print_info(&format!("Removing node {node} from the cluster"))?;
+            forget(cx, node, *force, *keep_members)?;
         }
-        Command::Join { directory, peer } => join(session, directory, peer)?,
-        Command::Reset { directory, force } => reset(session, directory, *force)?,
+        Command::Join { directory, peer } => join(cx, directory, peer)?,
+        Command::Reset { directory, force } => reset(cx, directory, *force)?,
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-/// What concerns all queues takes its time.
-fn patient(session: &Session<'_>) -> Client {
-    let arguments = session.arguments;
-    let patience = Duration::from_secs(arguments.timeout.max(MANY));
-    Client::new(&arguments.url, &arguments.user, &arguments.password, patience)
+/// Creates a client with a timeout long enough for operations on all queues.
+fn bulk_client(cx: &CommandContext<'_>) -> Client {
+    let arguments = cx.arguments;
+    let timeout = Duration::from_secs(arguments.timeout.max(MIN_BULK_TIMEOUT_SECS));
+    Client::new(&arguments.url, &arguments.user, &arguments.password, timeout)
 }
 
 fn send(
-    session: &Session<'_>,
+    cx: &CommandContext<'_>,
     method: Method,
     path: &str,
     body: &Value,
     node: &str,
-) -> Result<Value, Failed> {
-    let response = patient(session).send(method, path, Some(body), &[])?;
+) -> Result<Value, CommandError> {
+    let response = bulk_client(cx).send(method, path, Some(body), &[])?;
     if response.status == 404 {
-        return Err(Failed::new(Exit::Data, format!("Node {node} is not a member of the cluster")));
+        return Err(CommandError::new(
+            Exit::Data,
+            format!("Node {node} is not a member of the cluster"),
+        ));
     }
-    Ok(accept(response)?.body)
+    Ok(error_for_status(response)?.body)
 }
 
-fn named(session: &Session<'_>, node: Option<&str>) -> Result<String, Failed> {
+fn resolve_node(cx: &CommandContext<'_>, node: Option<&str>) -> Result<String, CommandError> {
     match node {
         Some(node) => Ok(node.to_owned()),
-        None => Ok(session.client.get("overview")?["node"].as_str().unwrap_or_default().to_owned()),
+        None => Ok(cx.client.get("overview")?["node"].as_str().unwrap_or_default().to_owned()),
     }
 }
 
-fn rebalance(session: &mut Session<'_>, body: &Value) -> Result<(), Failed> {
+fn rebalance(cx: &mut CommandContext<'_>, body: &Value) -> Result<(), CommandError> {
     let response =
-        patient(session).send(Method::POST, "rebalance/queues?report=true", Some(body), &[])?;
-    let report = accept(response)?.body;
+        bulk_client(cx).send(Method::POST, "rebalance/queues?report=true", Some(body), &[])?;
+    let report = error_for_status(response)?.body;
     let items = report["nodes"].as_array().cloned().unwrap_or_default();
     let columns = ["Node name", "Number of quorum queues"].map(str::to_owned).to_vec();
-    session.print(&list::rows(&items, columns, &[])?)?;
+    cx.print(&list::select_columns(&items, columns, &[])?)?;
     match report["failed"].as_u64().unwrap_or(0) {
         0 => Ok(()),
-        failed => Err(Failed::new(Exit::Unavailable, format!("{failed} leaders did not move"))),
+        failed => Err(CommandError::new(
+            Exit::Unavailable,
+            format!("failed to transfer leadership of {failed} queues"),
+        )),
     }
 }
 
-fn drain(session: &mut Session<'_>, node: &str) -> Result<(), Failed> {
-    let path = format!("nodes/{}/drain", segment(node));
-    let drained = send(session, Method::POST, &path, &json!({}), node)?;
-    session.print_pairs(&[
-        ("connections closed", drained["connections"].clone()),
-        ("leaders moved", drained["leaders_moved"].clone()),
-        ("journals moved", drained["journals_moved"].clone()),
+fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<(), CommandError> {
+    let path = format!("nodes/{}/drain", encode_segment(node));
+    let report = send(cx, Method::POST, &path, &json!({}), node)?;
+    cx.print_pairs(&[
+        ("connections closed", report["connections"].clone()),
+        ("leaders moved", report["leaders_moved"].clone()),
+        ("journals moved", report["journals_moved"].clone()),
     ])?;
-    let rows = |what: &str| drained[what].as_array().cloned().unwrap_or_default();
+    let rows = |key: &str| report[key].as_array().cloned().unwrap_or_default();
     let (leaders, journals) = (rows("leaders_stayed"), rows("journals_stayed"));
-    let mut left = Vec::new();
+    let mut problems = Vec::new();
     if !leaders.is_empty() {
         let columns = ["vhost", "name", "reason"].map(str::to_owned).to_vec();
-        session.print(&list::rows(&leaders, columns, &[])?)?;
-        left.push(format!("{} quorum queues are still led by the node", leaders.len()));
+        cx.print(&list::select_columns(&leaders, columns, &[])?)?;
+        problems.push(format!("{} quorum queues are still led by the node", leaders.len()));
     }
     if !journals.is_empty() {
         let columns = ["name", "reason"].map(str::to_owned).to_vec();
-        session.print(&list::rows(&journals, columns, &[])?)?;
-        left.push(format!("{} journals are still served by the node", journals.len()));
+        cx.print(&list::select_columns(&journals, columns, &[])?)?;
+        problems.push(format!("{} journals are still served by the node", journals.len()));
     }
-    if left.is_empty() { Ok(()) } else { Err(Failed::new(Exit::Unavailable, left.join("; "))) }
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(CommandError::new(Exit::Unavailable, problems.join("; ")))
+    }
 }
 
 fn forget(
-    session: &mut Session<'_>,
+    cx: &mut CommandContext<'_>,
     node: &str,
     force: bool,
     keep_members: bool,
-) -> Result<(), Failed> {
-    let path = format!("nodes/{}", segment(node));
+) -> Result<(), CommandError> {
+    let path = format!("nodes/{}", encode_segment(node));
     let body = json!({ "force": force, "keep_members": keep_members });
-    let response = patient(session).send(Method::DELETE, &path, Some(&body), &[])?;
+    let response = bulk_client(cx).send(Method::DELETE, &path, Some(&body), &[])?;
     if response.status == 404 {
-        return Err(Failed::new(Exit::Data, format!("Node {node} is not a member of the cluster")));
+        return Err(CommandError::new(
+            Exit::Data,
+            format!("Node {node} is not a member of the cluster"),
+        ));
     }
     let rows = response.body["queues"].as_array().cloned().unwrap_or_default();
     let columns = ["vhost", "name", "size", "result"].map(str::to_owned).to_vec();
-    session.print(&list::rows(&rows, columns, &[])?)?;
-    accept(response).map(drop)
+    cx.print(&list::select_columns(&rows, columns, &[])?)?;
+    error_for_status(response).map(drop)
 }
 
-/// Leaves a word for the node, which one that was on its own could not follow.
-fn join(session: &mut Session<'_>, directory: &Path, peer: &str) -> Result<(), Failed> {
+/// Stores the seed address in the data directory. A node that already has data cannot join.
+fn join(cx: &mut CommandContext<'_>, directory: &Path, peer: &str) -> Result<(), CommandError> {
     let Some(Peer { name, .. }) = Peer::parse(peer) else {
         let reason = format!("{peer:?} is not \"NAME@ADDRESS:PORT\"");
-        return Err(Failed::new(Exit::Usage, reason));
+        return Err(CommandError::new(Exit::Usage, reason));
     };
-    if !is_nobody(directory)? {
+    if !can_join(directory)? {
         let reason = format!(
-            "{} has the data of a node, and only one without any can join a cluster: reset it first",
+            "cannot join a cluster because {} already contains node data: reset it first",
             directory.display()
         );
-        return Err(Failed::new(Exit::Data, reason));
+        return Err(CommandError::new(Exit::Data, reason));
     }
     fs::create_dir_all(directory)?;
-    whole::replace(&RealDisk, directory, "join", format!("{peer}\n").as_bytes())?;
+    atomic_file::replace(&RealDisk, directory, "join", format!("{peer}\n").as_bytes())?;
     let directory = directory.display();
-    session.say(&format!("The node in {directory} joins the cluster of {name} when it starts"))
+    cx.print_info(&format!("The node in {directory} joins the cluster of {name} when it starts"))
 }
 
-/// Whether the node of this directory has been none yet: it was never started, or was told whom to join
-/// and has not been let in, so that what was mistaken can be put right.
-fn is_nobody(directory: &Path) -> Result<bool, Failed> {
+/// Whether the node has never started, or has tried to join but was not admitted. The second case
+/// allows correcting a wrong seed address.
+fn can_join(directory: &Path) -> Result<bool, CommandError> {
     if !directory.join("identity").exists() {
         return Ok(true);
     }
     match inspect(&RealDisk, &directory.join("journal"), false) {
         Ok(journal) => Ok(journal.streams.is_empty() && directory.join("join").exists()),
         Err(error @ OpenError::Locked { .. }) => {
-            Err(Failed::new(Exit::Unavailable, error.to_string()))
+            Err(CommandError::new(Exit::Unavailable, error.to_string()))
         }
         Err(_) => Ok(false),
     }
 }
 
-/// Forgets first: a node that is wiped and still listed would be missed for ever.
-fn reset(session: &mut Session<'_>, directory: &Path, force: bool) -> Result<(), Failed> {
-    let node = identity(directory)?;
+/// Forgets the node before deleting its data; otherwise the cluster would list it as down forever.
+fn reset(cx: &mut CommandContext<'_>, directory: &Path, force: bool) -> Result<(), CommandError> {
+    let node = read_node_id(directory)?;
     if let Err(error @ OpenError::Locked { .. }) =
         inspect(&RealDisk, &directory.join("journal"), false)
     {
-        return Err(Failed::new(Exit::Unavailable, error.to_string()));
+        return Err(CommandError::new(Exit::Unavailable, error.to_string()));
     }
-    session.say(&format!("Resetting node {node} in {} ...", directory.display()))?;
-    match forget(session, &node, force, false) {
+    cx.print_info(&format!("Resetting node {node} in {} ...", directory.display()))?;
+    match forget(cx, &node, force, false) {
         Ok(()) => {}
-        // It may never have been in a cluster, or have been forgotten before.
-        Err(failed) if failed.exit == Exit::Data && failed.reason.contains("not a member") => {}
-        Err(failed) if force => {
-            session.say(&format!("The cluster was not told: {}", failed.reason))?;
+        // The node never joined a cluster or was already forgotten.
+        Err(error) if error.exit == Exit::Data && error.reason.contains("not a member") => {}
+        Err(error) if force => {
+            cx.print_info(&format!(
+                "Failed to remove the node from the cluster: {}",
+                error.reason
+            ))?;
         }
-        Err(failed) => return Err(failed),
+        Err(error) => return Err(error),
     }
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
@@ -198,13 +214,16 @@ fn reset(session: &mut Session<'_>, directory: &Path, force: bool) -> Result<(),
     Ok(())
 }
 
-/// The number of the node whose directory it is.
-fn identity(directory: &Path) -> Result<String, Failed> {
+fn read_node_id(directory: &Path) -> Result<String, CommandError> {
     let path = directory.join("identity");
     let text = fs::read_to_string(&path)
-        .map_err(|error| Failed::new(Exit::Data, format!("{}: {error}", path.display())))?;
+        .map_err(|error| CommandError::new(Exit::Data, format!("{}: {error}", path.display())))?;
     let node = text.lines().find_map(|line| line.strip_prefix("node "));
     let node = node.filter(|node| node.len() == 16);
-    node.map(str::to_owned)
-        .ok_or_else(|| Failed::new(Exit::Data, format!("{} is no node's identity", path.display())))
+    node.map(str::to_owned).ok_or_else(|| {
+        CommandError::new(
+            Exit::Data,
+            format!("{} is not a valid node identity file", path.display()),
+        )
+    })
 }

@@ -1,4 +1,4 @@
-//! Commands on a journal's directory while no node uses it. They change nothing.
+//! Read-only offline commands: `journal inspect` and `journal verify`.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -8,50 +8,52 @@ use journal::error::OpenError;
 use journal::inspect::{Inspection, Verification, inspect, verify};
 use serde_json::Value;
 
-use crate::age;
 use crate::cli::{Formatter, JournalCommand};
-use crate::exit::{Exit, Failed};
+use crate::copy_state;
+use crate::exit::{CommandError, Exit};
 
-/// Performs a command.
+/// Executes `journal inspect` or `journal verify`.
 ///
 /// # Errors
-/// If the directory is no journal, cannot be read or is in use, or something is damaged.
-pub(crate) fn journal(
+/// Returns an error if the directory is not a journal, or is unreadable, in use or corrupt.
+pub(crate) fn execute(
     command: &JournalCommand,
     formatter: Formatter,
     out: &mut dyn Write,
-) -> Result<(), Failed> {
+) -> Result<(), CommandError> {
     match command {
         JournalCommand::Inspect { directory, even_if_in_use } => {
-            let found = inspect(&RealDisk, &journal_of(directory), *even_if_in_use)
-                .map_err(|error| failed(&error))?;
-            let age = age::folder(directory).map(|folder| age::show(&folder)).transpose()?;
+            let result = inspect(&RealDisk, &resolve_journal_dir(directory), *even_if_in_use)
+                .map_err(|error| open_error(&error))?;
+            let copy_state = copy_state::named_journal_dir(directory)
+                .map(|dir| copy_state::inspect(&dir))
+                .transpose()?;
             if formatter == Formatter::Json {
-                let shown = serde_json::to_value(&found).map(|mut shown| {
-                    if let Some(age) = age {
-                        shown["activation"] = age;
+                let value = serde_json::to_value(&result).map(|mut value| {
+                    if let Some(copy_state) = copy_state {
+                        value["activation"] = copy_state;
                     }
-                    shown
+                    value
                 });
-                return json(shown, out);
+                return print_json(value, out);
             }
-            if let Some(age) = age {
-                age::print(&age, out)?;
+            if let Some(copy_state) = copy_state {
+                copy_state::print(&copy_state, out)?;
             }
-            show(&found, out)
+            print_inspection(&result, out)
         }
         JournalCommand::Verify { directory, even_if_in_use } => {
-            let found = verify(&RealDisk, &journal_of(directory), *even_if_in_use)
-                .map_err(|error| failed(&error))?;
+            let result = verify(&RealDisk, &resolve_journal_dir(directory), *even_if_in_use)
+                .map_err(|error| open_error(&error))?;
             if formatter == Formatter::Json {
-                json(serde_json::to_value(&found), out)?;
+                print_json(serde_json::to_value(&result), out)?;
             } else {
-                show_verification(&found, out)?;
+                print_verification(&result, out)?;
             }
-            if found.is_intact() {
+            if result.is_intact() {
                 return Ok(());
             }
-            Err(Failed::new(Exit::Data, "the journal is damaged"))
+            Err(CommandError::new(Exit::Data, "the journal is damaged"))
         }
         JournalCommand::List
         | JournalCommand::Create { .. }
@@ -61,38 +63,38 @@ pub(crate) fn journal(
         | JournalCommand::Adopt { .. }
         | JournalCommand::RestoreCopy { .. }
         | JournalCommand::DiscardCopy { .. }
-        | JournalCommand::Delete { .. } => unreachable!("these are asked of a node"),
+        | JournalCommand::Delete { .. } => unreachable!("online commands use the HTTP API"),
     }
 }
 
-/// A data directory, or the folder of a named journal, may be named instead of the journal in it.
-fn journal_of(directory: &Path) -> PathBuf {
-    if let Some(folder) = age::folder(directory) {
-        return folder.join("data");
+/// Resolves a data directory or a named journal directory to the journal inside it.
+fn resolve_journal_dir(directory: &Path) -> PathBuf {
+    if let Some(dir) = copy_state::named_journal_dir(directory) {
+        return dir.join("data");
     }
-    let inside = directory.join("journal");
-    if inside.is_dir() { inside } else { directory.to_owned() }
+    let nested = directory.join("journal");
+    if nested.is_dir() { nested } else { directory.to_owned() }
 }
 
-fn failed(error: &OpenError) -> Failed {
+fn open_error(error: &OpenError) -> CommandError {
     let exit = match error {
         OpenError::Locked { .. } => Exit::Unavailable,
         _ => Exit::Data,
     };
-    Failed::new(exit, error.to_string())
+    CommandError::new(exit, error.to_string())
 }
 
-fn json(value: serde_json::Result<Value>, out: &mut dyn Write) -> Result<(), Failed> {
-    let value = value.map_err(|error| Failed::new(Exit::Software, error.to_string()))?;
+fn print_json(value: serde_json::Result<Value>, out: &mut dyn Write) -> Result<(), CommandError> {
+    let value = value.map_err(|error| CommandError::new(Exit::Software, error.to_string()))?;
     writeln!(out, "{value:#}")?;
     Ok(())
 }
 
-fn show(found: &Inspection, out: &mut dyn Write) -> Result<(), Failed> {
-    let report = &found.report;
-    writeln!(out, "format version\t{}", found.version)?;
-    writeln!(out, "journal\t{}", found.uid)?;
-    if let Some(pid) = found.holder {
+fn print_inspection(result: &Inspection, out: &mut dyn Write) -> Result<(), CommandError> {
+    let report = &result.report;
+    writeln!(out, "format version\t{}", result.version)?;
+    writeln!(out, "journal\t{}", result.uid)?;
+    if let Some(pid) = result.holder {
         writeln!(out, "in use by process\t{pid}")?;
     }
     writeln!(out, "closed properly\t{}", if report.clean { "yes" } else { "no" })?;
@@ -100,9 +102,9 @@ fn show(found: &Inspection, out: &mut dyn Write) -> Result<(), Failed> {
         writeln!(out, "torn tail\t{} at byte {}", torn.file, torn.offset)?;
     }
     writeln!(out, "records\t{}", report.records)?;
-    writeln!(out, "bytes on disk\t{}", found.disk_bytes)?;
-    writeln!(out, "live bytes\t{}", found.live_bytes)?;
-    for loss in &found.losses {
+    writeln!(out, "bytes on disk\t{}", result.disk_bytes)?;
+    writeln!(out, "live bytes\t{}", result.live_bytes)?;
+    for loss in &result.losses {
         writeln!(out, "loss\t{loss}")?;
     }
     for damage in &report.quarantined {
@@ -112,7 +114,7 @@ fn show(found: &Inspection, out: &mut dyn Write) -> Result<(), Failed> {
         out,
         "\nsegment\tstate\tgeneration\tbytes\tlive_records\tlive_bytes\tindexed\twaits_for"
     )?;
-    for segment in &found.segments {
+    for segment in &result.segments {
         writeln!(
             out,
             "{}\t{}\t{}\t{}\t{}\t{}\t{}\t{}",
@@ -127,25 +129,25 @@ fn show(found: &Inspection, out: &mut dyn Write) -> Result<(), Failed> {
         )?;
     }
     writeln!(out, "\nstream\trecords\thighest")?;
-    for stream in &found.streams {
+    for stream in &result.streams {
         writeln!(out, "{}\t{}\t{}", stream.stream, stream.records, stream.highest)?;
     }
     Ok(())
 }
 
-fn show_verification(found: &Verification, out: &mut dyn Write) -> Result<(), Failed> {
-    writeln!(out, "intact records\t{}", found.intact)?;
-    writeln!(out, "live records\t{}", found.live)?;
-    writeln!(out, "live records damaged\t{}", found.live_damaged)?;
-    for loss in &found.losses {
+fn print_verification(result: &Verification, out: &mut dyn Write) -> Result<(), CommandError> {
+    writeln!(out, "intact records\t{}", result.intact)?;
+    writeln!(out, "live records\t{}", result.live)?;
+    writeln!(out, "live records damaged\t{}", result.live_damaged)?;
+    for loss in &result.losses {
         writeln!(out, "loss\t{loss}")?;
     }
-    for damage in &found.damage {
+    for damage in &result.damage {
         let stream = damage.stream.map_or(String::new(), |stream| format!(", stream {stream}"));
         let (file, offset, bytes) = (&damage.file, damage.offset, damage.bytes);
         writeln!(out, "damage\t{file} at byte {offset}, {bytes} bytes{stream}")?;
     }
-    for file in &found.indexes_damaged {
+    for file in &result.indexes_damaged {
         writeln!(out, "index damaged\t{file}")?;
     }
     Ok(())

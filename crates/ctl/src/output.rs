@@ -1,4 +1,4 @@
-//! Printing lists.
+//! Table, CSV and JSON output.
 
 use std::io::{self, Write};
 
@@ -6,20 +6,19 @@ use serde_json::{Map, Value};
 
 use crate::cli::Formatter;
 
-/// Rows to print.
+/// Tabular command output.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Rows {
-    /// Names of the columns.
+pub struct Table {
     pub columns: Vec<String>,
-    /// As many values in each as there are columns.
+    /// Each row has one value per column.
     pub rows: Vec<Vec<Value>>,
 }
 
-impl Rows {
-    /// Prints them.
+impl Table {
+    /// Writes the table in the given format.
     ///
     /// # Errors
-    /// If the output is gone.
+    /// Returns an error if writing to `out` fails.
     pub fn print(
         &self,
         formatter: Formatter,
@@ -27,8 +26,10 @@ impl Rows {
         out: &mut dyn Write,
     ) -> io::Result<()> {
         match formatter {
-            Formatter::Table => self.separated(headers, "\t", cell, out),
-            Formatter::Csv => self.separated(headers, ",", |value| quoted(&cell(value)), out),
+            Formatter::Table => self.print_delimited(headers, "\t", format_cell, out),
+            Formatter::Csv => {
+                self.print_delimited(headers, ",", |value| quote_csv(&format_cell(value)), out)
+            }
             Formatter::Json => {
                 let object = |row: &Vec<Value>| {
                     let pairs = self.columns.iter().cloned().zip(row.iter().cloned());
@@ -40,27 +41,27 @@ impl Rows {
         }
     }
 
-    fn separated(
+    fn print_delimited(
         &self,
         headers: bool,
         separator: &str,
-        text: impl Fn(&Value) -> String,
+        to_text: impl Fn(&Value) -> String,
         out: &mut dyn Write,
     ) -> io::Result<()> {
         if headers && !self.rows.is_empty() {
             writeln!(out, "{}", self.columns.join(separator))?;
         }
         for row in &self.rows {
-            let texts: Vec<String> = row.iter().map(&text).collect();
-            writeln!(out, "{}", texts.join(separator))?;
+            let cells: Vec<String> = row.iter().map(&to_text).collect();
+            writeln!(out, "{}", cells.join(separator))?;
         }
         Ok(())
     }
 }
 
-/// A value on one line: texts as they are but for control characters, lists of texts as scripts know
-/// them of RabbitMQ (`[administrator, management]`), the rest as JSON.
-fn cell(value: &Value) -> String {
+/// Formats a value on one line: strings with control characters escaped, string arrays as in
+/// `rabbitmqctl` (`[administrator, management]`), and anything else as JSON.
+fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text
@@ -68,14 +69,14 @@ fn cell(value: &Value) -> String {
             .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
             .collect(),
         Value::Array(items) if items.iter().all(Value::is_string) => {
-            let items: Vec<String> = items.iter().map(cell).collect();
+            let items: Vec<String> = items.iter().map(format_cell).collect();
             format!("[{}]", items.join(", "))
         }
         other => other.to_string(),
     }
 }
 
-fn quoted(text: &str) -> String {
+fn quote_csv(text: &str) -> String {
     if text.contains([',', '"', '\n']) {
         format!("\"{}\"", text.replace('"', "\"\""))
     } else {
@@ -85,11 +86,12 @@ fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
 
-    fn check(formatter: Formatter, headers: bool) -> String {
-        let rows = Rows {
+    use super::*;
+
+    fn render(formatter: Formatter, headers: bool) -> String {
+        let rows = Table {
             columns: vec!["name".into(), "arguments".into()],
             rows: vec![vec![json!("a\tb"), json!({"x": 1})], vec![json!("c,d\"e"), Value::Null]],
         };
@@ -99,19 +101,19 @@ mod tests {
     }
 
     #[test]
-    fn tables_have_tabs() {
-        assert_eq!(check(Formatter::Table, true), "name\targuments\na\\tb\t{\"x\":1}\nc,d\"e\t\n");
-        assert!(check(Formatter::Table, false).starts_with("a\\tb"));
+    fn table_is_tab_separated() {
+        assert_eq!(render(Formatter::Table, true), "name\targuments\na\\tb\t{\"x\":1}\nc,d\"e\t\n");
+        assert!(render(Formatter::Table, false).starts_with("a\\tb"));
     }
 
     #[test]
     fn csv_is_quoted() {
-        assert!(check(Formatter::Csv, true).contains("\"c,d\"\"e\","));
+        assert!(render(Formatter::Csv, true).contains("\"c,d\"\"e\","));
     }
 
     #[test]
     fn json_is_an_array_of_objects() {
-        let value: Value = serde_json::from_str(&check(Formatter::Json, true)).unwrap();
+        let value: Value = serde_json::from_str(&render(Formatter::Json, true)).unwrap();
         assert_eq!(value[0], json!({"name": "a\tb", "arguments": {"x": 1}}));
     }
 }

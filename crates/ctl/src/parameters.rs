@@ -1,121 +1,133 @@
-//! Commands about runtime parameters and limits: values that are JSON.
+//! Runtime parameter and limit commands.
 //!
-//! As with `rabbitmqctl` such a value is printed as the text of its JSON, in every format.
+//! As in `rabbitmqctl`, values are printed as JSON text in every output format.
 
 use serde_json::{Map, Value, json};
 use ureq::http::Method;
 
-use crate::act::{object, user};
 use crate::cli::Command;
-use crate::client::{accept, segment};
-use crate::exit::{Exit, Failed};
-use crate::output::Rows;
-use crate::run::Session;
+use crate::client::{encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit};
+use crate::manage::{fetch_user, parse_object};
+use crate::output::Table;
+use crate::run::CommandContext;
 
-/// Stands for all limits of a user.
-const ALL: &str = "all";
+const ALL_LIMITS: &str = "all";
 
-/// The limits that a user can have.
 const USER_LIMITS: [&str; 2] = ["max-channels", "max-connections"];
 
-/// Performs the command if it is one of these.
+/// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
-/// If the node refuses, or what is given makes no sense.
-pub(crate) fn perform(session: &mut Session<'_>) -> Result<bool, Failed> {
-    let place = &session.arguments.vhost;
-    let vhost = segment(place);
-    match &session.arguments.command {
+/// Returns an error if an argument is invalid or the request fails.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+    let vhost_name = &cx.arguments.vhost;
+    let vhost = encode_segment(vhost_name);
+    match &cx.arguments.command {
         Command::SetParameter { component, name, value } => {
-            session.say(&format!(
+            cx.print_info(&format!(
                 "Setting runtime parameter \"{name}\" for component \"{component}\" to \
-                 \"{value}\" in vhost \"{place}\" ..."
+                 \"{value}\" in vhost \"{vhost_name}\" ..."
             ))?;
-            let path = format!("parameters/{}/{vhost}/{}", segment(component), segment(name));
-            session.client.put(&path, &json!({ "value": parse(value)? }))?;
+            let path = format!(
+                "parameters/{}/{vhost}/{}",
+                encode_segment(component),
+                encode_segment(name)
+            );
+            cx.client.put(&path, &json!({ "value": parse_json(value)? }))?;
         }
         Command::ClearParameter { component, name } => {
-            session.say(&format!(
+            cx.print_info(&format!(
                 "Clearing runtime parameter \"{name}\" for component \"{component}\" on vhost \
-                 \"{place}\" ..."
+                 \"{vhost_name}\" ..."
             ))?;
-            clear(
-                session,
-                &format!("parameters/{}/{vhost}/{}", segment(component), segment(name)),
+            clear_parameter(
+                cx,
+                &format!(
+                    "parameters/{}/{vhost}/{}",
+                    encode_segment(component),
+                    encode_segment(name)
+                ),
             )?;
         }
         Command::ListParameters => {
-            session.say(&format!("Listing runtime parameters for vhost \"{place}\" ..."))?;
-            // The second segment of the path is the component, and all are wanted.
-            let all = session.client.get("parameters")?;
-            let here = |item: &&Value| item["vhost"] == place.as_str();
-            let items = all.as_array().into_iter().flatten().filter(here);
+            cx.print_info(&format!("Listing runtime parameters for vhost \"{vhost_name}\" ..."))?;
+            // The API can only filter by virtual host within one component, so filter here.
+            let parameters = cx.client.get("parameters")?;
+            let in_vhost = |item: &&Value| item["vhost"] == vhost_name.as_str();
+            let items = parameters.as_array().into_iter().flatten().filter(in_vhost);
             let row = |item: &Value| {
-                vec![item["component"].clone(), item["name"].clone(), text(&item["value"])]
+                vec![
+                    item["component"].clone(),
+                    item["name"].clone(),
+                    to_json_string(&item["value"]),
+                ]
             };
             let rows = items.map(row).collect();
-            session.print(&Rows { columns: names(["component", "name", "value"]), rows })?;
+            cx.print(&Table { columns: names(["component", "name", "value"]), rows })?;
         }
         Command::SetGlobalParameter { name, value } => {
-            session
-                .say(&format!("Setting global runtime parameter \"{name}\" to \"{value}\" ..."))?;
-            let path = format!("global-parameters/{}", segment(name));
-            session.client.put(&path, &json!({ "value": parse(value)? }))?;
+            cx.print_info(&format!(
+                "Setting global runtime parameter \"{name}\" to \"{value}\" ..."
+            ))?;
+            let path = format!("global-parameters/{}", encode_segment(name));
+            cx.client.put(&path, &json!({ "value": parse_json(value)? }))?;
         }
         Command::ClearGlobalParameter { name } => {
-            session.say(&format!("Clearing global runtime parameter \"{name}\" ..."))?;
-            clear(session, &format!("global-parameters/{}", segment(name)))?;
+            cx.print_info(&format!("Clearing global runtime parameter \"{name}\" ..."))?;
+            clear_parameter(cx, &format!("global-parameters/{}", encode_segment(name)))?;
         }
         Command::ListGlobalParameters => {
-            session.say("Listing global runtime parameters ...")?;
-            table(session, "global-parameters", "name", "value")?;
+            cx.print_info("Listing global runtime parameters ...")?;
+            print_values(cx, "global-parameters", "name", "value")?;
         }
         Command::SetUserLimits { username, definition } => {
-            session.say(&format!(
+            cx.print_info(&format!(
                 "Setting user limits to \"{definition}\" for user \"{username}\" ..."
             ))?;
-            user(&session.client, username)?;
-            for (name, value) in object(definition)? {
-                let path = format!("user-limits/{}/{}", segment(username), segment(&name));
-                session.client.put(&path, &json!({ "value": value }))?;
+            fetch_user(&cx.client, username)?;
+            for (name, value) in parse_object(definition)? {
+                let path =
+                    format!("user-limits/{}/{}", encode_segment(username), encode_segment(&name));
+                cx.client.put(&path, &json!({ "value": value }))?;
             }
         }
         Command::ClearUserLimits { username, limit_type } => {
-            let which = if limit_type == ALL { "all limits" } else { limit_type };
-            session.say(&format!("Clearing {which} for user \"{username}\" ..."))?;
-            user(&session.client, username)?;
-            let wanted = |name: &&str| limit_type == ALL || limit_type == name;
-            for name in USER_LIMITS.into_iter().filter(wanted) {
-                session.client.delete(&format!("user-limits/{}/{name}", segment(username)))?;
+            let label = if limit_type == ALL_LIMITS { "all limits" } else { limit_type };
+            cx.print_info(&format!("Clearing {label} for user \"{username}\" ..."))?;
+            fetch_user(&cx.client, username)?;
+            let is_selected = |name: &&str| limit_type == ALL_LIMITS || limit_type == name;
+            for name in USER_LIMITS.into_iter().filter(is_selected) {
+                cx.client.delete(&format!("user-limits/{}/{name}", encode_segment(username)))?;
             }
         }
         Command::ListUserLimits { username: Some(username), .. } => {
-            session.say(&format!("Listing limits for user \"{username}\" ..."))?;
-            limits(session, &format!("user-limits/{}", segment(username)))?;
+            cx.print_info(&format!("Listing limits for user \"{username}\" ..."))?;
+            print_limits(cx, &format!("user-limits/{}", encode_segment(username)))?;
         }
         Command::ListUserLimits { username: None, .. } => {
-            session.say("Listing limits for all users ...")?;
-            table(session, "user-limits", "user", "limits")?;
+            cx.print_info("Listing limits for all users ...")?;
+            print_values(cx, "user-limits", "user", "limits")?;
         }
         Command::ListVhostLimits { global: false } => {
-            session.say(&format!("Listing limits for vhost \"{place}\" ..."))?;
-            limits(session, &format!("vhost-limits/{vhost}"))?;
+            cx.print_info(&format!("Listing limits for vhost \"{vhost_name}\" ..."))?;
+            print_limits(cx, &format!("vhost-limits/{vhost}"))?;
         }
         Command::ListVhostLimits { global: true } => {
-            session.say("Listing limits for all vhosts ...")?;
-            table(session, "vhost-limits", "vhost", "limits")?;
+            cx.print_info("Listing limits for all vhosts ...")?;
+            print_values(cx, "vhost-limits", "vhost", "limits")?;
         }
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-fn parse(text: &str) -> Result<Value, Failed> {
+fn parse_json(text: &str) -> Result<Value, CommandError> {
     serde_json::from_str(text)
-        .map_err(|error| Failed::new(Exit::Data, format!("not JSON: {error}")))
+        .map_err(|error| CommandError::new(Exit::Data, format!("invalid JSON: {error}")))
 }
 
-fn text(value: &Value) -> Value {
+fn to_json_string(value: &Value) -> Value {
     Value::String(value.to_string())
 }
 
@@ -123,26 +135,31 @@ fn names<const N: usize>(names: [&str; N]) -> Vec<String> {
     names.map(str::to_owned).to_vec()
 }
 
-fn clear(session: &Session<'_>, path: &str) -> Result<(), Failed> {
-    let response = session.client.send(Method::DELETE, path, None, &[])?;
+fn clear_parameter(cx: &CommandContext<'_>, path: &str) -> Result<(), CommandError> {
+    let response = cx.client.send(Method::DELETE, path, None, &[])?;
     if response.status == 404 {
-        return Err(Failed::new(Exit::Data, "Parameter does not exist"));
+        return Err(CommandError::new(Exit::Data, "Parameter does not exist"));
     }
-    accept(response).map(drop)
+    error_for_status(response).map(drop)
 }
 
-/// Prints whose each value is; `value` is what the column is called.
-fn table(session: &mut Session<'_>, path: &str, whose: &str, value: &str) -> Result<(), Failed> {
-    let items = session.client.get(path)?;
-    let row = |item: &Value| vec![item[whose].clone(), text(&item["value"])];
+/// Prints the `key_column` field and the value of each item at `path`.
+fn print_values(
+    cx: &mut CommandContext<'_>,
+    path: &str,
+    key_column: &str,
+    value_column: &str,
+) -> Result<(), CommandError> {
+    let items = cx.client.get(path)?;
+    let row = |item: &Value| vec![item[key_column].clone(), to_json_string(&item["value"])];
     let rows = items.as_array().into_iter().flatten().map(row).collect();
-    session.print(&Rows { columns: names([whose, value]), rows })
+    cx.print(&Table { columns: names([key_column, value_column]), rows })
 }
 
-/// Prints the limits of one as an object.
-fn limits(session: &mut Session<'_>, path: &str) -> Result<(), Failed> {
-    let items = session.client.get(path)?;
-    let none = Value::Object(Map::new());
-    writeln!(session.out, "{}", items.get(0).map_or(&none, |item| &item["value"]))?;
+/// Prints the limits of a single user or virtual host as a JSON object.
+fn print_limits(cx: &mut CommandContext<'_>, path: &str) -> Result<(), CommandError> {
+    let items = cx.client.get(path)?;
+    let empty = Value::Object(Map::new());
+    writeln!(cx.out, "{}", items.get(0).map_or(&empty, |item| &item["value"]))?;
     Ok(())
 }

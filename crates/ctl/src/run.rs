@@ -1,4 +1,4 @@
-//! From a command line to an exit code.
+//! Command dispatch.
 
 use std::io::Write;
 use std::time::Duration;
@@ -6,25 +6,23 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::cli::{Arguments, Command, JournalCommand};
-use crate::client::{Client, segment};
-use crate::exit::{Exit, Failed};
-use crate::list::{self, List};
-use crate::output::Rows;
+use crate::client::{Client, encode_segment};
+use crate::exit::{CommandError, Exit};
+use crate::list::{self, ListSpec};
+use crate::output::Table;
 use crate::{
-    act, activation, check, journals, members, nodes, offline, parameters, reconcile, sequences,
+    activation_offline, activation_online, diagnostics, journals, manage, members, nodes, offline,
+    parameters, reconcile,
 };
 
-/// One run of a command: whom it asks, where it prints.
-pub(crate) struct Session<'a> {
-    /// The node.
+/// The client, arguments and output stream of one invocation.
+pub(crate) struct CommandContext<'a> {
     pub(crate) client: Client,
-    /// The command line.
     pub(crate) arguments: &'a Arguments,
-    /// Standard output.
     pub(crate) out: &'a mut dyn Write,
 }
 
-/// Performs a command. Results go to `out`, failures to `err`.
+/// Runs a command, writing results to `out` and errors to `err`.
 pub fn run(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
     let client = Client::new(
         &arguments.url,
@@ -32,69 +30,69 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) -> E
         &arguments.password,
         Duration::from_secs(arguments.timeout),
     );
-    let mut session = Session { client, arguments, out };
-    match session.perform() {
-        Ok(()) => Exit::Done,
-        Err(failed) => {
-            // Nothing can be done if the terminal is gone.
-            let _ignored = writeln!(err, "Error:\n{}", failed.reason);
-            failed.exit
+    let mut cx = CommandContext { client, arguments, out };
+    match cx.execute() {
+        Ok(()) => Exit::Success,
+        Err(error) => {
+            // A failure to print cannot be reported anywhere.
+            let _ignored = writeln!(err, "Error:\n{}", error.reason);
+            error.exit
         }
     }
 }
 
-impl Session<'_> {
-    fn perform(&mut self) -> Result<(), Failed> {
+impl CommandContext<'_> {
+    fn execute(&mut self) -> Result<(), CommandError> {
         if let Command::Journal(
             command @ (JournalCommand::Inspect { .. } | JournalCommand::Verify { .. }),
         ) = &self.arguments.command
         {
-            return offline::journal(command, self.arguments.formatter, self.out);
+            return offline::execute(command, self.arguments.formatter, self.out);
         }
         if let Command::Activation(command) = &self.arguments.command
-            && activation::perform(command, self.arguments, self.out)?
+            && activation_offline::execute(command, self.arguments, self.out)?
         {
             return Ok(());
         }
-        if act::perform(self)?
-            || check::perform(self)?
-            || members::perform(self)?
-            || nodes::perform(self)?
-            || parameters::perform(self)?
-            || reconcile::perform(self)?
-            || journals::perform(self)?
-            || sequences::perform(self)?
+        if manage::execute(self)?
+            || diagnostics::execute(self)?
+            || members::execute(self)?
+            || nodes::execute(self)?
+            || parameters::execute(self)?
+            || reconcile::execute(self)?
+            || journals::execute(self)?
+            || activation_online::execute(self)?
         {
             return Ok(());
         }
-        let vhost = segment(&self.arguments.vhost);
-        let none: &[String] = &[];
-        let (list, columns) = match &self.arguments.command {
+        let vhost = encode_segment(&self.arguments.vhost);
+        let no_columns: &[String] = &[];
+        let (spec, columns) = match &self.arguments.command {
             Command::ListQueues { columns } => (
-                List {
-                    what: "queues",
+                ListSpec {
+                    label: "queues",
                     path: format!("queues/{vhost}"),
-                    default: &["name", "messages"],
-                    aliases: list::QUEUE,
-                    is_of_vhost: true,
+                    default_columns: &["name", "messages"],
+                    aliases: list::QUEUE_ALIASES,
+                    is_vhost_scoped: true,
                 },
                 columns.as_slice(),
             ),
             Command::ListExchanges { columns } => (
-                List {
-                    what: "exchanges",
+                ListSpec {
+                    label: "exchanges",
                     path: format!("exchanges/{vhost}"),
-                    default: &["name", "type"],
-                    aliases: list::OTHER,
-                    is_of_vhost: true,
+                    default_columns: &["name", "type"],
+                    aliases: list::NO_ALIASES,
+                    is_vhost_scoped: true,
                 },
                 columns.as_slice(),
             ),
             Command::ListBindings { columns } => (
-                List {
-                    what: "bindings",
+                ListSpec {
+                    label: "bindings",
                     path: format!("bindings/{vhost}"),
-                    default: &[
+                    default_columns: &[
                         "source_name",
                         "source_kind",
                         "destination_name",
@@ -102,36 +100,36 @@ impl Session<'_> {
                         "routing_key",
                         "arguments",
                     ],
-                    aliases: list::BINDING,
-                    is_of_vhost: true,
+                    aliases: list::BINDING_ALIASES,
+                    is_vhost_scoped: true,
                 },
                 columns.as_slice(),
             ),
             Command::ListConnections { columns } => (
-                List {
-                    what: "connections",
+                ListSpec {
+                    label: "connections",
                     path: "connections".to_owned(),
-                    default: &["user", "peer_host", "peer_port", "state"],
-                    aliases: list::CONNECTION,
-                    is_of_vhost: false,
+                    default_columns: &["user", "peer_host", "peer_port", "state"],
+                    aliases: list::CONNECTION_ALIASES,
+                    is_vhost_scoped: false,
                 },
                 columns.as_slice(),
             ),
             Command::ListChannels { columns } => (
-                List {
-                    what: "channels",
+                ListSpec {
+                    label: "channels",
                     path: "channels".to_owned(),
-                    default: &["pid", "user", "consumer_count", "messages_unacknowledged"],
-                    aliases: list::CHANNEL,
-                    is_of_vhost: false,
+                    default_columns: &["pid", "user", "consumer_count", "messages_unacknowledged"],
+                    aliases: list::CHANNEL_ALIASES,
+                    is_vhost_scoped: false,
                 },
                 columns.as_slice(),
             ),
             Command::ListConsumers { columns } => (
-                List {
-                    what: "consumers",
+                ListSpec {
+                    label: "consumers",
                     path: format!("consumers/{vhost}"),
-                    default: &[
+                    default_columns: &[
                         "queue_name",
                         "channel_pid",
                         "consumer_tag",
@@ -140,59 +138,59 @@ impl Session<'_> {
                         "active",
                         "arguments",
                     ],
-                    aliases: list::CONSUMER,
-                    is_of_vhost: true,
+                    aliases: list::CONSUMER_ALIASES,
+                    is_vhost_scoped: true,
                 },
                 columns.as_slice(),
             ),
             Command::ListVhosts { columns } => (
-                List {
-                    what: "vhosts",
+                ListSpec {
+                    label: "vhosts",
                     path: "vhosts".to_owned(),
-                    default: &["name"],
-                    aliases: list::OTHER,
-                    is_of_vhost: false,
+                    default_columns: &["name"],
+                    aliases: list::NO_ALIASES,
+                    is_vhost_scoped: false,
                 },
                 columns.as_slice(),
             ),
             Command::ListUsers => (
-                List {
-                    what: "users",
+                ListSpec {
+                    label: "users",
                     path: "users".to_owned(),
-                    default: &["user", "tags"],
-                    aliases: list::USER,
-                    is_of_vhost: false,
+                    default_columns: &["user", "tags"],
+                    aliases: list::USER_ALIASES,
+                    is_vhost_scoped: false,
                 },
-                none,
+                no_columns,
             ),
             Command::ListPermissions => (
-                List {
-                    what: "permissions",
+                ListSpec {
+                    label: "permissions",
                     path: format!("vhosts/{vhost}/permissions"),
-                    default: &["user", "configure", "write", "read"],
-                    aliases: list::OTHER,
-                    is_of_vhost: true,
+                    default_columns: &["user", "configure", "write", "read"],
+                    aliases: list::NO_ALIASES,
+                    is_vhost_scoped: true,
                 },
-                none,
+                no_columns,
             ),
             Command::ListUserPermissions { username } => (
-                List {
-                    what: "permissions",
-                    path: format!("users/{}/permissions", segment(username)),
-                    default: &["vhost", "configure", "write", "read"],
-                    aliases: list::OTHER,
-                    is_of_vhost: false,
+                ListSpec {
+                    label: "permissions",
+                    path: format!("users/{}/permissions", encode_segment(username)),
+                    default_columns: &["vhost", "configure", "write", "read"],
+                    aliases: list::NO_ALIASES,
+                    is_vhost_scoped: false,
                 },
-                none,
+                no_columns,
             ),
             Command::ListPolicies | Command::ListOperatorPolicies => {
                 let operator = matches!(self.arguments.command, Command::ListOperatorPolicies);
-                let list = if operator { "operator-policies" } else { "policies" };
+                let endpoint = if operator { "operator-policies" } else { "policies" };
                 (
-                    List {
-                        what: "policies",
-                        path: format!("{list}/{vhost}"),
-                        default: &[
+                    ListSpec {
+                        label: "policies",
+                        path: format!("{endpoint}/{vhost}"),
+                        default_columns: &[
                             "vhost",
                             "name",
                             "pattern",
@@ -200,36 +198,41 @@ impl Session<'_> {
                             "definition",
                             "priority",
                         ],
-                        aliases: list::OTHER,
-                        is_of_vhost: true,
+                        aliases: list::NO_ALIASES,
+                        is_vhost_scoped: true,
                     },
-                    none,
+                    no_columns,
                 )
             }
             Command::ListFeatureFlags { columns } => (
-                List {
-                    what: "feature flags",
+                ListSpec {
+                    label: "feature flags",
                     path: "feature-flags".to_owned(),
-                    default: &["name", "state"],
-                    aliases: list::OTHER,
-                    is_of_vhost: false,
+                    default_columns: &["name", "state"],
+                    aliases: list::NO_ALIASES,
+                    is_vhost_scoped: false,
                 },
                 columns.as_slice(),
             ),
-            other => return Err(Failed::new(Exit::Software, format!("not performed: {other:?}"))),
+            other => {
+                return Err(CommandError::new(
+                    Exit::Software,
+                    format!("unhandled command: {other:?}"),
+                ));
+            }
         };
-        let place = if list.is_of_vhost {
+        let scope = if spec.is_vhost_scoped {
             format!(" for vhost {}", self.arguments.vhost)
         } else {
             String::new()
         };
-        self.say(&format!("Listing {}{place} ...", list.what))?;
-        let rows = list.fetch(&self.client, columns)?;
+        self.print_info(&format!("Listing {}{scope} ...", spec.label))?;
+        let rows = spec.fetch(&self.client, columns)?;
         self.print(&rows)
     }
 
-    /// A line for people; machines do not want it.
-    pub(crate) fn say(&mut self, line: &str) -> Result<(), Failed> {
+    /// Prints an informational line unless the output is quiet or machine-readable.
+    pub(crate) fn print_info(&mut self, line: &str) -> Result<(), CommandError> {
         let is_quiet = self.arguments.quiet || self.arguments.silent;
         if !is_quiet && self.arguments.formatter == crate::cli::Formatter::Table {
             writeln!(self.out, "{line}")?;
@@ -237,22 +240,22 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Prints rows as the command line wants them.
-    pub(crate) fn print(&mut self, rows: &Rows) -> Result<(), Failed> {
+    /// Prints a table in the selected format.
+    pub(crate) fn print(&mut self, rows: &Table) -> Result<(), CommandError> {
         let headers = !self.arguments.no_table_headers && !self.arguments.silent;
         rows.print(self.arguments.formatter, headers, self.out)?;
         Ok(())
     }
 
-    /// Prints names and values, one pair a line, or one JSON object.
-    pub(crate) fn print_pairs(&mut self, pairs: &[(&str, Value)]) -> Result<(), Failed> {
+    /// Prints one name-value pair per line, or a single JSON object.
+    pub(crate) fn print_pairs(&mut self, pairs: &[(&str, Value)]) -> Result<(), CommandError> {
         if self.arguments.formatter == crate::cli::Formatter::Json {
             let object: serde_json::Map<String, Value> =
                 pairs.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
             writeln!(self.out, "{}", json!(object))?;
             return Ok(());
         }
-        let rows = Rows {
+        let rows = Table {
             columns: vec!["name".to_owned(), "value".to_owned()],
             rows: pairs.iter().map(|(name, value)| vec![json!(name), value.clone()]).collect(),
         };

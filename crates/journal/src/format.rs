@@ -1,85 +1,86 @@
-//! The bytes on disk: segment header, records, index, trailer. Drawn in `docs/journal-format.md`.
+//! On-disk encoding of segment headers, records, indexes and trailers. See
+//! `docs/journal-format.md`.
 //!
 //! ```text
-//! record   crc u32 · length u32 · kind u8 · head length u8 · flags u16 · extra u32     16 bytes
-//!          put      stream u64 · seq u64 · head · payload
-//!          body     payload                                (of puts that share it)
-//!          ref      stream u64 · seq u64 · length u64 · head     extra: offset of the body
-//!          note     stream u64 · seq u64 · head
-//!          release  stream u64 · ranges                          extra: how many ranges
-//!          drop     stream u64
-//!          mark     end u32 · zero u32                           extra: synced up to this offset
+//! record   crc u32 · length u32 · kind u8 · meta length u8 · flags u16 · extra u32     16 bytes
+//!   put          stream u64 · seq u64 · meta · payload
+//!   body         payload                                    (shared by several refs)
+//!   ref          stream u64 · seq u64 · length u64 · meta   extra: offset of the body
+//!   meta update  stream u64 · seq u64 · meta
+//!   release      stream u64 · ranges                        extra: number of ranges
+//!   drop         stream u64
+//!   sync mark    end u32 · zero u32                         extra: synced up to this offset
 //! ```
 //!
-//! All numbers are little-endian. `length` counts from the record's first byte; the next record
-//! begins at the next multiple of eight. The checksum covers everything behind itself and starts
-//! from [`seed`], which differs from generation to generation: bytes that a recycled segment holds
-//! from an earlier life never pass.
+//! Integers are little-endian. `length` includes the prefix, and the next record starts at the next
+//! multiple of eight. The checksum covers the rest of the record and is initialized with
+//! [`checksum_seed`]. The seed differs per generation, so stale records in a recycled segment fail
+//! validation.
 
-use crate::op::Head;
 use model::id::{Seq, StreamId};
 
-/// The version that this program writes; it reads no other yet.
-pub(crate) const VERSION: u32 = 2;
-/// Where the first record of a segment stands.
-pub(crate) const RECORDS_AT: u32 = 4096;
-/// Where the second copy of the header stands: a sector of its own.
-pub(crate) const SECOND_HEADER_AT: u64 = 512;
-/// The trailer stands this far before the end of the file.
-pub(crate) const TRAILER_SPACE: u64 = 512;
-/// Bytes of an encoded segment header or trailer.
-pub(crate) const BLOCK: usize = 64;
-/// Bytes before a record's own fields.
-pub(crate) const PREFIX: usize = 16;
-/// Bytes of a put's record besides head and payload.
-pub(crate) const PUT_PREFIX: usize = PREFIX + 16;
-/// Bytes of a ref's record besides the head.
-pub(crate) const REF_PREFIX: usize = PREFIX + 24;
-/// Bytes of a mark's record.
-pub(crate) const MARK: usize = PREFIX + 8;
-/// Bytes of a release's record besides the ranges.
-pub(crate) const RELEASE_PREFIX: usize = PREFIX + 8;
+use crate::op::RecordMeta;
 
-const LAYOUT: u8 = 1 << 4;
+/// The only format version that this build reads and writes.
+pub(crate) const VERSION: u32 = 2;
+/// Offset of the first record in a segment.
+pub(crate) const RECORDS_OFFSET: u32 = 4096;
+/// Offset of the second header copy, which is in a separate sector.
+pub(crate) const SECOND_HEADER_OFFSET: u64 = 512;
+/// Distance from the start of the trailer to the end of the file.
+pub(crate) const TRAILER_SPACE: u64 = 512;
+/// Length of an encoded segment header or trailer.
+pub(crate) const BLOCK_LEN: usize = 64;
+/// Length of the prefix common to all records.
+pub(crate) const PREFIX_LEN: usize = 16;
+/// Length of a put record, excluding metadata and payload.
+pub(crate) const PUT_PREFIX_LEN: usize = PREFIX_LEN + 16;
+/// Length of a ref record, excluding metadata.
+pub(crate) const REF_PREFIX_LEN: usize = PREFIX_LEN + 24;
+pub(crate) const SYNC_MARK_LEN: usize = PREFIX_LEN + 8;
+/// Length of a release record, excluding the ranges.
+pub(crate) const RELEASE_PREFIX_LEN: usize = PREFIX_LEN + 8;
+
+const LAYOUT_TAG: u8 = 1 << 4;
 const SEGMENT_MAGIC: [u8; 8] = *b"LVTSEGMT";
 const TRAILER_MAGIC: [u8; 8] = *b"LVTTRAIL";
 const IDENTITY_MAGIC: [u8; 8] = *b"LVTJOURN";
 
-/// A put whose payload was found damaged when it was carried over.
+/// Marks a put or ref whose payload was found corrupt during compaction.
 pub(crate) const FLAG_LOST: u16 = 1;
 
-/// What a record is.
+/// The record type, stored in the low bits of the `kind` byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RecordKind {
     Put = 1,
     Body = 2,
     Ref = 3,
-    Note = 4,
+    MetaUpdate = 4,
     Release = 5,
     Drop = 6,
-    Mark = 7,
+    SyncMark = 7,
 }
 
-/// The next multiple of eight.
+/// Rounds `length` up to a multiple of eight.
 pub(crate) const fn padded(length: usize) -> usize {
     (length + 7) & !7
 }
 
 /// The initial checksum of all records of one generation in one journal.
-pub(crate) fn seed(uid: u64, generation: u64) -> u32 {
+pub(crate) fn checksum_seed(uid: u64, generation: u64) -> u32 {
     ((uid ^ (uid >> 32)) as u32) ^ (generation as u32).wrapping_mul(0x9e37_79b1)
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
+fn u16_at(bytes: &[u8], offset: usize) -> u16 {
+    u16::from_le_bytes(bytes[offset..offset + 2].try_into().expect("two bytes"))
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }
 
 fn checksum(seed: u32, bytes: &[u8]) -> u32 {
@@ -98,11 +99,11 @@ pub(crate) struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    fn begin(&mut self, kind: Kind, head_length: usize, flags: u16, extra: u32) -> usize {
+    fn begin(&mut self, kind: RecordKind, meta_len: usize, flags: u16, extra: u32) -> usize {
         let start = self.out.len();
-        let mut prefix = [0; PREFIX];
-        prefix[8] = LAYOUT | kind as u8;
-        prefix[9] = head_length as u8;
+        let mut prefix = [0; PREFIX_LEN];
+        prefix[8] = LAYOUT_TAG | kind as u8;
+        prefix[9] = meta_len as u8;
         prefix[10..12].copy_from_slice(&flags.to_le_bytes());
         prefix[12..16].copy_from_slice(&extra.to_le_bytes());
         self.out.extend_from_slice(&prefix);
@@ -118,79 +119,79 @@ impl Encoder<'_> {
         self.out.resize(start + padded(length), 0);
     }
 
-    fn named(
+    fn begin_keyed(
         &mut self,
-        kind: Kind,
-        name: (StreamId, Seq),
-        head_length: usize,
+        kind: RecordKind,
+        key: (StreamId, Seq),
+        meta_len: usize,
         flags: u16,
         extra: u32,
     ) -> usize {
-        let start = self.begin(kind, head_length, flags, extra);
+        let start = self.begin(kind, meta_len, flags, extra);
         let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&name.0.0.to_le_bytes());
-        bytes[8..].copy_from_slice(&name.1.0.to_le_bytes());
+        bytes[..8].copy_from_slice(&key.0.0.to_le_bytes());
+        bytes[8..].copy_from_slice(&key.1.0.to_le_bytes());
         self.out.extend_from_slice(&bytes);
         start
     }
 
-    pub(crate) fn put(
+    pub(crate) fn write_put(
         &mut self,
-        name: (StreamId, Seq),
-        head: &Head,
+        key: (StreamId, Seq),
+        meta: &RecordMeta,
         flags: u16,
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
-        let head = head.as_slice();
-        let start = self.named(Kind::Put, name, head.len(), flags, 0);
-        self.out.extend_from_slice(head);
+        let meta = meta.as_slice();
+        let start = self.begin_keyed(RecordKind::Put, key, meta.len(), flags, 0);
+        self.out.extend_from_slice(meta);
         payload(self.out);
         self.end(start);
     }
 
-    pub(crate) fn body(&mut self, payload: impl FnOnce(&mut Vec<u8>)) {
-        let start = self.begin(Kind::Body, 0, 0, 0);
+    pub(crate) fn write_body(&mut self, payload: impl FnOnce(&mut Vec<u8>)) {
+        let start = self.begin(RecordKind::Body, 0, 0, 0);
         payload(self.out);
         self.end(start);
     }
 
-    pub(crate) fn reference(
+    pub(crate) fn write_ref(
         &mut self,
-        name: (StreamId, Seq),
-        head: &Head,
+        key: (StreamId, Seq),
+        meta: &RecordMeta,
         flags: u16,
-        body_at: u32,
+        body_offset: u32,
         body_length: u64,
     ) {
-        let head = head.as_slice();
-        let start = self.named(Kind::Ref, name, head.len(), flags, body_at);
+        let meta = meta.as_slice();
+        let start = self.begin_keyed(RecordKind::Ref, key, meta.len(), flags, body_offset);
         self.out.extend_from_slice(&body_length.to_le_bytes());
-        self.out.extend_from_slice(head);
+        self.out.extend_from_slice(meta);
         self.end(start);
     }
 
-    pub(crate) fn note(&mut self, name: (StreamId, Seq), head: &Head) {
-        let head = head.as_slice();
-        let start = self.named(Kind::Note, name, head.len(), 0, 0);
-        self.out.extend_from_slice(head);
+    pub(crate) fn write_meta_update(&mut self, key: (StreamId, Seq), meta: &RecordMeta) {
+        let meta = meta.as_slice();
+        let start = self.begin_keyed(RecordKind::MetaUpdate, key, meta.len(), 0, 0);
+        self.out.extend_from_slice(meta);
         self.end(start);
     }
 
-    pub(crate) fn release(&mut self, stream: StreamId, count: u32, ranges: &[u8]) {
-        let start = self.begin(Kind::Release, 0, 0, count);
+    pub(crate) fn write_release(&mut self, stream: StreamId, count: u32, ranges: &[u8]) {
+        let start = self.begin(RecordKind::Release, 0, 0, count);
         self.out.extend_from_slice(&stream.0.to_le_bytes());
         self.out.extend_from_slice(ranges);
         self.end(start);
     }
 
-    pub(crate) fn drop_stream(&mut self, stream: StreamId) {
-        let start = self.begin(Kind::Drop, 0, 0, 0);
+    pub(crate) fn write_drop(&mut self, stream: StreamId) {
+        let start = self.begin(RecordKind::Drop, 0, 0, 0);
         self.out.extend_from_slice(&stream.0.to_le_bytes());
         self.end(start);
     }
 
-    pub(crate) fn mark(&mut self, synced: u32, end: u32) {
-        let start = self.begin(Kind::Mark, 0, 0, synced);
+    pub(crate) fn write_sync_mark(&mut self, synced: u32, end: u32) {
+        let start = self.begin(RecordKind::SyncMark, 0, 0, synced);
         self.out.extend_from_slice(&u64::from(end).to_le_bytes());
         self.end(start);
     }
@@ -198,170 +199,207 @@ impl Encoder<'_> {
 
 /// The fixed part of a record, checked for plausibility only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Prefix {
-    /// The checksum; in an index entry the record's offset.
+pub(crate) struct RecordPrefix {
+    /// The checksum in a record, or the record's offset in an index entry.
     pub(crate) crc_or_offset: u32,
     pub(crate) length: u32,
-    pub(crate) kind: Kind,
-    pub(crate) head_length: u8,
+    pub(crate) kind: RecordKind,
+    pub(crate) meta_len: u8,
     pub(crate) flags: u16,
     pub(crate) extra: u32,
 }
 
-impl Prefix {
-    /// `None` if no record of this layout begins so.
+impl RecordPrefix {
+    /// Returns `None` if `bytes` does not start with a plausible prefix.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes = bytes.get(..PREFIX)?;
-        let kind = match bytes[8] ^ LAYOUT {
-            1 => Kind::Put,
-            2 => Kind::Body,
-            3 => Kind::Ref,
-            4 => Kind::Note,
-            5 => Kind::Release,
-            6 => Kind::Drop,
-            7 => Kind::Mark,
+        let bytes = bytes.get(..PREFIX_LEN)?;
+        let kind = match bytes[8] ^ LAYOUT_TAG {
+            1 => RecordKind::Put,
+            2 => RecordKind::Body,
+            3 => RecordKind::Ref,
+            4 => RecordKind::MetaUpdate,
+            5 => RecordKind::Release,
+            6 => RecordKind::Drop,
+            7 => RecordKind::SyncMark,
             _ => return None,
         };
         let prefix = Self {
             crc_or_offset: u32_at(bytes, 0),
             length: u32_at(bytes, 4),
             kind,
-            head_length: bytes[9],
+            meta_len: bytes[9],
             flags: u16_at(bytes, 10),
             extra: u32_at(bytes, 12),
         };
-        let head_fits = prefix.head_length as usize <= Head::MAX;
+        let meta_fits = prefix.meta_len as usize <= RecordMeta::MAX_LEN;
         let length_fits = match kind {
-            Kind::Put | Kind::Body => prefix.length as usize >= prefix.index_length(),
-            Kind::Ref | Kind::Note | Kind::Drop | Kind::Mark => {
+            RecordKind::Put | RecordKind::Body => prefix.length as usize >= prefix.index_length(),
+            RecordKind::Ref | RecordKind::MetaUpdate | RecordKind::Drop | RecordKind::SyncMark => {
                 prefix.length as usize == prefix.index_length()
             }
-            Kind::Release => prefix.length as usize >= RELEASE_PREFIX,
+            RecordKind::Release => prefix.length as usize >= RELEASE_PREFIX_LEN,
         };
-        (head_fits && length_fits).then_some(prefix)
+        (meta_fits && length_fits).then_some(prefix)
     }
 
-    /// How many of the record's bytes its index entry repeats: all but the payload.
+    /// Length of the index entry, which is a copy of the record without its payload.
     pub(crate) fn index_length(&self) -> usize {
-        let head = self.head_length as usize;
+        let meta_len = self.meta_len as usize;
         match self.kind {
-            Kind::Put => PUT_PREFIX + head,
-            Kind::Body => PREFIX,
-            Kind::Mark => MARK,
-            Kind::Ref => REF_PREFIX + head,
-            Kind::Note => PUT_PREFIX + head,
-            Kind::Release => self.length as usize,
-            Kind::Drop => PREFIX + 8,
+            RecordKind::Put => PUT_PREFIX_LEN + meta_len,
+            RecordKind::Body => PREFIX_LEN,
+            RecordKind::SyncMark => SYNC_MARK_LEN,
+            RecordKind::Ref => REF_PREFIX_LEN + meta_len,
+            RecordKind::MetaUpdate => PUT_PREFIX_LEN + meta_len,
+            RecordKind::Release => self.length as usize,
+            RecordKind::Drop => PREFIX_LEN + 8,
         }
     }
 }
 
-/// Whether a whole record (without padding) is what was written in this generation.
+/// Verifies the checksum of a complete record (without padding).
 pub(crate) fn is_intact(seed: u32, record: &[u8]) -> bool {
-    record.len() >= PREFIX && u32_at(record, 0) == checksum(seed, &record[4..])
+    record.len() >= PREFIX_LEN && u32_at(record, 0) == checksum(seed, &record[4..])
 }
 
-/// Gives a record the checksum that its bytes have.
-pub(crate) fn mend(seed: u32, record: &mut [u8]) {
+/// Recomputes the checksum of `record` in place.
+pub(crate) fn update_checksum(seed: u32, record: &mut [u8]) {
     let crc = checksum(seed, &record[4..]);
     record[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// A record as recovery and compaction see it: without its payload.
+/// A decoded record without its payload, as used by recovery and compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
-    /// Where the record stands in its segment.
+    /// Offset of the record in its segment.
     pub(crate) offset: u32,
-    /// Its length without padding.
+    /// Record length without padding.
     pub(crate) length: u32,
-    /// What an index entry repeats; its first four bytes are the offset there.
+    /// The bytes to copy into an index entry, where the offset replaces the first four.
     pub(crate) raw: &'a [u8],
-    pub(crate) what: What<'a>,
+    pub(crate) fields: RecordFields<'a>,
 }
 
 /// The fields of a record by kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum What<'a> {
-    Put { stream: StreamId, seq: Seq, head: &'a [u8], payload: u32, lost: bool },
-    Body { payload: u32 },
-    Ref { stream: StreamId, seq: Seq, head: &'a [u8], body_at: u32, payload: u32, lost: bool },
-    Note { stream: StreamId, seq: Seq, head: &'a [u8] },
-    Release { stream: StreamId, ranges: Ranges<'a> },
-    Drop { stream: StreamId },
-    Mark { synced: u32, end: u32 },
+pub(crate) enum RecordFields<'a> {
+    Put {
+        stream: StreamId,
+        seq: Seq,
+        meta: &'a [u8],
+        payload_len: u32,
+        lost: bool,
+    },
+    Body {
+        payload_len: u32,
+    },
+    Ref {
+        stream: StreamId,
+        seq: Seq,
+        meta: &'a [u8],
+        body_offset: u32,
+        payload_len: u32,
+        lost: bool,
+    },
+    MetaUpdate {
+        stream: StreamId,
+        seq: Seq,
+        meta: &'a [u8],
+    },
+    Release {
+        stream: StreamId,
+        ranges: ReleaseRanges<'a>,
+    },
+    Drop {
+        stream: StreamId,
+    },
+    SyncMark {
+        synced: u32,
+        end: u32,
+    },
 }
 
 impl<'a> Entry<'a> {
     /// Decodes from a whole record or an index entry; both begin with the same fields.
-    pub(crate) fn decode(offset: u32, prefix: &Prefix, bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn decode(offset: u32, prefix: &RecordPrefix, bytes: &'a [u8]) -> Option<Self> {
         let bytes = bytes.get(..prefix.index_length())?;
-        let stream = || StreamId(u64_at(bytes, PREFIX));
-        let seq = || Seq(u64_at(bytes, PREFIX + 8));
-        let head = &bytes[bytes.len() - prefix.head_length as usize..];
-        let payload = prefix.length.saturating_sub(prefix.index_length() as u32);
+        let stream = || StreamId(u64_at(bytes, PREFIX_LEN));
+        let seq = || Seq(u64_at(bytes, PREFIX_LEN + 8));
+        let meta = &bytes[bytes.len() - prefix.meta_len as usize..];
+        let payload_len = prefix.length.saturating_sub(prefix.index_length() as u32);
         let lost = prefix.flags & FLAG_LOST != 0;
-        let what = match prefix.kind {
-            Kind::Put => What::Put { stream: stream(), seq: seq(), head, payload, lost },
-            Kind::Body => What::Body { payload },
-            Kind::Ref => What::Ref {
+        let fields = match prefix.kind {
+            RecordKind::Put => {
+                RecordFields::Put { stream: stream(), seq: seq(), meta, payload_len, lost }
+            }
+            RecordKind::Body => RecordFields::Body { payload_len },
+            RecordKind::Ref => RecordFields::Ref {
                 stream: stream(),
                 seq: seq(),
-                head,
-                body_at: prefix.extra,
-                payload: u32::try_from(u64_at(bytes, PREFIX + 16)).ok()?,
+                meta,
+                body_offset: prefix.extra,
+                payload_len: u32::try_from(u64_at(bytes, PREFIX_LEN + 16)).ok()?,
                 lost,
             },
-            Kind::Note => What::Note { stream: stream(), seq: seq(), head },
-            Kind::Release => What::Release {
+            RecordKind::MetaUpdate => {
+                RecordFields::MetaUpdate { stream: stream(), seq: seq(), meta }
+            }
+            RecordKind::Release => RecordFields::Release {
                 stream: stream(),
-                ranges: Ranges { bytes: &bytes[RELEASE_PREFIX..], left: prefix.extra, end: 0 },
+                ranges: ReleaseRanges {
+                    bytes: &bytes[RELEASE_PREFIX_LEN..],
+                    remaining: prefix.extra,
+                    prev_end: 0,
+                },
             },
-            Kind::Drop => What::Drop { stream: stream() },
-            Kind::Mark => What::Mark { synced: prefix.extra, end: u32_at(bytes, PREFIX) },
+            RecordKind::Drop => RecordFields::Drop { stream: stream() },
+            RecordKind::SyncMark => {
+                RecordFields::SyncMark { synced: prefix.extra, end: u32_at(bytes, PREFIX_LEN) }
+            }
         };
-        Some(Self { offset, length: prefix.length, raw: bytes, what })
+        Some(Self { offset, length: prefix.length, raw: bytes, fields })
     }
 }
 
 // ---- ranges of a release ------------------------------------------------------------------
 
-/// The ranges of one release record, inclusive. Ends early if the bytes make no sense.
+/// Iterator over the inclusive ranges of a release record. Ends early on malformed input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ranges<'a> {
+pub(crate) struct ReleaseRanges<'a> {
     bytes: &'a [u8],
-    left: u32,
-    end: u64,
+    remaining: u32,
+    prev_end: u64,
 }
 
 #[expect(
     clippy::copy_iterator,
     reason = "an entry is copied with its ranges, before they are used"
 )]
-impl Iterator for Ranges<'_> {
+impl Iterator for ReleaseRanges<'_> {
     type Item = (Seq, Seq);
 
     fn next(&mut self) -> Option<(Seq, Seq)> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return None;
         }
-        self.left -= 1;
+        self.remaining -= 1;
         let gap = unzigzag(read_varint(&mut self.bytes)?);
-        let more = read_varint(&mut self.bytes)?;
-        let first = self.end.wrapping_add(gap as u64);
-        let last = first.checked_add(more)?;
-        self.end = last;
+        let span = read_varint(&mut self.bytes)?;
+        let first = self.prev_end.wrapping_add(gap as u64);
+        let last = first.checked_add(span)?;
+        self.prev_end = last;
         Some((Seq(first), Seq(last)))
     }
 }
 
-/// Appends one range; `end` is the end of the range before (0 at first).
-pub(crate) fn push_range(out: &mut Vec<u8>, end: u64, first: u64, last: u64) {
-    push_varint(out, zigzag(first.wrapping_sub(end) as i64));
+/// Appends a range, delta-encoded against `prev_end` (0 for the first range).
+pub(crate) fn push_range(out: &mut Vec<u8>, prev_end: u64, first: u64, last: u64) {
+    push_varint(out, zigzag(first.wrapping_sub(prev_end) as i64));
     push_varint(out, last - first);
 }
 
-/// The most bytes that [`push_range`] appends.
-pub(crate) const RANGE_MAX: usize = 20;
+/// Maximum number of bytes that [`push_range`] appends.
+pub(crate) const MAX_RANGE_LEN: usize = 20;
 
 fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
@@ -397,45 +435,45 @@ fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// The header of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    /// Whether it holds nothing that counts.
+    /// Whether the segment is unused. Its contents are then ignored.
     pub(crate) free: bool,
-    /// Its life: grows by one with each segment that becomes current, in log order.
+    /// Position in log order. Incremented each time the writer starts a segment.
     pub(crate) generation: u64,
     /// Length of the file.
     pub(crate) bytes: u64,
-    /// Of the journal that it belongs to.
+    /// ID of the owning journal.
     pub(crate) uid: u64,
 }
 
-fn sealed_block(magic: [u8; 8], fields: impl FnOnce(&mut [u8])) -> [u8; BLOCK] {
-    let mut block = [0; BLOCK];
+fn encode_block(magic: [u8; 8], fields: impl FnOnce(&mut [u8])) -> [u8; BLOCK_LEN] {
+    let mut block = [0; BLOCK_LEN];
     block[..8].copy_from_slice(&magic);
     block[8..12].copy_from_slice(&VERSION.to_le_bytes());
-    fields(&mut block[12..BLOCK - 4]);
-    let crc = checksum(0, &block[..BLOCK - 4]);
-    block[BLOCK - 4..].copy_from_slice(&crc.to_le_bytes());
+    fields(&mut block[12..BLOCK_LEN - 4]);
+    let crc = checksum(0, &block[..BLOCK_LEN - 4]);
+    block[BLOCK_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
     block
 }
 
-/// The version of an intact block, whatever it is.
+/// Returns the format version, supported or not, if the magic and checksum are valid.
 fn block_version(magic: [u8; 8], block: &[u8]) -> Option<u32> {
-    let block = block.get(..BLOCK)?;
+    let block = block.get(..BLOCK_LEN)?;
     let intact =
-        block[..8] == magic && u32_at(block, BLOCK - 4) == checksum(0, &block[..BLOCK - 4]);
+        block[..8] == magic && u32_at(block, BLOCK_LEN - 4) == checksum(0, &block[..BLOCK_LEN - 4]);
     intact.then(|| u32_at(block, 8))
 }
 
-/// Why a block cannot be used.
+/// An error from decoding a segment header or identity block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BadBlock {
-    Damaged,
-    /// It is intact and of a version that this program does not know.
-    Version(u32),
+pub(crate) enum BlockError {
+    Corrupt,
+    /// The block is intact but has another format version.
+    UnsupportedVersion(u32),
 }
 
 impl SegmentHeader {
-    pub(crate) fn encode(&self) -> [u8; BLOCK] {
-        sealed_block(SEGMENT_MAGIC, |fields| {
+    pub(crate) fn encode(&self) -> [u8; BLOCK_LEN] {
+        encode_block(SEGMENT_MAGIC, |fields| {
             fields[0..4].copy_from_slice(&u32::from(self.free).to_le_bytes());
             fields[4..12].copy_from_slice(&self.generation.to_le_bytes());
             fields[12..20].copy_from_slice(&self.bytes.to_le_bytes());
@@ -453,22 +491,23 @@ impl SegmentHeader {
             bytes: u64_at(block, 24),
             uid: u64_at(block, 32),
         };
-        (header.bytes >= u64::from(RECORDS_AT) + TRAILER_SPACE).then_some(header)
+        (header.bytes >= u64::from(RECORDS_OFFSET) + TRAILER_SPACE).then_some(header)
     }
 
-    /// The newest of both copies; a segment that was freed in a life is newer than in use in it.
-    pub(crate) fn newest(first: &[u8], second: &[u8]) -> Result<Self, BadBlock> {
+    /// Decodes both header copies and returns the newer. Within a generation, "free" supersedes "in
+    /// use".
+    pub(crate) fn newest(first: &[u8], second: &[u8]) -> Result<Self, BlockError> {
         for copy in [first, second] {
             if let Some(version) = block_version(SEGMENT_MAGIC, copy)
                 && version != VERSION
             {
-                return Err(BadBlock::Version(version));
+                return Err(BlockError::UnsupportedVersion(version));
             }
         }
         let copies = [Self::decode(first), Self::decode(second)];
         let newest =
             copies.into_iter().flatten().max_by_key(|header| (header.generation, header.free));
-        newest.ok_or(BadBlock::Damaged)
+        newest.ok_or(BlockError::Corrupt)
     }
 }
 
@@ -476,20 +515,20 @@ impl SegmentHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Trailer {
     pub(crate) generation: u64,
-    /// Where the records end.
+    /// Offset just past the last record.
     pub(crate) records_end: u32,
-    /// Bytes of the index, which stands right behind the records; 0 if there is none.
+    /// Length of the index, which directly follows the records; 0 if there is no index.
     pub(crate) index_bytes: u32,
     pub(crate) index_crc: u32,
-    /// Entries of the index.
+    /// Number of index entries.
     pub(crate) entries: u32,
-    /// Whether the journal was closed properly with this segment.
+    /// Whether the segment was sealed by a clean shutdown.
     pub(crate) clean: bool,
 }
 
 impl Trailer {
-    pub(crate) fn encode(&self) -> [u8; BLOCK] {
-        sealed_block(TRAILER_MAGIC, |fields| {
+    pub(crate) fn encode(&self) -> [u8; BLOCK_LEN] {
+        encode_block(TRAILER_MAGIC, |fields| {
             fields[0..4].copy_from_slice(&u32::from(self.clean).to_le_bytes());
             fields[4..12].copy_from_slice(&self.generation.to_le_bytes());
             fields[12..16].copy_from_slice(&self.records_end.to_le_bytes());
@@ -514,28 +553,27 @@ impl Trailer {
     }
 }
 
-/// The checksum of a segment's index.
 pub(crate) fn index_crc(seed: u32, bytes: &[u8]) -> u32 {
     checksum(seed, bytes)
 }
 
-/// Who a journal is: the file `JOURNAL`.
+/// The block at the start of the `JOURNAL` file that identifies the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// Random, so that a segment file of another journal is not taken for one of this.
+    /// Random ID, used to detect segment files of another journal.
     pub(crate) uid: u64,
 }
 
 impl Identity {
-    pub(crate) fn encode(self) -> [u8; BLOCK] {
-        sealed_block(IDENTITY_MAGIC, |fields| fields[0..8].copy_from_slice(&self.uid.to_le_bytes()))
+    pub(crate) fn encode(self) -> [u8; BLOCK_LEN] {
+        encode_block(IDENTITY_MAGIC, |fields| fields[0..8].copy_from_slice(&self.uid.to_le_bytes()))
     }
 
-    pub(crate) fn decode(block: &[u8]) -> Result<Self, BadBlock> {
+    pub(crate) fn decode(block: &[u8]) -> Result<Self, BlockError> {
         match block_version(IDENTITY_MAGIC, block) {
             Some(VERSION) => Ok(Self { uid: u64_at(block, 12) }),
-            Some(version) => Err(BadBlock::Version(version)),
-            None => Err(BadBlock::Damaged),
+            Some(version) => Err(BlockError::UnsupportedVersion(version)),
+            None => Err(BlockError::Corrupt),
         }
     }
 }

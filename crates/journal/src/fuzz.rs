@@ -1,38 +1,42 @@
 //! Entry points for fuzzers.
 
-use crate::disk::{Disk, File};
-use crate::format::{
-    Identity, Prefix, RECORDS_AT, SECOND_HEADER_AT, SegmentHeader, mend, padded, seed,
-};
-use crate::inline::InlineJournal;
-use crate::options::Options;
-use crate::sim::SimDisk;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::disk::{Disk, File};
+use crate::format::{
+    Identity, RECORDS_OFFSET, RecordPrefix, SECOND_HEADER_OFFSET, SegmentHeader, checksum_seed,
+    padded, update_checksum,
+};
+use crate::inline::InlineJournal;
+use crate::options::Options;
+use crate::sim::SimDisk;
+
 /// The uid of the journal that images belong to.
 const UID: u64 = 0;
 
-/// Opens a journal with one segment file made of these bytes, visits and reads what it finds,
-/// writes a little and closes it. Must neither panic nor hang, and must not allocate more than a
-/// few times the input's length and a fixed amount.
+/// Opens a journal whose only segment file contains `bytes`, reads the recovered records and runs
+/// the writer until it is idle.
+///
+/// Must not panic or hang, or allocate more than a constant plus a small multiple of the input
+/// length.
 pub fn recover_image(bytes: &[u8]) {
-    // With its own header, as far as it has one, and with one that makes the rest count.
+    // Try the input's own header first, then a valid header so that the records are parsed.
     run(bytes, None);
     let bytes_len = bytes.len() as u64;
     let header = SegmentHeader { free: false, generation: 1, bytes: bytes_len, uid: UID };
     run(bytes, Some(header));
-    // A fuzzer does not guess checksums; with these, what records say is believed.
-    let mut mended = bytes.to_vec();
-    let mut at = RECORDS_AT as usize;
-    while let Some(prefix) = mended.get(at..).and_then(Prefix::decode)
-        && let Some(record) = mended.get_mut(at..at + prefix.length as usize)
+    // A fuzzer cannot guess checksums, so fix them to reach the code after validation.
+    let mut checksummed = bytes.to_vec();
+    let mut offset = RECORDS_OFFSET as usize;
+    while let Some(prefix) = checksummed.get(offset..).and_then(RecordPrefix::decode)
+        && let Some(record) = checksummed.get_mut(offset..offset + prefix.length as usize)
     {
-        mend(seed(UID, 1), record);
-        at += padded(prefix.length as usize);
+        update_checksum(checksum_seed(UID, 1), record);
+        offset += padded(prefix.length as usize);
     }
-    run(&mended, Some(header));
+    run(&checksummed, Some(header));
 }
 
 fn run(bytes: &[u8], header: Option<SegmentHeader>) {
@@ -47,57 +51,58 @@ fn run(bytes: &[u8], header: Option<SegmentHeader>) {
         .create_dir(dir)
         .and_then(|()| write("JOURNAL", &Identity { uid: UID }.encode()))
         .and_then(|_| write("00000001.seg", bytes));
-    let file = prepared.expect("the simulated disk has room");
+    let file = prepared.expect("the simulated disk has no capacity limit");
     if let Some(header) = header
-        && bytes.len() as u64 >= SECOND_HEADER_AT
+        && bytes.len() as u64 >= SECOND_HEADER_OFFSET
     {
-        file.write_at(&header.encode(), 0).expect("the simulated disk has room");
+        file.write_at(&header.encode(), 0).expect("the simulated disk has no capacity limit");
     }
     if crate::loss::accept(&disk, dir).is_err() {
         return;
     }
-    let options = Options { segment_bytes: Options::SEGMENT_BYTES_MIN, ..Options::new(dir) };
+    let options = Options { segment_bytes: Options::MIN_SEGMENT_BYTES, ..Options::new(dir) };
     let Ok((journal, recovery)) = InlineJournal::open(options, Arc::new(disk.clone())) else {
         return;
     };
-    let mut names = Vec::new();
+    let mut keys = Vec::new();
     let visited = recovery.for_each(|stream, seq, _, _| {
-        if names.len() < 1000 {
-            names.push((stream, seq));
+        if keys.len() < 1000 {
+            keys.push((stream, seq));
         }
     });
     visited.expect("the simulated disk does not fail");
     let mut out = Vec::new();
-    for (stream, seq) in names {
+    for (stream, seq) in keys {
         journal.read(stream, &[seq], &mut out);
         out.clear();
     }
     let mut journal = journal;
-    journal.settle(Duration::ZERO, 50).expect("the simulated disk does not fail");
+    journal.run_until_idle(Duration::ZERO, 50).expect("the simulated disk does not fail");
 }
 
 /// A well-formed segment image to start fuzzing from.
 pub fn seed_image() -> Vec<u8> {
-    use crate::op::{Class, Head, Op, Payload, Shared};
     use bytes::Bytes;
     use model::id::{Seq, StreamId};
     use model::message::Message;
+
+    use crate::op::{Op, Payload, PutClass, RecordMeta, SharedMessage};
     let disk = SimDisk::new(1);
-    let options = Options { segment_bytes: Options::SEGMENT_BYTES_MIN, ..Options::new("/journal") };
+    let options = Options { segment_bytes: Options::MIN_SEGMENT_BYTES, ..Options::new("/journal") };
     let identity = disk
         .create_dir(Path::new("/journal"))
         .and_then(|()| disk.create(Path::new("/journal/JOURNAL")))
         .and_then(|file| file.write_at(&Identity { uid: UID }.encode(), 0));
-    identity.expect("the simulated disk has room");
+    identity.expect("the simulated disk has no capacity limit");
     let (mut journal, recovery) =
         InlineJournal::open(options, Arc::new(disk.clone())).expect("the disk does not fail");
     drop(recovery);
-    let shared = Arc::new(Shared::new(Message::from_parts("e", "k", &[0, 0], b"shared")));
+    let shared = Arc::new(SharedMessage::new(Message::from_parts("e", "k", &[0, 0], b"shared")));
     let put = |stream, seq, payload| Op::Put {
         stream: StreamId(stream),
         seq: Seq(seq),
-        class: Class::Bulk,
-        head: Head::new(b"head"),
+        class: PutClass::Bulk,
+        meta: RecordMeta::new(b"head"),
         payload,
     };
     journal.submit(vec![
@@ -106,13 +111,13 @@ pub fn seed_image() -> Vec<u8> {
         put(2, 1, Payload::Shared(shared)),
         put(3, 1, Payload::Bytes(Bytes::from_static(b"gone"))),
     ]);
-    let now = journal.settle(Duration::ZERO, 50).expect("the disk does not fail");
+    let now = journal.run_until_idle(Duration::ZERO, 50).expect("the disk does not fail");
     journal.submit(vec![
-        Op::Note { stream: StreamId(1), seq: Seq(1), bytes: Head::new(b"note") },
+        Op::UpdateMeta { stream: StreamId(1), seq: Seq(1), meta: RecordMeta::new(b"note") },
         Op::Release { stream: StreamId(1), first: Seq(2), last: Seq(2) },
         Op::Drop { stream: StreamId(3) },
     ]);
-    let now = journal.settle(now, 50).expect("the disk does not fail");
+    let now = journal.run_until_idle(now, 50).expect("the disk does not fail");
     journal.close(now).expect("the disk does not fail");
     let used = disk
         .paths()

@@ -1,43 +1,48 @@
-//! Where every waiting record lies: streams of positions, and segments with what lives in them.
+//! In-memory index: the location of every live record, and usage accounting per segment.
 //!
 //! ```text
-//! stream ── chunk (64 positions) ── place: u64 ─┬─ slot of the segment     24 bits
-//!                                               ├─ offset / 8              27 bits
-//!                                               ├─ padded length / 8       12 bits, all ones: look
-//!                                               │                          it up in the segment
-//!                                               └─ shared                   1 bit
+//! stream ── chunk (64 entries) ── location: u64 ─┬─ segment slot         24 bits
+//!                                                ├─ offset / 8           27 bits
+//!                                                ├─ padded length / 8    12 bits, all ones: the
+//!                                                │                       length is in `Segment`
+//!                                                └─ shared               1 bit
 //! ```
 //!
-//! A record costs 8 bytes and its share of the chunk (0.75 bytes). Positions need not be dense:
-//! chunks without records do not exist.
+//! A record costs 8 bytes plus 0.75 bytes of chunk overhead. Sequence numbers may be sparse,
+//! because empty chunks are not allocated.
 //!
-//! Invariant: a segment's `live_records` and `live_bytes` are sums over the places that point into
-//! it, and a segment whose records killed a record of segment S has S among its `kills` until S
-//! is recycled.
+//! A *tombstone* is any record that makes an earlier record dead: a release, a drop or a relocated
+//! copy.
+//!
+//! Invariants: a segment's `live_records` and `live_bytes` are sums over the locations that point
+//! into it. A segment with a tombstone for a record in segment S lists S in `tombstones_for` until
+//! S is recycled.
 
-use crate::disk::File;
-use crate::format::padded;
-use model::id::{Seq, StreamId};
 use std::collections::{HashMap, VecDeque};
 use std::mem::size_of;
 use std::sync::Arc;
 
-/// Positions per chunk.
-const CHUNK: u64 = 64;
-/// What a ref counts for, since its own length is not kept.
+use model::id::{Seq, StreamId};
+
+use crate::disk::File;
+use crate::format::padded;
+
+/// Sequence numbers per chunk.
+const CHUNK_LEN: u64 = 64;
+/// Size charged for a ref record, whose actual length is not tracked.
 const REF_BYTES: u64 = 64;
 const UNITS_UNKNOWN: u64 = 0xfff;
 
-/// Number of a segment file; from 1 on.
+/// The number of a segment file, starting at 1.
 pub(crate) type Slot = u32;
-/// The highest slot in use: 32 TiB of segments of the usual size. A place could name 16 times more.
-pub(crate) const SLOT_MAX: Slot = (1 << 20) - 1;
+/// Allows 32 TiB at the default segment size. A [`Location`] could address 16 times as much.
+pub(crate) const MAX_SLOT: Slot = (1 << 20) - 1;
 
-/// Where a record lies; see the module's drawing. Zero is nowhere.
+/// The packed position of a record on disk (layout in the module docs). Zero means no record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Place(u64);
+pub(crate) struct Location(u64);
 
-impl Place {
+impl Location {
     pub(crate) const NONE: Self = Self(0);
 
     fn new(slot: Slot, offset: u32, length: u64, shared: bool) -> Self {
@@ -53,7 +58,7 @@ impl Place {
         ((self.0 >> 13) as u32 & 0x7ff_ffff) * 8
     }
 
-    /// Whether it is a body that several positions share.
+    /// Whether the location points to a shared body.
     pub(crate) fn is_shared(self) -> bool {
         self.0 & 1 != 0
     }
@@ -67,167 +72,171 @@ impl Place {
     }
 }
 
-/// What a segment file is at present.
+/// Lifecycle state of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum SegmentState {
     /// No such file.
     Absent,
-    /// Prepared, holds nothing.
+    /// Preallocated and empty.
     Free,
-    /// Records are appended to it.
+    /// The writer is appending to the segment.
     Current,
-    /// Complete.
+    /// Closed for appends.
     Sealed,
-    /// Being freed: nothing in it is needed.
+    /// The segment worker is freeing, removing or creating the file. It has no live records.
     Retiring,
 }
 
 /// One segment file.
 #[derive(Debug)]
 pub(crate) struct Segment {
-    pub(crate) state: State,
+    pub(crate) state: SegmentState,
     pub(crate) file: Option<Arc<dyn File>>,
     /// Length of the file.
     pub(crate) bytes: u64,
     pub(crate) generation: u64,
     pub(crate) seed: u32,
-    /// Records from here on are not in the file yet.
+    /// Records at or after this offset are still in the write buffer.
     pub(crate) written: u32,
-    /// It holds a record that is too large for the segments of this run, damaged or unreadable, so
-    /// it is not carried over.
-    pub(crate) unwieldy: bool,
-    /// Not even the names in it can be read, so it is not surveyed.
+    /// Set if a live record is corrupt, unreadable or too large for the configured segment size.
+    pub(crate) skip_compaction: bool,
+    /// Set if even the record keys cannot be read, which rules out a tombstone rewrite.
     pub(crate) unreadable: bool,
     pub(crate) live_records: u64,
     pub(crate) live_bytes: u64,
-    /// Write number of the last operation that made something in it superfluous.
-    pub(crate) killed_at: u64,
-    /// Other segments that hold records which a record of this one declares dead; ascending.
-    pub(crate) kills: Vec<Slot>,
-    /// Records of 32 KiB and more: offset and padded length, ascending.
-    large: Vec<(u32, u32)>,
-    /// Shared bodies, ascending.
-    shared: Vec<Body>,
+    /// The last write that made a record in this segment obsolete. That write must be synced before
+    /// the segment is freed.
+    pub(crate) retire_after: u64,
+    /// Sorted slots of the other segments for which this segment holds tombstones.
+    pub(crate) tombstones_for: Vec<Slot>,
+    /// Offset and padded length of each record of 32 KiB or more, sorted by offset.
+    large_records: Vec<(u32, u32)>,
+    /// Sorted by offset.
+    shared_bodies: Vec<SharedBody>,
 }
 
-/// A body that several positions share.
+/// A body record that ref records point to.
 #[derive(Debug, Clone, Copy)]
-struct Body {
+struct SharedBody {
     offset: u32,
     length: u32,
-    count: u32,
+    ref_count: u32,
 }
 
 impl Segment {
     pub(crate) fn absent() -> Self {
         Self {
-            state: State::Absent,
+            state: SegmentState::Absent,
             file: None,
             bytes: 0,
             generation: 0,
             seed: 0,
             written: u32::MAX,
-            unwieldy: false,
+            skip_compaction: false,
             unreadable: false,
             live_records: 0,
             live_bytes: 0,
-            killed_at: 0,
-            kills: Vec::new(),
-            large: Vec::new(),
-            shared: Vec::new(),
+            retire_after: 0,
+            tombstones_for: Vec::new(),
+            large_records: Vec::new(),
+            shared_bodies: Vec::new(),
         }
     }
 
-    fn body(&mut self, offset: u32) -> Option<&mut Body> {
-        let at = self.shared.binary_search_by_key(&offset, |body| body.offset).ok()?;
-        Some(&mut self.shared[at])
+    fn body_mut(&mut self, offset: u32) -> Option<&mut SharedBody> {
+        let pos = self.shared_bodies.binary_search_by_key(&offset, |body| body.offset).ok()?;
+        Some(&mut self.shared_bodies[pos])
     }
 
-    fn length_of(&self, place: Place) -> u64 {
-        if place.units() < UNITS_UNKNOWN {
-            return place.units() * 8;
+    fn record_len(&self, location: Location) -> u64 {
+        if location.units() < UNITS_UNKNOWN {
+            return location.units() * 8;
         }
-        let offset = place.offset();
-        let found = if place.is_shared() {
-            self.shared
+        let offset = location.offset();
+        let found = if location.is_shared() {
+            self.shared_bodies
                 .binary_search_by_key(&offset, |body| body.offset)
-                .map(|at| self.shared[at].length)
+                .map(|pos| self.shared_bodies[pos].length)
         } else {
-            self.large
+            self.large_records
                 .binary_search_by_key(&offset, |&(offset, _)| offset)
-                .map(|at| self.large[at].1)
+                .map(|pos| self.large_records[pos].1)
         };
-        u64::from(found.expect("a place without a length has an entry in its segment"))
+        u64::from(found.expect("the segment tracks the length of every large record"))
     }
 
-    fn add(&mut self, place: Place, length: u64) {
+    fn add(&mut self, location: Location, length: u64) {
         self.live_records += 1;
-        let offset = place.offset();
-        if place.is_shared() {
-            let body = self.body(offset).expect("a body is known before its refs");
-            body.count += 1;
-            let first = body.count == 1;
+        let offset = location.offset();
+        if location.is_shared() {
+            let body = self.body_mut(offset).expect("a body is indexed before its refs");
+            body.ref_count += 1;
+            let first = body.ref_count == 1;
             self.live_bytes += REF_BYTES + if first { length } else { 0 };
             return;
         }
         self.live_bytes += length;
-        if place.units() == UNITS_UNKNOWN {
+        if location.units() == UNITS_UNKNOWN {
             let length = u32::try_from(length).expect("records stay below 1 GiB");
-            if let Err(at) = self.large.binary_search_by_key(&offset, |&(offset, _)| offset) {
-                self.large.insert(at, (offset, length));
+            if let Err(pos) =
+                self.large_records.binary_search_by_key(&offset, |&(offset, _)| offset)
+            {
+                self.large_records.insert(pos, (offset, length));
             }
         }
     }
 
-    fn remove(&mut self, place: Place) {
+    fn remove(&mut self, location: Location) {
         self.live_records -= 1;
-        if place.is_shared() {
-            let body = self.body(place.offset()).expect("a place's body is known");
-            body.count -= 1;
-            let gone = if body.count == 0 { u64::from(body.length) } else { 0 };
-            self.live_bytes -= REF_BYTES + gone;
+        if location.is_shared() {
+            let body = self
+                .body_mut(location.offset())
+                .expect("a shared location points to an indexed body");
+            body.ref_count -= 1;
+            let freed_bytes = if body.ref_count == 0 { u64::from(body.length) } else { 0 };
+            self.live_bytes -= REF_BYTES + freed_bytes;
         } else {
-            self.live_bytes -= self.length_of(place);
+            self.live_bytes -= self.record_len(location);
         }
     }
 
     fn heap_bytes(&self) -> usize {
-        self.kills.capacity() * size_of::<Slot>()
-            + self.large.capacity() * size_of::<(u32, u32)>()
-            + self.shared.capacity() * size_of::<Body>()
+        self.tombstones_for.capacity() * size_of::<Slot>()
+            + self.large_records.capacity() * size_of::<(u32, u32)>()
+            + self.shared_bodies.capacity() * size_of::<SharedBody>()
     }
 }
 
 #[derive(Debug)]
 struct Chunk {
-    /// First position divided by [`CHUNK`].
+    /// The first sequence number divided by [`CHUNK_LEN`].
     number: u64,
-    places: Box<[Place; CHUNK as usize]>,
-    /// Where the newest notes of these records lie.
-    notes: Option<Box<[Place; CHUNK as usize]>>,
+    locations: Box<[Location; CHUNK_LEN as usize]>,
+    /// Location of the latest metadata update of each record.
+    meta_updates: Option<Box<[Location; CHUNK_LEN as usize]>>,
     records: u32,
 }
 
 /// One stream's records.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct IndexedStream {
     pub(crate) id: StreamId,
-    /// The highest position ever seen.
-    pub(crate) highest: u64,
+    /// The highest sequence number seen, including released records.
+    pub(crate) highest_seq: u64,
     pub(crate) records: u64,
-    /// Ascending by number; none is empty.
+    /// Non-empty chunks, sorted by number.
     chunks: VecDeque<Chunk>,
-    /// For the writer: its number among the releases that are being gathered, plus one.
-    pub(crate) gathered: u32,
+    /// One-based position of this stream in the writer's `ReleaseBatch`, or 0 if absent.
+    pub(crate) release_batch_pos: u32,
 }
 
-impl Stream {
+impl IndexedStream {
     fn new(id: StreamId) -> Self {
-        Self { id, highest: 0, records: 0, chunks: VecDeque::new(), gathered: 0 }
+        Self { id, highest_seq: 0, records: 0, chunks: VecDeque::new(), release_batch_pos: 0 }
     }
 
-    /// Which chunk holds `number`, or where it would stand.
-    fn find(&self, number: u64) -> Result<usize, usize> {
+    /// Returns the position of chunk `number`, or its insertion point as the error.
+    fn find_chunk(&self, number: u64) -> Result<usize, usize> {
         let (Some(front), Some(back)) = (self.chunks.front(), self.chunks.back()) else {
             return Err(0);
         };
@@ -240,7 +249,7 @@ impl Stream {
         if number < front.number {
             return Err(0);
         }
-        // Where it stands if the stream has no gaps, and a search if it has.
+        // Index directly if the stream has no gaps; otherwise use binary search.
         let guess = usize::try_from(number - front.number).unwrap_or(usize::MAX);
         if self.chunks.get(guess).is_some_and(|chunk| chunk.number == number) {
             return Ok(guess);
@@ -248,80 +257,85 @@ impl Stream {
         self.chunks.binary_search_by_key(&number, |chunk| chunk.number)
     }
 
-    fn slot_of(&mut self, seq: u64) -> (&mut Chunk, usize) {
-        let number = seq / CHUNK;
-        let at = match self.find(number) {
-            Ok(at) => at,
-            Err(at) => {
-                let places = Box::new([Place::NONE; CHUNK as usize]);
-                self.chunks.insert(at, Chunk { number, places, notes: None, records: 0 });
-                at
+    fn entry_mut(&mut self, seq: u64) -> (&mut Chunk, usize) {
+        let number = seq / CHUNK_LEN;
+        let pos = match self.find_chunk(number) {
+            Ok(pos) => pos,
+            Err(pos) => {
+                let locations = Box::new([Location::NONE; CHUNK_LEN as usize]);
+                self.chunks
+                    .insert(pos, Chunk { number, locations, meta_updates: None, records: 0 });
+                pos
             }
         };
-        (&mut self.chunks[at], (seq % CHUNK) as usize)
+        (&mut self.chunks[pos], (seq % CHUNK_LEN) as usize)
     }
 
-    pub(crate) fn place(&self, seq: u64) -> Place {
-        match self.find(seq / CHUNK) {
-            Ok(at) => self.chunks[at].places[(seq % CHUNK) as usize],
-            Err(_) => Place::NONE,
+    pub(crate) fn location(&self, seq: u64) -> Location {
+        match self.find_chunk(seq / CHUNK_LEN) {
+            Ok(pos) => self.chunks[pos].locations[(seq % CHUNK_LEN) as usize],
+            Err(_) => Location::NONE,
         }
     }
 
-    pub(crate) fn note(&self, seq: u64) -> Place {
-        match self.find(seq / CHUNK) {
-            Ok(at) => {
-                let notes = self.chunks[at].notes.as_ref();
-                notes.map_or(Place::NONE, |notes| notes[(seq % CHUNK) as usize])
+    pub(crate) fn meta_update_location(&self, seq: u64) -> Location {
+        match self.find_chunk(seq / CHUNK_LEN) {
+            Ok(pos) => {
+                let meta_updates = self.chunks[pos].meta_updates.as_ref();
+                meta_updates
+                    .map_or(Location::NONE, |meta_updates| meta_updates[(seq % CHUNK_LEN) as usize])
             }
-            Err(_) => Place::NONE,
+            Err(_) => Location::NONE,
         }
     }
 
-    /// The first record at or after a position.
-    pub(crate) fn next(&self, from: u64) -> Option<(u64, Place)> {
-        let (Ok(mut at) | Err(mut at)) = self.find(from / CHUNK);
-        let mut within =
-            if self.chunks.get(at)?.number == from / CHUNK { (from % CHUNK) as usize } else { 0 };
+    /// Returns the first record whose sequence number is at least `from`.
+    pub(crate) fn first_from(&self, from: u64) -> Option<(u64, Location)> {
+        let (Ok(mut pos) | Err(mut pos)) = self.find_chunk(from / CHUNK_LEN);
+        let mut chunk_pos = if self.chunks.get(pos)?.number == from / CHUNK_LEN {
+            (from % CHUNK_LEN) as usize
+        } else {
+            0
+        };
         loop {
-            let chunk = self.chunks.get(at)?;
-            for (index, &place) in chunk.places.iter().enumerate().skip(within) {
-                if !place.is_none() {
-                    return Some((chunk.number * CHUNK + index as u64, place));
+            let chunk = self.chunks.get(pos)?;
+            for (index, &location) in chunk.locations.iter().enumerate().skip(chunk_pos) {
+                if !location.is_none() {
+                    return Some((chunk.number * CHUNK_LEN + index as u64, location));
                 }
             }
-            at += 1;
-            within = 0;
+            pos += 1;
+            chunk_pos = 0;
         }
     }
 
     fn heap_bytes(&self) -> usize {
-        let notes = self.chunks.iter().filter(|chunk| chunk.notes.is_some()).count();
+        let meta_updates = self.chunks.iter().filter(|chunk| chunk.meta_updates.is_some()).count();
         self.chunks.capacity() * size_of::<Chunk>()
-            + (self.chunks.len() + notes) * (CHUNK as usize * size_of::<Place>() + 16)
+            + (self.chunks.len() + meta_updates) * (CHUNK_LEN as usize * size_of::<Location>() + 16)
     }
 }
 
 /// All streams and segments of a journal.
 #[derive(Debug)]
 pub(crate) struct Index {
-    streams: Vec<Stream>,
+    streams: Vec<IndexedStream>,
     by_id: HashMap<StreamId, u32>,
     vacant: Vec<u32>,
-    last: (StreamId, u32),
-    /// By slot; number 0 is never used.
+    last_lookup: (StreamId, u32),
+    /// Indexed by slot. Slot 0 is unused.
     pub(crate) segments: Vec<Segment>,
-    /// The number of the write that is being put together.
-    pub(crate) write: u64,
+    /// Sequence number of the write being assembled.
+    pub(crate) write_seq: u64,
     pub(crate) live_records: u64,
-    /// Set when a segment lost its last record.
-    pub(crate) emptied: bool,
-    /// Damaged records met so far.
+    /// Set when a segment loses its last live record.
+    pub(crate) segment_emptied: bool,
+    /// Number of corrupt records encountered.
     pub(crate) quarantined: u64,
 }
 
-/// No stream has this number: a name that was never looked up.
-const NOWHERE: u32 = u32::MAX;
+/// Marks the `last_lookup` cache as empty.
+const NO_STREAM: u32 = u32::MAX;
 
 impl Index {
     pub(crate) fn new() -> Self {
@@ -329,204 +343,253 @@ impl Index {
             streams: Vec::new(),
             by_id: HashMap::new(),
             vacant: Vec::new(),
-            last: (StreamId(0), NOWHERE),
+            last_lookup: (StreamId(0), NO_STREAM),
             segments: vec![Segment::absent()],
-            write: 1,
+            write_seq: 1,
             live_records: 0,
-            emptied: false,
+            segment_emptied: false,
             quarantined: 0,
         }
     }
 
-    /// The number of a stream that is known.
-    pub(crate) fn find(&mut self, id: StreamId) -> Option<u32> {
-        if self.last == (id, self.last.1) && self.last.1 != NOWHERE {
-            return Some(self.last.1);
+    /// Returns the position of the stream in `streams`, and caches the lookup.
+    pub(crate) fn find_stream(&mut self, id: StreamId) -> Option<u32> {
+        if self.last_lookup == (id, self.last_lookup.1) && self.last_lookup.1 != NO_STREAM {
+            return Some(self.last_lookup.1);
         }
-        let number = *self.by_id.get(&id)?;
-        self.last = (id, number);
-        Some(number)
+        let stream_index = *self.by_id.get(&id)?;
+        self.last_lookup = (id, stream_index);
+        Some(stream_index)
     }
 
     fn find_or_add(&mut self, id: StreamId) -> u32 {
-        if let Some(number) = self.find(id) {
-            return number;
+        if let Some(stream_index) = self.find_stream(id) {
+            return stream_index;
         }
-        let number = if let Some(number) = self.vacant.pop() {
-            self.streams[number as usize] = Stream::new(id);
-            number
+        let stream_index = if let Some(stream_index) = self.vacant.pop() {
+            self.streams[stream_index as usize] = IndexedStream::new(id);
+            stream_index
         } else {
-            self.streams.push(Stream::new(id));
+            self.streams.push(IndexedStream::new(id));
             u32::try_from(self.streams.len() - 1).expect("fewer than four billion streams")
         };
-        self.by_id.insert(id, number);
-        self.last = (id, number);
-        number
+        self.by_id.insert(id, stream_index);
+        self.last_lookup = (id, stream_index);
+        stream_index
     }
 
-    pub(crate) fn stream(&self, number: u32) -> &Stream {
-        &self.streams[number as usize]
+    pub(crate) fn stream(&self, stream_index: u32) -> &IndexedStream {
+        &self.streams[stream_index as usize]
     }
 
-    pub(crate) fn stream_mut(&mut self, number: u32) -> &mut Stream {
-        &mut self.streams[number as usize]
+    pub(crate) fn stream_mut(&mut self, stream_index: u32) -> &mut IndexedStream {
+        &mut self.streams[stream_index as usize]
     }
 
     /// Streams in the order of their ids.
-    pub(crate) fn sorted(&self) -> Vec<&Stream> {
+    pub(crate) fn sorted_streams(&self) -> Vec<&IndexedStream> {
         let mut streams: Vec<_> = (0..)
             .zip(&self.streams)
-            .filter(|(number, stream)| self.by_id.get(&stream.id) == Some(number))
+            .filter(|(stream_index, stream)| self.by_id.get(&stream.id) == Some(stream_index))
             .map(|(_, stream)| stream)
             .collect();
         streams.sort_by_key(|stream| stream.id);
         streams
     }
 
-    pub(crate) fn place(&self, stream: StreamId, seq: Seq) -> Place {
+    pub(crate) fn location(&self, stream: StreamId, seq: Seq) -> Location {
         match self.by_id.get(&stream) {
-            Some(&number) => self.streams[number as usize].place(seq.0),
-            None => Place::NONE,
+            Some(&stream_index) => self.streams[stream_index as usize].location(seq.0),
+            None => Location::NONE,
         }
     }
 
-    pub(crate) fn note_place(&self, stream: StreamId, seq: Seq) -> Place {
+    pub(crate) fn meta_update_location(&self, stream: StreamId, seq: Seq) -> Location {
         match self.by_id.get(&stream) {
-            Some(&number) => self.streams[number as usize].note(seq.0),
-            None => Place::NONE,
+            Some(&stream_index) => self.streams[stream_index as usize].meta_update_location(seq.0),
+            None => Location::NONE,
         }
     }
 
-    /// Whether the record at a place is in its file already.
-    pub(crate) fn is_written(&self, place: Place) -> bool {
-        place.offset() < self.segments[place.slot() as usize].written
+    /// Whether the record at `location` has been written to its file.
+    pub(crate) fn is_written(&self, location: Location) -> bool {
+        location.offset() < self.segments[location.slot() as usize].written
     }
 
-    /// The padded length of the record at a place.
-    pub(crate) fn length_of(&self, place: Place) -> u64 {
-        self.segments[place.slot() as usize].length_of(place)
+    /// Returns the padded length of the record at `location`.
+    pub(crate) fn record_len(&self, location: Location) -> u64 {
+        self.segments[location.slot() as usize].record_len(location)
     }
 
-    /// A record at `place` is no longer needed, because of one that `by` holds.
+    /// Marks the record at `location` as dead because of a tombstone in `tombstone_slot`.
     ///
-    /// A note needs nobody who says that it is old, so its own segment is given for `by`: replayed
-    /// again it either finds no record, or comes before whatever replaced it.
-    fn kill(segments: &mut [Segment], emptied: &mut bool, write: u64, by: Slot, place: Place) {
-        let slot = place.slot();
+    /// A metadata update needs no tombstone, so callers pass its own slot: on replay, a stale
+    /// update either finds no record or precedes its replacement.
+    fn mark_dead(
+        segments: &mut [Segment],
+        segment_emptied: &mut bool,
+        write_seq: u64,
+        tombstone_slot: Slot,
+        location: Location,
+    ) {
+        let slot = location.slot();
         let segment = &mut segments[slot as usize];
-        segment.remove(place);
-        segment.killed_at = write;
-        *emptied |= segment.live_records == 0;
-        if slot != by {
-            let kills = &mut segments[by as usize].kills;
-            if let Err(at) = kills.binary_search(&slot) {
-                kills.insert(at, slot);
+        segment.remove(location);
+        segment.retire_after = write_seq;
+        *segment_emptied |= segment.live_records == 0;
+        if slot != tombstone_slot {
+            let tombstones_for = &mut segments[tombstone_slot as usize].tombstones_for;
+            if let Err(pos) = tombstones_for.binary_search(&slot) {
+                tombstones_for.insert(pos, slot);
             }
         }
     }
 
-    fn set(&mut self, name: (StreamId, Seq), place: Place, length: u64) {
-        self.segments[place.slot() as usize].add(place, length);
-        let number = self.find_or_add(name.0);
-        let stream = &mut self.streams[number as usize];
-        stream.highest = stream.highest.max(name.1.0);
-        let (chunk, within) = stream.slot_of(name.1.0);
-        let old = std::mem::replace(&mut chunk.places[within], place);
+    fn set(&mut self, key: (StreamId, Seq), location: Location, length: u64) {
+        self.segments[location.slot() as usize].add(location, length);
+        let stream_index = self.find_or_add(key.0);
+        let stream = &mut self.streams[stream_index as usize];
+        stream.highest_seq = stream.highest_seq.max(key.1.0);
+        let (chunk, chunk_pos) = stream.entry_mut(key.1.0);
+        let old = std::mem::replace(&mut chunk.locations[chunk_pos], location);
         if old.is_none() {
             chunk.records += 1;
             stream.records += 1;
             self.live_records += 1;
             return;
         }
-        let note = match &mut chunk.notes {
-            Some(notes) => std::mem::take(&mut notes[within]),
-            None => Place::NONE,
+        let update = match &mut chunk.meta_updates {
+            Some(meta_updates) => std::mem::take(&mut meta_updates[chunk_pos]),
+            None => Location::NONE,
         };
-        Self::kill(&mut self.segments, &mut self.emptied, self.write, place.slot(), old);
-        if !note.is_none() {
-            Self::kill(&mut self.segments, &mut self.emptied, self.write, note.slot(), note);
+        Self::mark_dead(
+            &mut self.segments,
+            &mut self.segment_emptied,
+            self.write_seq,
+            location.slot(),
+            old,
+        );
+        if !update.is_none() {
+            Self::mark_dead(
+                &mut self.segments,
+                &mut self.segment_emptied,
+                self.write_seq,
+                update.slot(),
+                update,
+            );
         }
     }
 
-    /// A put of `length` bytes (any padding included or not) lies at `offset`. Replaces an older
-    /// record of the name together with its note.
-    pub(crate) fn put(&mut self, name: (StreamId, Seq), slot: Slot, offset: u32, length: usize) {
+    /// Indexes a put, replacing any older record with the same key and its metadata update.
+    /// `length` may or may not include padding.
+    pub(crate) fn insert_put(
+        &mut self,
+        key: (StreamId, Seq),
+        slot: Slot,
+        offset: u32,
+        length: usize,
+    ) {
         let length = padded(length) as u64;
-        self.set(name, Place::new(slot, offset, length, false), length);
+        self.set(key, Location::new(slot, offset, length, false), length);
     }
 
-    /// A body that refs may name lies at `offset`.
-    pub(crate) fn body(&mut self, slot: Slot, offset: u32, length: usize) {
+    /// Registers a shared body for later calls to [`Index::insert_ref`].
+    pub(crate) fn insert_body(&mut self, slot: Slot, offset: u32, length: usize) {
         let length = u32::try_from(padded(length)).expect("records stay below 1 GiB");
-        let shared = &mut self.segments[slot as usize].shared;
-        if let Err(at) = shared.binary_search_by_key(&offset, |body| body.offset) {
-            shared.insert(at, Body { offset, length, count: 0 });
+        let shared = &mut self.segments[slot as usize].shared_bodies;
+        if let Err(pos) = shared.binary_search_by_key(&offset, |body| body.offset) {
+            shared.insert(pos, SharedBody { offset, length, ref_count: 0 });
         }
     }
 
-    /// A ref to the body at `body_at`; false if there is no such body.
-    pub(crate) fn reference(&mut self, name: (StreamId, Seq), slot: Slot, body_at: u32) -> bool {
-        let Some(body) = self.segments[slot as usize].body(body_at) else { return false };
+    /// Indexes a ref. Returns `false` if there is no body at `body_offset`.
+    pub(crate) fn insert_ref(
+        &mut self,
+        key: (StreamId, Seq),
+        slot: Slot,
+        body_offset: u32,
+    ) -> bool {
+        let Some(body) = self.segments[slot as usize].body_mut(body_offset) else { return false };
         let length = u64::from(body.length);
-        self.set(name, Place::new(slot, body_at, length, true), length);
+        self.set(key, Location::new(slot, body_offset, length, true), length);
         true
     }
 
-    /// A note lies at `offset`; false (and nothing is changed) if its record is not there.
-    pub(crate) fn note(
+    /// Indexes a metadata update. Returns `false` and changes nothing if the record does not exist.
+    pub(crate) fn insert_meta_update(
         &mut self,
-        name: (StreamId, Seq),
+        key: (StreamId, Seq),
         slot: Slot,
         offset: u32,
         length: usize,
     ) -> bool {
-        let Some(number) = self.find(name.0) else { return false };
-        let stream = &mut self.streams[number as usize];
-        let Ok(at) = stream.find(name.1.0 / CHUNK) else { return false };
-        let chunk = &mut stream.chunks[at];
-        let within = (name.1.0 % CHUNK) as usize;
-        if chunk.places[within].is_none() {
+        let Some(stream_index) = self.find_stream(key.0) else { return false };
+        let stream = &mut self.streams[stream_index as usize];
+        let Ok(pos) = stream.find_chunk(key.1.0 / CHUNK_LEN) else { return false };
+        let chunk = &mut stream.chunks[pos];
+        let chunk_pos = (key.1.0 % CHUNK_LEN) as usize;
+        if chunk.locations[chunk_pos].is_none() {
             return false;
         }
         let length = padded(length) as u64;
-        let place = Place::new(slot, offset, length, false);
-        let notes = chunk.notes.get_or_insert_with(|| Box::new([Place::NONE; CHUNK as usize]));
-        let old = std::mem::replace(&mut notes[within], place);
-        self.segments[slot as usize].add(place, length);
+        let location = Location::new(slot, offset, length, false);
+        let meta_updates = chunk
+            .meta_updates
+            .get_or_insert_with(|| Box::new([Location::NONE; CHUNK_LEN as usize]));
+        let old = std::mem::replace(&mut meta_updates[chunk_pos], location);
+        self.segments[slot as usize].add(location, length);
         if !old.is_none() {
-            Self::kill(&mut self.segments, &mut self.emptied, self.write, old.slot(), old);
+            Self::mark_dead(
+                &mut self.segments,
+                &mut self.segment_emptied,
+                self.write_seq,
+                old.slot(),
+                old,
+            );
         }
         true
     }
 
-    /// Forgets a range of a stream because of a record in `by`. How many records there were.
-    pub(crate) fn release(&mut self, stream: StreamId, first: Seq, last: Seq, by: Slot) -> u64 {
-        let Some(number) = self.find(stream) else { return 0 };
-        let stream = &mut self.streams[number as usize];
+    /// Removes the records in `first..=last` and returns their count.
+    pub(crate) fn release(
+        &mut self,
+        stream: StreamId,
+        first: Seq,
+        last: Seq,
+        tombstone_slot: Slot,
+    ) -> u64 {
+        let Some(stream_index) = self.find_stream(stream) else { return 0 };
+        let stream = &mut self.streams[stream_index as usize];
         let mut released = 0;
-        let (Ok(mut at) | Err(mut at)) = stream.find(first.0 / CHUNK);
-        while let Some(chunk) = stream.chunks.get_mut(at) {
-            let start = chunk.number * CHUNK;
+        let (Ok(mut pos) | Err(mut pos)) = stream.find_chunk(first.0 / CHUNK_LEN);
+        while let Some(chunk) = stream.chunks.get_mut(pos) {
+            let start = chunk.number * CHUNK_LEN;
             if start > last.0 {
                 break;
             }
             let from = first.0.saturating_sub(start) as usize;
-            let to = (last.0 - start).min(CHUNK - 1) as usize;
-            for within in from..=to {
-                let place = std::mem::take(&mut chunk.places[within]);
-                if place.is_none() {
+            let to = (last.0 - start).min(CHUNK_LEN - 1) as usize;
+            for chunk_pos in from..=to {
+                let location = std::mem::take(&mut chunk.locations[chunk_pos]);
+                if location.is_none() {
                     continue;
                 }
-                Self::kill(&mut self.segments, &mut self.emptied, self.write, by, place);
-                if let Some(notes) = &mut chunk.notes {
-                    let note = std::mem::take(&mut notes[within]);
-                    if !note.is_none() {
-                        Self::kill(
+                Self::mark_dead(
+                    &mut self.segments,
+                    &mut self.segment_emptied,
+                    self.write_seq,
+                    tombstone_slot,
+                    location,
+                );
+                if let Some(meta_updates) = &mut chunk.meta_updates {
+                    let update = std::mem::take(&mut meta_updates[chunk_pos]);
+                    if !update.is_none() {
+                        Self::mark_dead(
                             &mut self.segments,
-                            &mut self.emptied,
-                            self.write,
-                            note.slot(),
-                            note,
+                            &mut self.segment_emptied,
+                            self.write_seq,
+                            update.slot(),
+                            update,
                         );
                     }
                 }
@@ -534,9 +597,9 @@ impl Index {
                 released += 1;
             }
             if chunk.records == 0 {
-                stream.chunks.remove(at);
+                stream.chunks.remove(pos);
             } else {
-                at += 1;
+                pos += 1;
             }
         }
         if stream.chunks.is_empty() && stream.chunks.capacity() > 64 {
@@ -547,29 +610,29 @@ impl Index {
         released
     }
 
-    /// Forgets a stream. How many records it had.
-    pub(crate) fn drop_stream(&mut self, id: StreamId, by: Slot) -> u64 {
-        let released = self.release(id, Seq(0), Seq(u64::MAX), by);
-        if let Some(number) = self.find(id) {
+    /// Removes a stream and returns its record count.
+    pub(crate) fn drop_stream(&mut self, id: StreamId, tombstone_slot: Slot) -> u64 {
+        let released = self.release(id, Seq(0), Seq(u64::MAX), tombstone_slot);
+        if let Some(stream_index) = self.find_stream(id) {
             self.by_id.remove(&id);
-            self.streams[number as usize] = Stream::new(id);
-            self.vacant.push(number);
-            self.last = (StreamId(0), NOWHERE);
+            self.streams[stream_index as usize] = IndexedStream::new(id);
+            self.vacant.push(stream_index);
+            self.last_lookup = (StreamId(0), NO_STREAM);
         }
         released
     }
 
-    /// Takes a segment out of the books once its file was freed.
-    pub(crate) fn retired(&mut self, slot: Slot) {
+    /// Clears the accounting for a segment whose file has been freed.
+    pub(crate) fn on_retired(&mut self, slot: Slot) {
         for segment in &mut self.segments {
-            segment.kills.retain(|&other| other != slot);
+            segment.tombstones_for.retain(|&other| other != slot);
         }
         let segment = &mut self.segments[slot as usize];
         assert_eq!(segment.live_records, 0, "a segment with live records was freed");
-        segment.kills = Vec::new();
-        segment.large = Vec::new();
-        segment.shared = Vec::new();
-        segment.killed_at = 0;
+        segment.tombstones_for = Vec::new();
+        segment.large_records = Vec::new();
+        segment.shared_bodies = Vec::new();
+        segment.retire_after = 0;
         segment.live_bytes = 0;
     }
 
@@ -577,10 +640,10 @@ impl Index {
         self.segments.iter().map(|segment| segment.live_bytes).sum()
     }
 
-    /// Memory of the index.
+    /// Estimated heap usage of the index.
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.streams.iter().map(Stream::heap_bytes).sum::<usize>()
-            + self.streams.capacity() * size_of::<Stream>()
+        self.streams.iter().map(IndexedStream::heap_bytes).sum::<usize>()
+            + self.streams.capacity() * size_of::<IndexedStream>()
             + self.by_id.capacity() * 24
             + self.segments.iter().map(Segment::heap_bytes).sum::<usize>()
             + self.segments.capacity() * size_of::<Segment>()

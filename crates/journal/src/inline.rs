@@ -1,63 +1,65 @@
-//! A journal without threads, for simulations and tests: the same machine, moved by hand.
+//! A single-threaded journal for simulations and tests.
 
-use crate::disk::{Disk, Held};
-use crate::error::{OpenError, ReadError};
-use crate::index::Index;
-use crate::intake::Intake;
-use crate::keeper::{Done, Job, Keeper};
-use crate::op::{Lsn, Op};
-use crate::options::Options;
-use crate::read;
-use crate::recovery::{self, Opened, Recovery};
-use crate::stats::Stats;
-use crate::writer::Writer;
-use bytes::Bytes;
-use model::id::{Seq, StreamId};
-use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// See the module. Time is what the caller says.
+use bytes::Bytes;
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+
+use crate::disk::{Disk, LockGuard};
+use crate::error::{OpenError, ReadError};
+use crate::index::Index;
+use crate::op::{Lsn, Op};
+use crate::options::Options;
+use crate::read;
+use crate::recovery::{self, JournalParts, Recovery};
+use crate::segment_worker::{Job, JobResult, SegmentWorker};
+use crate::stats::Stats;
+use crate::submit_queue::SubmitQueue;
+use crate::writer::Writer;
+
+/// Runs the production writer and segment worker step by step, on the caller's thread and clock.
 #[derive(Debug)]
 pub struct InlineJournal {
     writer: Writer,
-    keeper: Keeper,
+    worker: SegmentWorker,
     index: Arc<Mutex<Index>>,
     stats: Arc<Mutex<Stats>>,
-    lists: Vec<Vec<Op>>,
-    answers: Vec<Done>,
+    batches: Vec<Vec<Op>>,
+    job_results: Vec<JobResult>,
     jobs: VecDeque<Job>,
-    handed: u64,
+    submitted: u64,
     durable: u64,
-    vital: u64,
+    reserved_durable: u64,
     full: bool,
     wake_at: Option<Duration>,
     idle: bool,
-    _lock: Box<dyn Held>,
+    _lock: Box<dyn LockGuard>,
 }
 
 impl InlineJournal {
-    /// Opens or makes the journal of `options.dir`.
+    /// Opens or creates the journal in `options.dir`.
     ///
     /// # Errors
     /// See [`OpenError`].
     pub fn open(options: Options, disk: Arc<dyn Disk>) -> Result<(Self, Recovery), OpenError> {
-        let intake = Arc::new(Intake::default());
-        let Opened { writer, keeper, recovery, lock, index, stats } =
-            recovery::open(options, disk, &intake)?;
+        let submit_queue = Arc::new(SubmitQueue::default());
+        let JournalParts { writer, worker, recovery, lock, index, stats } =
+            recovery::open(options, disk, &submit_queue)?;
         let journal = Self {
             writer,
-            keeper,
+            worker,
             index,
             stats,
-            lists: Vec::new(),
-            answers: Vec::new(),
+            batches: Vec::new(),
+            job_results: Vec::new(),
             jobs: VecDeque::new(),
-            handed: 0,
+            submitted: 0,
             durable: 0,
-            vital: 0,
+            reserved_durable: 0,
             full: false,
             wake_at: None,
             idle: false,
@@ -66,30 +68,36 @@ impl InlineJournal {
         Ok((journal, recovery))
     }
 
-    /// Hands operations over.
+    /// Queues operations for the next step and returns the LSN of the last operation.
     pub fn submit(&mut self, ops: Vec<Op>) -> Lsn {
-        self.handed += ops.len() as u64;
+        self.submitted += ops.len() as u64;
         if !ops.is_empty() {
-            self.lists.push(ops);
+            self.batches.push(ops);
         }
-        Lsn(self.handed)
+        Lsn(self.submitted)
     }
 
-    /// Lets the writer take what waits, at this time.
+    /// Runs one writer step at time `now`.
     ///
     /// # Errors
-    /// If the disk fails. Final.
-    pub fn step(&mut self, now: Duration, hasten: bool) -> io::Result<()> {
-        let step = self.writer.step(now, &mut self.lists, &mut self.answers, hasten)?;
+    /// Returns an error if the disk fails. The failure is permanent.
+    pub fn step(&mut self, now: Duration, force_sync: bool) -> io::Result<()> {
+        let step = self.writer.step(now, &mut self.batches, &mut self.job_results, force_sync)?;
         if let Some(lsn) = step.durable {
-            assert!(lsn.0 > self.durable && lsn.0 <= self.handed, "the watermark only grows");
+            assert!(lsn.0 > self.durable && lsn.0 <= self.submitted, "the watermark only grows");
             self.durable = lsn.0;
         }
-        if let Some(lsn) = step.vital {
-            assert!(lsn.0 > self.vital && lsn.0 <= self.handed, "the watermark only grows");
-            self.vital = lsn.0;
+        if let Some(lsn) = step.reserved_durable {
+            assert!(
+                lsn.0 > self.reserved_durable && lsn.0 <= self.submitted,
+                "the watermark only grows"
+            );
+            self.reserved_durable = lsn.0;
         }
-        assert!(self.vital >= self.durable, "what is durable is so for everybody");
+        assert!(
+            self.reserved_durable >= self.durable,
+            "the reserved watermark must not lag behind the durable watermark"
+        );
         self.full = step.full.unwrap_or(self.full);
         self.wake_at = step.wake_at;
         self.idle = step.idle;
@@ -97,26 +105,26 @@ impl InlineJournal {
         Ok(())
     }
 
-    /// Does one of the keeper's jobs; false if there is none.
-    pub fn work(&mut self) -> bool {
+    /// Runs one segment worker job. Returns `false` if no job is queued.
+    pub fn run_job(&mut self) -> bool {
         let Some(job) = self.jobs.pop_front() else { return false };
-        self.answers.push(self.keeper.run(job));
+        self.job_results.push(self.worker.run(job));
         true
     }
 
-    /// Everything up to here is on disk.
+    /// The durable watermark.
     pub fn durable(&self) -> Lsn {
         Lsn(self.durable)
     }
 
-    /// Everything up to here but bulk puts that wait for room is on disk.
-    pub fn vital(&self) -> Lsn {
-        Lsn(self.vital)
+    /// The reserved watermark; see [`crate::journal::Journal::reserved_durable`].
+    pub fn reserved_durable(&self) -> Lsn {
+        Lsn(self.reserved_durable)
     }
 
-    /// Everything handed over.
-    pub fn handed(&self) -> Lsn {
-        Lsn(self.handed)
+    /// The LSN of the last submitted operation.
+    pub fn submitted(&self) -> Lsn {
+        Lsn(self.submitted)
     }
 
     /// Whether the disk is full.
@@ -124,14 +132,14 @@ impl InlineJournal {
         self.full
     }
 
-    /// When a step is due even if nothing is handed over.
+    /// The time at which a step is due even without new operations.
     pub fn wake_at(&self) -> Option<Duration> {
         self.wake_at
     }
 
     /// Whether the last step left nothing to do.
     pub fn is_idle(&self) -> bool {
-        self.idle && self.lists.is_empty() && self.answers.is_empty() && self.jobs.is_empty()
+        self.idle && self.batches.is_empty() && self.job_results.is_empty() && self.jobs.is_empty()
     }
 
     /// Reads payloads, as [`crate::journal::Journal::read`].
@@ -139,7 +147,6 @@ impl InlineJournal {
         read::read(&self.index, stream, seqs, out);
     }
 
-    /// Counters.
     pub fn stats(&self) -> Stats {
         let index = self.index.lock();
         let mut stats = *self.stats.lock();
@@ -150,16 +157,16 @@ impl InlineJournal {
         stats
     }
 
-    /// Steps and works until nothing is left to do, at most `times` times; the time then. Time
-    /// passes as the journal asks for it.
+    /// Runs steps and jobs until the journal is idle, for at most `max_steps` steps. Returns the
+    /// advanced simulated time.
     ///
     /// # Errors
-    /// If the disk fails.
-    pub fn settle(&mut self, mut now: Duration, times: u32) -> io::Result<Duration> {
-        for _ in 0..times {
+    /// Returns an error if the disk fails.
+    pub fn run_until_idle(&mut self, mut now: Duration, max_steps: u32) -> io::Result<Duration> {
+        for _ in 0..max_steps {
             self.step(now, true)?;
-            while self.work() {}
-            if self.is_idle() && self.durable == self.handed {
+            while self.run_job() {}
+            if self.is_idle() && self.durable == self.submitted {
                 break;
             }
             now += Duration::from_millis(11);
@@ -175,7 +182,7 @@ impl InlineJournal {
         self.writer.close();
         loop {
             self.step(now, true)?;
-            while self.work() {}
+            while self.run_job() {}
             if self.is_idle() {
                 return self.writer.finish();
             }

@@ -1,92 +1,90 @@
-//! Looking at a journal that no node has open: what is there, and is it intact. Changes nothing.
+//! Read-only inspection and verification of an offline journal.
 
-use crate::disk::Disk;
-use crate::error::OpenError;
-use crate::format::{VERSION, What};
-use crate::index::State;
-use crate::keeper::file_name;
-use crate::loss::Loss;
-use crate::recovery::replay::{At, Replayed};
-use crate::recovery::{LOCK_FILE, Quarantined, Report};
-use crate::scan::check_segment;
-use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// What a journal holds.
+use serde::Serialize;
+
+use crate::disk::Disk;
+use crate::error::OpenError;
+use crate::format::{RecordFields, VERSION};
+use crate::index::SegmentState;
+use crate::loss::SegmentLoss;
+use crate::recovery::replay::{Directory, ReplayResult};
+use crate::recovery::{CorruptRange, LOCK_FILE, RecoveryReport};
+use crate::scan::check_segment;
+use crate::segment_worker::file_name;
+
+/// A summary of a journal's contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Inspection {
-    /// Version of the format.
     pub version: u32,
-    /// The journal's own number, in hexadecimal.
+    /// The journal ID in hexadecimal.
     pub uid: String,
-    /// The process that has it open, if any: then the rest is a snapshot that may be torn.
+    /// PID of the process that has the journal open. If set, the other fields may be inconsistent.
     pub holder: Option<u32>,
-    /// What a recovery would report.
-    pub report: Report,
+    /// The report that recovery would produce.
+    pub report: RecoveryReport,
     /// Missing and truncated segments.
-    pub losses: Vec<Loss>,
-    /// Bytes of all segment files.
+    pub losses: Vec<SegmentLoss>,
+    /// Total size of the segment files.
     pub disk_bytes: u64,
-    /// Bytes of records that are still needed.
+    /// Total size of the live records.
     pub live_bytes: u64,
     /// Free segments first, then in log order.
     pub segments: Vec<SegmentReport>,
-    /// In ascending order.
+    /// Sorted by stream ID.
     pub streams: Vec<StreamReport>,
 }
 
 /// One segment file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SegmentReport {
-    /// Its name.
     pub file: String,
-    /// `free`, `sealed` or `open` (not completed: the node did not stop properly).
+    /// `free`, `sealed` or `open` (left unsealed by an unclean shutdown).
     pub state: &'static str,
-    /// Its place in log order; of a free one: its last life.
+    /// Position in log order. For a free segment, the generation of its last use.
     pub generation: u64,
     /// Length of the file.
     pub bytes: u64,
-    /// Records that are still needed, notes included.
+    /// Number of live records, including metadata updates.
     pub live_records: u64,
-    /// Their bytes.
     pub live_bytes: u64,
     /// Whether recovery can use an index instead of reading the records.
     pub indexed: bool,
-    /// Older segments that must be recycled before it.
+    /// Older segments that must be recycled before this segment.
     pub waits_for: Vec<String>,
 }
 
 /// One stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct StreamReport {
-    /// Its id.
     pub stream: u64,
     /// Records that were put and not released.
     pub records: u64,
-    /// The highest position seen.
+    /// The highest sequence number seen.
     pub highest: u64,
 }
 
-/// Whether a journal is intact.
+/// The result of [`verify`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Verification {
-    /// Records whose checksum is right, needed or not.
+    /// Number of records with a valid checksum, live or dead.
     pub intact: u64,
-    /// Needed records (notes left out).
+    /// Number of live records, excluding metadata updates.
     pub live: u64,
-    /// Needed records that are damaged: their payload is lost.
+    /// Number of live records whose payload is lost to corruption.
     pub live_damaged: u64,
     /// Missing and truncated segments.
-    pub losses: Vec<Loss>,
-    /// Bytes that are not what was written.
-    pub damage: Vec<Quarantined>,
+    pub losses: Vec<SegmentLoss>,
+    /// Corrupt byte ranges.
+    pub damage: Vec<CorruptRange>,
     /// Segments whose index is damaged; their records are read one by one instead.
     pub indexes_damaged: Vec<String>,
 }
 
 impl Verification {
-    /// Whether nothing is wrong.
+    /// Whether verification found no loss or corruption.
     pub fn is_intact(&self) -> bool {
         self.losses.is_empty()
             && self.damage.is_empty()
@@ -95,20 +93,21 @@ impl Verification {
     }
 }
 
-/// Says what the journal in `dir` holds, from its indexes.
+/// Summarizes the journal in `dir` from its segment indexes.
 ///
 /// # Errors
-/// As for opening it; [`OpenError::Locked`] if a process has it open, unless `even_if_locked`.
+/// Fails for the same reasons as opening the journal. Returns [`OpenError::Locked`] if the journal
+/// is in use, unless `even_if_locked` is set.
 pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Inspection, OpenError> {
-    let (uid, holder, replayed) = look(disk, dir, even_if_locked)?;
+    let (uid, holder, replayed) = replay_read_only(disk, dir, even_if_locked)?;
     let index = &replayed.index;
     let mut segments: Vec<SegmentReport> = Vec::new();
     for (slot, segment) in (0..).zip(&index.segments) {
-        if segment.state == State::Absent {
+        if segment.state == SegmentState::Absent {
             continue;
         }
         let scan = replayed.sources.iter().position(|source| source.slot == slot);
-        let scan = scan.map(|at| &replayed.scans[at]);
+        let scan = scan.map(|pos| &replayed.scans[pos]);
         segments.push(SegmentReport {
             file: file_name(slot),
             state: match scan {
@@ -121,73 +120,80 @@ pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Insp
             live_records: segment.live_records,
             live_bytes: segment.live_bytes,
             indexed: scan.is_some_and(|scan| scan.indexed),
-            waits_for: segment.kills.iter().map(|&slot| file_name(slot)).collect(),
+            waits_for: segment.tombstones_for.iter().map(|&slot| file_name(slot)).collect(),
         });
     }
     segments.sort_by_key(|segment| (segment.state != "free", segment.generation));
-    let stream = |stream: &&crate::index::Stream| StreamReport {
+    let stream = |stream: &&crate::index::IndexedStream| StreamReport {
         stream: stream.id.0,
         records: stream.records,
-        highest: stream.highest,
+        highest: stream.highest_seq,
     };
     Ok(Inspection {
         version: VERSION,
         uid: format!("{uid:016x}"),
         holder,
-        losses: At { disk, dir }.losses()?,
+        losses: Directory { disk, dir }.find_losses()?,
         disk_bytes: segments.iter().map(|segment| segment.bytes).sum(),
         live_bytes: index.live_bytes(),
-        streams: index.sorted().iter().map(stream).collect(),
+        streams: index.sorted_streams().iter().map(stream).collect(),
         segments,
         report: replayed.report,
     })
 }
 
-/// Reads every record of the journal in `dir` and compares it with its checksum.
+/// Reads every record of the journal in `dir` and verifies its checksum.
 ///
 /// # Errors
-/// As [`inspect`]. Damage is not an error but a result.
+/// See [`inspect`]. Corruption is reported in the result, not as an error.
 pub fn verify(
     disk: &dyn Disk,
     dir: &Path,
     even_if_locked: bool,
 ) -> Result<Verification, OpenError> {
-    let (_, _, replayed) = look(disk, dir, even_if_locked)?;
+    let (_, _, replayed) = replay_read_only(disk, dir, even_if_locked)?;
     let index = &replayed.index;
-    let losses = At { disk, dir }.losses()?;
+    let losses = Directory { disk, dir }.find_losses()?;
     let mut result = Verification { live: index.live_records, losses, ..Verification::default() };
     let mut live_intact = 0;
-    // What has no readable header is in the report only.
-    let is_whole = |found: &&Quarantined| found.offset == 0;
-    result.damage.extend(replayed.report.quarantined.iter().filter(is_whole).cloned());
-    for (at, source) in replayed.sources.iter().enumerate() {
-        let last = at + 1 == replayed.sources.len();
+    // Segments without a readable header appear only in the recovery report.
+    let is_whole_file = |found: &&CorruptRange| found.offset == 0;
+    result.damage.extend(replayed.report.quarantined.iter().filter(is_whole_file).cloned());
+    for (pos, source) in replayed.sources.iter().enumerate() {
+        let last = pos + 1 == replayed.sources.len();
         let mut bodies = BTreeSet::new();
         let mut intact = 0;
         let mut on_entry = |entry: crate::format::Entry<'_>| {
             intact += 1;
-            let (stream, seq, at) = match entry.what {
-                What::Put { stream, seq, .. } => (stream, seq, entry.offset),
-                What::Ref { stream, seq, body_at, .. } if bodies.contains(&body_at) => {
-                    (stream, seq, body_at)
+            let (stream, seq, offset) = match entry.fields {
+                RecordFields::Put { stream, seq, .. } => (stream, seq, entry.offset),
+                RecordFields::Ref { stream, seq, body_offset, .. }
+                    if bodies.contains(&body_offset) =>
+                {
+                    (stream, seq, body_offset)
                 }
-                What::Body { .. } => {
+                RecordFields::Body { .. } => {
                     bodies.insert(entry.offset);
                     return;
                 }
                 _ => return,
             };
-            let place = index.place(stream, seq);
-            live_intact += u64::from((place.slot(), place.offset()) == (source.slot, at));
+            let location = index.location(stream, seq);
+            live_intact += u64::from((location.slot(), location.offset()) == (source.slot, offset));
         };
-        let checked =
-            check_segment(&source.salvaged(), &source.header, source.seed, last, &mut on_entry);
+        let checked = check_segment(
+            &source.salvage_reader(),
+            &source.header,
+            source.seed,
+            last,
+            &mut on_entry,
+        );
         let file = file_name(source.slot);
-        let at = At { disk, dir };
+        let directory = Directory { disk, dir };
         let (scanned, index_is_intact) =
-            checked.map_err(|error| at.io(format!("reading {file}"), error))?;
+            checked.map_err(|error| directory.io_error(format!("reading {file}"), error))?;
         result.intact += intact;
-        result.damage.extend(scanned.damage.iter().map(|damage| Quarantined {
+        result.damage.extend(scanned.corruptions.iter().map(|damage| CorruptRange {
             file: file.clone(),
             offset: damage.offset.into(),
             bytes: damage.bytes.into(),
@@ -201,25 +207,29 @@ pub fn verify(
     Ok(result)
 }
 
-fn look(
+fn replay_read_only(
     disk: &dyn Disk,
     dir: &Path,
     even_if_locked: bool,
-) -> Result<(u64, Option<u32>, Replayed), OpenError> {
-    let at = At { disk, dir };
-    let names = at.list()?;
-    let Some(uid) = at.identity()? else {
+) -> Result<(u64, Option<u32>, ReplayResult), OpenError> {
+    let directory = Directory { disk, dir };
+    let names = directory.list()?;
+    let Some(uid) = directory.read_identity()? else {
         let reason = match names.first() {
-            Some(name) => format!("it holds {name} but no {}", crate::recovery::IDENTITY_FILE),
+            Some(name) => {
+                format!("it contains {name} but no {} file", crate::recovery::IDENTITY_FILE)
+            }
             None => "it is empty".into(),
         };
-        return Err(at.not_a_journal(reason));
+        return Err(directory.not_a_journal(reason));
     };
-    let holder = disk.holder(&dir.join(LOCK_FILE)).map_err(|error| at.io("locking", error))?;
+    let holder = disk
+        .lock_holder(&dir.join(LOCK_FILE))
+        .map_err(|error| directory.io_error("locking", error))?;
     if let Some(pid) = holder
         && !even_if_locked
     {
         return Err(OpenError::Locked { dir: dir.into(), pid });
     }
-    Ok((uid, holder, at.replay(uid, None)?))
+    Ok((uid, holder, directory.replay(uid, None)?))
 }

@@ -1,46 +1,46 @@
-//! The handle that the owner holds, and the two threads behind it.
+//! The journal handle and its two background threads.
 
-use crate::disk::{Disk, Held};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::Instant;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+
+use crate::disk::{Disk, LockGuard};
 use crate::error::{OpenError, ReadError};
 use crate::index::Index;
-use crate::intake::{End, Intake};
-use crate::keeper::{Done, Job, Keeper};
 use crate::listener::Listener;
 use crate::op::{Lsn, Op};
 use crate::options::Options;
 use crate::read;
-use crate::recovery::{self, Opened, Recovery};
+use crate::recovery::{self, JournalParts, Recovery};
+use crate::segment_worker::{Job, JobResult, SegmentWorker};
 use crate::stats::Stats;
-use crate::writer::{Step, Writer};
-use bytes::Bytes;
-use model::id::{Seq, StreamId};
-use parking_lot::Mutex;
-use std::fmt;
-use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
-use std::thread::JoinHandle;
-use std::time::Instant;
+use crate::submit_queue::{ShutdownMode, SubmitQueue};
+use crate::writer::{StepOutput, Writer};
 
-/// A journal that is open: one writer thread and one thread that keeps the files.
+/// An open journal, with a writer thread and a segment worker thread.
 ///
-/// Dropping it without [`Journal::close`] is like killing the process: what was not durable may
-/// be lost, and the next opening has to scan the last segment.
+/// Dropping the handle without [`Journal::close`] is equivalent to killing the process: operations
+/// that are not durable may be lost, and the next open has to scan the last segment.
 pub struct Journal {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     writer: Option<JoinHandle<io::Result<()>>>,
-    keeper: Option<JoinHandle<()>>,
-    /// Given up last.
-    _lock: Box<dyn Held>,
+    worker: Option<JoinHandle<()>>,
+    /// Declared last so that the lock is released last.
+    _lock: Box<dyn LockGuard>,
 }
 
-/// What the threads and the handle share.
-struct Shared {
-    intake: Arc<Intake>,
+/// State shared by the handle and both threads.
+struct SharedState {
+    submit_queue: Arc<SubmitQueue>,
     durable: AtomicU64,
-    vital: AtomicU64,
+    reserved_durable: AtomicU64,
     reads: AtomicU64,
     read_bytes: AtomicU64,
     index: Arc<Mutex<Index>>,
@@ -55,8 +55,8 @@ impl fmt::Debug for Journal {
 }
 
 impl Journal {
-    /// Opens or makes the journal of `options.dir`. Blocks while it reads the segments' indexes
-    /// and the tail.
+    /// Opens or creates the journal in `options.dir`. Blocks while reading the segment indexes and
+    /// the last segment.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -66,13 +66,13 @@ impl Journal {
         listener: Arc<dyn Listener>,
     ) -> Result<(Self, Recovery), OpenError> {
         let write_delay = options.write_delay;
-        let intake = Arc::new(Intake::default());
-        let Opened { writer, keeper, recovery, lock, index, stats } =
-            recovery::open(options, disk, &intake)?;
-        let shared = Arc::new(Shared {
-            intake,
+        let submit_queue = Arc::new(SubmitQueue::default());
+        let JournalParts { writer, worker, recovery, lock, index, stats } =
+            recovery::open(options, disk, &submit_queue)?;
+        let shared = Arc::new(SharedState {
+            submit_queue,
             durable: AtomicU64::new(0),
-            vital: AtomicU64::new(0),
+            reserved_durable: AtomicU64::new(0),
             reads: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
             index,
@@ -80,59 +80,61 @@ impl Journal {
             listener,
         });
         let (jobs, job_queue) = mpsc::channel();
-        let keeper = {
+        let worker = {
             let shared = Arc::clone(&shared);
-            spawn("journal-keeper", move || keep(&shared, keeper, &job_queue))
+            spawn("journal-worker", move || run_worker(&shared, worker, &job_queue))
         };
         let writer = {
             let shared = Arc::clone(&shared);
-            spawn("journal-writer", move || write(&shared, writer, &jobs, write_delay))
+            spawn("journal-writer", move || run_writer(&shared, writer, &jobs, write_delay))
         };
-        let journal = Self { shared, writer: Some(writer), keeper: Some(keeper), _lock: lock };
+        let journal = Self { shared, writer: Some(writer), worker: Some(worker), _lock: lock };
         Ok((journal, recovery))
     }
 
-    /// Hands operations over; they take effect in order. Never blocks on the disk. The result
-    /// names the last of them (an empty list: the last handed over before).
+    /// Submits operations, which take effect in order. Never blocks on the disk. Returns the LSN of
+    /// the last operation submitted so far.
     ///
-    /// Puts and drops are written and synced at once, together with whatever else waits by then.
-    /// Releases and notes alone wait a little for company ([`Options::write_delay`],
-    /// [`Options::sync_delay`]), unless [`Journal::hasten`] is called.
+    /// Puts and drops are written and synced immediately, together with all other pending
+    /// operations. Releases and metadata updates are otherwise delayed for batching
+    /// ([`Options::write_delay`], [`Options::sync_delay`]), unless [`Journal::request_sync`] is
+    /// called.
     ///
     /// # Panics
-    /// If a payload is not smaller than [`Op::PAYLOAD_MAX`].
+    /// Panics if a payload is not smaller than [`Op::MAX_PAYLOAD_BYTES`].
     pub fn submit(&self, ops: Vec<Op>) -> Lsn {
-        self.shared.intake.submit(ops)
+        self.shared.submit_queue.submit(ops)
     }
 
-    /// Everything up to here is on disk.
+    /// The durable watermark: all operations up to this LSN are on disk.
     pub fn durable(&self) -> Lsn {
         Lsn(self.shared.durable.load(Ordering::Acquire))
     }
 
-    /// Everything up to here but bulk puts that wait for room is on disk. Never behind
-    /// [`Journal::durable`].
-    pub fn vital(&self) -> Lsn {
-        Lsn(self.shared.vital.load(Ordering::Acquire))
+    /// The reserved watermark: all operations up to this LSN are on disk, except bulk puts that are
+    /// waiting for space. Never lower than [`Journal::durable`].
+    pub fn reserved_durable(&self) -> Lsn {
+        Lsn(self.shared.reserved_durable.load(Ordering::Acquire))
     }
 
-    /// Asks for everything handed over so far to be synced at once, releases and notes included.
-    pub fn hasten(&self) {
-        self.shared.intake.hasten();
+    /// Requests an immediate sync of all submitted operations, including releases and metadata
+    /// updates.
+    pub fn request_sync(&self) {
+        self.shared.submit_queue.request_sync();
     }
 
-    /// Reads payloads; blocks on the disk. Appends one result per position. A record can be read
-    /// once its put is durable and until it is released. Neighbours come with one read, and then
-    /// share one buffer of at most 256 KiB.
+    /// Reads payloads and appends one result per sequence number to `out`. Blocks on disk I/O.
+    ///
+    /// A record is readable from the time its put is durable until it is released. Adjacent records
+    /// are fetched with one read and share a buffer of at most 256 KiB.
     pub fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        let effort = read::read(&self.shared.index, stream, seqs, out);
-        self.shared.reads.fetch_add(effort.preads, Ordering::Relaxed);
-        self.shared.read_bytes.fetch_add(effort.bytes, Ordering::Relaxed);
+        let read_stats = read::read(&self.shared.index, stream, seqs, out);
+        self.shared.reads.fetch_add(read_stats.preads, Ordering::Relaxed);
+        self.shared.read_bytes.fetch_add(read_stats.bytes, Ordering::Relaxed);
     }
 
-    /// Counters.
     pub fn stats(&self) -> Stats {
-        let (bytes, handed) = self.shared.intake.load();
+        let (bytes, submitted) = self.shared.submit_queue.load();
         let index = self.shared.index.lock();
         let mut stats = *self.shared.stats.lock();
         stats.live_bytes = index.live_bytes();
@@ -141,31 +143,32 @@ impl Journal {
         stats.quarantined = index.quarantined;
         drop(index);
         stats.pending_bytes = bytes as u64;
-        stats.pending_ops = handed - self.durable().0.min(handed);
+        stats.pending_ops = submitted - self.durable().0.min(submitted);
         stats.reads = self.shared.reads.load(Ordering::Relaxed);
         stats.read_bytes = self.shared.read_bytes.load(Ordering::Relaxed);
         stats
     }
 
-    /// Waits until everything handed over is durable, seals the journal and gives up the lock.
+    /// Waits until all submitted operations are durable, seals the journal and releases the lock.
     ///
     /// # Errors
-    /// If writing has failed, now or before, or puts wait because the disk is full: `StorageFull`
-    /// then, everything else is durable, and nobody is told of a failure.
+    /// Returns an error if any write has failed. Returns `StorageFull` if puts are still waiting
+    /// for space; all other operations are then durable, and the listener is not notified of a
+    /// failure.
     pub fn close(mut self) -> io::Result<()> {
-        self.end(End::Close)
+        self.shutdown(ShutdownMode::Close)
     }
 
-    fn end(&mut self, end: End) -> io::Result<()> {
-        self.shared.intake.end(end);
+    fn shutdown(&mut self, shutdown: ShutdownMode) -> io::Result<()> {
+        self.shared.submit_queue.shutdown(shutdown);
         let mut result = Ok(());
         if let Some(writer) = self.writer.take() {
-            result = writer.join().unwrap_or_else(|_| Err(panicked("writer")));
+            result = writer.join().unwrap_or_else(|_| Err(panic_error("writer")));
         }
-        if let Some(keeper) = self.keeper.take()
-            && keeper.join().is_err()
+        if let Some(worker) = self.worker.take()
+            && worker.join().is_err()
         {
-            result = Err(panicked("keeper"));
+            result = Err(panic_error("segment worker"));
         }
         result
     }
@@ -173,8 +176,8 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        // After a close there is nothing left to end, and nobody to tell of a failure otherwise.
-        drop(self.end(End::Abandon));
+        // A no-op after `close`. Otherwise there is no caller to return an error to.
+        drop(self.shutdown(ShutdownMode::Abort));
     }
 }
 
@@ -182,109 +185,113 @@ fn spawn<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    std::thread::Builder::new().name(name.into()).spawn(body).expect("a thread can be started")
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(body)
+        .expect("failed to spawn a journal thread")
 }
 
-fn panicked(who: &str) -> io::Error {
-    io::Error::other(format!("the journal's {who} panicked"))
+fn panic_error(thread: &str) -> io::Error {
+    io::Error::other(format!("journal {thread} thread panicked"))
 }
 
-fn keep(shared: &Shared, mut keeper: Keeper, jobs: &mpsc::Receiver<Job>) {
+fn run_worker(shared: &SharedState, mut worker: SegmentWorker, jobs: &mpsc::Receiver<Job>) {
     while let Ok(job) = jobs.recv() {
-        // A fault of ours must end the journal aloud, not leave it waiting for an answer.
-        let done = catch_unwind(AssertUnwindSafe(|| keeper.run(job)));
-        let done = done.unwrap_or_else(|_| {
-            keeper.failed = true;
-            Done::Failed(panicked("keeper"))
+        // A panic must fail the journal, or the writer would wait for the result forever.
+        let result = catch_unwind(AssertUnwindSafe(|| worker.run(job)));
+        let result = result.unwrap_or_else(|_| {
+            worker.failed = true;
+            JobResult::Failed(panic_error("segment worker"))
         });
-        shared.intake.answer(done);
+        shared.submit_queue.push_job_result(result);
     }
 }
 
-fn write(
-    shared: &Shared,
+fn run_writer(
+    shared: &SharedState,
     mut writer: Writer,
     jobs: &mpsc::Sender<Job>,
     write_delay: std::time::Duration,
 ) -> io::Result<()> {
-    let body = AssertUnwindSafe(|| write_until_end(shared, &mut writer, jobs, write_delay));
-    let result = catch_unwind(body).unwrap_or_else(|_| Err(panicked("writer")));
-    shared.intake.close();
+    let body = AssertUnwindSafe(|| writer_loop(shared, &mut writer, jobs, write_delay));
+    let result = catch_unwind(body).unwrap_or_else(|_| Err(panic_error("writer")));
+    shared.submit_queue.close();
     match result {
-        Ok(Ended::InOrder) => Ok(()),
-        // Whoever closes it learns so. Nothing has failed, and everybody else's disk is as good as before.
-        Ok(Ended::WithoutRoom) => {
-            Err(io::Error::new(io::ErrorKind::StorageFull, "puts wait for room on disk"))
-        }
+        Ok(WriterExit::Normal) => Ok(()),
+        // A full disk is not a disk failure, so only the caller of `close` gets the error.
+        Ok(WriterExit::DiskFull) => Err(io::Error::new(
+            io::ErrorKind::StorageFull,
+            "disk is full; the journal was closed with unwritten records",
+        )),
         Err(error) => {
             shared.stats.lock().failed = true;
-            shared.listener.failed(&error);
+            shared.listener.on_failed(&error);
             Err(error)
         }
     }
 }
 
-/// How the writer has ended, if nothing has failed.
-enum Ended {
-    /// Sealed, or given up.
-    InOrder,
-    /// Puts were handed over for which there was no room; they are gone.
-    WithoutRoom,
+/// How the writer stopped, if it did not fail.
+enum WriterExit {
+    /// Closed cleanly or aborted.
+    Normal,
+    /// Puts that were waiting for disk space have been discarded.
+    DiskFull,
 }
 
-fn write_until_end(
-    shared: &Shared,
+fn writer_loop(
+    shared: &SharedState,
     writer: &mut Writer,
     jobs: &mpsc::Sender<Job>,
     write_delay: std::time::Duration,
-) -> io::Result<Ended> {
-    let origin = Instant::now();
-    let (mut lists, mut answers) = (Vec::new(), Vec::new());
-    let mut deadline = Some(origin);
+) -> io::Result<WriterExit> {
+    let epoch = Instant::now();
+    let (mut batches, mut job_results) = (Vec::new(), Vec::new());
+    let mut deadline = Some(epoch);
     loop {
-        let (hasten, end) = shared.intake.take(deadline, write_delay, |waiting| {
-            std::mem::swap(&mut waiting.lists, &mut lists);
-            std::mem::swap(&mut waiting.answers, &mut answers);
-            (std::mem::take(&mut waiting.hasten), waiting.end)
+        let (force_sync, shutdown) = shared.submit_queue.take(deadline, write_delay, |pending| {
+            std::mem::swap(&mut pending.batches, &mut batches);
+            std::mem::swap(&mut pending.job_results, &mut job_results);
+            (std::mem::take(&mut pending.force_sync), pending.shutdown)
         });
-        match end {
-            End::No => {}
-            End::Close => writer.close(),
-            End::Abandon => return Ok(Ended::InOrder),
+        match shutdown {
+            ShutdownMode::Running => {}
+            ShutdownMode::Close => writer.close(),
+            ShutdownMode::Abort => return Ok(WriterExit::Normal),
         }
-        let step = writer.step(origin.elapsed(), &mut lists, &mut answers, hasten)?;
-        deadline = step.wake_at.map(|at| origin + at);
-        let is_over = end == End::Close && step.idle;
-        let is_stuck = end == End::Close && writer.is_stuck();
-        perform(shared, step, jobs);
+        let step = writer.step(epoch.elapsed(), &mut batches, &mut job_results, force_sync)?;
+        deadline = step.wake_at.map(|at| epoch + at);
+        let is_finished = shutdown == ShutdownMode::Close && step.idle;
+        let is_stuck = shutdown == ShutdownMode::Close && writer.is_stuck();
+        apply_step(shared, step, jobs);
         if is_stuck {
-            return Ok(Ended::WithoutRoom);
+            return Ok(WriterExit::DiskFull);
         }
-        if is_over {
-            return writer.finish().map(|()| Ended::InOrder);
+        if is_finished {
+            return writer.finish().map(|()| WriterExit::Normal);
         }
     }
 }
 
-fn perform(shared: &Shared, step: Step, jobs: &mpsc::Sender<Job>) {
-    if step.taken_bytes > 0 {
-        shared.intake.taken(step.taken_bytes);
+fn apply_step(shared: &SharedState, step: StepOutput, jobs: &mpsc::Sender<Job>) {
+    if step.consumed_bytes > 0 {
+        shared.submit_queue.on_bytes_consumed(step.consumed_bytes);
     }
     for job in step.jobs {
-        // The keeper ends after the writer; if it panicked, closing reports it.
+        // The segment worker outlives the writer unless it panicked, which `close` reports.
         if jobs.send(job).is_err() {
             break;
         }
     }
-    if let Some(lsn) = step.vital {
-        shared.vital.store(lsn.0, Ordering::Release);
-        shared.listener.vital(lsn);
+    if let Some(lsn) = step.reserved_durable {
+        shared.reserved_durable.store(lsn.0, Ordering::Release);
+        shared.listener.on_reserved_durable(lsn);
     }
     if let Some(lsn) = step.durable {
         shared.durable.store(lsn.0, Ordering::Release);
-        shared.listener.durable(lsn);
+        shared.listener.on_durable(lsn);
     }
     if let Some(full) = step.full {
-        shared.listener.full(full);
+        shared.listener.on_full(full);
     }
 }

@@ -1,21 +1,21 @@
-//! A durable append-only segmented log with group commit.
+//! A durable, append-only, segmented log with group commit.
 //!
-//! It stores payloads that are named by a stream and a sequence number, gives them back, and
-//! forgets them when they are released. It knows nothing of what the payloads mean. One instance
-//! owns one directory; one writer thread takes everything that waits, writes it at once, syncs
-//! once, and then moves the durable watermark.
+//! The journal stores opaque payloads, keyed by stream and sequence number, until they are
+//! released. Each instance owns one directory. A single writer thread takes all pending operations,
+//! writes them as a batch, syncs once and then advances the durable watermark.
 //!
-//! The modules stand in reading order. The format on disk is drawn in `docs/journal-format.md`.
+//! The modules are declared in reading order. `docs/journal-format.md` describes the on-disk
+//! format.
 
 #![allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     clippy::cast_possible_wrap,
-    reason = "offsets and lengths within a segment are below 1 GiB, heads below 25 bytes, and the \
-              rest are bit fields; each place that could see more checks with try_from"
+    reason = "segment offsets and lengths are below 1 GiB, record metadata is at most 24 bytes, and \
+         the other casts extract bit fields; values that can be larger use try_from"
 )]
 
-// What a caller sees.
+// Public API.
 pub mod options;
 
 pub mod op;
@@ -28,22 +28,22 @@ pub mod stats;
 
 pub mod journal;
 
-// What stands behind it.
-mod intake;
+// Write and read paths.
+mod submit_queue;
 
 mod writer;
 
-mod held;
+mod blocked_bulk;
 
-mod parked;
+mod blocked_reserved;
 
-mod gather;
+mod release_batch;
 
 mod index;
 
 mod read;
 
-// The bytes, and how they become an index again.
+// On-disk format and recovery.
 mod format;
 
 mod scan;
@@ -52,14 +52,14 @@ pub mod recovery;
 
 pub mod loss;
 
-// The files.
+// File management.
 mod manifest;
 
-mod keeper;
+mod segment_worker;
 
 pub mod disk;
 
-pub mod whole;
+pub mod atomic_file;
 
 pub mod audit;
 

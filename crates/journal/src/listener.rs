@@ -1,37 +1,41 @@
-//! Who hears from the journal.
+//! Callbacks for journal events.
 
-use crate::op::Lsn;
 use std::io;
 
-/// Called by the writer thread, in order. Calls should return quickly: the writer waits.
-pub trait Listener: Send + Sync {
-    /// Everything up to `lsn` was synced to disk. `lsn` only grows.
-    fn durable(&self, lsn: Lsn);
+use crate::op::Lsn;
 
-    /// Everything up to `lsn` but bulk puts that wait for room was synced to disk. `lsn` only
-    /// grows, and is never behind that of [`Listener::durable`], of which it is told first. Whoever
-    /// hands over nothing vital need not listen.
-    fn vital(&self, lsn: Lsn) {
+/// Receives journal events in order. Methods run on the writer thread and should return quickly.
+pub trait Listener: Send + Sync {
+    /// All operations up to `lsn` are durable. `lsn` increases monotonically.
+    fn on_durable(&self, lsn: Lsn);
+
+    /// All operations up to `lsn` are durable, except bulk puts that are waiting for space.
+    ///
+    /// `lsn` increases monotonically. It is reported before, and is never lower than, the LSN of
+    /// [`Listener::on_durable`]. Only needed by callers that submit reserved puts.
+    fn on_reserved_durable(&self, lsn: Lsn) {
         let _ = lsn;
     }
 
-    /// The disk has no room for further bulk puts (`true`), or has again. Those that were handed
-    /// over wait in order; vital puts, releases, notes and drops go on. The journal recovers by
-    /// itself.
-    fn full(&self, full: bool);
+    /// The disk has run out of space for bulk puts (`true`) or has space again (`false`).
+    ///
+    /// Submitted bulk puts wait in order, while reserved puts, releases, metadata updates and drops
+    /// proceed. The journal resumes automatically.
+    fn on_full(&self, is_full: bool);
 
-    /// Writing or syncing failed. Final: nothing is written or reported durable from now on, and
-    /// what was not reported durable may or may not be there after a restart. The owner stops. That
-    /// there is no room is no failure, also when the journal is closed.
-    fn failed(&self, error: &io::Error);
+    /// A write or sync failed permanently, and the owner must stop.
+    ///
+    /// Nothing more is written or reported durable. Operations not yet reported durable may or may
+    /// not survive a restart. A full disk is not a failure, even during close.
+    fn on_failed(&self, error: &io::Error);
 }
 
-/// Hears nothing.
+/// A listener that ignores all events.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Deaf;
+pub struct NoopListener;
 
-impl Listener for Deaf {
-    fn durable(&self, _: Lsn) {}
-    fn full(&self, _: bool) {}
-    fn failed(&self, _: &io::Error) {}
+impl Listener for NoopListener {
+    fn on_durable(&self, _: Lsn) {}
+    fn on_full(&self, _: bool) {}
+    fn on_failed(&self, _: &io::Error) {}
 }

@@ -3,48 +3,50 @@
 //! An incomplete journal does not open, and stays unchanged, until its owner calls [`accept`].
 //! That removes the evidence, so the owner first records durably that this copy lacks data.
 
-use crate::disk::salvaged::Salvaged;
-use crate::disk::{Access, Disk, File};
-use crate::error::OpenError;
-use crate::format::{
-    BLOCK, BadBlock, RECORDS_AT, SegmentHeader, TRAILER_SPACE, Trailer, padded, seed,
-};
-use crate::index::Slot;
-use crate::keeper::{file_name, fill_with_zeros, open_segment, slot_of};
-use crate::recovery::LOCK_FILE;
-use crate::recovery::replay::At;
-use crate::scan::{read_header, read_segment};
-use serde::Serialize;
 use std::path::Path;
 use std::{fmt, io};
 
+use serde::Serialize;
+
+use crate::disk::salvage::SalvageReader;
+use crate::disk::{Access, Disk, File};
+use crate::error::OpenError;
+use crate::format::{
+    BLOCK_LEN, BlockError, RECORDS_OFFSET, SegmentHeader, TRAILER_SPACE, Trailer, checksum_seed,
+    padded,
+};
+use crate::index::Slot;
+use crate::recovery::LOCK_FILE;
+use crate::recovery::replay::Directory;
+use crate::scan::{read_header, read_segment};
+use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot};
+
 /// A segment that was in use and has lost some or all of its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Loss {
+pub struct SegmentLoss {
     /// The number in the segment's file name.
     pub segment: u32,
-    /// What is wrong with the file.
     pub kind: LossKind,
 }
 
-/// What is wrong with a segment file.
+/// The way in which a segment file lost data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LossKind {
-    /// It does not exist.
+    /// The file does not exist.
     Missing,
-    /// Its header is unreadable, or belongs to an earlier use of the file.
+    /// The header is unreadable or belongs to an earlier use of the file.
     Invalid,
-    /// It is shorter than its header says.
+    /// The file is shorter than the length in its header.
     Truncated {
-        /// Its length in bytes.
+        /// Actual length in bytes.
         length: u64,
-        /// The length in its header.
+        /// Length according to the header.
         expected: u64,
     },
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for SegmentLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "segment {} ", file_name(self.segment))?;
         match self.kind {
@@ -58,22 +60,23 @@ impl fmt::Display for Loss {
 }
 
 /// Describes losses in one line of bounded length.
-pub fn describe(losses: &[Loss]) -> String {
-    const NAMED: usize = 8;
-    let mut parts: Vec<String> = losses.iter().take(NAMED).map(Loss::to_string).collect();
-    if losses.len() > NAMED {
-        parts.push(format!("and {} more", losses.len() - NAMED));
+pub fn describe(losses: &[SegmentLoss]) -> String {
+    const MAX_LISTED: usize = 8;
+    let mut parts: Vec<String> =
+        losses.iter().take(MAX_LISTED).map(SegmentLoss::to_string).collect();
+    if losses.len() > MAX_LISTED {
+        parts.push(format!("and {} more", losses.len() - MAX_LISTED));
     }
     parts.join(", ")
 }
 
 /// The result of [`check`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckResult {
     /// The random number that identifies the journal.
     pub uid: u64,
     /// Empty if the journal is complete.
-    pub losses: Vec<Loss>,
+    pub losses: Vec<SegmentLoss>,
 }
 
 /// Checks the segment headers in `dir` against the manifest, without writing anything. Returns
@@ -81,16 +84,19 @@ pub struct Checked {
 ///
 /// # Errors
 /// If the journal is in use, has another format version or cannot be read.
-pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Checked>, OpenError> {
-    let at = At { disk, dir };
+pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<CheckResult>, OpenError> {
+    let directory = Directory { disk, dir };
     if disk.list(dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(None);
     }
-    let Some(uid) = at.identity_among(&at.list()?)? else { return Ok(None) };
-    if let Some(pid) = disk.holder(&dir.join(LOCK_FILE)).map_err(|error| at.io("locking", error))? {
+    let Some(uid) = directory.check_identity(&directory.list()?)? else { return Ok(None) };
+    if let Some(pid) = disk
+        .lock_holder(&dir.join(LOCK_FILE))
+        .map_err(|error| directory.io_error("locking", error))?
+    {
         return Err(OpenError::Locked { dir: dir.into(), pid });
     }
-    Ok(Some(Checked { uid, losses: at.losses()? }))
+    Ok(Some(CheckResult { uid, losses: directory.find_losses()? }))
 }
 
 /// Gives up the lost records so that the journal in `dir` opens with the rest, and returns its uid.
@@ -99,10 +105,10 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Checked>, OpenError> 
 /// # Errors
 /// As for opening the journal.
 pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
-    let at = At { disk, dir };
-    let (_lock, uid) = at.enter()?;
-    let manifest = at.manifest(Access::Write)?;
-    for Loss { segment, kind } in at.losses()? {
+    let directory = Directory { disk, dir };
+    let (_lock, uid) = directory.lock_and_init()?;
+    let manifest = directory.open_manifest(Access::Write)?;
+    for SegmentLoss { segment, kind } in directory.find_losses()? {
         let name = file_name(segment);
         let repair = || match kind {
             LossKind::Missing => manifest.set(segment, None),
@@ -113,55 +119,58 @@ pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
             }
             LossKind::Truncated { .. } => seal_truncated(&*open_segment(disk, dir, segment)?),
         };
-        repair().map_err(|error| at.io(format!("repairing {name}"), error))?;
+        repair().map_err(|error| directory.io_error(format!("repairing {name}"), error))?;
     }
     Ok(uid)
 }
 
 /// Restores the length of a truncated segment and seals it after its last intact record.
 fn seal_truncated(file: &dyn File) -> io::Result<()> {
-    let readable = Salvaged::new(file);
+    let readable = SalvageReader::new(file);
     let header = read_header(&readable)?.map_err(|_| io::ErrorKind::InvalidData)?;
     let SegmentHeader { generation, bytes, uid, .. } = header;
-    let mut records_end = RECORDS_AT;
-    read_segment(&readable, &header, seed(uid, generation), false, &mut |entry| {
+    let mut records_end = RECORDS_OFFSET;
+    read_segment(&readable, &header, checksum_seed(uid, generation), false, &mut |entry| {
         records_end = entry.offset + padded(entry.length as usize) as u32;
     })?;
     let trailer =
         Trailer { generation, records_end, index_bytes: 0, index_crc: 0, entries: 0, clean: false };
-    let trailer_at = bytes - TRAILER_SPACE;
-    fill_with_zeros(file, file.length()?, trailer_at)?;
-    file.write_at(&trailer.encode(), trailer_at)?;
+    let trailer_offset = bytes - TRAILER_SPACE;
+    fill_with_zeros(file, file.length()?, trailer_offset)?;
+    file.write_at(&trailer.encode(), trailer_offset)?;
     // The file stays short, and is repaired again after a crash, until the trailer is durable.
     file.sync()?;
-    fill_with_zeros(file, trailer_at + BLOCK as u64, bytes)?;
+    fill_with_zeros(file, trailer_offset + BLOCK_LEN as u64, bytes)?;
     file.sync()
 }
 
-impl At<'_> {
+impl Directory<'_> {
     /// Compares the segment files with the manifest and with the lengths in their headers.
-    pub(crate) fn losses(&self) -> Result<Vec<Loss>, OpenError> {
-        let manifest = self.manifest(Access::Read)?;
-        let mut listed = manifest.read().map_err(|error| self.io("reading the manifest", error))?;
+    pub(crate) fn find_losses(&self) -> Result<Vec<SegmentLoss>, OpenError> {
+        let manifest = self.open_manifest(Access::Read)?;
+        let mut listed =
+            manifest.read().map_err(|error| self.io_error("reading the manifest", error))?;
         let mut losses = Vec::new();
         for name in self.list()? {
-            let Some(segment) = slot_of(&name) else { continue };
-            let reading = |error| self.io(format!("reading {name}"), error);
-            let file = self.disk.open(&self.dir.join(&name), Access::Read).map_err(reading)?;
-            let length = file.length().map_err(reading)?;
-            let header = read_header(&Salvaged::new(&*file)).map_err(reading)?;
+            let Some(segment) = parse_slot(&name) else { continue };
+            let read_error = |error| self.io_error(format!("reading {name}"), error);
+            let file = self.disk.open(&self.dir.join(&name), Access::Read).map_err(read_error)?;
+            let length = file.length().map_err(read_error)?;
+            let header = read_header(&SalvageReader::new(&*file)).map_err(read_error)?;
             let kind = match (header, listed.remove(&segment)) {
-                (Err(BadBlock::Version(found)), _) => return Err(self.other_version(found)),
-                (Err(BadBlock::Damaged), Some(_)) => LossKind::Invalid,
+                (Err(BlockError::UnsupportedVersion(found)), _) => {
+                    return Err(self.unsupported_version(found));
+                }
+                (Err(BlockError::Corrupt), Some(_)) => LossKind::Invalid,
                 (Ok(header), Some(listed)) if header.generation < listed => LossKind::Invalid,
                 (Ok(header), _) if !header.free && length < header.bytes => {
                     LossKind::Truncated { length, expected: header.bytes }
                 }
                 _ => continue,
             };
-            losses.push(Loss { segment, kind });
+            losses.push(SegmentLoss { segment, kind });
         }
-        let missing = |segment: Slot| Loss { segment, kind: LossKind::Missing };
+        let missing = |segment: Slot| SegmentLoss { segment, kind: LossKind::Missing };
         losses.extend(listed.into_keys().map(missing));
         Ok(losses)
     }

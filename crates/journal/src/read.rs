@@ -1,165 +1,175 @@
-//! Reading payloads back, several neighbours with one pread.
+//! The read path. Adjacent records are coalesced into one `pread`.
 
-use crate::disk::File;
-use crate::error::ReadError;
-use crate::format::{Entry, Prefix, What, is_intact};
-use crate::index::{Index, Place};
-use bytes::Bytes;
-use model::id::{Seq, StreamId};
-use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 
-/// Most bytes that one pread fetches for several records.
-const TOGETHER: u64 = 256 << 10;
-/// Bytes of other records between two that are read along rather than skipped.
-const GAP: u64 = 4 << 10;
-/// How often a record that does not check is looked up again: it may just have moved.
-const TRIES: usize = 4;
+use bytes::Bytes;
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
 
-/// Where a record is, as looked up.
-struct Found {
+use crate::disk::File;
+use crate::error::ReadError;
+use crate::format::{Entry, RecordFields, RecordPrefix, is_intact};
+use crate::index::{Index, Location};
+
+/// Size limit for a read that covers several records.
+const MAX_COALESCED_BYTES: u64 = 256 << 10;
+/// Largest gap between two records that a coalesced read may span.
+const MAX_GAP_BYTES: u64 = 4 << 10;
+/// Retry limit for a record that fails validation because it was relocated concurrently.
+const MAX_RETRIES: usize = 4;
+
+/// The result of an index lookup.
+struct LocatedRecord {
     seq: Seq,
-    place: Place,
+    location: Location,
     length: u64,
     seed: u32,
     file: Arc<dyn File>,
 }
 
-/// What reading took.
+/// The I/O performed by one call to [`read`].
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Effort {
+pub(crate) struct ReadStats {
     pub(crate) preads: u64,
     pub(crate) bytes: u64,
 }
 
-impl Effort {
+impl ReadStats {
     fn add(&mut self, bytes: u64) {
         self.preads += 1;
         self.bytes += bytes;
     }
 }
 
-/// Reads payloads.
+/// Reads payloads and appends one result per sequence number to `out`.
 pub(crate) fn read(
     index: &Mutex<Index>,
     stream: StreamId,
     seqs: &[Seq],
     out: &mut Vec<Result<Bytes, ReadError>>,
-) -> Effort {
+) -> ReadStats {
     let base = out.len();
-    let mut found: Vec<Option<Found>> = {
+    let mut located: Vec<Option<LocatedRecord>> = {
         let index = index.lock();
-        seqs.iter().map(|&seq| find(&index, stream, seq)).collect()
+        seqs.iter().map(|&seq| locate(&index, stream, seq)).collect()
     };
-    let mut effort = Effort::default();
-    let mut at = 0;
-    while at < found.len() {
-        let Some(first) = &found[at] else {
+    let mut stats = ReadStats::default();
+    let mut pos = 0;
+    while pos < located.len() {
+        let Some(first) = &located[pos] else {
             out.push(Err(ReadError::Missing));
-            at += 1;
+            pos += 1;
             continue;
         };
-        let start = u64::from(first.place.offset());
+        let start = u64::from(first.location.offset());
         let mut end = start + first.length;
-        let mut next = at + 1;
-        while let Some(Some(other)) = found.get(next) {
-            let offset = u64::from(other.place.offset());
-            let joins = other.place.slot() == first.place.slot()
+        let mut next = pos + 1;
+        while let Some(Some(other)) = located.get(next) {
+            let offset = u64::from(other.location.offset());
+            let can_coalesce = other.location.slot() == first.location.slot()
                 && offset >= end
-                && offset <= end + GAP
-                && offset + other.length <= start + TOGETHER;
-            if !joins {
+                && offset <= end + MAX_GAP_BYTES
+                && offset + other.length <= start + MAX_COALESCED_BYTES;
+            if !can_coalesce {
                 break;
             }
             end = offset + other.length;
             next += 1;
         }
-        effort.add(end - start);
-        match fetch(&*first.file, start, end) {
+        stats.add(end - start);
+        match read_range(&*first.file, start, end) {
             Ok(bytes) => {
-                for found in &found[at..next] {
-                    let found = found.as_ref().expect("only found records join");
-                    let from = (u64::from(found.place.offset()) - start) as usize;
-                    out.push(payload(&bytes, from, stream, found));
+                for located in &located[pos..next] {
+                    let located = located.as_ref().expect("only located records are coalesced");
+                    let from = (u64::from(located.location.offset()) - start) as usize;
+                    out.push(extract_payload(&bytes, from, stream, located));
                 }
             }
             Err(error) => {
                 let error = Arc::new(error);
-                out.extend((at..next).map(|_| Err(ReadError::Io(Arc::clone(&error)))));
+                out.extend((pos..next).map(|_| Err(ReadError::Io(Arc::clone(&error)))));
             }
         }
-        at = next;
+        pos = next;
     }
-    // A record that was carried over, or released, while it was read.
-    for (at, slot) in found.iter_mut().enumerate() {
-        let mut tries = 0;
-        while matches!(out[base + at], Err(ReadError::Damaged)) {
+    // A record that appears corrupt may have been relocated or released during the read.
+    for (pos, slot) in located.iter_mut().enumerate() {
+        let mut retries = 0;
+        while matches!(out[base + pos], Err(ReadError::Corrupt)) {
             let Some(old) = slot.take() else { break };
             let mut index = index.lock();
-            let Some(now) = find(&index, stream, old.seq) else {
-                out[base + at] = Err(ReadError::Missing);
+            let Some(current) = locate(&index, stream, old.seq) else {
+                out[base + pos] = Err(ReadError::Missing);
                 break;
             };
-            if (now.place, now.seed) == (old.place, old.seed) || tries == TRIES {
+            if (current.location, current.seed) == (old.location, old.seed)
+                || retries == MAX_RETRIES
+            {
                 index.quarantined += 1;
                 break;
             }
             drop(index);
-            tries += 1;
-            effort.add(now.length);
-            let start = u64::from(now.place.offset());
-            out[base + at] = match fetch(&*now.file, start, start + now.length) {
-                Ok(bytes) => payload(&bytes, 0, stream, &now),
+            retries += 1;
+            stats.add(current.length);
+            let start = u64::from(current.location.offset());
+            out[base + pos] = match read_range(&*current.file, start, start + current.length) {
+                Ok(bytes) => extract_payload(&bytes, 0, stream, &current),
                 Err(error) => Err(ReadError::Io(Arc::new(error))),
             };
-            *slot = Some(now);
+            *slot = Some(current);
         }
     }
-    effort
+    stats
 }
 
-fn find(index: &Index, stream: StreamId, seq: Seq) -> Option<Found> {
-    let place = index.place(stream, seq);
-    if place.is_none() || !index.is_written(place) {
+fn locate(index: &Index, stream: StreamId, seq: Seq) -> Option<LocatedRecord> {
+    let location = index.location(stream, seq);
+    if location.is_none() || !index.is_written(location) {
         return None;
     }
-    let segment = &index.segments[place.slot() as usize];
+    let segment = &index.segments[location.slot() as usize];
     let file = Arc::clone(segment.file.as_ref()?);
-    Some(Found { seq, place, length: index.length_of(place), seed: segment.seed, file })
+    Some(LocatedRecord {
+        seq,
+        location,
+        length: index.record_len(location),
+        seed: segment.seed,
+        file,
+    })
 }
 
-fn fetch(file: &dyn File, start: u64, end: u64) -> io::Result<Bytes> {
+fn read_range(file: &dyn File, start: u64, end: u64) -> io::Result<Bytes> {
     let mut bytes = vec![0; (end - start) as usize];
     let read = file.read_at(&mut bytes, start)?;
     bytes.truncate(read);
     Ok(Bytes::from(bytes))
 }
 
-fn payload(
+fn extract_payload(
     bytes: &Bytes,
     from: usize,
     stream: StreamId,
-    found: &Found,
+    located: &LocatedRecord,
 ) -> Result<Bytes, ReadError> {
     let tail = bytes.get(from..).unwrap_or_default();
-    let prefix = Prefix::decode(tail).ok_or(ReadError::Damaged)?;
+    let prefix = RecordPrefix::decode(tail).ok_or(ReadError::Corrupt)?;
     let length = prefix.length as usize;
-    let record = tail.get(..length).ok_or(ReadError::Damaged)?;
-    if length as u64 > found.length || !is_intact(found.seed, record) {
-        return Err(ReadError::Damaged);
+    let record = tail.get(..length).ok_or(ReadError::Corrupt)?;
+    if length as u64 > located.length || !is_intact(located.seed, record) {
+        return Err(ReadError::Corrupt);
     }
-    let entry = Entry::decode(0, &prefix, record).ok_or(ReadError::Damaged)?;
-    let right = match entry.what {
-        What::Put { stream: other, seq, lost, .. } => {
-            !found.place.is_shared() && (other, seq) == (stream, found.seq) && !lost
+    let entry = Entry::decode(0, &prefix, record).ok_or(ReadError::Corrupt)?;
+    let is_expected = match entry.fields {
+        RecordFields::Put { stream: other, seq, lost, .. } => {
+            !located.location.is_shared() && (other, seq) == (stream, located.seq) && !lost
         }
-        // A body that was lost is empty; no message is.
-        What::Body { payload } => found.place.is_shared() && payload > 0,
+        // An empty body marks a lost payload; an encoded message is never empty.
+        RecordFields::Body { payload_len } => located.location.is_shared() && payload_len > 0,
         _ => false,
     };
-    if !right {
-        return Err(ReadError::Damaged);
+    if !is_expected {
+        return Err(ReadError::Corrupt);
     }
     Ok(bytes.slice(from + prefix.index_length()..from + length))
 }

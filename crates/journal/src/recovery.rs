@@ -1,107 +1,108 @@
-//! Opening: what is on disk becomes an index again.
+//! Opening a journal and rebuilding its index.
 //!
-//! 1. Take the lock; see whose directory it is; refuse it if segments are missing or truncated.
-//! 2. Read each segment's header; sort those in use by generation, which is log order.
-//! 3. Replay their records (names and heads, not payloads) into the index.
-//! 4. Seal the last segment if the process died: cut the torn tail, sync, write its index. If
-//!    free segments are scarce, go on in it instead.
-//! 5. Let the owner visit what is there.
+//! 1. Acquire the lock and read the journal ID. Fail if segments are missing or truncated.
+//! 2. Read the segment headers and sort the segments in use by generation (log order).
+//! 3. Replay their records into the index (keys and metadata, not payloads).
+//! 4. After a crash, seal the last segment: discard the torn tail, sync and write its index.
+//!    If free segments are scarce, resume appending to that segment instead.
+//! 5. Let the owner iterate over the live records.
 
-use crate::disk::{Access, Disk, Held};
-use crate::error::OpenError;
-use crate::format::Entry;
-use crate::index::{Index, Slot};
-use crate::intake::Intake;
-use crate::keeper::Keeper;
-use crate::options::Options;
-use crate::recovery::replay::{At, Source};
-use crate::recovery::walk::Walk;
-use crate::scan::read_segment;
-use crate::stats::Stats;
-use crate::writer::reclaim::free_count;
-use crate::writer::{Start, Writer};
-use model::id::{Seq, StreamId};
-use parking_lot::Mutex;
-use serde::Serialize;
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use crate::disk::{Access, Disk, LockGuard};
+use crate::error::OpenError;
+use crate::format::Entry;
+use crate::index::{Index, Slot};
+use crate::options::Options;
+use crate::recovery::replay::{Directory, SegmentSource};
+use crate::recovery::walk::RecordWalker;
+use crate::scan::read_segment;
+use crate::segment_worker::SegmentWorker;
+use crate::stats::Stats;
+use crate::submit_queue::SubmitQueue;
+use crate::writer::reclaim::free_count;
+use crate::writer::{Writer, WriterParams};
 
 pub(crate) mod replay;
 
 mod walk;
 
-/// The file that says whose directory it is.
+/// The file that holds the journal ID and the manifest.
 pub(crate) const IDENTITY_FILE: &str = "JOURNAL";
-/// The file that is locked while a process has the journal open; holds its pid.
+/// Locked while the journal is open. Contains the holder's PID.
 pub(crate) const LOCK_FILE: &str = "LOCK";
 
-/// What recovery did, for logs and for the owner's decision about damage.
+/// A summary of recovery, for logging and for the owner to decide how to handle corruption.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Report {
-    /// Whether the journal had been closed properly.
+pub struct RecoveryReport {
+    /// Whether the journal was closed cleanly.
     pub clean: bool,
-    /// Records that are there.
+    /// Number of live records.
     pub records: u64,
-    /// Segments that hold something.
+    /// Number of segments in use.
     pub segments: u64,
-    /// Segments whose records had to be read because they have no index.
+    /// Number of segments that were scanned because they have no usable index.
     pub scanned: u64,
-    /// Where the torn tail was cut, if there was one.
-    pub torn: Option<Torn>,
-    /// Damage before the tail.
-    pub quarantined: Vec<Quarantined>,
-    /// Wall time.
+    /// The discarded torn tail, if any.
+    pub torn: Option<TornTail>,
+    /// Corruption found before the tail.
+    pub quarantined: Vec<CorruptRange>,
+    /// Duration of the recovery.
     pub took: Duration,
 }
 
-/// A tail that was not written completely when the process or machine died. Nothing in it had
-/// been reported durable.
+/// An incomplete write left by a crash or power loss. None of its records had been reported
+/// durable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Torn {
+pub struct TornTail {
     /// The segment file.
     pub file: String,
-    /// The first byte that does not count.
+    /// Offset of the first discarded byte.
     pub offset: u64,
 }
 
-/// Bytes before the tail that are not what was written.
+/// A corrupt byte range before the tail of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Quarantined {
+pub struct CorruptRange {
     /// The segment file.
     pub file: String,
-    /// The first bad byte.
     pub offset: u64,
-    /// How many bytes are unusable.
+    /// Length of the range.
     pub bytes: u64,
-    /// Whose record it seems to have been, if its header is readable (it may be wrong).
+    /// The stream ID in the record header, if readable. The value may itself be corrupt.
     pub stream: Option<u64>,
 }
 
 /// A stream that has records, or had some in segments that still exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Known {
-    /// The stream. One that was dropped may appear, without records.
+pub struct RecoveredStream {
+    /// A dropped stream may still appear, with no records.
     pub stream: StreamId,
-    /// Its records.
+    /// Number of live records.
     pub records: u64,
-    /// The highest position seen; new puts must be above it. There may have been higher ones
-    /// whose every trace is gone: such names may safely be given again.
-    pub highest: Seq,
+    /// The highest sequence number found; new puts must exceed it. Higher numbers that left no
+    /// trace on disk are safe to reuse.
+    pub highest_seq: Seq,
 }
 
-/// The records of a journal that was just opened. Nothing is compacted until it is dropped.
+/// Access to the records of a newly opened journal. Compaction is suspended until this value is
+/// dropped.
 pub struct Recovery {
-    report: Report,
-    known: Vec<Known>,
-    sources: Vec<Source>,
-    /// The segment that is gone on in, and where that begins.
+    report: RecoveryReport,
+    streams: Vec<RecoveredStream>,
+    sources: Vec<SegmentSource>,
+    /// The slot and offset at which the writer resumed appending, if any.
     pub(crate) resumed: Option<(Slot, u32)>,
     index: Arc<Mutex<Index>>,
-    visiting: Arc<AtomicBool>,
-    intake: Arc<Intake>,
+    recovering: Arc<AtomicBool>,
+    submit_queue: Arc<SubmitQueue>,
 }
 
 impl fmt::Debug for Recovery {
@@ -112,69 +113,70 @@ impl fmt::Debug for Recovery {
 
 impl Drop for Recovery {
     fn drop(&mut self) {
-        self.visiting.store(false, Ordering::Release);
-        self.intake.nudge();
+        self.recovering.store(false, Ordering::Release);
+        self.submit_queue.wake_writer();
     }
 }
 
 impl Recovery {
-    /// Whether the journal had been closed properly.
-    pub fn clean(&self) -> bool {
+    /// Whether the journal was closed cleanly.
+    pub fn is_clean(&self) -> bool {
         self.report.clean
     }
 
-    /// What recovery did.
-    pub fn report(&self) -> &Report {
+    pub fn report(&self) -> &RecoveryReport {
         &self.report
     }
 
     /// The streams, in ascending order.
-    pub fn streams(&self) -> &[Known] {
-        &self.known
+    pub fn streams(&self) -> &[RecoveredStream] {
+        &self.streams
     }
 
-    /// Visits each record: stream, position, newest head, payload length. Positions ascend within
-    /// a stream; streams are interleaved. Nothing but a few buffers is kept in memory. Records
-    /// that are released meanwhile may or may not be visited.
+    /// Calls `visit` with the stream, sequence number, latest metadata and payload length of each
+    /// live record.
+    ///
+    /// Sequence numbers ascend within a stream, and streams are interleaved. Only a few buffers are
+    /// kept in memory. Records released concurrently may or may not be visited.
     ///
     /// # Errors
-    /// If the file system fails.
+    /// Returns an error if a segment cannot be read.
     pub fn for_each(self, visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
         self.visit(visit)
     }
 
-    /// Visits the records of one stream, as [`Recovery::for_each`] does; the others can be visited
-    /// later. Costs as much as visiting all.
+    /// Like [`Recovery::for_each`], but visits one stream and does not consume `self`. Costs as
+    /// much as visiting all streams.
     ///
     /// # Errors
-    /// If the file system fails.
-    pub fn for_each_of(
+    /// Returns an error if a segment cannot be read.
+    pub fn for_each_in_stream(
         &self,
         stream: StreamId,
         mut visit: impl FnMut(Seq, &[u8], u32),
     ) -> io::Result<()> {
-        self.visit(|of, seq, head, bytes| {
-            if of == stream {
-                visit(seq, head, bytes);
+        self.visit(|record_stream, seq, meta, bytes| {
+            if record_stream == stream {
+                visit(seq, meta, bytes);
             }
         })
     }
 
     fn visit(&self, mut visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
-        let mut walk = Walk::new(&self.index, &self.sources);
+        let mut walker = RecordWalker::new(&self.index, &self.sources);
         for source in &self.sources {
             let mut failure = None;
-            // What is put now is not visited.
+            // Skip records appended since the journal was opened.
             let end = self.resumed.filter(|&(slot, _)| slot == source.slot).map(|(_, end)| end);
             let mut on_entry = |entry: Entry<'_>| {
                 if failure.is_none()
                     && end.is_none_or(|end| entry.offset < end)
-                    && let Err(error) = walk.on_entry(source, &entry, &mut visit)
+                    && let Err(error) = walker.on_entry(source, &entry, &mut visit)
                 {
                     failure = Some(error);
                 }
             };
-            let file = source.salvaged();
+            let file = source.salvage_reader();
             read_segment(&file, &source.header, source.seed, false, &mut on_entry)?;
             if let Some(error) = failure {
                 return Err(error);
@@ -184,100 +186,104 @@ impl Recovery {
     }
 }
 
-/// Everything that [`open`] makes.
-pub(crate) struct Opened {
+/// The components created by [`open`].
+pub(crate) struct JournalParts {
     pub(crate) writer: Writer,
-    pub(crate) keeper: Keeper,
+    pub(crate) worker: SegmentWorker,
     pub(crate) recovery: Recovery,
-    pub(crate) lock: Box<dyn Held>,
+    pub(crate) lock: Box<dyn LockGuard>,
     pub(crate) index: Arc<Mutex<Index>>,
     pub(crate) stats: Arc<Mutex<Stats>>,
 }
 
-/// Opens or makes a journal, without threads.
+/// Opens or creates a journal without starting its threads.
 pub(crate) fn open(
     options: Options,
     disk: Arc<dyn Disk>,
-    intake: &Arc<Intake>,
-) -> Result<Opened, OpenError> {
+    submit_queue: &Arc<SubmitQueue>,
+) -> Result<JournalParts, OpenError> {
     let started = Instant::now();
-    options.check()?;
-    let at = At { disk: &*disk, dir: &options.dir };
-    let (lock, uid) = at.enter()?;
-    let losses = at.losses()?;
+    options.validate()?;
+    let directory = Directory { disk: &*disk, dir: &options.dir };
+    let (lock, uid) = directory.lock_and_init()?;
+    let losses = directory.find_losses()?;
     if !losses.is_empty() {
         return Err(OpenError::Incomplete { dir: options.dir.clone(), losses });
     }
-    let mut replayed = at.replay(uid, Some(options.segment_bytes))?;
+    let mut replayed = directory.replay(uid, Some(options.segment_bytes))?;
     let mut resumed = None;
     if let Some(tail) = replayed.tail.take() {
-        let nominal = options.segment_bytes;
-        let scarce = free_count(&replayed.index, nominal) <= options.reserve_segments as usize;
-        if scarce && tail.has_room() {
+        let segment_size = options.segment_bytes;
+        let is_low_on_segments =
+            free_count(&replayed.index, segment_size) <= options.reserve_segments as usize;
+        if is_low_on_segments && tail.can_resume() {
             let reopened = tail.reopen();
-            resumed = Some(reopened.map_err(|source| at.io("reopening the last segment", source))?);
+            resumed = Some(
+                reopened
+                    .map_err(|source| directory.io_error("reopening the last segment", source))?,
+            );
         } else {
-            tail.seal().map_err(|source| at.io("sealing the last segment", source))?;
+            tail.seal().map_err(|source| directory.io_error("sealing the last segment", source))?;
         }
     }
     // Only now is the header of the last segment known to be durable.
-    let manifest = at.manifest(Access::Write)?;
+    let manifest = directory.open_manifest(Access::Write)?;
     let in_use = replayed.sources.iter().map(|source| (source.slot, source.header.generation));
     manifest
         .reserve(replayed.index.segments.len().saturating_sub(1) as Slot)
         .and_then(|()| manifest.reconcile(&in_use.collect()))
-        .map_err(|source| at.io("updating the manifest", source))?;
+        .map_err(|source| directory.io_error("updating the manifest", source))?;
     replayed.report.took = started.elapsed();
 
-    let next_generation = replayed.generation.saturating_add(1);
+    let next_generation = replayed.max_generation.saturating_add(1);
     let mut index = replayed.index;
-    index.write = 1;
-    index.emptied = true;
+    index.write_seq = 1;
+    index.segment_emptied = true;
     index.quarantined = replayed.report.quarantined.len() as u64;
-    let known = known(&index);
+    let streams = recovered_streams(&index);
     let clean = replayed.report.clean;
     let index = Arc::new(Mutex::new(index));
     let stats = Arc::new(Mutex::new(Stats::default()));
-    let visiting = Arc::new(AtomicBool::new(true));
+    let recovering = Arc::new(AtomicBool::new(true));
     let recovery = Recovery {
         report: replayed.report,
-        known,
+        streams,
         sources: replayed.sources,
         resumed: resumed.as_ref().map(|resumed| (resumed.slot, resumed.records_end)),
         index: Arc::clone(&index),
-        visiting: Arc::clone(&visiting),
-        intake: Arc::clone(intake),
+        recovering: Arc::clone(&recovering),
+        submit_queue: Arc::clone(submit_queue),
     };
     let instance = disk.random();
-    let keeper = Keeper {
+    let worker = SegmentWorker {
         failed: false,
         disk,
         dir: options.dir.clone(),
         uid,
         manifest: manifest.clone(),
-        disk_free_min: options.disk_free_min,
+        min_free_bytes: options.disk_free_min,
         index: Arc::clone(&index),
     };
-    let start = Start {
+    let params = WriterParams {
         options,
         uid,
         manifest,
         instance,
         index: Arc::clone(&index),
         stats: Arc::clone(&stats),
-        visiting,
+        recovering,
         next_generation,
         clean,
         resumed,
     };
-    Ok(Opened { writer: Writer::new(start), keeper, recovery, lock, index, stats })
+    Ok(JournalParts { writer: Writer::new(params), worker, recovery, lock, index, stats })
 }
 
-fn known(index: &Index) -> Vec<Known> {
-    let known = |stream: &&crate::index::Stream| Known {
+fn recovered_streams(index: &Index) -> Vec<RecoveredStream> {
+    let summarize = |stream: &&crate::index::IndexedStream| RecoveredStream {
         stream: stream.id,
         records: stream.records,
-        highest: Seq(stream.highest),
+        highest_seq: Seq(stream.highest_seq),
     };
-    index.sorted().iter().map(known).collect()
+    index.sorted_streams().iter().map(summarize).collect()
 }

@@ -1,30 +1,30 @@
-//! A disk in memory that may do what real disks do at the worst moment.
+//! A deterministic in-memory disk with fault injection.
 //!
-//! What is written is seen by readers at once (the page cache) but survives a [`SimDisk::crash`]
-//! for sure only once it is synced: of the rest each 512-byte sector is kept or lost, by seed. It
-//! can fail at a chosen step, be full, be read-only, have sectors that cannot be read, and flip
-//! bits. The same seed and the same calls give the same result.
+//! Writes are visible immediately, as in the page cache, but only synced writes are guaranteed to
+//! survive [`SimDisk::crash`]. Each unsynced 512-byte sector is kept or lost at random. The disk
+//! can also fail at a chosen step, fill up, become read-only, develop bad sectors and flip bits.
+//! The same seed and calls produce the same result.
 
-use crate::disk::{Access, Disk, File, Held, Lock};
-use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-/// What is written to the platter in one piece.
-const SECTOR: u64 = 512;
-const PAGE: u64 = 4096;
-/// The pid that a held lock names.
-const PID: u32 = 4711;
+use parking_lot::Mutex;
 
-/// Numbers by seed (splitmix64).
+use crate::disk::{Access, Disk, File, LockGuard, LockResult};
+
+/// The unit of atomic writes.
+const SECTOR_BYTES: u64 = 512;
+const PAGE_BYTES: u64 = 4096;
+const LOCK_HOLDER_PID: u32 = 4711;
+
+/// A seeded pseudo-random number generator (splitmix64).
 #[derive(Debug, Clone, Copy)]
-pub struct Dice(pub u64);
+pub struct SimRng(pub u64);
 
-impl Dice {
-    /// The next number.
-    pub fn roll(&mut self) -> u64 {
+impl SimRng {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -32,88 +32,89 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `limit`, which is not zero.
+    /// Returns a number in `0..limit`. `limit` must not be zero.
     pub fn below(&mut self, limit: u64) -> u64 {
-        self.roll() % limit
+        self.next_u64() % limit
     }
 
-    /// True once in `times` times.
-    pub fn one_in(&mut self, times: u64) -> bool {
-        self.below(times) == 0
+    /// Returns `true` with probability `1 / count`.
+    pub fn one_in(&mut self, count: u64) -> bool {
+        self.below(count) == 0
     }
 }
 
-/// What happens at a chosen step.
+/// A fault to inject with [`SimDisk::fail_at`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// This call fails with EIO.
-    Broken,
-    /// This call and all that follow fail, until [`SimDisk::crash`], [`SimDisk::kill`] or
-    /// [`SimDisk::heal`].
-    Gone,
-    /// Calls from this one on that need room fail with ENOSPC, for so many of them.
+    IoError,
+    /// This call and all later calls fail until [`SimDisk::crash`], [`SimDisk::kill`] or
+    /// [`SimDisk::clear_faults`].
+    Offline,
+    /// Starting at this step, the given number of calls that need space fail with ENOSPC.
     Full(u32),
 }
 
-/// The disk. Clones are the same disk.
+/// A simulated disk. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
 }
 
-/// Sparse bytes; pages that were never written, or with zeros only, do not exist.
+/// Sparse file contents. Unwritten and zero-filled pages are not stored.
 #[derive(Debug, Clone, Default)]
 struct Pages {
-    pages: BTreeMap<u64, Arc<[u8; PAGE as usize]>>,
+    pages: BTreeMap<u64, Arc<[u8; PAGE_BYTES as usize]>>,
     length: u64,
 }
 
 impl Pages {
     fn write(&mut self, bytes: &[u8], offset: u64) {
         self.length = self.length.max(offset + bytes.len() as u64);
-        let mut at = 0;
-        while at < bytes.len() {
-            let position = offset + at as u64;
-            let within = (position % PAGE) as usize;
-            let count = (PAGE as usize - within).min(bytes.len() - at);
-            let piece = &bytes[at..at + count];
-            let zeros = piece.iter().all(|&byte| byte == 0);
-            if zeros && count == PAGE as usize {
-                self.pages.remove(&(position / PAGE));
-            } else if !zeros || self.pages.contains_key(&(position / PAGE)) {
-                let empty = || Arc::new([0; PAGE as usize]);
-                let page = self.pages.entry(position / PAGE).or_insert_with(empty);
-                Arc::make_mut(page)[within..within + count].copy_from_slice(piece);
+        let mut pos = 0;
+        while pos < bytes.len() {
+            let position = offset + pos as u64;
+            let page_offset = (position % PAGE_BYTES) as usize;
+            let count = (PAGE_BYTES as usize - page_offset).min(bytes.len() - pos);
+            let chunk = &bytes[pos..pos + count];
+            let is_zero = chunk.iter().all(|&byte| byte == 0);
+            if is_zero && count == PAGE_BYTES as usize {
+                self.pages.remove(&(position / PAGE_BYTES));
+            } else if !is_zero || self.pages.contains_key(&(position / PAGE_BYTES)) {
+                let empty = || Arc::new([0; PAGE_BYTES as usize]);
+                let page = self.pages.entry(position / PAGE_BYTES).or_insert_with(empty);
+                Arc::make_mut(page)[page_offset..page_offset + count].copy_from_slice(chunk);
             }
-            at += count;
+            pos += count;
         }
     }
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> usize {
         let count = (self.length.saturating_sub(offset)).min(buffer.len() as u64) as usize;
-        let mut at = 0;
-        while at < count {
-            let position = offset + at as u64;
-            let within = (position % PAGE) as usize;
-            let piece = (PAGE as usize - within).min(count - at);
-            match self.pages.get(&(position / PAGE)) {
+        let mut pos = 0;
+        while pos < count {
+            let position = offset + pos as u64;
+            let page_offset = (position % PAGE_BYTES) as usize;
+            let chunk_len = (PAGE_BYTES as usize - page_offset).min(count - pos);
+            match self.pages.get(&(position / PAGE_BYTES)) {
                 Some(page) => {
-                    buffer[at..at + piece].copy_from_slice(&page[within..within + piece]);
+                    buffer[pos..pos + chunk_len]
+                        .copy_from_slice(&page[page_offset..page_offset + chunk_len]);
                 }
-                None => buffer[at..at + piece].fill(0),
+                None => buffer[pos..pos + chunk_len].fill(0),
             }
-            at += piece;
+            pos += chunk_len;
         }
         count
     }
 }
 
 #[derive(Debug, Default)]
-struct Node {
-    /// What survives for sure.
+struct Inode {
+    /// Contents guaranteed to survive a power loss.
     durable: Pages,
-    /// What readers see.
-    seen: Pages,
+    /// Contents visible to readers.
+    cached: Pages,
     /// Writes since the last sync: offset and length.
     pending: Vec<(u64, u64)>,
     /// Sectors that cannot be read until they are written again.
@@ -121,69 +122,69 @@ struct Node {
 }
 
 #[derive(Debug)]
-struct State {
-    dice: Dice,
-    /// Calls that changed something, so far.
+struct DiskState {
+    rng: SimRng,
+    /// Number of mutating calls so far.
     steps: u64,
     fault: Option<(u64, Fault)>,
-    full_left: u32,
+    enospc_remaining: u32,
     /// How many more files can be created and directories synced.
     descriptors: u64,
-    gone: bool,
-    /// Files that were opened in an earlier life are dead.
-    life: u64,
+    offline: bool,
+    /// Incremented by each crash or kill, which invalidates open files.
+    epoch: u64,
     read_only: bool,
     capacity: u64,
     dirs: BTreeSet<PathBuf>,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
-    nodes: BTreeMap<u64, Node>,
-    next_node: u64,
+    inodes: BTreeMap<u64, Inode>,
+    next_inode: u64,
     locks: BTreeMap<PathBuf, Weak<()>>,
 }
 
 impl SimDisk {
     /// An empty disk without limits.
     pub fn new(seed: u64) -> Self {
-        let state = State {
-            dice: Dice(seed),
+        let state = DiskState {
+            rng: SimRng(seed),
             steps: 0,
             fault: None,
-            full_left: 0,
+            enospc_remaining: 0,
             descriptors: u64::MAX,
-            gone: false,
-            life: 0,
+            offline: false,
+            epoch: 0,
             read_only: false,
             capacity: u64::MAX,
             dirs: BTreeSet::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            next_node: 0,
+            inodes: BTreeMap::new(),
+            next_inode: 0,
             locks: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// How many calls that change something were made so far.
+    /// Returns the number of mutating calls so far.
     pub fn steps(&self) -> u64 {
         self.state.lock().steps
     }
 
-    /// Lets the call with this number (from 0) fail.
+    /// Injects `fault` at the mutating call with the zero-based number `step`.
     pub fn fail_at(&self, step: u64, fault: Fault) {
         self.state.lock().fault = Some((step, fault));
     }
 
-    /// Forgets a fault that was planned or is in force; a disk that is gone is back.
-    pub fn heal(&self) {
+    /// Cancels any scheduled or active [`Fault`].
+    pub fn clear_faults(&self) {
         let mut state = self.state.lock();
-        state.gone = false;
+        state.offline = false;
         state.fault = None;
-        state.full_left = 0;
+        state.enospc_remaining = 0;
     }
 
-    /// How many bytes all files may have together.
+    /// Limits the total size of all files.
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity = bytes;
     }
@@ -193,71 +194,70 @@ impl SimDisk {
         self.state.lock().descriptors = count;
     }
 
-    /// Whether writing is forbidden.
     pub fn set_read_only(&self, read_only: bool) {
         self.state.lock().read_only = read_only;
     }
 
-    /// The power fails: what was not synced is kept or lost by the seed. Files and locks of the
-    /// old life are dead.
+    /// Simulates a power loss: unsynced changes are kept or lost at random. Invalidates open files
+    /// and releases locks.
     pub fn crash(&self) {
         let mut state = self.state.lock();
         let state = &mut *state;
-        // Some crashes lose everything, some nothing, most something.
-        let mood = state.dice.below(8);
-        let keeps = |dice: &mut Dice| match mood {
+        // Vary the loss rate per crash, including losing all or no unsynced data.
+        let loss_mode = state.rng.below(8);
+        let survives = |rng: &mut SimRng| match loss_mode {
             0 => false,
             1 => true,
-            2 => !dice.one_in(16),
-            3 => dice.one_in(16),
-            _ => dice.one_in(2),
+            2 => !rng.one_in(16),
+            3 => rng.one_in(16),
+            _ => rng.one_in(2),
         };
-        for node in state.nodes.values_mut() {
-            let mut sector_bytes = [0; SECTOR as usize];
-            for &(offset, length) in &node.pending {
+        for inode in state.inodes.values_mut() {
+            let mut sector_bytes = [0; SECTOR_BYTES as usize];
+            for &(offset, length) in &inode.pending {
                 let end = offset + length;
-                let mut at = offset;
-                while at < end {
-                    let next = (at / SECTOR + 1) * SECTOR;
-                    let piece = (next.min(end) - at) as usize;
-                    if keeps(&mut state.dice) {
-                        // What is seen may be newer than this write; both orders are possible.
-                        node.seen.read(&mut sector_bytes[..piece], at);
-                        node.durable.write(&sector_bytes[..piece], at);
+                let mut pos = offset;
+                while pos < end {
+                    let next = (pos / SECTOR_BYTES + 1) * SECTOR_BYTES;
+                    let chunk_len = (next.min(end) - pos) as usize;
+                    if survives(&mut state.rng) {
+                        // The cache may hold a newer write to this sector, which a real disk could
+                        // also persist.
+                        inode.cached.read(&mut sector_bytes[..chunk_len], pos);
+                        inode.durable.write(&sector_bytes[..chunk_len], pos);
                     }
-                    at += piece as u64;
+                    pos += chunk_len as u64;
                 }
             }
-            node.durable.length = node.durable.length.max(node.seen.length);
-            node.pending.clear();
-            node.seen = node.durable.clone();
+            inode.durable.length = inode.durable.length.max(inode.cached.length);
+            inode.pending.clear();
+            inode.cached = inode.durable.clone();
         }
-        let touched: BTreeSet<PathBuf> =
+        let paths: BTreeSet<PathBuf> =
             state.names.keys().chain(state.durable_names.keys()).cloned().collect();
-        for path in touched {
-            let (now, then) = (state.names.get(&path), state.durable_names.get(&path));
-            if now != then && !keeps(&mut state.dice) {
-                match then.copied() {
-                    Some(node) => state.names.insert(path, node),
+        for path in paths {
+            let (current, durable) = (state.names.get(&path), state.durable_names.get(&path));
+            if current != durable && !survives(&mut state.rng) {
+                match durable.copied() {
+                    Some(inode) => state.names.insert(path, inode),
                     None => state.names.remove(&path),
                 };
             }
         }
         state.durable_names = state.names.clone();
-        state.reborn();
+        state.restart();
     }
 
-    /// The process is killed: everything written stays. Files and locks of the old life are dead.
+    /// Simulates a killed process: all writes are kept. Invalidates open files and releases locks.
     pub fn kill(&self) {
-        self.state.lock().reborn();
+        self.state.lock().restart();
     }
 
-    /// Damages one bit of a file.
-    pub fn flip(&self, path: &Path, offset: u64, bit: u8) {
+    pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) {
         let mut state = self.state.lock();
-        let Some(&node) = state.names.get(path) else { return };
-        let node = state.nodes.get_mut(&node).expect("names point to nodes");
-        for pages in [&mut node.durable, &mut node.seen] {
+        let Some(&inode) = state.names.get(path) else { return };
+        let inode = state.inodes.get_mut(&inode).expect("every path has an inode");
+        for pages in [&mut inode.durable, &mut inode.cached] {
             let mut byte = [0];
             if pages.read(&mut byte, offset) == 1 {
                 pages.write(&[byte[0] ^ (1 << bit)], offset);
@@ -266,11 +266,11 @@ impl SimDisk {
     }
 
     /// Makes the sector at an offset of a file unreadable until it is written again.
-    pub fn spoil(&self, path: &Path, offset: u64) {
+    pub fn add_bad_sector(&self, path: &Path, offset: u64) {
         let mut state = self.state.lock();
-        let Some(&node) = state.names.get(path) else { return };
-        let node = state.nodes.get_mut(&node).expect("names point to nodes");
-        node.bad_sectors.insert(offset / SECTOR);
+        let Some(&inode) = state.names.get(path) else { return };
+        let inode = state.inodes.get_mut(&inode).expect("every path has an inode");
+        inode.bad_sectors.insert(offset / SECTOR_BYTES);
     }
 
     /// The paths of all files.
@@ -281,68 +281,68 @@ impl SimDisk {
     /// A file's bytes as readers see them.
     pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.state.lock();
-        let node = &state.nodes[state.names.get(path)?];
-        let mut bytes = vec![0; node.seen.length as usize];
-        node.seen.read(&mut bytes, 0);
+        let inode = &state.inodes[state.names.get(path)?];
+        let mut bytes = vec![0; inode.cached.length as usize];
+        inode.cached.read(&mut bytes, 0);
         Some(bytes)
     }
 
-    /// Bytes of all files together.
-    pub fn used(&self) -> u64 {
-        self.state.lock().used()
+    /// Total size of all files.
+    pub fn used_bytes(&self) -> u64 {
+        self.state.lock().used_bytes()
     }
 }
 
-impl State {
+impl DiskState {
     fn take_descriptor(&mut self) -> io::Result<()> {
         self.descriptors = self.descriptors.checked_sub(1).ok_or(rustix::io::Errno::MFILE)?;
         Ok(())
     }
 
-    fn reborn(&mut self) {
-        self.gone = false;
+    fn restart(&mut self) {
+        self.offline = false;
         self.fault = None;
-        self.full_left = 0;
-        self.life += 1;
+        self.enospc_remaining = 0;
+        self.epoch += 1;
         self.locks.clear();
     }
 
-    fn used(&self) -> u64 {
-        self.names.values().map(|node| self.nodes[node].seen.length).sum()
+    fn used_bytes(&self) -> u64 {
+        self.names.values().map(|inode| self.inodes[inode].cached.length).sum()
     }
 
-    /// Counts a call that changes something, and lets it fail if that is planned.
-    fn step(&mut self, life: Option<u64>, needs_room: bool) -> io::Result<()> {
-        if self.gone || life.is_some_and(|life| life != self.life) {
-            return Err(io::Error::other("the disk is gone"));
+    /// Counts a mutating call and applies any fault scheduled for it.
+    fn step(&mut self, epoch: Option<u64>, needs_space: bool) -> io::Result<()> {
+        if self.offline || epoch.is_some_and(|epoch| epoch != self.epoch) {
+            return Err(io::Error::other("the disk is offline"));
         }
         if self.read_only {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let step = self.steps;
         self.steps += 1;
-        if let Some((at, fault)) = self.fault
-            && at == step
+        if let Some((fault_step, fault)) = self.fault
+            && fault_step == step
         {
             self.fault = None;
             match fault {
-                Fault::Broken => return Err(io::Error::other("input/output error")),
-                Fault::Gone => {
-                    self.gone = true;
-                    return Err(io::Error::other("the disk is gone"));
+                Fault::IoError => return Err(io::Error::other("input/output error")),
+                Fault::Offline => {
+                    self.offline = true;
+                    return Err(io::Error::other("the disk is offline"));
                 }
-                Fault::Full(times) => self.full_left = times,
+                Fault::Full(count) => self.enospc_remaining = count,
             }
         }
-        if needs_room && self.full_left > 0 {
-            self.full_left -= 1;
+        if needs_space && self.enospc_remaining > 0 {
+            self.enospc_remaining -= 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
     }
 
-    fn file(&self, disk: &SimDisk, node: u64) -> Arc<dyn File> {
-        Arc::new(SimFile { state: Arc::clone(&disk.state), node, life: self.life })
+    fn file(&self, disk: &SimDisk, inode: u64) -> Arc<dyn File> {
+        Arc::new(SimFile { state: Arc::clone(&disk.state), inode, epoch: self.epoch })
     }
 }
 
@@ -372,11 +372,11 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.step(None, true)?;
         state.take_descriptor()?;
-        let node = state.next_node;
-        state.next_node += 1;
-        state.nodes.insert(node, Node::default());
-        state.names.insert(path.into(), node);
-        Ok(state.file(self, node))
+        let inode = state.next_inode;
+        state.next_inode += 1;
+        state.inodes.insert(inode, Inode::default());
+        state.names.insert(path.into(), inode);
+        Ok(state.file(self, inode))
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn File>> {
@@ -384,16 +384,16 @@ impl Disk for SimDisk {
         if state.read_only && access == Access::Write {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let node = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(state.file(self, node))
+        let inode = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
+        Ok(state.file(self, inode))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        // A longer directory may need it.
+        // A rename may need space to grow the directory.
         state.step(None, true)?;
-        let node = state.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
-        state.names.insert(to.into(), node);
+        let inode = state.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        state.names.insert(to.into(), inode);
         Ok(())
     }
 
@@ -414,85 +414,87 @@ impl Disk for SimDisk {
 
     fn free_bytes(&self, _: &Path) -> io::Result<u64> {
         let state = self.state.lock();
-        Ok(state.capacity.saturating_sub(state.used()))
+        Ok(state.capacity.saturating_sub(state.used_bytes()))
     }
 
     fn random(&self) -> u64 {
-        self.state.lock().dice.roll()
+        self.state.lock().rng.next_u64()
     }
 
-    fn lock(&self, path: &Path) -> io::Result<Lock> {
+    fn lock(&self, path: &Path) -> io::Result<LockResult> {
         let mut state = self.state.lock();
-        if state.locks.get(path).is_some_and(|held| held.strong_count() > 0) {
-            return Ok(Lock::Busy(PID));
+        if state.locks.get(path).is_some_and(|guard| guard.strong_count() > 0) {
+            return Ok(LockResult::Busy(LOCK_HOLDER_PID));
         }
         state.step(None, false)?;
-        let held = Arc::new(());
-        state.locks.insert(path.into(), Arc::downgrade(&held));
-        Ok(Lock::Held(Box::new(SimLock { _held: held })))
+        let guard = Arc::new(());
+        state.locks.insert(path.into(), Arc::downgrade(&guard));
+        Ok(LockResult::Acquired(Box::new(SimLock { _guard: guard })))
     }
 
-    fn holder(&self, path: &Path) -> io::Result<Option<u32>> {
+    fn lock_holder(&self, path: &Path) -> io::Result<Option<u32>> {
         let state = self.state.lock();
         let held = state.locks.get(path).is_some_and(|held| held.strong_count() > 0);
-        Ok(held.then_some(PID))
+        Ok(held.then_some(LOCK_HOLDER_PID))
     }
 }
 
 #[derive(Debug)]
 struct SimLock {
-    _held: Arc<()>,
+    _guard: Arc<()>,
 }
 
-impl Held for SimLock {}
+impl LockGuard for SimLock {}
 
 #[derive(Debug)]
 struct SimFile {
-    state: Arc<Mutex<State>>,
-    node: u64,
-    life: u64,
+    state: Arc<Mutex<DiskState>>,
+    inode: u64,
+    epoch: u64,
 }
 
 impl File for SimFile {
     fn length(&self) -> io::Result<u64> {
-        Ok(self.state.lock().nodes[&self.node].seen.length)
+        Ok(self.state.lock().inodes[&self.inode].cached.length)
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let state = self.state.lock();
-        if state.gone || self.life != state.life {
-            return Err(io::Error::other("the disk is gone"));
+        if state.offline || self.epoch != state.epoch {
+            return Err(io::Error::other("the disk is offline"));
         }
-        let node = &state.nodes[&self.node];
-        let sectors = offset / SECTOR..(offset + buffer.len() as u64).div_ceil(SECTOR);
-        if node.bad_sectors.range(sectors).next().is_some() {
+        let inode = &state.inodes[&self.inode];
+        let sectors = offset / SECTOR_BYTES..(offset + buffer.len() as u64).div_ceil(SECTOR_BYTES);
+        if inode.bad_sectors.range(sectors).next().is_some() {
             return Err(rustix::io::Errno::IO.into());
         }
-        Ok(node.seen.read(buffer, offset))
+        Ok(inode.cached.read(buffer, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         let end = offset + bytes.len() as u64;
-        let grows = end.saturating_sub(state.nodes[&self.node].seen.length);
-        state.step(Some(self.life), grows > 0)?;
-        if grows > 0 && state.used() + grows > state.capacity {
+        let growth = end.saturating_sub(state.inodes[&self.inode].cached.length);
+        state.step(Some(self.epoch), growth > 0)?;
+        if growth > 0 && state.used_bytes() + growth > state.capacity {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let node = state.nodes.get_mut(&self.node).expect("an open file has a node");
-        node.seen.write(bytes, offset);
+        let inode = state.inodes.get_mut(&self.inode).expect("an open file has an inode");
+        inode.cached.write(bytes, offset);
         let end = offset + bytes.len() as u64;
-        node.bad_sectors.retain(|sector| !(offset / SECTOR..end.div_ceil(SECTOR)).contains(sector));
-        node.pending.push((offset, bytes.len() as u64));
+        inode
+            .bad_sectors
+            .retain(|sector| !(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).contains(sector));
+        inode.pending.push((offset, bytes.len() as u64));
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.step(Some(self.life), false)?;
-        let node = state.nodes.get_mut(&self.node).expect("an open file has a node");
-        node.pending.clear();
-        node.durable = node.seen.clone();
+        state.step(Some(self.epoch), false)?;
+        let inode = state.inodes.get_mut(&self.inode).expect("an open file has an inode");
+        inode.pending.clear();
+        inode.durable = inode.cached.clone();
         Ok(())
     }
 }

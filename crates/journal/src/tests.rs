@@ -2,10 +2,10 @@
 
 mod basics;
 mod crash;
-mod entry;
+mod disk_full;
 mod faults;
-mod full;
 mod golden;
 mod losses;
+mod opening;
 mod support;
 mod threads;

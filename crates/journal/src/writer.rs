@@ -1,37 +1,25 @@
-//! The machine that writes: takes operations, appends records, syncs, and says what is durable.
+//! The writer state machine: encodes operations as records, writes and syncs them, and advances the
+//! watermarks.
 //!
 //! ```text
 //!  submitted ─▶ backlog ─▶ records in the buffer ─▶ written ─▶ synced: durable
-//!                  │              ▲
-//!                  ├──▶ held ─────┤   bulk puts that wait for a segment
-//!                  └──▶ parked ───┘   vital ones, with their streams
+//!                  │                        ▲
+//!                  ├──▶ blocked_bulk ───────┤   bulk puts waiting for a segment
+//!                  └──▶ blocked_reserved ───┘   reserved puts and later operations on their streams
 //! ```
 //!
-//! One call of [`Writer::step`] takes everything that waits, makes as few writes of it as the
-//! buffer's size allows, and at most one sync unless a segment fills up. Production calls it from
-//! a thread; tests call it inline, one step at a time. It waits for nothing but the disk: files
-//! are prepared and freed by the [`crate::keeper`], whose answers are an input like operations.
+//! Each [`Writer::step`] takes all pending operations, issues as few writes as the buffer size
+//! allows, and syncs at most once unless a segment fills up. A dedicated thread calls it in
+//! production, and tests call it inline. The writer blocks only on the disk. The
+//! [`crate::segment_worker`] prepares and frees files, and its results are inputs to later steps.
 //!
-//! Invariants: a record is durable before `Step::durable` says so; a segment is begun only when
-//! everything in the one before is synced, and its header is synced before anything else is written
-//! to it; a failed write or sync ends the machine.
+//! Invariants:
+//!
+//! - A record is synced before `StepOutput::durable` covers it.
+//! - A segment is started only after all records of the previous segment are synced.
+//! - A segment's header is synced before its first record is written.
+//! - A failed write or sync stops the writer permanently.
 
-use crate::format::{
-    Encoder, MARK, PREFIX, PUT_PREFIX, RECORDS_AT, REF_PREFIX, SegmentHeader, TRAILER_SPACE,
-    padded, seed,
-};
-use crate::gather::Gather;
-use crate::held::{Held, HeldPut};
-use crate::index::{Index, Segment, Slot, State};
-use crate::keeper::{Done, Job};
-use crate::manifest::Manifest;
-use crate::op::{Class, Head, Lsn, Op, Payload, Place};
-use crate::options::Options;
-use crate::parked::Parked;
-use crate::stats::Stats;
-use crate::writer::current::{Current, Resumed};
-use model::id::{Seq, StreamId};
-use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -39,192 +27,210 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::vec::IntoIter;
 
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+
+use crate::blocked_bulk::{BlockedBulk, BlockedPut};
+use crate::blocked_reserved::BlockedReserved;
+use crate::format::{
+    Encoder, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SYNC_MARK_LEN,
+    SegmentHeader, TRAILER_SPACE, checksum_seed, padded,
+};
+use crate::index::{Index, Segment, SegmentState, Slot};
+use crate::manifest::Manifest;
+use crate::op::{BodyLocation, Lsn, Op, Payload, PutClass, RecordMeta};
+use crate::options::Options;
+use crate::release_batch::ReleaseBatch;
+use crate::segment_worker::{Job, JobResult};
+use crate::stats::Stats;
+use crate::writer::current::{CurrentSegment, ResumedSegment};
+
 pub(crate) mod current;
 
 pub(crate) mod reclaim;
 
-/// What is put together before it is written, unless one record is larger.
-const BUFFER_BYTES: usize = 1 << 20;
-/// A buffer that a huge record left behind is given back beyond this.
-const BUFFER_KEPT: usize = 4 << 20;
-/// A vital put larger than this share of a segment gets nothing of the reserve.
-const VITAL_SHARE: u64 = 4;
-/// While the reserve is not complete, vital puts stop where this share of a segment that was taken
-/// from it is left: it is for releases, or nothing would ever make room again.
-const SETTLE_SHARE: u64 = 2;
-/// A step that wrote this much syncs and reports before it takes more.
-const STEP_BYTES: u64 = 4 << 20;
-/// How often a full disk is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+/// Size limit of one write, unless a single record is larger.
+const MAX_BUFFER_BYTES: usize = 1 << 20;
+/// The buffer shrinks to this capacity after a very large record.
+const MAX_RETAINED_BUFFER_BYTES: usize = 4 << 20;
+/// A reserved put larger than the segment size divided by this value cannot use the reserve.
+const RESERVED_PUT_DIVISOR: u64 = 4;
+/// While the reserve is low, reserved puts leave `1 / RELEASE_SPACE_DIVISOR` of a reserve segment
+/// to releases. Otherwise space could never be freed.
+const RELEASE_SPACE_DIVISOR: u64 = 2;
+/// After writing this many bytes, a step syncs and reports progress before taking more operations.
+const MAX_STEP_BYTES: u64 = 4 << 20;
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What a step did, and what the caller owes.
+/// The effects of a step, which the caller must perform.
 #[derive(Debug, Default)]
-pub(crate) struct Step {
-    /// Tell the listener.
+pub(crate) struct StepOutput {
+    /// New durable watermark for the listener.
     pub(crate) durable: Option<Lsn>,
-    /// Tell the listener, first.
-    pub(crate) vital: Option<Lsn>,
-    /// Tell the listener.
+    /// New reserved watermark, to be reported before `durable`.
+    pub(crate) reserved_durable: Option<Lsn>,
+    /// Change of the disk-full state for the listener.
     pub(crate) full: Option<bool>,
-    /// Have the keeper do these, in this order, and hand the answers to a later step.
+    /// Jobs for the segment worker to run in order. Pass the results to a later step.
     pub(crate) jobs: Vec<Job>,
-    /// Call again at this time even if nothing comes; the time as given to the step.
+    /// Deadline for the next step, on the same clock as `now`.
     pub(crate) wake_at: Option<Duration>,
-    /// Payload bytes that no longer wait.
-    pub(crate) taken_bytes: usize,
-    /// Everything handed over is durable and no job is out.
+    /// Payload bytes written or cancelled.
+    pub(crate) consumed_bytes: usize,
+    /// All submitted operations are durable and no job is in flight.
     pub(crate) idle: bool,
 }
 
-/// Who asks for a segment.
+/// Determines how much of the reserve a write may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Claim {
-    /// A bulk put: leaves the reserve alone.
-    Put,
-    /// A vital put: leaves the last segment for compaction, and half of a borrowed one for those
-    /// below; the whole reserve if it is large.
-    Vital,
-    /// A release, note or drop: leaves the last segment for compaction.
-    Settle,
-    /// Compaction.
-    Carry,
+enum WriteClass {
+    /// A bulk put. Never uses the reserve.
+    Bulk,
+    /// A reserved put. Leaves the last free segment to compaction, and half of a reserve segment to
+    /// the classes below. A large put cannot use the reserve.
+    Reserved,
+    /// A release, metadata update or drop. Leaves the last free segment to compaction.
+    Release,
+    /// May use the entire reserve.
+    Compaction,
 }
 
-/// See the module.
-#[expect(clippy::struct_excessive_bools, reason = "independent conditions, each said at its field")]
+/// Appends records to the current segment and schedules space reclamation.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug)]
 pub(crate) struct Writer {
     options: Options,
     uid: u64,
     manifest: Manifest,
-    /// Differs with each opening.
+    /// Random ID, generated each time the journal is opened.
     instance: u64,
     index: Arc<Mutex<Index>>,
     stats: Arc<Mutex<Stats>>,
-    /// Set while the owner still visits what was recovered; places must not change.
-    visiting: Arc<AtomicBool>,
+    /// Set while the owner iterates over recovered records, which must not move meanwhile.
+    recovering: Arc<AtomicBool>,
 
     backlog: VecDeque<IntoIter<Op>>,
-    /// Operations taken from the backlog.
+    /// LSN of the last operation taken from the backlog.
     processed: u64,
-    held: Held,
-    /// Bulk puts go to `held` until there is a segment for them.
-    holding: bool,
-    parked: Parked,
-    /// Vital puts go to `parked` until there is a segment for them.
-    parking: bool,
-    /// The reserve is not complete: bulk puts leave a borrowed segment to those that the reserve is for.
-    reserve_is_short: bool,
+    blocked_bulk: BlockedBulk,
+    /// Bulk puts go to `blocked_bulk` until a segment is available.
+    bulk_paused: bool,
+    blocked_reserved: BlockedReserved,
+    /// Reserved puts go to `blocked_reserved` until a segment is available.
+    reserved_paused: bool,
+    /// Fewer than `reserve_segments` are free, so bulk puts may not use a segment taken from the
+    /// reserve.
+    reserve_low: bool,
 
-    current: Option<Current>,
+    current: Option<CurrentSegment>,
     next_generation: u64,
     buffer: Vec<u8>,
-    gather: Gather,
-    /// Writes done, and how many of them are synced.
+    releases: ReleaseBatch,
+    /// Number of writes issued. `synced` counts those that are durable.
     written: u64,
     synced: u64,
-    /// When the oldest write that is not synced was done.
+    /// Time of the oldest unsynced write.
     unsynced_since: Option<Duration>,
-    /// Something was written that somebody waits for.
+    /// The current step must sync without waiting for the sync delay.
     urgent: bool,
     durable: u64,
-    vital: u64,
+    reserved_durable: u64,
 
-    reclaim: reclaim::Reclaim,
-    /// Without a current segment: the last one says that the journal was closed properly.
+    reclaim: reclaim::ReclaimState,
+    /// Whether the last segment records a clean shutdown. Only used while `current` is `None`.
     clean: bool,
     closing: bool,
     failed: bool,
 }
 
-/// What is given to a new writer.
+/// Arguments of [`Writer::new`].
 #[derive(Debug)]
-pub(crate) struct Start {
+pub(crate) struct WriterParams {
     pub(crate) options: Options,
     pub(crate) uid: u64,
     pub(crate) manifest: Manifest,
     pub(crate) instance: u64,
     pub(crate) index: Arc<Mutex<Index>>,
     pub(crate) stats: Arc<Mutex<Stats>>,
-    pub(crate) visiting: Arc<AtomicBool>,
+    pub(crate) recovering: Arc<AtomicBool>,
     pub(crate) next_generation: u64,
-    /// Whether the last segment says that the journal was closed properly.
+    /// Whether the last segment records a clean shutdown.
     pub(crate) clean: bool,
-    /// The segment to go on in.
-    pub(crate) resumed: Option<Resumed>,
+    /// The segment to continue appending to.
+    pub(crate) resumed: Option<ResumedSegment>,
 }
 
-/// Why records cannot be added now.
-enum Stop {
-    /// The buffer should be written.
+/// The reason why a record cannot be appended yet.
+enum Stall {
+    /// The buffer must be flushed first.
     BufferFull,
-    /// The segment is full: a record of so many bytes (with its index entry) needs another.
-    SegmentFull { need: u64, claim: Claim },
+    /// The record requires a new segment of at least `needed` bytes.
+    SegmentFull { needed: u64, write_class: WriteClass },
 }
 
 impl Writer {
-    pub(crate) fn new(start: Start) -> Self {
-        let current = start.resumed.map(|resumed| {
-            let mut index = start.index.lock();
-            Current::resume(resumed, &mut index, start.uid)
+    pub(crate) fn new(params: WriterParams) -> Self {
+        let current = params.resumed.map(|resumed| {
+            let mut index = params.index.lock();
+            CurrentSegment::resume(resumed, &mut index, params.uid)
         });
         Self {
-            options: start.options,
-            uid: start.uid,
-            manifest: start.manifest,
-            instance: start.instance,
-            index: start.index,
-            stats: start.stats,
-            visiting: start.visiting,
+            options: params.options,
+            uid: params.uid,
+            manifest: params.manifest,
+            instance: params.instance,
+            index: params.index,
+            stats: params.stats,
+            recovering: params.recovering,
             backlog: VecDeque::new(),
             processed: 0,
-            held: Held::default(),
-            holding: false,
-            parked: Parked::default(),
-            parking: false,
-            reserve_is_short: true,
+            blocked_bulk: BlockedBulk::default(),
+            bulk_paused: false,
+            blocked_reserved: BlockedReserved::default(),
+            reserved_paused: false,
+            reserve_low: true,
             current,
-            next_generation: start.next_generation,
+            next_generation: params.next_generation,
             buffer: Vec::new(),
-            gather: Gather::default(),
+            releases: ReleaseBatch::default(),
             written: 0,
             synced: 0,
             unsynced_since: None,
             urgent: false,
             durable: 0,
-            vital: 0,
-            reclaim: reclaim::Reclaim::default(),
-            clean: start.clean,
+            reserved_durable: 0,
+            reclaim: reclaim::ReclaimState::default(),
+            clean: params.clean,
             closing: false,
             failed: false,
         }
     }
 
-    /// Advances by everything that waits. `now` is the time since any fixed moment; `hasten` asks
-    /// for a sync of whatever was written.
+    /// Processes pending operations and job results. `now` is the time since an arbitrary fixed
+    /// epoch, and `force_sync` syncs all writes without delay.
     ///
     /// # Errors
-    /// If the disk fails. Final: further steps do nothing.
+    /// Returns an error if the disk fails. Later steps then do nothing.
     pub(crate) fn step(
         &mut self,
         now: Duration,
-        lists: &mut Vec<Vec<Op>>,
-        answers: &mut Vec<Done>,
-        hasten: bool,
-    ) -> io::Result<Step> {
-        let mut step = Step::default();
+        batches: &mut Vec<Vec<Op>>,
+        job_results: &mut Vec<JobResult>,
+        force_sync: bool,
+    ) -> io::Result<StepOutput> {
+        let mut step = StepOutput::default();
         if self.failed {
-            lists.clear();
-            answers.clear();
+            batches.clear();
+            job_results.clear();
             return Ok(step);
         }
-        let result = self.advance(now, lists, answers, hasten, &mut step);
+        let result = self.advance(now, batches, job_results, force_sync, &mut step);
         self.failed = result.is_err();
         self.publish_stats();
         result.map(|()| step)
     }
 
-    /// From now on nothing more is handed over: no compaction is begun.
+    /// Begins shutdown. No more operations may be submitted, and no new compaction starts.
     pub(crate) fn close(&mut self) {
         self.closing = true;
     }
@@ -232,21 +238,21 @@ impl Writer {
     fn advance(
         &mut self,
         now: Duration,
-        lists: &mut Vec<Vec<Op>>,
-        answers: &mut Vec<Done>,
-        hasten: bool,
-        step: &mut Step,
+        batches: &mut Vec<Vec<Op>>,
+        job_results: &mut Vec<JobResult>,
+        force_sync: bool,
+        step: &mut StepOutput,
     ) -> io::Result<()> {
-        if !lists.is_empty() {
+        if !batches.is_empty() {
             self.stats.lock().batches += 1;
         }
-        self.backlog.extend(lists.drain(..).map(Vec::into_iter));
-        self.urgent |= hasten;
-        for answer in answers.drain(..) {
-            self.on_done(now, answer, step)?;
+        self.backlog.extend(batches.drain(..).map(Vec::into_iter));
+        self.urgent |= force_sync;
+        for job_result in job_results.drain(..) {
+            self.on_job_result(now, job_result, step)?;
         }
         self.write_all(now, step)?;
-        self.carry(now, step)?;
+        self.write_collected(now, step)?;
         let due = self.unsynced_since.is_some_and(|since| now >= since + self.options.sync_delay);
         if self.synced < self.written && (self.urgent || due || self.closing) {
             self.sync()?;
@@ -257,24 +263,28 @@ impl Writer {
         }
         self.plan(now, step);
         let sync_at = self.unsynced_since.map(|since| since + self.options.sync_delay);
-        let wakes = [step.wake_at, sync_at, self.reclaim.wake_at(now)];
-        step.wake_at = wakes.into_iter().flatten().min();
+        let deadlines = [step.wake_at, sync_at, self.reclaim.wake_at(now)];
+        step.wake_at = deadlines.into_iter().flatten().min();
         step.idle = self.backlog.is_empty()
-            && self.held.is_empty()
-            && self.parked.is_empty()
+            && self.blocked_bulk.is_empty()
+            && self.blocked_reserved.is_empty()
             && self.synced == self.written
             && self.reclaim.is_idle();
         Ok(())
     }
 
-    /// Moves the watermarks when everything that was written is synced: what is not written is held
-    /// or parked.
-    fn report_durable(&mut self, step: &mut Step) {
-        let vital = self.parked.first().map_or(self.processed, |(number, _)| number - 1);
-        let durable = self.held.first().map_or(vital, |(number, _)| vital.min(number - 1));
-        if vital > self.vital {
-            self.vital = vital;
-            step.vital = Some(Lsn(vital));
+    /// Advances the watermarks. All writes must be synced, so that every processed operation is
+    /// either durable or blocked.
+    fn report_durable(&mut self, step: &mut StepOutput) {
+        let reserved_durable =
+            self.blocked_reserved.first().map_or(self.processed, |(lsn, _)| lsn - 1);
+        let durable = self
+            .blocked_bulk
+            .first()
+            .map_or(reserved_durable, |(lsn, _)| reserved_durable.min(lsn - 1));
+        if reserved_durable > self.reserved_durable {
+            self.reserved_durable = reserved_durable;
+            step.reserved_durable = Some(Lsn(reserved_durable));
         }
         if durable > self.durable {
             self.durable = durable;
@@ -282,39 +292,39 @@ impl Writer {
         }
     }
 
-    // ---- putting records together -------------------------------------------------------------
+    // ---- record encoding ----
 
-    fn write_all(&mut self, now: Duration, step: &mut Step) -> io::Result<()> {
-        let mut room = STEP_BYTES;
-        if self.reserve_is_short {
-            self.reserve_is_short = self.is_reserve_short(&self.index.lock());
+    fn write_all(&mut self, now: Duration, step: &mut StepOutput) -> io::Result<()> {
+        let mut budget = MAX_STEP_BYTES;
+        if self.reserve_low {
+            self.reserve_low = self.is_reserve_low(&self.index.lock());
         }
-        self.go_on();
+        self.try_unblock();
         loop {
             let index = Arc::clone(&self.index);
             let mut guard = index.lock();
-            let stop = self.encode(&mut guard, step);
-            self.write_gathered(&mut guard);
+            let stall = self.encode(&mut guard, step);
+            self.encode_releases(&mut guard);
             drop(guard);
-            room = room.saturating_sub(self.buffer.len() as u64);
+            budget = budget.saturating_sub(self.buffer.len() as u64);
             self.flush(now)?;
-            match stop {
-                // What held the others up may just have been cancelled.
-                None if self.go_on() => {}
+            match stall {
+                // The put at the front of a blocked queue may just have been cancelled.
+                None if self.try_unblock() => {}
                 None => return Ok(()),
-                Some(_) if room == 0 => {
+                Some(_) if budget == 0 => {
                     self.urgent = true;
                     step.wake_at = Some(now);
                     return Ok(());
                 }
-                Some(Stop::BufferFull) => {}
-                Some(Stop::SegmentFull { need, claim }) => {
-                    if !self.roll(need, claim, step)? {
-                        match claim {
-                            Claim::Put => self.holding = true,
-                            Claim::Vital => self.parking = true,
-                            // Not even the reserve has room: everything waits.
-                            Claim::Settle | Claim::Carry => return Ok(()),
+                Some(Stall::BufferFull) => {}
+                Some(Stall::SegmentFull { needed, write_class }) => {
+                    if !self.roll_segment(needed, write_class, step)? {
+                        match write_class {
+                            WriteClass::Bulk => self.bulk_paused = true,
+                            WriteClass::Reserved => self.reserved_paused = true,
+                            // The reserve is exhausted too, so all operations wait.
+                            WriteClass::Release | WriteClass::Compaction => return Ok(()),
                         }
                     }
                 }
@@ -322,29 +332,29 @@ impl Writer {
         }
     }
 
-    /// Turns operations into records until none waits or something must be done first.
-    fn encode(&mut self, index: &mut Index, step: &mut Step) -> Option<Stop> {
-        if !self.parking {
-            while let Some((_, op)) = self.parked.first() {
-                if let Some(stop) = self.room_for(op) {
-                    return Some(stop);
+    /// Encodes operations into the buffer until none is left or the writer stalls.
+    fn encode(&mut self, index: &mut Index, step: &mut StepOutput) -> Option<Stall> {
+        if !self.reserved_paused {
+            while let Some((_, op)) = self.blocked_reserved.first() {
+                if let Some(stall) = self.check_space_for_op(op) {
+                    return Some(stall);
                 }
-                let (number, op) = self.parked.pop().expect("there is a first");
-                self.carry_out(index, number, op, step);
+                let (lsn, op) = self.blocked_reserved.pop().expect("the queue is not empty");
+                self.apply(index, lsn, op, step);
             }
         }
-        if !self.holding {
-            while let Some((_, put)) = self.held.first() {
-                if self.parked.has(put.name.0) {
-                    self.holding = true;
+        if !self.bulk_paused {
+            while let Some((_, put)) = self.blocked_bulk.first() {
+                if self.blocked_reserved.contains_stream(put.key.0) {
+                    self.bulk_paused = true;
                     break;
                 }
-                if let Some(stop) = self.room_for_held(put) {
-                    return Some(stop);
+                if let Some(stall) = self.check_space_for_put(put) {
+                    return Some(stall);
                 }
-                let put = self.held.pop().expect("there is a first");
-                step.taken_bytes += put.payload.len();
-                self.put(index, put.name, put.head, put.payload);
+                let put = self.blocked_bulk.pop().expect("the queue is not empty");
+                step.consumed_bytes += put.payload.len();
+                self.put(index, put.key, put.meta, put.payload);
             }
         }
         while let Some(list) = self.backlog.front() {
@@ -352,270 +362,288 @@ impl Writer {
                 self.backlog.pop_front();
                 continue;
             };
-            let waits = self.waits(op);
-            if !waits && let Some(stop) = self.room_for(op) {
-                return Some(stop);
+            let must_wait = self.must_wait(op);
+            if !must_wait && let Some(stall) = self.check_space_for_op(op) {
+                return Some(stall);
             }
             let op = self.backlog.front_mut().and_then(Iterator::next);
-            let op = op.expect("it was just looked at");
+            let op = op.expect("the batch is not empty");
             self.processed += 1;
-            if waits {
-                self.put_off(op);
+            if must_wait {
+                self.defer(op);
             } else {
-                self.carry_out(index, self.processed, op, step);
+                self.apply(index, self.processed, op, step);
             }
         }
         None
     }
 
-    /// Whether an operation has to wait for room.
-    fn waits(&self, op: &Op) -> bool {
+    /// Whether `op` must queue behind operations that are waiting for disk space.
+    fn must_wait(&self, op: &Op) -> bool {
         match op {
-            Op::Put { class: Class::Bulk, .. } if self.holding => true,
-            Op::Put { class: Class::Vital, .. } if self.parking => true,
-            op => !self.parked.is_empty() && self.parked.has(op.stream()),
+            Op::Put { class: PutClass::Bulk, .. } if self.bulk_paused => true,
+            Op::Put { class: PutClass::Reserved, .. } if self.reserved_paused => true,
+            op => {
+                !self.blocked_reserved.is_empty()
+                    && self.blocked_reserved.contains_stream(op.stream())
+            }
         }
     }
 
-    fn put_off(&mut self, op: Op) {
+    fn defer(&mut self, op: Op) {
         match op {
-            Op::Put { stream, seq, class: Class::Bulk, head, payload } => {
-                // Those behind it must not pass it.
-                self.holding = true;
-                self.held.push(self.processed, HeldPut { name: (stream, seq), head, payload });
+            Op::Put { stream, seq, class: PutClass::Bulk, meta, payload } => {
+                // Later bulk puts must not overtake this put.
+                self.bulk_paused = true;
+                self.blocked_bulk
+                    .push(self.processed, BlockedPut { key: (stream, seq), meta, payload });
             }
-            op => self.parked.push(self.processed, op),
+            op => self.blocked_reserved.push(self.processed, op),
         }
     }
 
-    fn carry_out(&mut self, index: &mut Index, number: u64, op: Op, step: &mut Step) {
+    fn apply(&mut self, index: &mut Index, lsn: u64, op: Op, step: &mut StepOutput) {
         match op {
-            Op::Put { stream, seq, head, payload, .. } => {
-                step.taken_bytes += payload.len();
-                self.put(index, (stream, seq), head, payload);
+            Op::Put { stream, seq, meta, payload, .. } => {
+                step.consumed_bytes += payload.len();
+                self.put(index, (stream, seq), meta, payload);
             }
-            Op::Note { stream, seq, bytes } => self.note(index, (stream, seq), bytes),
+            Op::UpdateMeta { stream, seq, meta } => self.update_meta(index, (stream, seq), meta),
             Op::Release { stream, first, last } => {
-                step.taken_bytes += self.held.release(number, stream, first, last);
+                step.consumed_bytes += self.blocked_bulk.release(lsn, stream, first, last);
                 self.release(index, stream, first, last);
             }
             Op::Drop { stream } => {
-                step.taken_bytes += self.held.release(number, stream, Seq(0), Seq(u64::MAX));
+                step.consumed_bytes +=
+                    self.blocked_bulk.release(lsn, stream, Seq(0), Seq(u64::MAX));
                 self.drop_stream(index, stream);
             }
         }
     }
 
-    fn room_for(&self, op: &Op) -> Option<Stop> {
+    fn check_space_for_op(&self, op: &Op) -> Option<Stall> {
         match op {
-            Op::Put { class, head, payload, .. } => {
-                let need = record_need(head, payload.len(), shared_of(payload));
-                self.room(need, claim_of(*class))
+            Op::Put { class, meta, payload, .. } => {
+                let needed = space_for_put(meta, payload.len(), is_shared(payload));
+                self.check_space(needed, write_class_for(*class))
             }
-            Op::Release { .. } => self.room((Gather::ONE, Gather::ONE), Claim::Settle),
-            Op::Note { bytes, .. } => {
-                let length = PUT_PREFIX + bytes.as_slice().len();
-                self.room((padded(length), length), Claim::Settle)
+            Op::Release { .. } => self.check_space(
+                (ReleaseBatch::MAX_BYTES_PER_RANGE, ReleaseBatch::MAX_BYTES_PER_RANGE),
+                WriteClass::Release,
+            ),
+            Op::UpdateMeta { meta, .. } => {
+                let length = PUT_PREFIX_LEN + meta.as_slice().len();
+                self.check_space((padded(length), length), WriteClass::Release)
             }
-            Op::Drop { .. } => self.room((PREFIX + 8, PREFIX + 8), Claim::Settle),
+            Op::Drop { .. } => {
+                self.check_space((PREFIX_LEN + 8, PREFIX_LEN + 8), WriteClass::Release)
+            }
         }
     }
 
-    fn room_for_held(&self, put: &HeldPut) -> Option<Stop> {
-        let need = record_need(&put.head, put.payload.len(), shared_of(&put.payload));
-        self.room(need, Claim::Put)
+    fn check_space_for_put(&self, put: &BlockedPut) -> Option<Stall> {
+        let needed = space_for_put(&put.meta, put.payload.len(), is_shared(&put.payload));
+        self.check_space(needed, WriteClass::Bulk)
     }
 
-    /// Whether a record fits, given its padded length and that of its index entry.
-    fn room(&self, need: (usize, usize), claim: Claim) -> Option<Stop> {
-        let waiting = self.buffer.len();
-        if waiting > 0 && waiting + need.0 > BUFFER_BYTES || self.gather.is_large() {
-            return Some(Stop::BufferFull);
+    /// Returns `None` if a record fits. `needed` is its padded length and the length of its index
+    /// entry.
+    fn check_space(&self, needed: (usize, usize), write_class: WriteClass) -> Option<Stall> {
+        let buffered = self.buffer.len();
+        if buffered > 0 && buffered + needed.0 > MAX_BUFFER_BYTES || self.releases.should_flush() {
+            return Some(Stall::BufferFull);
         }
-        let (record, entry) = (need.0 as u64, need.1 as u64);
+        let (record, entry) = (needed.0 as u64, needed.1 as u64);
         let full = || {
-            let mark = MARK as u64;
-            let around = u64::from(RECORDS_AT) + mark + TRAILER_SPACE;
-            Some(Stop::SegmentFull { need: record + entry + around, claim })
+            let mark = SYNC_MARK_LEN as u64;
+            let overhead = u64::from(RECORDS_OFFSET) + mark + TRAILER_SPACE;
+            Some(Stall::SegmentFull { needed: record + entry + overhead, write_class })
         };
         let Some(current) = &self.current else { return full() };
-        let is_scarce = current.is_borrowed && self.reserve_is_short;
-        if is_scarce && !self.may_borrow(claim, record) {
+        let uses_reserve = current.from_reserve && self.reserve_low;
+        if uses_reserve && !self.may_use_reserve(write_class, record) {
             return full();
         }
-        let gathered = self.gather.bytes_max() as u64;
-        let mark = if waiting == 0 { MARK as u64 } else { 0 };
-        let records = u64::from(current.end) + waiting as u64 + mark + record + gathered;
+        let release_bytes = self.releases.max_bytes() as u64;
+        let mark = if buffered == 0 { SYNC_MARK_LEN as u64 } else { 0 };
+        let records = u64::from(current.end) + buffered as u64 + mark + record + release_bytes;
         let entries = match &current.index {
-            Some(entries) => entries.len() as u64 + entry + gathered,
+            Some(entries) => entries.len() as u64 + entry + release_bytes,
             None => 0,
         };
         let bytes = current.header.bytes;
-        let kept = if is_scarce && claim == Claim::Vital { bytes / SETTLE_SHARE } else { 0 };
-        if records + entries + TRAILER_SPACE + kept > bytes {
+        let headroom = if uses_reserve && write_class == WriteClass::Reserved {
+            bytes / RELEASE_SPACE_DIVISOR
+        } else {
+            0
+        };
+        if records + entries + TRAILER_SPACE + headroom > bytes {
             return full();
         }
         None
     }
 
-    /// Begins a record: the place where it will lie in the segment.
-    fn begin(&mut self) -> (usize, u32) {
-        let current = self.current.as_ref().expect("there is room in a segment");
+    /// Returns the offsets of the next record in the buffer and in the segment.
+    fn begin_record(&mut self) -> (usize, u32) {
+        let current = self.current.as_ref().expect("the space check ensures a current segment");
         if self.buffer.is_empty() {
-            // The mark is filled in when the length of the write is known.
-            self.buffer.resize(MARK, 0);
+            // The sync mark is filled in once the length of the write is known.
+            self.buffer.resize(SYNC_MARK_LEN, 0);
         }
         let start = self.buffer.len();
         (start, current.end + start as u32)
     }
 
     fn encoder(&mut self) -> Encoder<'_> {
-        let seed = self.current.as_ref().expect("there is room in a segment").seed;
+        let seed = self.current.as_ref().expect("the space check ensures a current segment").seed;
         Encoder { out: &mut self.buffer, seed }
     }
 
     fn slot(&self) -> Slot {
-        self.current.as_ref().expect("there is room in a segment").slot
+        self.current.as_ref().expect("the space check ensures a current segment").slot
     }
 
     /// Adds the record that begins at `start` of the buffer to the segment's index.
     fn add_entry(&mut self, start: usize, entry_length: usize) {
-        let current = self.current.as_mut().expect("there is room in a segment");
+        let current = self.current.as_mut().expect("the space check ensures a current segment");
         current.add_entry(&self.buffer, start, entry_length);
     }
 
-    fn put(&mut self, index: &mut Index, name: (StreamId, Seq), head: Head, payload: Payload) {
+    fn put(&mut self, index: &mut Index, key: (StreamId, Seq), meta: RecordMeta, payload: Payload) {
         self.urgent = true;
         match payload {
             Payload::Message(message) => {
-                self.put_plain(index, name, head, 0, |out| message.encode_into(out));
+                self.put_plain(index, key, meta, 0, |out| message.encode_into(out));
             }
             Payload::Bytes(bytes) => {
-                self.put_plain(index, name, head, 0, |out| out.extend_from_slice(&bytes));
+                self.put_plain(index, key, meta, 0, |out| out.extend_from_slice(&bytes));
             }
             Payload::Shared(shared) => {
                 let message = shared.message();
-                let mut place = shared.place.lock();
-                let current = self.current.as_ref().expect("there is room in a segment");
+                let mut location = shared.location.lock();
+                let current =
+                    self.current.as_ref().expect("the space check ensures a current segment");
                 let (instance, generation) = (self.instance, current.header.generation);
-                if (place.instance, place.generation) != (instance, generation) {
+                if (location.instance, location.generation) != (instance, generation) {
                     let offset = self.put_body(index, |out| message.encode_into(out));
-                    *place = Place { instance, generation, offset };
+                    *location = BodyLocation { instance, generation, offset };
                 }
-                self.put_reference(index, name, head, 0, place.offset, message.encoded_len());
+                self.put_reference(index, key, meta, 0, location.offset, message.encoded_len());
             }
         }
     }
 
-    /// Writes a put; where it lies.
+    /// Encodes and indexes a put with an unshared payload.
     fn put_plain(
         &mut self,
         index: &mut Index,
-        name: (StreamId, Seq),
-        head: Head,
+        key: (StreamId, Seq),
+        meta: RecordMeta,
         flags: u16,
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
-        let (start, offset) = self.begin();
-        self.encoder().put(name, &head, flags, payload);
+        let (start, offset) = self.begin_record();
+        self.encoder().write_put(key, &meta, flags, payload);
         let length = self.buffer.len() - start;
-        self.add_entry(start, PUT_PREFIX + head.as_slice().len());
-        index.put(name, self.slot(), offset, length);
+        self.add_entry(start, PUT_PREFIX_LEN + meta.as_slice().len());
+        index.insert_put(key, self.slot(), offset, length);
     }
 
     fn put_body(&mut self, index: &mut Index, payload: impl FnOnce(&mut Vec<u8>)) -> u32 {
-        let (start, offset) = self.begin();
-        self.encoder().body(payload);
-        self.add_entry(start, PREFIX);
-        index.body(self.slot(), offset, self.buffer.len() - start);
+        let (start, offset) = self.begin_record();
+        self.encoder().write_body(payload);
+        self.add_entry(start, PREFIX_LEN);
+        index.insert_body(self.slot(), offset, self.buffer.len() - start);
         offset
     }
 
     fn put_reference(
         &mut self,
         index: &mut Index,
-        name: (StreamId, Seq),
-        head: Head,
+        key: (StreamId, Seq),
+        meta: RecordMeta,
         flags: u16,
-        body_at: u32,
+        body_offset: u32,
         body_length: usize,
     ) {
-        let (start, _) = self.begin();
-        self.encoder().reference(name, &head, flags, body_at, body_length as u64);
-        self.add_entry(start, REF_PREFIX + head.as_slice().len());
-        let known = index.reference(name, self.slot(), body_at);
-        assert!(known, "a ref follows its body");
+        let (start, _) = self.begin_record();
+        self.encoder().write_ref(key, &meta, flags, body_offset, body_length as u64);
+        self.add_entry(start, REF_PREFIX_LEN + meta.as_slice().len());
+        let inserted = index.insert_ref(key, self.slot(), body_offset);
+        assert!(inserted, "a ref follows its body");
     }
 
-    fn note(&mut self, index: &mut Index, name: (StreamId, Seq), head: Head) {
-        self.held.note(name, head);
-        if index.place(name.0, name.1).is_none() {
+    fn update_meta(&mut self, index: &mut Index, key: (StreamId, Seq), meta: RecordMeta) {
+        self.blocked_bulk.update_meta(key, meta);
+        if index.location(key.0, key.1).is_none() {
             return;
         }
-        let (start, offset) = self.begin();
-        self.encoder().note(name, &head);
-        self.add_entry(start, PUT_PREFIX + head.as_slice().len());
-        let known = index.note(name, self.slot(), offset, self.buffer.len() - start);
-        assert!(known, "the record was just looked up");
+        let (start, offset) = self.begin_record();
+        self.encoder().write_meta_update(key, &meta);
+        self.add_entry(start, PUT_PREFIX_LEN + meta.as_slice().len());
+        let inserted =
+            index.insert_meta_update(key, self.slot(), offset, self.buffer.len() - start);
+        assert!(inserted, "the record was just looked up");
     }
 
     fn release(&mut self, index: &mut Index, stream: StreamId, first: Seq, last: Seq) {
-        let Some(number) = index.find(stream) else { return };
-        let last = Seq(last.0.min(index.stream(number).highest));
+        let Some(stream_index) = index.find_stream(stream) else { return };
+        let last = Seq(last.0.min(index.stream(stream_index).highest_seq));
         if first > last || index.release(stream, first, last, self.slot()) == 0 {
             return;
         }
-        self.gather.add(index, number, first.0, last.0);
+        self.releases.add(index, stream_index, first.0, last.0);
     }
 
     fn drop_stream(&mut self, index: &mut Index, stream: StreamId) {
-        if index.find(stream).is_none() {
+        if index.find_stream(stream).is_none() {
             return;
         }
         self.urgent = true;
-        // They name streams by their number in the index, which may now go to another.
-        self.write_gathered(index);
+        // Batched releases refer to stream indexes, and this stream's index is about to become
+        // reusable.
+        self.encode_releases(index);
         if index.drop_stream(stream, self.slot()) > 0 {
-            let (start, _) = self.begin();
-            self.encoder().drop_stream(stream);
-            self.add_entry(start, PREFIX + 8);
+            let (start, _) = self.begin_record();
+            self.encoder().write_drop(stream);
+            self.add_entry(start, PREFIX_LEN + 8);
         }
     }
 
-    fn write_gathered(&mut self, index: &mut Index) {
-        if self.gather.is_empty() {
+    fn encode_releases(&mut self, index: &mut Index) {
+        if self.releases.is_empty() {
             return;
         }
-        self.begin();
-        let mut gather = std::mem::take(&mut self.gather);
-        let current = self.current.as_mut().expect("there is room in a segment");
+        self.begin_record();
+        let mut releases = std::mem::take(&mut self.releases);
+        let current = self.current.as_mut().expect("the space check ensures a current segment");
         let mut encoder = Encoder { out: &mut self.buffer, seed: current.seed };
-        gather.write(index, &mut encoder, |buffer, start| {
+        releases.write(index, &mut encoder, |buffer, start| {
             let length = crate::format::u32_at(buffer, start + 4) as usize;
             current.add_entry(buffer, start, length);
         });
-        self.gather = gather;
+        self.releases = releases;
     }
 
-    // ---- the disk -----------------------------------------------------------------------------
+    // ---- disk I/O ----
 
-    /// Writes the buffer.
+    /// Writes the buffer to the current segment without syncing.
     fn flush(&mut self, now: Duration) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
         let current = self.current.as_mut().expect("the buffer belongs to a segment");
         let end = current.end + self.buffer.len() as u32;
-        let mut mark = Vec::with_capacity(MARK);
-        Encoder { out: &mut mark, seed: current.seed }.mark(current.synced, end);
-        self.buffer[..MARK].copy_from_slice(&mark);
-        current.begin(&self.manifest)?;
+        let mut mark = Vec::with_capacity(SYNC_MARK_LEN);
+        Encoder { out: &mut mark, seed: current.seed }.write_sync_mark(current.synced, end);
+        self.buffer[..SYNC_MARK_LEN].copy_from_slice(&mark);
+        current.ensure_header(&self.manifest)?;
         current.file.write_at(&self.buffer, current.end.into())?;
         current.end = end;
         self.written += 1;
         self.unsynced_since.get_or_insert(now);
         let mut index = self.index.lock();
-        index.write = self.written + 1;
+        index.write_seq = self.written + 1;
         index.segments[current.slot as usize].written = end;
         drop(index);
         let mut stats = self.stats.lock();
@@ -623,8 +651,8 @@ impl Writer {
         stats.written_bytes += self.buffer.len() as u64;
         drop(stats);
         self.buffer.clear();
-        if self.buffer.capacity() > BUFFER_KEPT {
-            self.buffer.shrink_to(BUFFER_KEPT);
+        if self.buffer.capacity() > MAX_RETAINED_BUFFER_BYTES {
+            self.buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         }
         Ok(())
     }
@@ -634,7 +662,7 @@ impl Writer {
         if self.synced == self.written {
             return Ok(());
         }
-        let current = self.current.as_mut().expect("what is not synced is in the current segment");
+        let current = self.current.as_mut().expect("unsynced writes are in the current segment");
         let started = Instant::now();
         current.file.sync()?;
         current.synced = current.end;
@@ -646,75 +674,85 @@ impl Writer {
         Ok(())
     }
 
-    /// Goes on in another segment, if there is one for this claim.
-    fn roll(&mut self, need: u64, claim: Claim, step: &mut Step) -> io::Result<bool> {
-        let found = self.free_for(&self.index.lock(), need, claim);
+    /// Seals the current segment and starts a new segment. Returns `false` if none is available to
+    /// `write_class`.
+    fn roll_segment(
+        &mut self,
+        needed: u64,
+        write_class: WriteClass,
+        step: &mut StepOutput,
+    ) -> io::Result<bool> {
+        let found = self.find_free_segment(&self.index.lock(), needed, write_class);
         let Some(slot) = found else { return Ok(false) };
-        self.index.lock().segments[slot as usize].state = State::Current;
+        self.index.lock().segments[slot as usize].state = SegmentState::Current;
         self.seal(false, step)?;
         let generation = self.next_generation;
         self.next_generation += 1;
         let mut index = self.index.lock();
-        self.reserve_is_short = self.is_reserve_short(&index);
+        self.reserve_low = self.is_reserve_low(&index);
         let segment = &mut index.segments[slot as usize];
-        segment.state = State::Current;
-        segment.written = RECORDS_AT;
+        segment.state = SegmentState::Current;
+        segment.written = RECORDS_OFFSET;
         segment.generation = generation;
-        segment.seed = seed(self.uid, generation);
+        segment.seed = checksum_seed(self.uid, generation);
         let header = SegmentHeader { free: false, generation, bytes: segment.bytes, uid: self.uid };
-        self.current = Some(Current {
+        self.current = Some(CurrentSegment {
             slot,
             file: segment.file.clone().expect("a free segment has a file"),
             header,
             header_written: false,
-            is_borrowed: self.may_borrow(claim, need),
+            from_reserve: self.may_use_reserve(write_class, needed),
             seed: segment.seed,
-            end: RECORDS_AT,
-            synced: RECORDS_AT,
+            end: RECORDS_OFFSET,
+            synced: RECORDS_OFFSET,
             index: Some(Vec::new()),
-            entries: 0,
+            entry_count: 0,
         });
         Ok(true)
     }
 
-    /// Syncs and completes the current segment.
-    fn seal(&mut self, clean: bool, step: &mut Step) -> io::Result<()> {
+    /// Syncs the current segment and writes its index and trailer.
+    fn seal(&mut self, clean: bool, step: &mut StepOutput) -> io::Result<()> {
         assert!(self.buffer.is_empty(), "everything is written before a segment is sealed");
-        // Everything in the segment must be on disk before its trailer says that it counts.
+        // The records must be durable before the trailer declares them valid.
         self.sync()?;
         let Some(mut current) = self.current.take() else { return Ok(()) };
-        current.begin(&self.manifest)?;
+        current.ensure_header(&self.manifest)?;
         let trailer = current.seal(clean)?;
         if clean {
             current.file.sync()?;
         } else {
-            step.jobs.push(Job::Settle { file: Arc::clone(&current.file) });
-            self.reclaim.asked();
+            step.jobs.push(Job::Sync { file: Arc::clone(&current.file) });
+            self.reclaim.on_job_submitted();
         }
         let mut index = self.index.lock();
-        index.segments[current.slot as usize].state = State::Sealed;
+        index.segments[current.slot as usize].state = SegmentState::Sealed;
         drop(index);
         let mut stats = self.stats.lock();
         stats.writes += 1;
         stats.written_bytes += u64::from(trailer.index_bytes);
         drop(stats);
-        self.reclaim.changed();
+        self.reclaim.mark_changed();
         Ok(())
     }
 
-    /// Whether puts wait for room that nobody will make while the journal closes.
+    /// Whether operations are blocked on a full disk, so that closing cannot complete.
     pub(crate) fn is_stuck(&self) -> bool {
-        let is_done = self.held.is_empty() && self.parked.is_empty() && self.backlog.is_empty();
+        let is_done = self.blocked_bulk.is_empty()
+            && self.blocked_reserved.is_empty()
+            && self.backlog.is_empty();
         !is_done && self.reclaim.is_full() && self.synced == self.written
     }
 
-    /// Seals the journal. Everything handed over must be durable.
+    /// Seals the journal. All submitted operations must be durable.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Returns an error if the disk fails.
     pub(crate) fn finish(&mut self) -> io::Result<()> {
         if self.failed {
-            return Err(io::Error::other("the journal has failed before"));
+            return Err(io::Error::other(
+                "cannot close the journal cleanly after an earlier failure",
+            ));
         }
         let result = self.finish_segment();
         self.failed = true;
@@ -722,104 +760,115 @@ impl Writer {
     }
 
     fn finish_segment(&mut self) -> io::Result<()> {
-        let mut step = Step::default();
+        let mut step = StepOutput::default();
         if self.current.is_none() && !self.clean {
-            // Nothing was written since the process before died: an empty segment says that all
-            // is well. Without a free one the next opening finds the same state once more.
-            self.roll(0, Claim::Carry, &mut step)?;
+            // Nothing was written since the last crash, so record the clean shutdown in an empty
+            // segment. If no segment is free, the next open reports an unclean shutdown again.
+            self.roll_segment(0, WriteClass::Compaction, &mut step)?;
         }
         self.seal(true, &mut step)
     }
 
-    /// Lets what waits go on if its first need not wait any more; whether any of it may.
-    fn go_on(&mut self) -> bool {
-        let vital = self.parking
-            && self.parked.first().is_none_or(|(_, op)| self.is_met(self.room_for(op).as_ref()));
-        let bulk = self.holding
-            && self.held.first().is_none_or(|(_, put)| {
-                !self.parked.has(put.name.0) && self.is_met(self.room_for_held(put).as_ref())
+    /// Resumes each blocked queue whose first operation can proceed. Returns whether any queue was
+    /// resumed.
+    fn try_unblock(&mut self) -> bool {
+        let reserved = self.reserved_paused
+            && self
+                .blocked_reserved
+                .first()
+                .is_none_or(|(_, op)| self.can_resolve(self.check_space_for_op(op).as_ref()));
+        let bulk = self.bulk_paused
+            && self.blocked_bulk.first().is_none_or(|(_, put)| {
+                !self.blocked_reserved.contains_stream(put.key.0)
+                    && self.can_resolve(self.check_space_for_put(put).as_ref())
             });
-        self.parking &= !vital;
-        self.holding &= !bulk;
-        vital || bulk
+        self.reserved_paused &= !reserved;
+        self.bulk_paused &= !bulk;
+        reserved || bulk
     }
 
-    /// Whether what keeps a record from being added can be done.
-    fn is_met(&self, stop: Option<&Stop>) -> bool {
-        match stop {
-            Some(&Stop::SegmentFull { need, claim }) => {
-                self.free_for(&self.index.lock(), need, claim).is_some()
+    /// Whether flushing the buffer or starting a new segment would clear the stall.
+    fn can_resolve(&self, stall: Option<&Stall>) -> bool {
+        match stall {
+            Some(&Stall::SegmentFull { needed, write_class }) => {
+                self.find_free_segment(&self.index.lock(), needed, write_class).is_some()
             }
-            Some(Stop::BufferFull) | None => true,
+            Some(Stall::BufferFull) | None => true,
         }
     }
 
-    /// Whether the reserve is for records like this one, of so many bytes.
-    fn may_borrow(&self, claim: Claim, bytes: u64) -> bool {
-        match claim {
-            Claim::Put => false,
-            Claim::Vital => bytes <= self.options.segment_bytes / VITAL_SHARE,
-            Claim::Settle | Claim::Carry => true,
+    fn may_use_reserve(&self, write_class: WriteClass, bytes: u64) -> bool {
+        match write_class {
+            WriteClass::Bulk => false,
+            WriteClass::Reserved => bytes <= self.options.segment_bytes / RESERVED_PUT_DIVISOR,
+            WriteClass::Release | WriteClass::Compaction => true,
         }
     }
 
-    fn is_reserve_short(&self, index: &Index) -> bool {
+    fn is_reserve_low(&self, index: &Index) -> bool {
         let free = reclaim::free_count(index, self.options.segment_bytes);
         free < self.options.reserve_segments as usize
     }
 
-    /// A free segment that a claim may have.
-    fn free_for(&self, index: &Index, need: u64, claim: Claim) -> Option<Slot> {
-        let nominal = self.options.segment_bytes;
-        let is_free = |segment: &Segment| segment.state == State::Free;
-        let free = |segment: &Segment| is_free(segment) && segment.bytes == nominal;
+    /// Returns a free segment of at least `needed` bytes that `write_class` may use.
+    fn find_free_segment(
+        &self,
+        index: &Index,
+        needed: u64,
+        write_class: WriteClass,
+    ) -> Option<Slot> {
+        let segment_size = self.options.segment_bytes;
+        let is_free = |segment: &Segment| segment.state == SegmentState::Free;
+        let free = |segment: &Segment| is_free(segment) && segment.bytes == segment_size;
         let count = index.segments.iter().filter(|segment| free(segment)).count();
-        let kept = match claim {
-            _ if !self.may_borrow(claim, need) => self.options.reserve_segments as usize,
-            Claim::Carry => 0,
+        let headroom = match write_class {
+            _ if !self.may_use_reserve(write_class, needed) => {
+                self.options.reserve_segments as usize
+            }
+            WriteClass::Compaction => 0,
             _ => 1,
         };
-        let found = if need <= nominal {
-            if count <= kept {
+        let found = if needed <= segment_size {
+            if count <= headroom {
                 return None;
             }
             index.segments.iter().position(free)
         } else {
-            // Made for it.
-            let fits = |segment: &Segment| is_free(segment) && segment.bytes >= need;
-            index.segments.iter().position(|segment| fits(segment) && segment.bytes != nominal)
+            // An oversized record uses a segment that was prepared for it.
+            let fits = |segment: &Segment| is_free(segment) && segment.bytes >= needed;
+            index.segments.iter().position(|segment| fits(segment) && segment.bytes != segment_size)
         };
         found.map(|slot| slot as Slot)
     }
 
     fn publish_stats(&mut self) {
         let mut stats = self.stats.lock();
-        stats.held_puts = self.held.len() as u64;
-        stats.parked_ops = self.parked.len() as u64;
+        stats.blocked_bulk_puts = self.blocked_bulk.len() as u64;
+        stats.blocked_reserved_ops = self.blocked_reserved.len() as u64;
         stats.full = self.reclaim.is_full();
         stats.failed |= self.failed;
     }
 }
 
-fn claim_of(class: Class) -> Claim {
+fn write_class_for(class: PutClass) -> WriteClass {
     match class {
-        Class::Bulk => Claim::Put,
-        Class::Vital => Claim::Vital,
+        PutClass::Bulk => WriteClass::Bulk,
+        PutClass::Reserved => WriteClass::Reserved,
     }
 }
 
-fn shared_of(payload: &Payload) -> bool {
+fn is_shared(payload: &Payload) -> bool {
     matches!(payload, Payload::Shared(_))
 }
 
 /// The padded length of a put's records and the length of their index entries.
-fn record_need(head: &Head, payload: usize, shared: bool) -> (usize, usize) {
-    let head = head.as_slice().len();
+fn space_for_put(meta: &RecordMeta, payload_len: usize, shared: bool) -> (usize, usize) {
+    let meta_len = meta.as_slice().len();
     if shared {
         // The body may have to be written again.
-        let reference = REF_PREFIX + head;
-        (padded(PREFIX + payload) + padded(reference), PREFIX + reference)
+        let reference = REF_PREFIX_LEN + meta_len;
+        (padded(PREFIX_LEN + payload_len) + padded(reference), PREFIX_LEN + reference)
     } else {
-        (padded(PUT_PREFIX + head + payload), PUT_PREFIX + head)
+        (padded(PUT_PREFIX_LEN + meta_len + payload_len), PUT_PREFIX_LEN + meta_len)
     }
 }

@@ -1,18 +1,18 @@
 //! The HTTP API.
 //!
 //! ```text
-//!  request ── path ── resource ── credentials ── rights ── handler ── answer or failure
+//!  request ── path ── resource ── authentication ── authorization ── handler ── response
 //! ```
 
-pub mod call;
+pub mod context;
 pub mod resource;
 
 mod access;
 mod activation;
 mod bindings;
 mod cluster;
+mod confirmation;
 mod connections;
-mod consent;
 mod consumers;
 mod definitions;
 mod dispatch;

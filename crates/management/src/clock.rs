@@ -1,4 +1,4 @@
-//! The one place of this crate that reads the clock.
+//! Wall-clock time.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,15 +1,15 @@
-//! What every endpoint shares: requests, answers, failures, lists, credentials.
+//! HTTP building blocks shared by all endpoints: request parsing, responses, errors and listings.
 
-pub mod answer;
 pub mod body;
 pub(crate) mod browser;
 pub mod credentials;
-pub mod failure;
+pub mod error;
 pub mod list;
 pub mod name;
 pub mod object;
-pub mod pieces;
 pub mod properties;
+pub mod response;
+pub mod streaming;
 pub mod table;
 pub(crate) mod upload;
 pub mod uri;

@@ -1,142 +1,146 @@
-//! Named journals as all nodes together show them: what each copy is worth, who may start, and why
-//! the others wait. Pure.
+//! Cluster-wide status of named journals: classifies each copy and explains which nodes may
+//! activate. Performs no I/O.
 
-use activation::age::Age;
-use activation::class::{Class, Held, classify};
-use activation::register::{Adopted, Incarnation, Register, Token, View};
-use activation::standing::Own;
+use activation::class::{BlockReason, CopyClass, classify};
+use activation::copy_state::LocalState;
+use activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
+use activation::sequence::ActivationSequence;
 use metadata::objects::journal::Journal;
 use metadata::state::State;
 use model::id::NodeId;
 
-use crate::census::Names;
-use crate::view::copy::{CopyFile, JournalCopy, NodeCopies};
+use crate::cluster_stats::NodeNames;
+use crate::view::copy::{JournalCopy, NodeCopies, StateFileStatus};
 
-/// What a read of a journal's register answers.
-pub fn view(state: &State, uid: &str) -> View {
-    let reading = state.coordinated(uid);
+/// Reads a journal's register and lock holder from the metadata.
+pub fn register_view(state: &State, uid: &str) -> RegisterView {
+    let reading = state.coordination_view(uid);
     let register = reading.register.and_then(|register| Register::from_signed(register.value));
-    let incarnation = reading.register.map_or(reading.data_set, |register| register.incarnation);
+    let incarnation = reading.register.map_or(reading.cluster_id, |register| register.incarnation);
     let adopted = reading.register.and_then(|register| register.adopted).and_then(|adopted| {
-        let age = Register::from_signed(adopted.value)?.age();
-        Some(Adopted { incarnation: Incarnation(adopted.incarnation), age })
+        let sequence = Register::from_signed(adopted.value)?.sequence();
+        Some(Adoption { incarnation: Incarnation(adopted.incarnation), sequence })
     });
-    let holder = reading.holder.map(Token);
-    View { register, incarnation: Incarnation(incarnation), adopted, holder }
+    let holder = reading.lock_token.map(FencingToken);
+    RegisterView { register, incarnation: Incarnation(incarnation), adopted, holder }
 }
 
-/// A journal and its copies.
+/// A journal and the status of its copies.
 #[derive(Debug, Clone)]
-pub struct Sight<'s> {
-    /// As the metadata has it.
+pub struct JournalInfo<'s> {
     pub journal: &'s Journal,
-    /// Its register; `None`: it never had a backup, and has none.
-    pub view: Option<View>,
-    /// The copies of its nodes.
-    pub seats: Vec<Seat>,
+    /// The register; `None` if the journal has never had a backup.
+    pub view: Option<RegisterView>,
+    pub members: Vec<JournalMember>,
 }
 
-/// The copy of a node.
+/// A node assigned to a journal, with the status of its copy.
 #[derive(Debug, Clone)]
-pub struct Seat {
-    /// The node.
+pub struct JournalMember {
     pub node: NodeId,
-    /// Its name, as tools know it.
     pub name: String,
-    /// What it says; `None`: it does not answer.
+    /// `None` if the node did not report a copy.
     pub copy: Option<JournalCopy>,
-    /// What the copy is worth, if that is known.
-    pub class: Option<Class>,
+    /// The classification of the copy against the register, if both are known.
+    pub class: Option<CopyClass>,
 }
 
-/// How a journal is, in one word.
+/// The overall status of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Service {
-    /// It is served, by as many copies as wanted.
-    Whole,
-    /// It is served by one copy, and the other one is not in sync.
-    Alone,
-    /// Nobody serves it now, and somebody may.
+pub enum JournalHealth {
+    /// Active, and the backup, if configured, is in sync.
+    Healthy,
+    /// Active, but the backup is not in sync.
+    Degraded,
+    /// Inactive, but a copy is eligible for activation.
     Starting,
-    /// Nobody serves it, and nobody who answers may.
+    /// Inactive, and no reachable copy is eligible for activation.
     Down,
 }
 
-impl<'s> Sight<'s> {
-    /// Of one journal.
-    pub fn new(state: &State, names: &Names, told: &[NodeCopies], journal: &'s Journal) -> Self {
-        let view = journal.paired.then(|| view(state, &journal.uid));
-        let of =
+impl<'s> JournalInfo<'s> {
+    /// Combines the metadata of `journal` with the copies that the nodes reported.
+    pub fn new(
+        state: &State,
+        names: &NodeNames,
+        reports: &[NodeCopies],
+        journal: &'s Journal,
+    ) -> Self {
+        let view = journal.paired.then(|| register_view(state, &journal.uid));
+        let find_copy =
             |node: &NodeCopies| node.copies.iter().find(|copy| *copy.uid == *journal.uid).cloned();
-        let mut seats: Vec<Seat> = journal
+        let mut members: Vec<JournalMember> = journal
             .nodes()
             .map(|node| {
-                let name = names.of(node).to_owned();
-                let told = told.iter().find(|told| told.node == name);
-                // A node that has no driver for it yet has nothing to tell.
-                let copy = told.and_then(of);
-                Seat { node, name, copy, class: None }
+                let name = names.name_of(node).to_owned();
+                let report = reports.iter().find(|report| report.node == name);
+                // A node reports no copy until it has started the journal's driver.
+                let copy = report.and_then(find_copy);
+                JournalMember { node, name, copy, class: None }
             })
             .collect();
-        for seat in &mut seats {
-            let own = seat.copy.as_ref().and_then(JournalCopy::own);
-            seat.class = match (&view, own) {
-                _ if seat.is_damaged() => Some(Class::Held(Held::Unreadable)),
-                (Some(view), Some(own)) => Some(classify(&own, view)),
+        for member in &mut members {
+            let local = member.copy.as_ref().and_then(JournalCopy::local_state);
+            member.class = match (&view, local) {
+                _ if member.is_damaged() => Some(CopyClass::Blocked(BlockReason::Unreadable)),
+                (Some(view), Some(local)) => Some(classify(&local, view)),
                 _ => None,
             };
         }
-        Self { journal, view, seats }
+        Self { journal, view, members }
     }
 
-    /// Everything that is known of the copies, for a force.
-    pub fn owns(&self) -> Vec<Option<Own>> {
-        self.seats.iter().map(|seat| seat.copy.as_ref()?.own()).collect()
+    /// The local state of each member, in order, for assessing the risks of a forced change.
+    pub fn local_states(&self) -> Vec<Option<LocalState>> {
+        self.members.iter().map(|member| member.copy.as_ref()?.local_state()).collect()
     }
 
-    /// Whoever says that it serves.
-    pub fn serving(&self) -> Option<&Seat> {
-        self.seats.iter().find(|seat| seat.is_serving())
+    /// The member that reports serving the journal.
+    pub fn active_member(&self) -> Option<&JournalMember> {
+        self.members.iter().find(|member| member.is_serving())
     }
 
-    /// How it is.
-    pub fn service(&self) -> Service {
-        match self.serving() {
-            Some(seat) if self.seats.len() == 1 || seat.is_replicated() => Service::Whole,
-            Some(_) => Service::Alone,
-            None if self.seats.iter().any(|seat| self.may_start(seat)) => Service::Starting,
-            None => Service::Down,
+    pub fn health(&self) -> JournalHealth {
+        match self.active_member() {
+            Some(member) if self.members.len() == 1 || member.is_replicated() => {
+                JournalHealth::Healthy
+            }
+            Some(_) => JournalHealth::Degraded,
+            None if self.members.iter().any(|member| self.can_activate(member)) => {
+                JournalHealth::Starting
+            }
+            None => JournalHealth::Down,
         }
     }
 
-    /// Whether a node may serve it, once it has the lock.
-    pub fn may_start(&self, seat: &Seat) -> bool {
-        match (&self.view, &seat.class) {
-            (None, _) => seat.copy.is_some(),
-            (Some(_), class) => class.is_some_and(Class::may_serve),
+    /// Whether `member` may activate the journal once it holds the lock.
+    pub fn can_activate(&self, member: &JournalMember) -> bool {
+        match (&self.view, &member.class) {
+            (None, _) => member.copy.is_some(),
+            (Some(_), class) => class.is_some_and(CopyClass::may_serve),
         }
     }
 
-    /// Why a node does not serve it; for people.
-    pub fn wait(&self, seat: &Seat) -> Option<String> {
-        if seat.is_serving() {
+    /// Explains why `member` is not serving the journal. Returns `None` if it is.
+    pub fn wait_reason(&self, member: &JournalMember) -> Option<String> {
+        if member.is_serving() {
             return None;
         }
-        let Some(copy) = &seat.copy else { return Some("the node does not answer".to_owned()) };
-        let class = match seat.class {
+        let Some(copy) = &member.copy else { return Some("the node did not respond".to_owned()) };
+        let class = match member.class {
             None => None,
-            Some(Class::Stale) => Some(format!(
-                "its copy is stale: it has sequence {}, and {} is wanted",
+            Some(CopyClass::Stale) => Some(format!(
+                "its copy is stale: it has sequence {}, but {} is required",
                 copy.standing,
-                self.wanted()
+                self.required_sequence()
             )),
-            Some(Class::Blank) => Some("it has no copy yet".to_owned()),
-            Some(Class::Syncing) if copy.file == CopyFile::Incomplete => {
+            Some(CopyClass::Blank) => Some("it has no copy yet".to_owned()),
+            Some(CopyClass::Syncing) if copy.file == StateFileStatus::Incomplete => {
                 Some("its copy has lost data: segments are missing or truncated".to_owned())
             }
-            Some(Class::Syncing) => Some("its copy is not complete".to_owned()),
-            Some(Class::Held(held)) => Some(held.to_string()),
-            Some(Class::InSync | Class::SelfRepair | Class::MaybeInSync) => None,
+            Some(CopyClass::Syncing) => Some("its copy is not complete".to_owned()),
+            Some(CopyClass::Blocked(reason)) => Some(reason.to_string()),
+            Some(CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync) => None,
         };
         class.or_else(|| match &copy.reason {
             Some(reason) => Some(format!("{}: {reason}", copy.state)),
@@ -144,65 +148,66 @@ impl<'s> Sight<'s> {
         })
     }
 
-    /// Which ages a copy may have to be served, for people.
-    fn wanted(&self) -> String {
+    /// Describes the sequences with which a copy may activate.
+    fn required_sequence(&self) -> String {
         match self.view.and_then(|view| view.register) {
-            None => "none is known".to_owned(),
-            Some(Register::Committed(age)) => age.to_string(),
-            Some(Register::Claimed(age)) => {
-                let before = Age::new(age.get() - 1).unwrap_or(Age::ZERO);
-                format!("{before} or {age}")
+            None => "an unknown sequence".to_owned(),
+            Some(Register::Committed(sequence)) => sequence.to_string(),
+            Some(Register::Claimed(sequence)) => {
+                let previous =
+                    ActivationSequence::new(sequence.get() - 1).unwrap_or(ActivationSequence::ZERO);
+                format!("{previous} or {sequence}")
             }
         }
     }
 
-    /// How it is and what to do, in one sentence.
-    pub fn advice(&self) -> String {
-        let names = |wanted: &dyn Fn(&Seat) -> bool| {
-            let names: Vec<&str> =
-                self.seats.iter().filter(|seat| wanted(seat)).map(|seat| &*seat.name).collect();
+    /// A one-line status for operators, with the action to take.
+    pub fn summary(&self) -> String {
+        let names = |predicate: &dyn Fn(&JournalMember) -> bool| {
+            let names: Vec<&str> = self
+                .members
+                .iter()
+                .filter(|member| predicate(member))
+                .map(|member| &*member.name)
+                .collect();
             names.join(" and ")
         };
-        match self.service() {
-            Service::Whole => {
-                format!("served by {}", names(&Seat::is_serving))
+        match self.health() {
+            JournalHealth::Healthy => {
+                format!("served by {}", names(&JournalMember::is_serving))
             }
-            Service::Alone => format!(
+            JournalHealth::Degraded => format!(
                 "served by {} alone; {} is not in sync",
-                names(&Seat::is_serving),
-                names(&|seat| !seat.is_serving())
+                names(&JournalMember::is_serving),
+                names(&|member| !member.is_serving())
             ),
-            Service::Starting => {
-                format!("nobody serves it; {} may start", names(&|seat| self.may_start(seat)))
+            JournalHealth::Starting => {
+                format!("no active node; {} may start", names(&|member| self.can_activate(member)))
             }
-            Service::Down => {
-                let away = names(&|seat| seat.copy.is_none());
-                if away.is_empty() {
-                    "nobody serves it, and no copy may start: an operator has to decide which one \
-                     is to be gone on with (leveretctl activation list)"
+            JournalHealth::Down => {
+                let unreachable = names(&|member| member.copy.is_none());
+                if unreachable.is_empty() {
+                    "no active node, and no copy may start: an operator must choose the copy to \
+                     keep (leveretctl activation list)"
                         .to_owned()
                 } else {
-                    format!(
-                        "nobody serves it, and no copy that can be seen may start: start {away}"
-                    )
+                    format!("no active node, and no reachable copy may start: start {unreachable}")
                 }
             }
         }
     }
 }
 
-/// Whether a node is meant by this, its name with or without what tools put before it.
-pub(crate) fn is_named(node: &str, by: &str) -> bool {
-    node == by || node.rsplit_once('@').is_some_and(|(_, short)| short == by)
+/// Whether `name` equals `node`, with or without the `prefix@` of `node`.
+pub(crate) fn node_name_matches(node: &str, name: &str) -> bool {
+    node == name || node.rsplit_once('@').is_some_and(|(_, short)| short == name)
 }
 
-impl Seat {
-    /// Whether it is that of a node, see [`is_named`].
-    pub(crate) fn is_of(&self, node: &str) -> bool {
-        is_named(&self.name, node)
+impl JournalMember {
+    pub(crate) fn matches_name(&self, node: &str) -> bool {
+        node_name_matches(&self.name, node)
     }
 
-    /// It serves the journal.
     pub fn is_serving(&self) -> bool {
         self.copy.as_ref().is_some_and(JournalCopy::is_serving)
     }
@@ -212,6 +217,6 @@ impl Seat {
     }
 
     fn is_damaged(&self) -> bool {
-        self.copy.as_ref().is_some_and(|copy| copy.file == CopyFile::Damaged)
+        self.copy.as_ref().is_some_and(|copy| copy.file == StateFileStatus::Damaged)
     }
 }

@@ -1,20 +1,20 @@
 //! The HTTP API and the Prometheus metrics of a node.
 //!
 //! ```text
-//!   server ─┬─ api ──── http        requests, answers, lists
+//!   server ─┬─ api ──── http        requests, responses, listings
 //!           │    └───── sampler     rates
 //!           ├─ scrape ─ metrics     Prometheus
 //!           └─ page.html
 //!                │
-//!              node (trait) ── view     what the broker shows
+//!              node (trait) ── view               data provided by the broker
 //!                │
-//!              inquiry ── census   what nodes ask each other, and what comes of it
+//!              admin_request ── cluster_stats     node-to-node requests, merged results
 //! ```
 //!
-//! Paths, JSON and metric names are RabbitMQ's, so that its tools work unchanged.
+//! Paths, JSON fields and metric names follow RabbitMQ, so that its tools work unchanged.
 
-pub mod census;
-pub mod inquiry;
+pub mod admin_request;
+pub mod cluster_stats;
 pub mod journals;
 pub mod members;
 pub mod node;

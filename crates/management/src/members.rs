@@ -1,20 +1,21 @@
-//! Changes of the members of quorum queues: how they end.
+//! Results of quorum queue membership changes and node drains.
 
 use serde::{Deserialize, Serialize};
 
-/// A change that was made, or was not needed.
+/// A successful membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
-    /// It was not as it should be before.
+pub struct MemberChangeOutcome {
+    /// False if the membership was already as requested.
     pub changed: bool,
-    /// How many members the queue has now.
+    /// The member count after the change.
     pub size: usize,
 }
 
-/// Why the members of a queue were not changed. Unless it says otherwise, nothing has changed, or what
-/// was begun was taken back; but if a lost member was to be replaced, its successor is wanted for good.
+/// A failed membership change.
 ///
-/// Shown as RabbitMQ names it, where it has a name.
+/// Unless a variant states otherwise, the change was not started or was rolled back. The exception
+/// is the replacement of a lost member, which stays requested. Messages use RabbitMQ's error names
+/// where they exist.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MemberError {
     /// There is no such queue.
@@ -22,99 +23,83 @@ pub enum MemberError {
     NotFound,
     /// Only quorum queues have members.
     #[error("classic_queue_not_supported")]
-    Classic,
-    /// The node is none of the cluster, or was replaced by another one with its name.
+    NotQuorumQueue,
+    /// The node is not in the cluster, or was replaced by a new incarnation.
     #[error("node_not_found")]
     UnknownNode,
-    /// The node votes on the topology and keeps no queues.
-    #[error("the node is a witness and keeps no queues")]
+    /// The node only votes in the metadata group.
+    #[error("the node is a witness and cannot host queues")]
     Witness,
-    /// The node is not connected with the queue's leader.
+    /// The node is not connected to the queue's leader.
     #[error("node_not_running")]
     NodeNotRunning,
-    /// The node is in maintenance mode.
     #[error("the node is in maintenance mode")]
     Maintenance,
-    /// Nobody would be left who has a vote.
+    /// The last voter cannot be removed.
     #[error("last_node")]
     LastMember,
-    /// Of the voters that would be left too few are running.
+    /// Too few of the remaining voters are running.
     #[error(
-        "{running} of the {voters} members that would be left are running, which is no majority; \
-         use force to remove the member all the same"
+        "{running} of the {voters} remaining members are running, which is not a majority; use \
+         force to remove the member anyway"
     )]
-    WouldLoseQuorum {
-        /// How many would be running.
-        running: usize,
-        /// How many there would be.
-        voters: usize,
-    },
+    WouldLoseQuorum { running: usize, voters: usize },
     /// Too few members are running for any change.
-    #[error("{running} of {voters} members are running, which is no majority")]
-    NoQuorum {
-        /// How many are running.
-        running: usize,
-        /// How many there are.
-        voters: usize,
-    },
-    /// Nobody leads the queue, or nobody who can be reached. A member that was to be added may be
-    /// recorded: then whoever leads next brings it in.
+    #[error("{running} of {voters} members are running, which is not a majority")]
+    NoQuorum { running: usize, voters: usize },
+    /// The queue has no reachable leader. A new member may already be recorded in the metadata, in
+    /// which case the next leader adds it.
     #[error("the queue has no leader")]
     NoLeader,
-    /// The node that was asked does not lead the queue, or not any more; see `NoLeader`.
+    /// The node that received the request is not the leader. A new member may be recorded, as for
+    /// `NoLeader`.
     #[error("the leader has changed")]
     NotLeader,
-    /// The node has no member of the queue that could go on.
+    /// The node has no usable member to force-shrink to.
     #[error("no_local_member")]
     NoLocalMember,
-    /// Nothing has to be forced: the queue can change its members as usual.
+    /// A force-shrink was refused because a regular membership change is possible.
     #[error(
         "{running} of {voters} members are running, which is a majority: remove the others one by one"
     )]
-    HasQuorum {
-        /// How many are running.
-        running: usize,
-        /// How many there are.
-        voters: usize,
-    },
-    /// Another change of the queue's members is under way.
+    HasQuorum { running: usize, voters: usize },
+    /// Another membership change is in progress.
     #[error("cluster_change_not_permitted")]
-    ChangeUnderWay,
-    /// Some member is not running, or has not caught up.
+    ChangeInProgress,
+    /// A member is down or has not caught up.
     #[error("non_stable_members")]
     NotStable,
-    /// The change was begun and may yet be made.
+    /// The change was started and may still complete.
     #[error("timeout")]
     TimedOut,
-    /// The topology cannot be changed now. A member that was to be added may be recorded already; see
-    /// `NoLeader`.
+    /// The metadata store is unavailable. A new member may be recorded, as for `NoLeader`.
     #[error("{0}")]
     Unavailable(String),
-    /// The group refused.
+    /// The Raft group rejected the change.
     #[error("{0}")]
     Failed(String),
 }
 
 impl MemberError {
-    /// Whether the change may have been made, or may yet be made.
-    pub fn is_unknown(&self) -> bool {
+    /// Whether the change may have taken effect, or still may.
+    pub fn is_indeterminate(&self) -> bool {
         matches!(self, Self::TimedOut)
     }
 }
 
-/// What a node did when it entered maintenance mode.
+/// The result of putting a node into maintenance mode.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Drained {
-    /// Connections that it closed.
+pub struct DrainReport {
+    /// The number of closed connections.
     pub connections: usize,
-    /// Leaders of quorum queues that moved.
-    pub moved: usize,
-    /// Those that stay: virtual host, name, and why.
-    pub stayed: Vec<(String, String, String)>,
-    /// Journals that were handed over.
+    /// The number of quorum queues whose leadership was transferred.
+    pub leaders_moved: usize,
+    /// Queues that the node still leads: virtual host, name, reason.
+    pub leaders_remaining: Vec<(String, String, String)>,
+    /// The number of journals that were switched over.
     #[serde(default)]
     pub journals_moved: usize,
-    /// Those that it still serves: name, and why.
+    /// Journals that the node still serves: name, reason.
     #[serde(default)]
-    pub journals_stayed: Vec<(String, String)>,
+    pub journals_remaining: Vec<(String, String)>,
 }

@@ -1,9 +1,9 @@
-//! The border between this crate and the broker: what the HTTP API asks of a node.
+//! The interface through which the HTTP API accesses the broker.
 //!
-//! Topology is read from immutable snapshots of the metadata state. Users, virtual hosts, policies
-//! and other plain metadata change through [`Node::submit`]; queues, exchanges and bindings, unless
-//! they are imported, through methods of their own, since the broker checks the user's rights and
-//! performs these as it does for AMQP clients.
+//! Metadata is read from immutable snapshots. Users, virtual hosts, policies and other plain
+//! metadata are changed through [`Node::submit`]. Queues, exchanges and bindings have dedicated
+//! methods, which apply the same permission checks and logic as for AMQP clients; only a
+//! definitions import bypasses them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -18,79 +18,83 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 
-use crate::census::{self, Census, Names};
-use crate::inquiry::{Change, Done, Wanted};
-use crate::members::Drained;
-use crate::view::copy::{Amendment, JournalCopy, NodeCopies, NodeLeft};
+use crate::admin_request::{AdminResult, MemberChangeResult, StatsQuery};
+use crate::cluster_stats::{self, ClusterStats, NodeNames};
+use crate::members::DrainReport;
+use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use crate::view::counters::GlobalCounters;
-use crate::view::message::{
-    GetRequest, GotMessage, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
-};
-use crate::view::node::{ListenerCertificates, NodeStats, OtherNode, TopologyVotes};
-use crate::view::part::Part;
-use crate::view::raft::{MemberReport, RaftMember};
-use crate::view::reconciliation::{PlanReport, ReconciliationReport};
-use crate::view::topology::{
+use crate::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
+use crate::view::message::{
+    FetchedMessage, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
+};
+use crate::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
+use crate::view::raft::{MemberReport, RaftMember};
+use crate::view::reconciliation::{PlanReport, ReconciliationReport};
+use crate::view::report::NodeReport;
 
-/// A running node. All futures may be dropped at any time; a change that was begun is then
-/// completed or not, as if the connection had been lost.
+/// Management operations on a running node.
+///
+/// Any returned future may be dropped. A change that has started may then complete or not, as after
+/// a lost connection.
 pub trait Node: Send + Sync + 'static {
-    /// The topology as it is now.
+    /// A snapshot of the local metadata state.
     fn state(&self) -> Arc<State>;
 
     /// The memory budget of this node.
     fn memory(&self) -> &budget::MemoryBudget;
 
-    /// Applies a metadata command without asking for anybody's permissions; true if it made
-    /// something new. It is durable and in force when the answer comes, and what follows from it
-    /// (machines of new queues, queues of a deleted virtual host, connections of a deleted user)
-    /// is done too. Any command may come but a deletion of a queue: an import of definitions
-    /// declares queues, exchanges and bindings in this way.
+    /// Applies a metadata command without checking permissions. Returns `true` if it created an
+    /// object.
+    ///
+    /// On return, the command is durable and applied, and its side effects are complete: starting
+    /// new queues, deleting the queues of a deleted virtual host, closing the connections of a
+    /// deleted user. Any command except a queue deletion is allowed; a definitions import declares
+    /// queues, exchanges and bindings this way.
     ///
     /// # Errors
-    /// The machine refused it; nothing changed.
+    /// Returns the refusal if the state machine rejects the command, in which case nothing changed.
     fn submit(
         &self,
         command: Command,
-        by: &str,
+        user: &str,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Whether somebody is who he says, as for an AMQP login from that address (`None`: unknown).
-    /// Failures are logged and counted, and repeated ones delay the answer.
+    /// Verifies credentials as for an AMQP login from `peer` (`None` if unknown). Failures are
+    /// logged and counted, and repeated failures delay the response.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if the credentials are invalid or the user may not log in from that address.
     fn authenticate(
         &self,
         user: &str,
         password: &[u8],
-        from: Option<IpAddr>,
+        peer: Option<IpAddr>,
     ) -> impl Future<Output = Result<Arc<User>, LoginRefusal>> + Send;
 
-    /// `queue.declare`; true if the queue is new.
+    /// Performs `queue.declare`. Returns `true` if the queue was created.
     ///
     /// # Errors
-    /// As AMQP's.
+    /// Fails like the AMQP method.
     fn declare_queue(
         &self,
         declaration: QueueDeclaration,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// `queue.delete`.
+    /// Performs `queue.delete`.
     ///
     /// # Errors
-    /// As AMQP's, and 404 if there is no such queue.
+    /// Fails like the AMQP method, and with 404 if the queue does not exist.
     fn delete_queue(
         &self,
         deletion: QueueDeletion,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// `queue.purge`; the number of messages that are gone.
+    /// Performs `queue.purge`. Returns the number of purged messages.
     ///
     /// # Errors
-    /// As AMQP's.
+    /// Fails like the AMQP method.
     fn purge_queue(
         &self,
         vhost: &str,
@@ -98,114 +102,125 @@ pub trait Node: Send + Sync + 'static {
         user: &str,
     ) -> impl Future<Output = Result<u64, Refusal>> + Send;
 
-    /// `exchange.declare`; true if the exchange is new.
+    /// Performs `exchange.declare`. Returns `true` if the exchange was created.
     ///
     /// # Errors
-    /// As AMQP's.
+    /// Fails like the AMQP method.
     fn declare_exchange(
         &self,
         declaration: ExchangeDeclaration,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// `exchange.delete`.
+    /// Performs `exchange.delete`.
     ///
     /// # Errors
-    /// As AMQP's, and 404 if there is no such exchange.
+    /// Fails like the AMQP method, and with 404 if the exchange does not exist.
     fn delete_exchange(
         &self,
         deletion: ExchangeDeletion,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// `queue.bind` or `exchange.bind`. Binding again is no error.
+    /// Performs `queue.bind` or `exchange.bind`. Idempotent.
     ///
     /// # Errors
-    /// As AMQP's.
+    /// Fails like the AMQP method.
     fn bind(&self, binding: BindingRequest) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// `queue.unbind` or `exchange.unbind`.
+    /// Performs `queue.unbind` or `exchange.unbind`.
     ///
     /// # Errors
-    /// As AMQP's.
+    /// Fails like the AMQP method.
     fn unbind(&self, binding: BindingRequest) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// `basic.publish` with `mandatory` on a confirming channel of its own.
+    /// Performs a mandatory `basic.publish` on a temporary channel and waits for the confirm.
     ///
     /// # Errors
-    /// As AMQP's.
+    /// Fails like the AMQP method.
     fn publish(
         &self,
         request: PublishRequest,
     ) -> impl Future<Output = Result<PublishOutcome, Refusal>> + Send;
 
-    /// `basic.get`, several times, then settlement. Memory for large results is added to `memory`,
-    /// a reservation from the `http` pool; fewer messages are returned when that pool is full.
+    /// Fetches messages with `basic.get`, then settles them. Memory for large results is added to
+    /// `memory`, a reservation from the `http` pool; fewer messages are returned when that pool is
+    /// full.
     ///
     /// # Errors
-    /// As AMQP's.
+    /// Fails like the AMQP method.
     fn get(
         &self,
         request: GetRequest,
         memory: &mut budget::Reservation,
-    ) -> impl Future<Output = Result<Vec<GotMessage>, Refusal>> + Send;
+    ) -> impl Future<Output = Result<Vec<FetchedMessage>, Refusal>> + Send;
 
-    /// What the nodes of the cluster say of themselves, or this node alone, which is the first. Nodes
-    /// that do not answer in time are left out.
-    fn parts(&self, wanted: Wanted) -> impl Future<Output = Vec<Part>> + Send;
+    /// Collects a report from each queried node. The local report comes first, and nodes that time
+    /// out are omitted.
+    fn collect_reports(&self, query: StatsQuery) -> impl Future<Output = Vec<NodeReport>> + Send;
 
-    /// The same, put together.
-    fn census(&self, wanted: Wanted) -> impl Future<Output = Census> + Send {
-        async move { census::merge(&self.state(), &self.names(), &wanted, self.parts(wanted).await) }
+    /// Collects and merges the node reports.
+    fn cluster_stats(&self, query: StatsQuery) -> impl Future<Output = ClusterStats> + Send {
+        async move {
+            cluster_stats::merge(
+                &self.state(),
+                &self.node_names(),
+                &query,
+                self.collect_reports(query).await,
+            )
+        }
     }
 
-    /// The names of all nodes.
-    fn names(&self) -> Names;
+    fn node_names(&self) -> NodeNames;
 
     /// This node's members of quorum queues.
     fn raft_members(&self) -> Vec<RaftMember>;
 
-    /// The quorum queues of which nodes that answer should have a member and have no data of it.
+    /// Returns the quorum queues for which a responding member node has no data.
     fn lost_members(&self) -> impl Future<Output = BTreeSet<QueueId>> + Send;
 
-    /// How often one of them has begun to hibernate since the node started.
+    /// The number of times a local member has entered hibernation since the node started.
     fn hibernations(&self) -> u64;
 
-    /// All members of a quorum queue.
+    /// Returns the Raft status of each member of a quorum queue.
     fn quorum_status(&self, queue: QueueId) -> impl Future<Output = Vec<MemberReport>> + Send;
 
-    /// Gives the leadership of a quorum queue to a node that is a member.
+    /// Transfers the leadership of a quorum queue.
     ///
     /// # Errors
-    /// If it is none, or does not take over.
+    /// Fails if `to` is not a member or does not become the leader.
     fn transfer_leadership(
         &self,
         queue: QueueId,
         to: NodeId,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Takes the right to move leaders, which one has at a time in the whole cluster; what it is kept and
-    /// given back by. It ends by itself some time after it was kept last.
+    /// Acquires the cluster-wide rebalance lock and returns the token for renewing and releasing
+    /// it. The lock expires unless it is renewed.
     ///
     /// # Errors
-    /// Somebody has it, or the topology cannot be changed.
+    /// Fails if the lock is held or the metadata store is unavailable.
     fn begin_rebalance(&self) -> impl Future<Output = Result<u64, Refusal>> + Send;
 
-    /// Keeps that right for another 30 s.
+    /// Renews the rebalance lock for 30 s.
     ///
     /// # Errors
-    /// It has ended, or the topology cannot be changed.
-    fn keep_rebalance(&self, grant: u64) -> impl Future<Output = Result<(), Refusal>> + Send;
+    /// Fails if the lock has expired or the metadata store is unavailable.
+    fn renew_rebalance(&self, token: u64) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Gives that right back.
-    fn end_rebalance(&self, grant: u64) -> impl Future<Output = ()> + Send;
+    /// Releases the rebalance lock.
+    fn end_rebalance(&self, token: u64) -> impl Future<Output = ()> + Send;
 
-    /// Gives a quorum queue a member on a node, with a vote, unless it has one there.
+    /// Adds a voter on `node` to a quorum queue, unless the node is already a member.
     ///
     /// # Errors
     /// See [`MemberError`](crate::members::MemberError).
-    fn add_member(&self, queue: QueueId, node: NodeId) -> impl Future<Output = Change> + Send;
+    fn add_member(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+    ) -> impl Future<Output = MemberChangeResult> + Send;
 
-    /// Takes the member on a node from a quorum queue, if it has one there; `force`: even if too few
-    /// running members are left.
+    /// Removes the member on `node`, if any. With `force`, does so even if the remaining running
+    /// members are not a majority.
     ///
     /// # Errors
     /// See [`MemberError`](crate::members::MemberError).
@@ -214,31 +229,35 @@ pub trait Node: Send + Sync + 'static {
         queue: QueueId,
         node: NodeId,
         force: bool,
-    ) -> impl Future<Output = Change> + Send;
+    ) -> impl Future<Output = MemberChangeResult> + Send;
 
-    /// Lets a quorum queue whose majority is gone for good go on with the member on a node alone.
+    /// Reduces a quorum queue that has permanently lost its majority to the member on `node`.
     ///
     /// # Errors
     /// See [`MemberError`](crate::members::MemberError).
-    fn force_shrink(&self, queue: QueueId, node: NodeId) -> impl Future<Output = Change> + Send;
+    fn force_shrink(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+    ) -> impl Future<Output = MemberChangeResult> + Send;
 
-    /// Takes checkpoints of all members of these quorum queues, on every node that has some; gives the
-    /// queues of which a member could not, and why.
-    fn checkpoint(
+    /// Takes a snapshot on every member of these quorum queues. Returns an error message for each
+    /// queue where a member failed.
+    fn snapshot_queues(
         &self,
         queues: Vec<QueueId>,
     ) -> impl Future<Output = BTreeMap<QueueId, String>> + Send;
 
-    /// A message of a quorum queue that is delivered after `before` others, with at most `most` bytes of
-    /// its body. Nothing happens to it.
+    /// Reads the ready message at the zero-based `offset` of a quorum queue without dequeuing it.
+    /// The body is truncated to `max_bytes`.
     ///
     /// # Errors
     /// See [`PeekError`].
     fn peek(
         &self,
         queue: QueueId,
-        before: u64,
-        most: usize,
+        offset: u64,
+        max_bytes: usize,
     ) -> impl Future<Output = Result<PeekedMessage, PeekError>> + Send;
 
     /// Whether members of quorum queues may be changed over HTTP.
@@ -246,116 +265,116 @@ pub trait Node: Send + Sync + 'static {
         true
     }
 
-    /// The nodes that are connected and may get queues, perhaps this one.
+    /// The connected nodes that are eligible to host queues, which may include this node.
     fn running_nodes(&self) -> Vec<NodeId>;
 
-    /// A node enters maintenance mode: it closes its clients' connections and gives its leaders away.
+    /// Puts a node into maintenance mode, closing its client connections and transferring its
+    /// leaders.
     ///
     /// # Errors
-    /// If it does not answer, or the topology cannot be changed.
-    fn drain(&self, node: NodeId) -> impl Future<Output = Result<Drained, Refusal>> + Send;
+    /// Fails if the node does not respond or the metadata store is unavailable.
+    fn drain(&self, node: NodeId) -> impl Future<Output = Result<DrainReport, Refusal>> + Send;
 
-    /// A node leaves maintenance mode.
+    /// Takes a node out of maintenance mode.
     ///
     /// # Errors
-    /// As [`Node::drain`].
+    /// See [`Node::drain`].
     fn revive(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Whether a node could be forgotten now, as the leader of the topology sees it; nothing changes.
+    /// Checks with the metadata leader that `node` can be forgotten, without changing anything.
     ///
     /// # Errors
-    /// As [`Node::forget`].
-    fn may_forget(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
+    /// See [`Node::forget`].
+    fn check_forget(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// A quorum queue goes whose members are all on nodes that do not come back, with all that was in
-    /// it. Nobody leads it, so nobody is asked.
+    /// Deletes a quorum queue, and with it all messages, whose members are all permanently lost.
+    /// Only changes the metadata, since there is no leader to contact.
     ///
     /// # Errors
-    /// If the topology cannot be changed.
-    fn give_up(&self, queue: QueueId) -> impl Future<Output = Result<(), Refusal>> + Send;
+    /// Fails if the metadata store is unavailable.
+    fn delete_lost_queue(&self, queue: QueueId)
+    -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// A node that does not run is none of the cluster any more. Its members of queues have been
-    /// deleted before.
+    /// Removes a stopped node from the cluster. The caller removes its quorum queue members first.
     ///
     /// # Errors
-    /// If it runs, is this one, or is unknown, or the topology cannot be changed.
+    /// Fails if the node is running, local or unknown, or if the metadata store is unavailable.
     fn forget(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Named journals that this node has, or may get, a copy of.
+    /// The local status of each named journal assigned to this node.
     fn journal_copies(&self) -> Vec<JournalCopy> {
         Vec::new()
     }
 
-    /// What all nodes that answer have of named journals.
+    /// Collects [`Node::journal_copies`] from all nodes that respond.
     fn all_journal_copies(&self) -> impl Future<Output = Vec<NodeCopies>> + Send;
 
-    /// Changes a copy of a journal that is not in use; what it was before, in words.
+    /// Modifies a journal copy and returns a description of its previous state.
     ///
     /// # Errors
-    /// If the node does not answer, has no such copy, or uses it.
+    /// Fails if the node does not respond, or if the copy does not exist or is in use.
     fn amend_copy(
         &self,
         node: NodeId,
         uid: &str,
-        amendment: Amendment,
+        amendment: CopyAmendment,
     ) -> impl Future<Output = Result<String, Refusal>> + Send;
 
-    /// Journals that nodes have on their disks and the topology knows nothing of, of all nodes that
-    /// answer.
-    fn left_journals(&self) -> impl Future<Output = Vec<NodeLeft>> + Send;
+    /// Lists, for each node that responds, the journals that are on its disk but not in the
+    /// metadata.
+    fn abandoned_journals(&self) -> impl Future<Output = Vec<NodeAbandonedJournals>> + Send;
 
-    /// What was declared in such a journal of a node.
+    /// Reads the declarations stored with an abandoned journal.
     ///
     /// # Errors
-    /// If the node does not answer, or it cannot be read.
-    fn left_declarations(
+    /// Fails if the node does not respond or cannot read the declarations.
+    fn abandoned_declarations(
         &self,
         node: NodeId,
         uid: &str,
     ) -> impl Future<Output = Result<Declarations, Refusal>> + Send;
 
-    /// Returns when [`Node::state`] is not older than the moment at which it was called.
+    /// Waits until [`Node::state`] includes every change committed before this call.
     ///
     /// # Errors
-    /// If no majority of the cluster answers.
-    fn catch_up(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+    /// Fails if a majority of the cluster is not reachable.
+    fn sync_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// How the members of quorum queues are kept as many as wanted, on this node.
-    fn reconciliation_here(&self) -> ReconciliationReport;
+    /// The status of this node's reconciler.
+    fn local_reconciliation_report(&self) -> ReconciliationReport;
 
-    /// The same of all nodes that answer, by name.
-    fn reconciliation(&self) -> impl Future<Output = Vec<ReconciliationReport>> + Send;
+    /// Collects the reconciler status of all nodes that respond, sorted by name.
+    fn reconciliation_reports(&self) -> impl Future<Output = Vec<ReconciliationReport>> + Send;
 
-    /// Lets all connected nodes look at the queues that they lead at once; by name, how it ended.
-    fn reconcile_now(&self) -> impl Future<Output = Vec<(String, Done)>> + Send;
+    /// Starts a reconciliation pass on all connected nodes. Returns each node's name and result.
+    fn reconcile_now(&self) -> impl Future<Output = Vec<(String, AdminResult)>> + Send;
 
-    /// What the leader of a quorum queue would do about its members.
+    /// Performs a reconciliation dry run on the leader of a quorum queue.
     ///
     /// # Errors
-    /// If nobody leads it, or the leader does not answer.
+    /// Fails if the queue has no leader or the leader does not respond.
     fn reconciliation_plan(
         &self,
         queue: QueueId,
     ) -> impl Future<Output = Result<PlanReport, Refusal>> + Send;
 
-    /// Closes a connection to whatever node with 320 `CONNECTION_FORCED` and `reason`; false if
-    /// there is none of that name. Returns without waiting for the client.
+    /// Closes a connection on any node with 320 `CONNECTION_FORCED`, without waiting for the
+    /// client. Returns `false` if no connection has that name.
     fn close_connection(&self, name: &str, reason: &str) -> impl Future<Output = bool> + Send;
 
-    /// Totals of the node.
     fn counters(&self) -> GlobalCounters;
 
-    /// The node itself.
+    /// The resource usage, limits and listeners of this node.
     fn stats(&self) -> NodeStats;
 
     /// The certificates of the open TLS listeners.
     fn certificates(&self) -> Vec<ListenerCertificates>;
 
     /// The other nodes of the cluster, by name.
-    fn other_nodes(&self) -> Vec<OtherNode> {
+    fn other_nodes(&self) -> Vec<RemoteNodeStatus> {
         Vec::new()
     }
 
-    /// Who decides on the topology. Not every node: one that has just come has no vote yet.
-    fn topology_votes(&self) -> TopologyVotes;
+    /// The voter counts of the metadata Raft group. A node that has just joined is not yet a voter.
+    fn metadata_quorum(&self) -> MetadataQuorum;
 }

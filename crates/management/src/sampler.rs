@@ -1,4 +1,4 @@
-//! Rates: what a total grew by, per second, between the last two samples.
+//! Computes per-second rates from the last two samples of each counter.
 //!
 //! ```text
 //!   total   0 ───── 50 ───── 50 ───── 150
@@ -6,13 +6,11 @@
 //!   rate        10       0        20          (finite, never negative)
 //! ```
 //!
-//! The driver takes a sample of everything every [`INTERVAL`] or more rarely, if that takes long (of a
-//! cluster, while somebody looks);
-//! readers see the last two. An object
-//! that was not there at the last sample but one has rates of 0.
+//! The server takes a sample every [`MIN_INTERVAL`], or less often if sampling is slow. In a
+//! cluster, sampling pauses while the API is unused. An object that is missing from either sample
+//! has a rate of 0.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,84 +19,80 @@ use model::id::{ConnectionId, QueueId};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::census::{self, Names, NodeSight};
 use crate::clock::now_ms;
+use crate::cluster_stats::{self, NodeInfo, NodeNames};
 use crate::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
-use crate::view::part::{Part, QueuePart};
 use crate::view::queue::QueueStats;
+use crate::view::report::{NodeReport, QueueReport};
 
-/// Time between two samples.
-pub const INTERVAL: Duration = Duration::from_secs(5);
+pub const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A sample of ten thousand queues takes all nodes a while: then samples are as rare as it takes for
-/// them to take no more than one part of so many, of the time.
-const SHARE: u32 = 1500;
+/// Ratio of the interval to the duration of a sample. Bounds the overhead, since sampling ten
+/// thousand queues is expensive for every node.
+const INTERVAL_FACTOR: u32 = 1500;
 
-/// But not rarer than this.
-const INTERVAL_MAX: Duration = Duration::from_mins(1);
+const MAX_INTERVAL: Duration = Duration::from_mins(1);
 
-/// How long after the last look at rates samples of a cluster are still taken.
-const WATCHED: Duration = Duration::from_mins(5);
+/// In a cluster, sampling pauses this long after the last API request.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Samples of the whole that are kept for charts: ten minutes.
-const HISTORY: usize = 120;
+/// The number of cluster-wide samples kept for charts: ten minutes at the minimum interval.
+const HISTORY_LEN: usize = 120;
 
-/// How long after the beginning of a sample that took so long the next one begins.
-pub fn interval(took: Duration) -> Duration {
-    took.saturating_mul(SHARE).clamp(INTERVAL, INTERVAL_MAX)
+/// The delay before the next sample, given the duration of the last sample.
+pub fn interval(sample_duration: Duration) -> Duration {
+    sample_duration.saturating_mul(INTERVAL_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL)
 }
 
-/// All totals at one moment.
+/// All counters at one point in time.
 #[derive(Debug, Clone, Default)]
 pub struct Sample {
-    /// When.
     pub at_ms: u64,
     /// Each node of the cluster, by name.
-    pub nodes: BTreeMap<String, NodeSight>,
-    /// The cluster's messages: the sum of them, made when the sample is taken in.
+    pub nodes: BTreeMap<String, NodeInfo>,
+    /// The sum over `nodes`, computed by [`Rates::push`].
     pub messages: MessageCounters,
-    /// The cluster's comings and goings, in the same way.
+    /// The sum over `nodes`, computed by [`Rates::push`].
     pub churn: ChurnCounters,
-    /// All queues together: ready and unsettled.
-    pub depth: Depth,
-    /// Queues.
-    pub queues: BTreeMap<QueueId, (MessageCounters, Depth)>,
+    /// The sum over `queues`.
+    pub depth: QueueDepth,
+    pub queues: BTreeMap<QueueId, (MessageCounters, QueueDepth)>,
     /// Exchanges by virtual host and name.
     pub exchanges: BTreeMap<(String, String), ExchangeCounters>,
     /// Connections: bytes received and sent.
     pub connections: BTreeMap<ConnectionId, (u64, u64)>,
-    /// Channels.
+    /// Channels by connection and channel number.
     pub channels: BTreeMap<(ConnectionId, u16), MessageCounters>,
 }
 
 impl Sample {
-    /// What nodes said. If two say that they lead a queue, the higher term is right.
-    pub fn of(at_ms: u64, parts: Vec<Part>, names: &Names) -> Self {
-        let exchanges = census::exchanges(&parts);
+    /// Builds a sample. If two nodes claim to lead a queue, the higher term wins.
+    pub fn from_reports(at_ms: u64, reports: Vec<NodeReport>, names: &NodeNames) -> Self {
+        let exchanges = cluster_stats::sum_exchange_counters(&reports);
         let mut sample = Self { at_ms, exchanges, ..Self::default() };
-        let mut claims = Vec::new();
-        for part in parts {
-            claims.extend(part.queues.iter().map(|QueuePart { id, term, stats, .. }| {
-                let depth = Depth::of(stats);
+        let mut entries = Vec::new();
+        for report in reports {
+            entries.extend(report.queues.iter().map(|QueueReport { id, term, stats, .. }| {
+                let depth = QueueDepth::from_stats(stats);
                 ((*id, *term), (stats.counters, depth))
             }));
-            let connections = part.connections.iter();
-            sample
-                .connections
-                .extend(connections.map(|one| (one.id, (one.received_bytes, one.sent_bytes))));
-            let channels = part.channels.iter();
-            sample
-                .channels
-                .extend(channels.map(|one| ((one.connection, one.number), one.counters)));
-            let (messages, churn, stats) = (part.messages, part.churn, part.node);
+            let connections = report.connections.iter();
+            sample.connections.extend(connections.map(|connection| {
+                (connection.id, (connection.received_bytes, connection.sent_bytes))
+            }));
+            let channels = report.channels.iter();
+            sample.channels.extend(
+                channels.map(|channel| ((channel.connection, channel.number), channel.counters)),
+            );
+            let (messages, churn, stats) = (report.messages, report.churn, report.node);
             sample.nodes.insert(
-                names.of(part.id).to_owned(),
-                NodeSight { messages, vhosts: part.vhosts, churn, stats },
+                names.name_of(report.id).to_owned(),
+                NodeInfo { messages, vhosts: report.vhosts, churn, stats },
             );
         }
-        claims.sort_unstable_by_key(|(claim, _)| *claim);
-        // Of equal keys the last one stays.
-        sample.queues = claims.into_iter().map(|((id, _), totals)| (id, totals)).collect();
+        entries.sort_unstable_by_key(|(key, _)| *key);
+        // The last entry for each ID, which has the highest term, overwrites the others.
+        sample.queues = entries.into_iter().map(|((id, _), totals)| (id, totals)).collect();
         for (_, depth) in sample.queues.values() {
             sample.depth.add(*depth);
         }
@@ -106,20 +100,17 @@ impl Sample {
     }
 }
 
-/// How many messages there are.
+/// Message counts of one or more queues.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Depth {
-    /// Waiting.
+pub struct QueueDepth {
     pub ready: u64,
-    /// Held by clients.
     pub unsettled: u64,
     /// All messages, including delayed ones and pending dead letters.
     pub total: u64,
 }
 
-impl Depth {
-    /// The depth of one queue.
-    pub fn of(stats: &QueueStats) -> Self {
+impl QueueDepth {
+    pub fn from_stats(stats: &QueueStats) -> Self {
         Self { ready: stats.ready, unsettled: stats.unsettled, total: stats.messages() }
     }
 
@@ -133,40 +124,40 @@ impl Depth {
 
 /// The totals at one moment, for charts.
 #[derive(Debug, Clone, Copy)]
-struct Point {
+struct HistoryPoint {
     at_ms: u64,
     messages: MessageCounters,
-    depth: Depth,
+    depth: QueueDepth,
 }
 
-/// Where the newest rates are found. Readers keep what they have read while the sampler goes on.
+/// The latest rates. Readers get an immutable snapshot that later samples do not affect.
 #[derive(Debug, Default)]
-pub struct Board {
+pub struct SharedRates {
     rates: Mutex<Arc<Rates>>,
-    /// When somebody looked last, in milliseconds since the Unix epoch.
-    looked: AtomicU64,
+    /// In milliseconds since the Unix epoch.
+    last_access_ms: AtomicU64,
 }
 
-impl Board {
+impl SharedRates {
     /// The rates as of the last sample.
     pub fn read(&self) -> Arc<Rates> {
         Arc::clone(&self.rates.lock())
     }
 
-    /// The same, for somebody who may want to see more of them.
-    pub fn look(&self) -> Arc<Rates> {
-        self.looked.store(now_ms(), Ordering::Relaxed);
+    /// Returns the rates and records the access, which keeps the sampler running.
+    pub fn read_and_touch(&self) -> Arc<Rates> {
+        self.last_access_ms.store(now_ms(), Ordering::Relaxed);
         self.read()
     }
 
-    /// Whether somebody has looked lately: samples of a whole cluster cost all of its nodes
-    /// something, and nothing while nobody looks.
-    pub fn is_watched(&self) -> bool {
-        let looked = Duration::from_millis(self.looked.load(Ordering::Relaxed));
-        Duration::from_millis(now_ms()).saturating_sub(looked) <= WATCHED
+    /// Whether the rates were accessed recently. Sampling loads every node of a cluster, so it
+    /// pauses otherwise.
+    pub fn is_recently_used(&self) -> bool {
+        let last_access_ms = Duration::from_millis(self.last_access_ms.load(Ordering::Relaxed));
+        Duration::from_millis(now_ms()).saturating_sub(last_access_ms) <= IDLE_TIMEOUT
     }
 
-    /// Takes a sample.
+    /// Adds a sample and publishes the new rates.
     pub fn push(&self, sample: Sample) {
         let mut rates = Rates::clone(&self.read());
         rates.push(sample);
@@ -174,21 +165,21 @@ impl Board {
     }
 }
 
-/// The last two samples, and a history of the node's totals.
+/// The last two samples, and a history of cluster-wide totals.
 #[derive(Debug, Clone, Default)]
 pub struct Rates {
     previous: Arc<Sample>,
     latest: Arc<Sample>,
-    history: VecDeque<Point>,
+    history: VecDeque<HistoryPoint>,
 }
 
 impl Rates {
-    /// Takes a sample. One that is not later than the last one is dropped.
+    /// Adds a sample, unless it is no newer than the latest sample.
     pub fn push(&mut self, mut sample: Sample) {
         if sample.at_ms <= self.latest.at_ms {
             return;
         }
-        // A node that has not answered this time has not lost what it did.
+        // Keep the previous counters of nodes that did not respond, so that the totals do not drop.
         for (name, node) in &self.latest.nodes {
             sample.nodes.entry(name.clone()).or_insert_with(|| node.clone());
         }
@@ -196,10 +187,10 @@ impl Rates {
             sample.messages.add(&node.messages);
             sample.churn.add(&node.churn);
         }
-        if self.history.len() == HISTORY {
+        if self.history.len() == HISTORY_LEN {
             self.history.pop_front();
         }
-        self.history.push_back(Point {
+        self.history.push_back(HistoryPoint {
             at_ms: sample.at_ms,
             messages: sample.messages,
             depth: sample.depth,
@@ -207,13 +198,13 @@ impl Rates {
         self.previous = std::mem::replace(&mut self.latest, Arc::new(sample));
     }
 
-    /// Growth per second of something between the two samples; 0 where it cannot be known.
-    pub fn of(&self, total: impl Fn(&Sample) -> Option<u64>) -> f64 {
-        self.change(total).max(0.0)
+    /// The increase of a counter per second; 0 if it decreased or is missing from either sample.
+    pub fn counter_rate(&self, total: impl Fn(&Sample) -> Option<u64>) -> f64 {
+        self.signed_rate(total).max(0.0)
     }
 
-    /// As [`Rates::of`], for numbers that may fall.
-    pub fn change(&self, total: impl Fn(&Sample) -> Option<u64>) -> f64 {
+    /// Like [`Rates::counter_rate`], but negative if the value decreased.
+    pub fn signed_rate(&self, total: impl Fn(&Sample) -> Option<u64>) -> f64 {
         if self.previous.at_ms == 0 {
             return 0.0;
         }
@@ -224,20 +215,20 @@ impl Rates {
         rate(before, after, elapsed_ms)
     }
 
-    /// Something made of each of the two samples.
-    pub fn map<T>(&self, make: impl Fn(&Sample) -> T) -> Pair<T> {
+    /// Applies `extract` to both samples.
+    pub fn map<T>(&self, extract: impl Fn(&Sample) -> T) -> SamplePair<T> {
         let elapsed_ms = match self.previous.at_ms {
             0 => 0,
             before => self.latest.at_ms.saturating_sub(before),
         };
-        Pair { before: make(&self.previous), after: make(&self.latest), elapsed_ms }
+        SamplePair { before: extract(&self.previous), after: extract(&self.latest), elapsed_ms }
     }
 
-    /// Samples of the node's totals of the last `age_s` seconds, oldest first.
+    /// Returns `(timestamp_ms, value)` for the last `age_s` seconds, oldest first.
     pub fn history(
         &self,
         age_s: u64,
-        value: impl Fn(&MessageCounters, &Depth) -> u64,
+        value: impl Fn(&MessageCounters, &QueueDepth) -> u64,
     ) -> Vec<(u64, u64)> {
         let from = self.latest.at_ms.saturating_sub(age_s.saturating_mul(1000));
         let points = self.history.iter().filter(|point| point.at_ms >= from);
@@ -245,27 +236,29 @@ impl Rates {
     }
 }
 
-/// Something made of two samples, and the time between them.
+/// Values derived from two consecutive samples, and the time between them.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Pair<T> {
+pub struct SamplePair<T> {
     before: T,
     after: T,
     elapsed_ms: u64,
 }
 
-impl<T> Pair<T> {
-    /// Growth or fall per second; 0 if there are no two samples yet.
-    pub fn change(&self, total: impl Fn(&T) -> u64) -> f64 {
+impl<T> SamplePair<T> {
+    /// The change per second; 0 until two samples exist.
+    pub fn signed_rate(&self, total: impl Fn(&T) -> u64) -> f64 {
         rate(total(&self.before), total(&self.after), self.elapsed_ms)
     }
 }
 
-impl<T: Default> Pair<Option<T>> {
-    /// What both samples have; otherwise nothing that changes.
-    pub fn of_both(self) -> Pair<T> {
+impl<T: Default> SamplePair<Option<T>> {
+    /// Unwraps both values, or returns a pair with a rate of 0 if either is missing.
+    pub fn both_or_default(self) -> SamplePair<T> {
         match (self.before, self.after) {
-            (Some(before), Some(after)) => Pair { before, after, elapsed_ms: self.elapsed_ms },
-            _ => Pair::default(),
+            (Some(before), Some(after)) => {
+                SamplePair { before, after, elapsed_ms: self.elapsed_ms }
+            }
+            _ => SamplePair::default(),
         }
     }
 }
@@ -275,23 +268,24 @@ fn rate(before: u64, after: u64, elapsed_ms: u64) -> f64 {
     if elapsed_ms == 0 {
         return 0.0;
     }
-    let grown = after as f64 - before as f64;
-    grown * 1000.0 / elapsed_ms as f64
+    let delta = after as f64 - before as f64;
+    delta * 1000.0 / elapsed_ms as f64
 }
 
 /// The `*_details` object of a rate.
-pub fn details(rate: f64) -> Value {
+pub fn rate_details(rate: f64) -> Value {
     json!({ "rate": rate })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use model::id::NodeId;
 
-    fn published(publish: u64) -> NodeSight {
+    use super::*;
+
+    fn published(publish: u64) -> NodeInfo {
         let messages = MessageCounters { publish, ..MessageCounters::default() };
-        NodeSight { messages, ..NodeSight::default() }
+        NodeInfo { messages, ..NodeInfo::default() }
     }
 
     fn sample(at_ms: u64, publish: u64) -> Sample {
@@ -303,9 +297,9 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_of_the_higher_term_is_right() {
-        let part = |node, term, ready| Part {
-            queues: vec![QueuePart {
+    fn leader_with_highest_term_wins() {
+        let report = |node, term, ready| NodeReport {
+            queues: vec![QueueReport {
                 id: QueueId(7),
                 term,
                 stats: QueueStats { ready, ..QueueStats::default() },
@@ -313,11 +307,11 @@ mod tests {
                 learners: Vec::new(),
                 consumers: Vec::new(),
             }],
-            ..Part::empty(NodeId(node))
+            ..NodeReport::empty(NodeId(node))
         };
-        let names = Names::new("a".into(), BTreeMap::from([(NodeId(1), "a".into())]));
-        let parts = vec![part(1, 2, 10), part(2, 4, 30), part(3, 3, 20)];
-        let sample = Sample::of(1, parts, &names);
+        let names = NodeNames::new("a".into(), BTreeMap::from([(NodeId(1), "a".into())]));
+        let reports = vec![report(1, 2, 10), report(2, 4, 30), report(3, 3, 20)];
+        let sample = Sample::from_reports(1, reports, &names);
         assert_eq!(sample.queues[&QueueId(7)].1.ready, 30);
         assert_eq!(sample.depth.ready, 30);
     }
@@ -326,16 +320,16 @@ mod tests {
     fn rates_are_growth_per_second() {
         let mut rates = Rates::default();
         let publish = |sample: &Sample| Some(sample.messages.publish);
-        assert!(rates.of(publish) == 0.0);
+        assert!(rates.counter_rate(publish) == 0.0);
         rates.push(sample(1_000, 50));
-        assert!(rates.of(publish) == 0.0, "one sample gives no rate");
+        assert!(rates.counter_rate(publish) == 0.0, "one sample gives no rate");
         rates.push(sample(6_000, 100));
-        assert!((rates.of(publish) - 10.0).abs() < 1e-9);
+        assert!((rates.counter_rate(publish) - 10.0).abs() < 1e-9);
         assert_eq!(rates.history(60, |messages, _| messages.publish), [(1_000, 50), (6_000, 100)]);
     }
 
     #[test]
-    fn a_node_that_misses_a_sample_makes_no_rate() {
+    fn missing_node_report_does_not_distort_rates() {
         let mut rates = Rates::default();
         let publish = |sample: &Sample| Some(sample.messages.publish);
         let with = |at_ms, b: Option<u64>| {
@@ -345,9 +339,9 @@ mod tests {
         };
         rates.push(with(1_000, Some(5_000)));
         rates.push(with(2_000, None));
-        assert!(rates.change(publish) == 0.0);
+        assert!(rates.signed_rate(publish) == 0.0);
         rates.push(with(3_000, Some(5_010)));
-        assert!((rates.change(publish) - 10.0).abs() < 1e-9);
+        assert!((rates.signed_rate(publish) - 10.0).abs() < 1e-9);
     }
 
     #[test]
@@ -357,23 +351,32 @@ mod tests {
         rates.push(sample(1_000, 50));
         rates.push(sample(1_000, 90));
         rates.push(sample(2_000, 20));
-        assert!(rates.of(publish) == 0.0);
-        assert!(rates.change(publish) < 0.0);
-        assert!(rates.of(|_| None) == 0.0);
+        assert!(rates.counter_rate(publish) == 0.0);
+        assert!(rates.signed_rate(publish) < 0.0);
+        assert!(rates.counter_rate(|_| None) == 0.0);
     }
 
     #[test]
-    fn samples_that_take_long_are_rare() {
-        assert_eq!(interval(Duration::from_millis(3)), INTERVAL);
+    fn interval_grows_with_sample_duration() {
+        assert_eq!(interval(Duration::from_millis(3)), MIN_INTERVAL);
         assert_eq!(interval(Duration::from_millis(10)), Duration::from_secs(15));
-        assert_eq!(interval(Duration::from_hours(1)), INTERVAL_MAX);
+        assert_eq!(interval(Duration::from_hours(1)), MAX_INTERVAL);
     }
 
     #[test]
-    fn what_one_sample_lacks_does_not_change() {
-        let pair = |before, after| Pair { before, after, elapsed_ms: 1000 };
-        assert_eq!(pair(None, Some(5)).of_both().change(|it: &u64| *it).to_bits(), 0);
-        assert_eq!(pair(Some(5), None).of_both().change(|it: &u64| *it).to_bits(), 0);
-        assert_eq!(pair(Some(2), Some(5)).of_both().change(|it| *it).to_bits(), 3.0_f64.to_bits());
+    fn value_missing_from_one_sample_has_zero_rate() {
+        let pair = |before, after| SamplePair { before, after, elapsed_ms: 1000 };
+        assert_eq!(
+            pair(None, Some(5)).both_or_default().signed_rate(|value: &u64| *value).to_bits(),
+            0
+        );
+        assert_eq!(
+            pair(Some(5), None).both_or_default().signed_rate(|value: &u64| *value).to_bits(),
+            0
+        );
+        assert_eq!(
+            pair(Some(2), Some(5)).both_or_default().signed_rate(|value| *value).to_bits(),
+            3.0_f64.to_bits()
+        );
     }
 }

@@ -9,19 +9,18 @@ use metadata::pattern::Matcher;
 use model::id::NodeId;
 use prometheus::TEXT_FORMAT;
 
+use crate::admin_request::StatsQuery;
 use crate::clock::now_ms;
 use crate::http::uri::Query;
-use crate::inquiry::Wanted;
 use crate::metrics::aggregated::{self, ObjectCounts, QueueSums};
 use crate::metrics::detailed::{self, Selection};
-use crate::metrics::family::{Families, float};
+use crate::metrics::family::{MetricFamilies, to_f64};
 use crate::metrics::identity::Identity;
 use crate::metrics::{clients, journals, memory, raft, reconciliation};
 use crate::node::Node;
-use crate::view::part::Part;
+use crate::view::report::NodeReport;
 
-/// Everything that `/metrics/per-object` shows.
-const PER_OBJECT: [&str; 7] = [
+const PER_OBJECT_FAMILIES: [&str; 7] = [
     "queue_coarse_metrics",
     "queue_metrics",
     "queue_consumer_count",
@@ -31,46 +30,46 @@ const PER_OBJECT: [&str; 7] = [
     "ra_metrics",
 ];
 
-/// Answers a request of a scraper. No credentials are asked for.
+/// Handles a scrape request. No authentication is required.
 pub async fn handle<N: Node>(node: Arc<N>, request: Request) -> Response {
     let path = request.uri().path().trim_end_matches('/').to_owned();
     let query = Query::parse(request.uri().query().unwrap_or_default());
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
-    let mut families = Families::default();
+    let mut families = MetricFamilies::default();
     match path.as_str() {
         "/metrics" => {
-            identity(node.as_ref(), &mut families, "aggregated");
-            common(node.as_ref(), &mut families, true).await;
+            write_identity(node.as_ref(), &mut families, "aggregated");
+            write_common(node.as_ref(), &mut families, true).await;
         }
         "/metrics/per-object" => {
-            identity(node.as_ref(), &mut families, "per-object");
-            common(node.as_ref(), &mut families, false).await;
+            write_identity(node.as_ref(), &mut families, "per-object");
+            write_common(node.as_ref(), &mut families, false).await;
             let selection = Selection {
-                families: PER_OBJECT.map(str::to_owned).into_iter().collect(),
+                families: PER_OBJECT_FAMILIES.map(str::to_owned).into_iter().collect(),
                 ..Selection::default()
             };
-            objects(node.as_ref(), &mut families, &selection).await;
+            write_object_families(node.as_ref(), &mut families, &selection).await;
         }
         "/metrics/detailed" => {
-            identity(node.as_ref(), &mut families, "detailed");
-            let selection = match selection(&query) {
+            write_identity(node.as_ref(), &mut families, "detailed");
+            let selection = match parse_selection(&query) {
                 Ok(selection) => selection,
                 Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
             };
-            cluster(node.as_ref(), &mut families, &selection);
+            write_cluster_families(node.as_ref(), &mut families, &selection);
             families.set_prefix("rabbitmq_detailed_");
-            whole_node(node.as_ref(), &mut families, &selection);
-            objects(node.as_ref(), &mut families, &selection).await;
+            write_node_families(node.as_ref(), &mut families, &selection);
+            write_object_families(node.as_ref(), &mut families, &selection).await;
         }
         _ => return StatusCode::NOT_FOUND.into_response(),
     }
-    let kind = format!("{TEXT_FORMAT}; charset=utf-8");
-    ([(header::CONTENT_TYPE, kind)], families.encode()).into_response()
+    let content_type = format!("{TEXT_FORMAT}; charset=utf-8");
+    ([(header::CONTENT_TYPE, content_type)], families.encode()).into_response()
 }
 
-fn selection(query: &Query) -> Result<Selection, String> {
+fn parse_selection(query: &Query) -> Result<Selection, String> {
     let queue = match query.get("queue") {
         None | Some("") => None,
         Some(pattern) => Some(
@@ -78,13 +77,13 @@ fn selection(query: &Query) -> Result<Selection, String> {
         ),
     };
     Ok(Selection {
-        families: query.all("family").iter().cloned().collect(),
-        vhosts: query.all("vhost").to_vec(),
+        families: query.get_all("family").iter().cloned().collect(),
+        vhosts: query.get_all("vhost").to_vec(),
         queue,
     })
 }
 
-fn identity<N: Node>(node: &N, families: &mut Families, endpoint: &str) {
+fn write_identity<N: Node>(node: &N, families: &mut MetricFamilies, endpoint: &str) {
     let stats = node.stats();
     let state = node.state();
     let id = state.global_parameter("internal_cluster_id");
@@ -96,111 +95,120 @@ fn identity<N: Node>(node: &N, families: &mut Families, endpoint: &str) {
     identity.write(families, endpoint);
 }
 
-/// What does not depend on single objects; sums over queues only if single ones do not follow,
-/// since both would have the same names.
-async fn common<N: Node>(node: &N, families: &mut Families, with_sums: bool) {
-    memory::node(families, node.memory());
+/// Writes the node-wide families. `with_sums` must be false if per-object families follow, because
+/// they use the same names.
+async fn write_common<N: Node>(node: &N, families: &mut MetricFamilies, with_sums: bool) {
+    memory::write(families, node.memory());
     let stats = node.stats();
     let state = node.state();
     let now_ms = now_ms();
-    // Those of other nodes are theirs to show: dashboards add all nodes up.
-    let own = node.parts(Wanted::TOTALS.here()).await.into_iter().next();
-    let own = own.unwrap_or_else(|| Part::empty(NodeId(0)));
+    // Report only local objects, because dashboards sum over all nodes.
+    let report = node.collect_reports(StatsQuery::TOTALS.local_only()).await.into_iter().next();
+    let report = report.unwrap_or_else(|| NodeReport::empty(NodeId(0)));
     let counts = ObjectCounts {
-        connections: own.connections.len() as u64,
-        channels: own.channels.len() as u64,
-        consumers: own.queues.iter().map(|queue| queue.stats.consumers).sum(),
-        queues: own.queues.len() as u64,
+        connections: report.connections.len() as u64,
+        channels: report.channels.len() as u64,
+        consumers: report.queues.iter().map(|queue| queue.stats.consumers).sum(),
+        queues: report.queues.len() as u64,
         exchanges: state.vhosts().map(|vhost| state.exchanges(&vhost.name).count() as u64).sum(),
     };
-    aggregated::objects(families, &counts);
+    aggregated::write_object_counts(families, &counts);
     aggregated::node(families, &stats, now_ms);
-    aggregated::journal(families, &stats);
+    aggregated::write_journal(families, &stats);
     let unreachable = node.other_nodes().iter().filter(|other| !other.running).count();
     families.gauge(
         "rabbitmq_unreachable_cluster_peers_count",
         "Cluster members that this node is not connected to",
-        float(unreachable as u64),
+        to_f64(unreachable as u64),
     );
     let counters = node.counters();
-    let consumers = own.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
-    aggregated::globals(families, &counters, consumers);
-    aggregated::churn(families, &counters);
-    aggregated::auth(families, &counters);
+    let consumers = report.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
+    aggregated::write_globals(families, &counters, consumers);
+    aggregated::write_churn(families, &counters);
+    aggregated::write_auth(families, &counters);
     if with_sums {
         let mut sums = QueueSums::default();
-        own.queues.iter().for_each(|queue| sums.add(&queue.stats));
-        aggregated::queues(families, &sums, &counters.queues, now_ms);
-        clients::sums(families, &own.connections, &own.channels, &counters.messages());
+        report.queues.iter().for_each(|queue| sums.add(&queue.stats));
+        aggregated::write_queues(families, &sums, &counters.queues, now_ms);
+        clients::write_sums(families, &report.connections, &report.channels, &counters.messages());
     }
     let members = node.raft_members();
-    raft::node(families, &members, node.hibernations());
-    reconciliation::node(families, &node.reconciliation_here());
-    journals::node(families, &state, &node.journal_copies());
+    raft::write_node(families, &members, node.hibernations());
+    reconciliation::write(families, &node.local_reconciliation_report());
+    journals::write(families, &state, &node.journal_copies());
     if with_sums {
-        raft::sums(families, &members);
-        let latencies = own.queues.iter().filter_map(|queue| queue.stats.commit_latency);
-        raft::commit_latency(families, latencies.reduce(f64::max).map(|max| (Vec::new(), max)));
+        raft::write_sums(families, &members);
+        let latencies = report.queues.iter().filter_map(|queue| queue.stats.commit_latency);
+        raft::write_commit_latency(
+            families,
+            latencies.reduce(f64::max).map(|max| (Vec::new(), max)),
+        );
     }
 }
 
-/// Families about the node as a whole.
-fn whole_node<N: Node>(node: &N, families: &mut Families, selection: &Selection) {
-    let wants = |family: &str| selection.families.contains(family);
-    if wants("node_coarse_metrics") || wants("node_metrics") {
+fn write_node_families<N: Node>(node: &N, families: &mut MetricFamilies, selection: &Selection) {
+    let is_requested = |family: &str| selection.families.contains(family);
+    if is_requested("node_coarse_metrics") || is_requested("node_metrics") {
         aggregated::node(families, &node.stats(), now_ms());
     }
-    if wants("node_persister_metrics") {
-        aggregated::journal(families, &node.stats());
+    if is_requested("node_persister_metrics") {
+        aggregated::write_journal(families, &node.stats());
     }
-    if wants("connection_churn_metrics") {
-        aggregated::churn(families, &node.counters());
+    if is_requested("connection_churn_metrics") {
+        aggregated::write_churn(families, &node.counters());
     }
-    if wants("auth_attempt_metrics") {
-        aggregated::auth(families, &node.counters());
+    if is_requested("auth_attempt_metrics") {
+        aggregated::write_auth(families, &node.counters());
     }
 }
 
-/// Families with a line per object.
-async fn objects<N: Node>(node: &N, families: &mut Families, selection: &Selection) {
-    let wants = |family: &str| selection.families.iter().any(|name| name.starts_with(family));
-    let wanted = Wanted {
-        queues: wants("queue_") || wants("ra_metrics"),
-        head_timestamps: wants("queue_metrics"),
-        clients: wants("connection_coarse_metrics")
-            || wants("connection_metrics")
-            || wants("channel_"),
-        ..Wanted::QUEUES.here()
+async fn write_object_families<N: Node>(
+    node: &N,
+    families: &mut MetricFamilies,
+    selection: &Selection,
+) {
+    let is_requested =
+        |family: &str| selection.families.iter().any(|name| name.starts_with(family));
+    let query = StatsQuery {
+        queues: is_requested("queue_") || is_requested("ra_metrics"),
+        head_timestamps: is_requested("queue_metrics"),
+        clients: is_requested("connection_coarse_metrics")
+            || is_requested("connection_metrics")
+            || is_requested("channel_"),
+        ..StatsQuery::QUEUES.local_only()
     };
-    let census = node.census(wanted).await;
+    let cluster_stats = node.cluster_stats(query).await;
     let state = node.state();
-    if wanted.queues {
-        let own = census.queues.into_iter();
-        let stats = own.map(|(id, queue)| (id, queue.stats)).collect();
-        detailed::queues(families, &state, &stats, selection);
+    if query.queues {
+        let queues = cluster_stats.queues.into_iter();
+        let stats = queues.map(|(id, queue)| (id, queue.stats)).collect();
+        detailed::write_queues(families, &state, &stats, selection);
     }
-    if wants("connection_coarse_metrics") || wants("connection_metrics") {
-        clients::connections(families, &census.connections);
+    if is_requested("connection_coarse_metrics") || is_requested("connection_metrics") {
+        clients::connections(families, &cluster_stats.connections);
     }
-    if wants("channel_") {
-        clients::channels(families, &census.channels);
+    if is_requested("channel_") {
+        clients::channels(families, &cluster_stats.channels);
     }
     if selection.families.contains("ra_metrics") {
-        raft::members(families, &state, &node.raft_members(), selection);
+        raft::write_members(families, &state, &node.raft_members(), selection);
     }
 }
 
-/// Families about the whole cluster.
-fn cluster<N: Node>(node: &N, families: &mut Families, selection: &Selection) {
+fn write_cluster_families<N: Node>(node: &N, families: &mut MetricFamilies, selection: &Selection) {
     let state = node.state();
-    let wants = |family: &str| selection.families.contains(family);
-    if wants("vhost_status") {
-        let lines = state.vhosts().map(|vhost| (vec![("vhost", &*vhost.name)], 1.0));
-        families.gauges("rabbitmq_cluster_vhost_status", "Whether a given vhost is running", lines);
+    let is_requested = |family: &str| selection.families.contains(family);
+    if is_requested("vhost_status") {
+        let series = state.vhosts().map(|vhost| (vec![("vhost", &*vhost.name)], 1.0));
+        families.gauges(
+            "rabbitmq_cluster_vhost_status",
+            "Whether a given vhost is running",
+            series,
+        );
     }
     let exchanges: Vec<_> = state.vhosts().flat_map(|vhost| state.exchanges(&vhost.name)).collect();
-    if wants("exchange_names") {
-        let lines = exchanges.iter().map(|exchange| {
+    if is_requested("exchange_names") {
+        let series = exchanges.iter().map(|exchange| {
             let labels = vec![
                 ("vhost", &*exchange.vhost),
                 ("exchange", &*exchange.name),
@@ -211,23 +219,23 @@ fn cluster<N: Node>(node: &N, families: &mut Families, selection: &Selection) {
         families.gauges(
             "rabbitmq_cluster_exchange_name",
             "Enumerates exchanges without any additional info",
-            lines,
+            series,
         );
     }
-    if wants("exchange_bindings") {
-        let lines = exchanges.iter().map(|exchange| {
+    if is_requested("exchange_bindings") {
+        let series = exchanges.iter().map(|exchange| {
             let labels = vec![
                 ("vhost", &*exchange.vhost),
                 ("exchange", &*exchange.name),
                 ("type", exchange.kind.as_str()),
             ];
             let count = state.bindings_from(&exchange.vhost, &exchange.name).count();
-            (labels, float(count as u64))
+            (labels, to_f64(count as u64))
         });
         families.gauges(
             "rabbitmq_cluster_exchange_bindings",
             "Number of bindings for an exchange",
-            lines,
+            series,
         );
     }
 }

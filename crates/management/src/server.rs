@@ -1,7 +1,7 @@
-//! Listeners and the sampler's clock: the edge of this crate.
+//! The HTTP listeners and the sampler task.
 //!
-//! A listener takes a bounded number of connections, and one on which no request comes is closed, so
-//! that nobody can hold the file descriptors that AMQP's clients need.
+//! Listeners limit their connections and close idle connections, so that HTTP clients cannot
+//! exhaust the file descriptors that AMQP clients need.
 
 use std::future::Future;
 use std::io;
@@ -26,67 +26,73 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
-use crate::api::call::Api;
+use crate::admin_request::StatsQuery;
+use crate::api::context::Api;
 use crate::clock::now_ms;
-use crate::http::failure::Failure;
+use crate::http::error::ApiError;
 use crate::http::upload::Upload;
-use crate::inquiry::Wanted;
 use crate::node::Node;
-use crate::sampler::{self, Board, Sample};
+use crate::sampler::{self, Sample, SharedRates};
 use crate::scrape;
 
 #[cfg(test)]
 mod tests;
 
 /// Maximum size of a request line with its headers, in bytes; more is answered with 431.
-const HEAD_MAX: usize = 16 << 10;
+const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Maximum length of a path with its query, in bytes; more is answered with 414.
-const URI_MAX: usize = 8000;
+const MAX_URI_BYTES: usize = 8000;
 /// Scrapes that are computed at once; each holds the statistics of all objects.
-const SCRAPES_MAX: usize = 2;
-/// A body up to this size is read before the request is looked at: one that is answered without it
-/// (401, 404, 405) would end the connection, on which the client sends its next request.
-const SMALL_BODY: u64 = 64 << 10;
-/// How long the head of a request may take to come, counted from the accept or the last answer; and
-/// then a small body.
-const HEAD_PATIENCE: Duration = Duration::from_secs(30);
+const MAX_CONCURRENT_SCRAPES: usize = 2;
+/// Bodies up to this size are read before routing. Responding without reading the body (401,
+/// 404, 405) would close a connection that the client expects to reuse.
+const MAX_BUFFERED_BODY_BYTES: u64 = 64 << 10;
+/// Timeout for the request headers, measured from the accept or the previous response. Applies
+/// again to a buffered body.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves the HTTP API until `shutdown` is ready, and takes samples for its rates.
+/// Serves the HTTP API and runs the sampler until `shutdown` completes.
 ///
-/// All of it runs on a thread of its own, so that a list of ten thousand queues delays no message.
-/// Call it on the runtime that serves clients: readiness probes check that runtime.
+/// Uses a dedicated thread, so that large listings do not delay messages. Call this on the runtime
+/// that serves clients, because readiness probes check that runtime.
 ///
 /// # Errors
-/// If the thread cannot be made or the listener fails.
+/// Returns an error if the thread cannot be spawned or the listener fails.
 pub async fn serve<N: Node>(
     node: Arc<N>,
     listener: TcpListener,
     sockets: SocketBudget,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let clients = Handle::current();
-    on_own_thread("http", listener, move |listener| async move {
-        let rates = Arc::new(Board::default());
-        let sampler = tokio::spawn(sample_for_ever(Arc::clone(&node), Arc::clone(&rates)));
-        answer(listener, router(Api { node, rates, clients }), sockets, Protocol::Http, shutdown)
-            .await;
+    let client_runtime = Handle::current();
+    run_on_dedicated_thread("http", listener, move |listener| async move {
+        let rates = Arc::new(SharedRates::default());
+        let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
+        accept_loop(
+            listener,
+            router(Api { node, rates, client_runtime }),
+            sockets,
+            Protocol::Http,
+            shutdown,
+        )
+        .await;
         sampler.abort();
     })
     .await
 }
 
-/// Serves Prometheus metrics until `shutdown` is ready, on a thread of its own.
+/// Serves Prometheus metrics on a dedicated thread until `shutdown` completes.
 ///
 /// # Errors
-/// If the thread cannot be made or the listener fails.
+/// Returns an error if the thread cannot be spawned or the listener fails.
 pub async fn serve_metrics<N: Node>(
     node: Arc<N>,
     listener: TcpListener,
     sockets: SocketBudget,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    on_own_thread("metrics", listener, move |listener| async move {
-        answer(listener, metrics_router(node), sockets, Protocol::Metrics, shutdown).await;
+    run_on_dedicated_thread("metrics", listener, move |listener| async move {
+        accept_loop(listener, metrics_router(node), sockets, Protocol::Metrics, shutdown).await;
     })
     .await
 }
@@ -97,7 +103,7 @@ pub async fn serve_unavailable(listener: TcpListener, sockets: SocketBudget, rea
     let body = serde_json::json!({"status": "failed", "reason": reason}).to_string();
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CONNECTION, "close")];
     let respond = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, body));
-    answer(
+    accept_loop(
         listener,
         Router::new().fallback(respond),
         sockets,
@@ -107,9 +113,9 @@ pub async fn serve_unavailable(listener: TcpListener, sockets: SocketBudget, rea
     .await;
 }
 
-/// Runs a server with a runtime of its own. If the caller stops waiting, the server goes on until
-/// its own end.
-async fn on_own_thread<F>(
+/// Runs a server on a new thread with its own runtime. Dropping the future does not stop the
+/// server.
+async fn run_on_dedicated_thread<F>(
     name: &str,
     listener: TcpListener,
     serve: impl FnOnce(TcpListener) -> F + Send + 'static,
@@ -118,7 +124,7 @@ where
     F: Future<Output = ()>,
 {
     let listener = listener.into_std()?;
-    let (done, ended) = oneshot::channel();
+    let (result_tx, result_rx) = oneshot::channel();
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -127,15 +133,15 @@ where
         })
     };
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        // Nobody may be waiting any more, and then nobody cares.
-        drop(done.send(run()));
+        // The caller may have dropped the receiver.
+        drop(result_tx.send(run()));
     })?;
-    ended.await.unwrap_or_else(|_| Err(io::Error::other("the server's thread panicked")))
+    result_rx.await.unwrap_or_else(|_| Err(io::Error::other("the HTTP server thread panicked")))
 }
 
-/// Answers the requests of the connections that `sockets` admits until `shutdown` is ready,
-/// then ends those that are under way.
-async fn answer(
+/// Serves the connections that `sockets` admits until `shutdown` completes, then waits for
+/// in-flight requests.
+async fn accept_loop(
     listener: TcpListener,
     router: Router,
     sockets: SocketBudget,
@@ -144,14 +150,14 @@ async fn answer(
 ) {
     let connections = GracefulShutdown::new();
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_PATIENCE).max_buf_size(HEAD_MAX);
+    http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
     let mut shutdown = pin!(shutdown);
     loop {
         let (stream, peer, permit) = tokio::select! {
             accepted = sockets.accept(&listener, protocol) => accepted,
             () = &mut shutdown => break,
         };
-        // An answer is written in one go and must not wait for the one before to be acknowledged.
+        // Nagle's algorithm would delay a response until the previous response is acknowledged.
         if stream.set_nodelay(true).is_err() {
             continue;
         }
@@ -162,9 +168,9 @@ async fn answer(
             request.extensions_mut().insert(socket.clone());
             let (router, socket) = (router.clone(), socket.clone());
             async move {
-                match with_small_body(request).await {
+                match buffer_small_body(request).await {
                     Ok(request) => router.oneshot(request).await.inspect(|response| {
-                        socket.responding(response.body().size_hint().lower());
+                        socket.record_response(response.body().size_hint().lower());
                     }),
                     Err(status) => Ok(status.into_response()),
                 }
@@ -172,7 +178,7 @@ async fn answer(
         });
         let connection = connections.watch(http.serve_connection(TokioIo::new(stream), service));
         tokio::spawn(async move {
-            // A client that sends nonsense or hangs up is its own affair.
+            // Malformed requests and disconnects only affect that client, so errors are ignored.
             tokio::select! {
                 _ = connection => {}
                 () = permit.evicted() => {}
@@ -183,24 +189,24 @@ async fn answer(
     connections.shutdown().await;
 }
 
-/// Applies [`URI_MAX`] and [`SMALL_BODY`].
-async fn with_small_body(request: Request) -> Result<Request, StatusCode> {
-    let (head, body) = request.into_parts();
-    if head.uri.path_and_query().is_some_and(|target| target.as_str().len() > URI_MAX) {
+/// Enforces [`MAX_URI_BYTES`] and reads a body of up to [`MAX_BUFFERED_BODY_BYTES`] into memory.
+async fn buffer_small_body(request: Request) -> Result<Request, StatusCode> {
+    let (parts, body) = request.into_parts();
+    if parts.uri.path_and_query().is_some_and(|target| target.as_str().len() > MAX_URI_BYTES) {
         return Err(StatusCode::URI_TOO_LONG);
     }
-    let is_small = body.size_hint().upper().is_some_and(|size| size <= SMALL_BODY);
+    let is_small = body.size_hint().upper().is_some_and(|size| size <= MAX_BUFFERED_BODY_BYTES);
     if !is_small {
-        return Ok(Request::from_parts(head, body));
+        return Ok(Request::from_parts(parts, body));
     }
-    match tokio::time::timeout(HEAD_PATIENCE, Upload::read(body, usize::MAX, None)).await {
-        Ok(Ok(upload)) => Ok(Request::from_parts(head, Body::from(upload.bytes))),
+    match tokio::time::timeout(READ_TIMEOUT, Upload::read(body, usize::MAX, None)).await {
+        Ok(Ok(upload)) => Ok(Request::from_parts(parts, Body::from(upload.bytes))),
         Ok(Err(_)) => Err(StatusCode::BAD_REQUEST),
         Err(_) => Err(StatusCode::REQUEST_TIMEOUT),
     }
 }
 
-/// The paths of the API's listener.
+/// Builds the router for the API and the status page.
 pub fn router<N: Node>(api: Api<N>) -> Router {
     let handler = move |request: Request| {
         let api = api.clone();
@@ -209,7 +215,7 @@ pub fn router<N: Node>(api: Api<N>) -> Router {
             if path == "/api" || path.starts_with("/api/") {
                 api.handle(request).await
             } else {
-                Failure::not_found().into_response()
+                ApiError::not_found().into_response()
             }
         }
     };
@@ -220,16 +226,15 @@ pub fn router<N: Node>(api: Api<N>) -> Router {
         .layer(axum::middleware::from_fn(crate::http::browser::protect))
 }
 
-/// The paths of the metrics listener.
 pub fn metrics_router<N: Node>(node: Arc<N>) -> Router {
-    let scrapes = Arc::new(Semaphore::new(SCRAPES_MAX));
+    let scrapes = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
     Router::new().fallback(move |request: Request| async move {
-        let _running = scrapes.acquire().await;
+        let _permit = scrapes.acquire().await;
         scrape::handle(node, request).await
     })
 }
 
-/// The page, which reads the API itself.
+/// Serves the static status page, which loads its data from the API.
 async fn page() -> impl IntoResponse {
     Html(include_str!("page.html"))
 }
@@ -238,19 +243,19 @@ async fn script() -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "text/javascript")], include_str!("page.js"))
 }
 
-async fn sample_for_ever<N: Node>(node: Arc<N>, rates: Arc<Board>) {
+async fn run_sampler<N: Node>(node: Arc<N>, rates: Arc<SharedRates>) {
     loop {
-        let begin = Instant::now();
-        if rates.is_watched() || node.other_nodes().is_empty() {
-            rates.push(sample(node.as_ref()).await);
+        let started = Instant::now();
+        if rates.is_recently_used() || node.other_nodes().is_empty() {
+            rates.push(take_sample(node.as_ref()).await);
         }
-        // Counted from here, so that none comes so soon after another one that rates are wild.
-        tokio::time::sleep(sampler::interval(begin.elapsed())).await;
+        // Sleep from the end of the sample: closely spaced samples would give erratic rates.
+        tokio::time::sleep(sampler::interval(started.elapsed())).await;
     }
 }
 
-/// All totals of the cluster, now.
-pub async fn sample<N: Node>(node: &N) -> Sample {
-    let parts = node.parts(Wanted::TOTALS).await;
-    Sample::of(now_ms(), parts, &node.names())
+/// Collects the current counters of all nodes.
+pub async fn take_sample<N: Node>(node: &N) -> Sample {
+    let reports = node.collect_reports(StatsQuery::TOTALS).await;
+    Sample::from_reports(now_ms(), reports, &node.node_names())
 }

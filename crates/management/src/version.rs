@@ -1,19 +1,15 @@
-//! Names and versions that tools ask for.
+//! Product names and versions reported to tools.
 
-/// What this is.
-pub const PRODUCT: &str = "Leveret";
+pub const PRODUCT_NAME: &str = "Leveret";
 
-/// Its version.
-pub const OWN: &str = env!("CARGO_PKG_VERSION");
+pub const PRODUCT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The RabbitMQ whose behaviour is followed; tools choose their requests by it.
-pub const COMPATIBLE: &str = "4.3.0";
+/// The RabbitMQ version that Leveret is compatible with. Tools use it to select features.
+pub const RABBITMQ_VERSION: &str = "4.3.0";
 
-/// There is no Erlang here, but tools require the field to be a version.
-pub const ERLANG: &str = "27.0";
+/// A placeholder: tools require a valid Erlang version.
+pub const ERLANG_VERSION: &str = "27.0";
 
-/// The same, at length.
-pub const ERLANG_FULL: &str = "Erlang/OTP 27 (none: Leveret is not written in Erlang)";
+pub const ERLANG_FULL_VERSION: &str = "Erlang/OTP 27 (none: Leveret is not written in Erlang)";
 
-/// What does the cryptography.
-pub const CRYPTO: &str = "rustls with ring";
+pub const CRYPTO_LIBRARY: &str = "rustls with ring";

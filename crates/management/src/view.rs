@@ -1,17 +1,17 @@
-//! What the HTTP API shows of a node: plain values that the broker fills in when it is asked.
+//! Plain data types exchanged between the broker and the HTTP API.
 //!
-//! Totals count since the start of the node and never fall; rates are made of them here. Times are
-//! milliseconds since the Unix epoch, sizes are bytes.
+//! Counters start at zero when the node boots and never decrease; the sampler derives rates from
+//! them. Timestamps are milliseconds since the Unix epoch, and sizes are bytes.
 
 pub mod connection;
 pub mod consumer;
 pub mod copy;
 pub mod counters;
+pub mod declaration;
 pub mod discards;
 pub mod message;
 pub mod node;
-pub mod part;
 pub mod queue;
 pub mod raft;
 pub mod reconciliation;
-pub mod topology;
+pub mod report;

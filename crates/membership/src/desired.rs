@@ -1,22 +1,21 @@
-//! What is wanted of a queue.
+//! The desired membership of a queue.
 
-/// What the configuration, policies and the queue's arguments want.
+/// Reconciliation settings for a queue, from the config, policies and queue arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Desired {
-    /// Whether anything is done at all.
+pub struct DesiredState {
     pub enabled: bool,
-    /// Whether members are removed whose node has left the cluster. A member whose node came back
-    /// without its data is replaced whatever this says.
+    /// Whether to remove members whose node has left the cluster. Members that lost their data are
+    /// replaced regardless.
     pub auto_remove: bool,
-    /// How many members there should be at least.
-    pub target: Target,
-    /// When a member may be added; `None`: at any time, as the first design of this feature had it.
-    pub caution: Option<Caution>,
+    /// The minimum group size.
+    pub target: TargetSize,
+    /// `None` disables all safety checks beyond those of the original design (RabbitMQ PR 8218).
+    pub limits: Option<SafetyLimits>,
 }
 
-/// The sources of a queue's target size; 0 and `None` say nothing.
+/// The sources of a queue's target size. 0 and `None` mean unset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Target {
+pub struct TargetSize {
     /// `quorum_queue.continuous_membership_reconciliation.target_group_size`.
     pub configured: u64,
     /// `target-group-size` of the policy.
@@ -29,16 +28,16 @@ pub struct Target {
     pub declared: u64,
 }
 
-/// When a member may be added.
+/// Preconditions for adding a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Caution {
-    /// How many entries every other member may be behind.
-    pub lag: u64,
-    /// How many bytes are copied to a new member at most, of log and bodies; 0: any.
-    pub log_bytes: u64,
+pub struct SafetyLimits {
+    /// Maximum number of log entries by which an existing member may lag.
+    pub max_lag: u64,
+    /// Maximum bytes of log and message bodies to copy to a new member. 0 means unlimited.
+    pub max_transfer_bytes: u64,
 }
 
-impl Target {
+impl TargetSize {
     /// Returns the largest explicit target, or the declared size if there is none. A queue with
     /// more members keeps them.
     pub fn effective(&self) -> u64 {

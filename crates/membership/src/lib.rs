@@ -1,20 +1,19 @@
-//! Continuous reconciliation of the members of quorum queues, as values.
+//! Pure planning and scheduling logic for continuous membership reconciliation of quorum queues.
 //!
 //! ```text
-//!              desired ─┐
-//!  settings, policies   ├─► plan ─► at most one step, and what stands in the way of others
-//!             observed ─┘              │
-//!  Raft's members, nodes               ▼
-//!                          scheduler: when which queue is looked at, how many steps at once,
-//!                                     what failed lately, what there is to count
+//!  desired (config, policies) ─────┐
+//!                                  ├─► plan ─► at most one step, and skip reasons
+//!  observed (Raft members, nodes) ─┘              │
+//!                                                 ▼
+//!                                  scheduler: timing, concurrency, backoff, statistics
 //! ```
 //!
-//! Each node plans for the queues that it leads. A plan has one step, so that the next one is made
-//! from what is there by then: a change of members that is lost half-way is found and finished,
-//! because everything that a plan depends on is in Raft's membership and in the list of nodes.
+//! Each node plans for the queues it leads. A plan has at most one step, so every step is based on
+//! fresh state. Plans depend only on the Raft membership and the node list, so an interrupted
+//! change is detected and completed later.
 //!
-//! What is never planned: removing the node that plans, making a group smaller because its target is
-//! smaller, and a removal after which those who run are no majority of those who are left.
+//! The planner never removes the local node, never shrinks a group to a lower target, and never
+//! removes a member if the running voters would not be a majority afterwards.
 
 pub mod desired;
 
@@ -22,12 +21,12 @@ pub mod observed;
 
 pub mod step;
 
-pub mod refusal;
+pub mod skip_reason;
 
 pub mod plan;
 
 pub mod placement;
 
-pub mod forecast;
+pub mod dry_run;
 
 pub mod scheduler;

@@ -1,33 +1,38 @@
-//! Which node gets a new member.
+//! Selects the node for a new member.
 //!
-//! The zone that has the fewest members of the queue, then the node that has the fewest members of
-//! all queues, then what a hash of both says: every node that plans comes to the same answer, and
-//! queues that grow at the same time do not all go to one node.
+//! Prefers the zone with the fewest members of the queue, then the node with the fewest members
+//! overall. Ties are broken by a hash of the queue and node IDs, which is deterministic and spreads
+//! queues that grow at the same time.
 
 use model::id::{NodeId, QueueId};
 
-use crate::observed::{Data, Node, Observed};
+use crate::observed::{Node, ObservedState, ReplicaData};
 
-/// The best of the candidates; `None` if there are none.
-pub fn choose(candidates: &[&Node], observed: &Observed) -> Option<NodeId> {
+/// Returns the best candidate, or `None` if there are none.
+pub fn choose(candidates: &[&Node], observed: &ObservedState) -> Option<NodeId> {
     let best = candidates.iter().min_by_key(|node| {
-        (crowd(node, observed), node.load, weight(observed.queue, node.id), node.id)
+        (
+            members_in_zone(node, observed),
+            node.load,
+            placement_hash(observed.queue, node.id),
+            node.id,
+        )
     });
     best.map(|node| node.id)
 }
 
-/// The members in a node's zone. Nodes without a zone are a zone of their own.
-fn crowd(node: &Node, observed: &Observed) -> usize {
-    let kept = observed.members.iter().filter(|member| member.data == Data::Kept);
-    let zones = kept.filter_map(|member| observed.node(member.node)).map(|node| &node.zone);
+/// Counts the intact members in the zone of `node`. All nodes without a zone form one zone.
+fn members_in_zone(node: &Node, observed: &ObservedState) -> usize {
+    let intact = observed.members.iter().filter(|member| member.data == ReplicaData::Intact);
+    let zones = intact.filter_map(|member| observed.node(member.node)).map(|node| &node.zone);
     zones.filter(|zone| **zone == node.zone).count()
 }
 
-/// FNV-1a: the same everywhere and in every version.
-fn weight(queue: QueueId, node: NodeId) -> u64 {
+/// Uses FNV-1a, which is stable across platforms and versions.
+fn placement_hash(queue: QueueId, node: NodeId) -> u64 {
     let bytes = queue.0.to_le_bytes().into_iter().chain(node.0.to_le_bytes());
     let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325, mix);
-    // The last byte alone moves only few bits.
+    // Mix again, because the last byte affects only a few bits.
     (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -1,62 +1,63 @@
-//! From what is wanted and what there is to the next step.
+//! Computes the next step from the desired and observed state.
 //!
 //! ```text
-//!  may this node plan?  nodes known → leads → not in maintenance → no change under way
-//!  then the first of    a lost member is replaced
-//!                       a dangling one is removed, if that is wanted
-//!                       a member that could not be started at the declaration is added
-//!                       a member that has caught up gets its vote
-//!                       one more is added, while there are fewer than the target
+//!  preconditions     nodes known → leader → not in maintenance → no change in progress
+//!  first that fits   replace a member that lost its data
+//!                    remove a dangling member, if auto_remove is on
+//!                    add a member whose node was down at declaration
+//!                    promote a learner that has caught up
+//!                    add a member if the group is below its target size
 //! ```
 //!
-//! Removals come first: to grow while dead members count makes the group even, or unable to commit.
+//! Removals come first: growing while dead members still count can leave the group with an even
+//! size or unable to commit.
 
-use crate::desired::{Caution, Desired};
-use crate::observed::{Data, Leadership, Member, Node, Observed};
+use crate::desired::{DesiredState, SafetyLimits};
+use crate::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
 use crate::placement;
-use crate::refusal::Refusal;
-use crate::step::{Action, Reason, Step};
+use crate::skip_reason::SkipReason;
+use crate::step::{Action, Step, StepReason};
 
-/// What is done next for a queue, and what stands in the way of more.
+/// The next step for a queue, and the reasons other steps were skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// All members.
+    /// Number of members, including learners.
     pub size: u64,
-    /// Those with a vote.
     pub voters: u64,
-    /// How many there should be at least; 0: no matter.
+    /// The minimum group size, or 0 if unset.
     pub target: u64,
-    /// The next step.
     pub step: Option<Step>,
-    /// Why that is all. None and no step: nothing is to be done.
-    pub refusals: Vec<Refusal>,
+    /// If this is empty and there is no step, the queue needs no change.
+    pub skip_reasons: Vec<SkipReason>,
 }
 
 impl Plan {
-    /// Whether nothing is to be done until something else happens.
+    /// Whether the queue needs no attention until the next external event.
     pub fn is_settled(&self) -> bool {
-        self.step.is_none() && !self.refusals.iter().any(Refusal::passes)
+        self.step.is_none() && !self.skip_reasons.iter().any(SkipReason::is_transient)
     }
 
     /// Whether growth is waiting for a follower's replication progress. A hibernating leader does
     /// not track progress, so the driver must wake the group.
     pub fn awaits_progress(&self) -> bool {
-        self.refusals.iter().any(|refusal| matches!(refusal, Refusal::MemberLags { .. }))
+        self.skip_reasons
+            .iter()
+            .any(|skip_reason| matches!(skip_reason, SkipReason::MemberLags { .. }))
     }
 
-    /// Whether fewer members than wanted have a vote.
+    /// Whether there are fewer voters than the target size.
     pub fn is_below_target(&self) -> bool {
         self.voters < self.target
     }
 }
 
-/// The plan for a queue.
-pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
-    let mut planner = Planner { desired, observed, refusals: Vec::new() };
-    let step = match planner.gate() {
-        Ok(()) => planner.step(),
-        Err(refusal) => {
-            planner.refusals.push(refusal);
+/// Plans the next membership change for a queue.
+pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
+    let mut planner = Planner { desired, observed, skip_reasons: Vec::new() };
+    let step = match planner.check_preconditions() {
+        Ok(()) => planner.next_step(),
+        Err(skip_reason) => {
+            planner.skip_reasons.push(skip_reason);
             None
         }
     };
@@ -65,173 +66,176 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
         voters: observed.members.iter().filter(|member| member.is_voter).count() as u64,
         target: desired.target.effective(),
         step,
-        refusals: planner.refusals,
+        skip_reasons: planner.skip_reasons,
     }
 }
 
 struct Planner<'p> {
-    desired: &'p Desired,
-    observed: &'p Observed,
-    refusals: Vec<Refusal>,
+    desired: &'p DesiredState,
+    observed: &'p ObservedState,
+    skip_reasons: Vec<SkipReason>,
 }
 
 impl Planner<'_> {
-    /// Whether this node may plan anything for this queue now.
-    fn gate(&self) -> Result<(), Refusal> {
+    fn check_preconditions(&self) -> Result<(), SkipReason> {
         let Self { desired, observed, .. } = self;
         if !desired.enabled {
-            return Err(Refusal::Disabled);
+            return Err(SkipReason::Disabled);
         }
         if observed.nodes.is_empty() {
-            return Err(Refusal::NodesUnknown);
+            return Err(SkipReason::NodesUnknown);
         }
         match observed.leadership {
-            Leadership::Here => {}
+            Leadership::Local => {}
             Leadership::Elsewhere(leader) => {
                 let leader = leader.map(|leader| observed.label(leader));
-                return Err(Refusal::NotLeader { leader });
+                return Err(SkipReason::NotLeader { leader });
             }
-            Leadership::Unconfirmed => return Err(Refusal::Unconfirmed),
+            Leadership::Unconfirmed => return Err(SkipReason::Unconfirmed),
         }
-        let me = observed.node(observed.me);
-        if me.is_some_and(|me| me.is_drained) {
-            return Err(Refusal::Maintenance { node: observed.label(observed.me) });
+        let local = observed.node(observed.local_id);
+        if local.is_some_and(|local| local.is_drained) {
+            return Err(SkipReason::Maintenance { node: observed.label(observed.local_id) });
         }
-        if desired.caution.is_none() {
+        if desired.limits.is_none() {
             return Ok(());
         }
-        if me.is_none() {
-            return Err(Refusal::NotInCluster);
+        if local.is_none() {
+            return Err(SkipReason::NotInCluster);
         }
         if observed.is_changing {
-            return Err(Refusal::Changing);
+            return Err(SkipReason::Changing);
         }
         Ok(())
     }
 
-    fn step(&mut self) -> Option<Step> {
-        if let Some(step) = self.replace().or_else(|| self.remove()) {
+    fn next_step(&mut self) -> Option<Step> {
+        if let Some(step) = self.plan_replace().or_else(|| self.plan_remove()) {
             return Some(step);
         }
-        // Nothing is added in a pass that has something to remove.
+        // Do not add members while a removal or replacement is outstanding.
         let observed = self.observed;
-        let removes = self.desired.auto_remove && self.dangling().next().is_some();
-        let lost = observed.members.iter().any(|member| member.data != Data::Kept);
-        if removes || lost {
+        let removal_pending = self.desired.auto_remove && self.dangling().next().is_some();
+        let lost = observed.members.iter().any(|member| member.data != ReplicaData::Intact);
+        if removal_pending || lost {
             return None;
         }
-        self.start().or_else(|| self.promote()).or_else(|| self.grow())
+        self.plan_unstarted().or_else(|| self.plan_promote()).or_else(|| self.plan_grow())
     }
 
-    /// Members whose node has left the cluster, or was wiped first and has left then.
+    /// Members whose node has left the cluster, including after being wiped.
     fn dangling(&self) -> impl Iterator<Item = &Member> {
         let observed = self.observed;
         observed.members.iter().filter(move |member| match member.data {
-            Data::Kept => observed.node(member.node).is_none(),
-            Data::Lost { now } => observed.node(now).is_none(),
+            ReplicaData::Intact => observed.node(member.node).is_none(),
+            ReplicaData::Lost { replacement } => observed.node(replacement).is_none(),
         })
     }
 
-    /// A lost member whose node is there gets a new one in its place.
-    fn replace(&mut self) -> Option<Step> {
+    /// Replaces a member that lost its data and whose node is still in the cluster.
+    fn plan_replace(&mut self) -> Option<Step> {
         let observed = self.observed;
-        let mut refusals = Vec::new();
+        let mut skip_reasons = Vec::new();
         let mut step = None;
         for member in &observed.members {
-            let Data::Lost { now } = member.data else { continue };
-            let Some(node) = observed.node(now) else { continue };
-            match self.replacement(member, node) {
+            let ReplicaData::Lost { replacement } = member.data else { continue };
+            let Some(node) = observed.node(replacement) else { continue };
+            match self.replacement_step(member, node) {
                 Ok(found) => {
                     step = Some(found);
                     break;
                 }
-                Err(refusal) => refusals.push(refusal),
+                Err(skip_reason) => skip_reasons.push(skip_reason),
             }
         }
-        self.refusals.append(&mut refusals);
+        self.skip_reasons.append(&mut skip_reasons);
         step
     }
 
-    fn replacement(&self, member: &Member, node: &Node) -> Result<Step, Refusal> {
+    fn replacement_step(&self, member: &Member, node: &Node) -> Result<Step, SkipReason> {
         let observed = self.observed;
         let lost = observed.label(member.node);
-        self.may_go(member)?;
+        self.check_removable(member)?;
         let remove = |reason| Step { action: Action::Remove { node: lost.clone() }, reason };
         if node.id != member.node && observed.member(node.id).is_some() {
-            return Ok(remove(Reason::Superseded));
+            return Ok(remove(StepReason::Superseded));
         }
-        if !node.keeps_queues {
-            return Ok(remove(Reason::Homeless));
+        if !node.hosts_queues {
+            return Ok(remove(StepReason::BecameWitness));
         }
-        self.is_ready(node)?;
-        if let Some(caution) = &self.desired.caution {
+        self.check_node_ready(node)?;
+        if let Some(limits) = &self.desired.limits {
             if let Some(learner) = self.learner() {
-                return Err(Refusal::MemberWithoutVote { node: observed.label(learner.node) });
+                return Err(SkipReason::MemberWithoutVote { node: observed.label(learner.node) });
             }
-            self.is_small(caution)?;
+            self.check_transfer_size(limits)?;
         }
-        let with = observed.label(node.id);
-        Ok(Step { action: Action::Replace { lost, with }, reason: Reason::Lost })
+        let replacement = observed.label(node.id);
+        Ok(Step { action: Action::Replace { lost, replacement }, reason: StepReason::Lost })
     }
 
-    /// A dangling member goes, if that is wanted.
-    fn remove(&mut self) -> Option<Step> {
-        let mut refusals = Vec::new();
+    /// Removes a dangling member if `auto_remove` is on.
+    fn plan_remove(&mut self) -> Option<Step> {
+        let mut skip_reasons = Vec::new();
         let mut step = None;
         for member in self.dangling() {
             let node = self.observed.label(member.node);
             if !self.desired.auto_remove {
-                refusals.push(Refusal::Dangling { node });
+                skip_reasons.push(SkipReason::Dangling { node });
                 continue;
             }
-            match self.may_go(member) {
+            match self.check_removable(member) {
                 Ok(()) => {
-                    step = Some(Step { action: Action::Remove { node }, reason: Reason::Dangling });
+                    step = Some(Step {
+                        action: Action::Remove { node },
+                        reason: StepReason::Dangling,
+                    });
                     break;
                 }
-                Err(refusal) => refusals.push(refusal),
+                Err(skip_reason) => skip_reasons.push(skip_reason),
             }
         }
-        self.refusals.append(&mut refusals);
+        self.skip_reasons.append(&mut skip_reasons);
         step
     }
 
-    /// A node that was down when the queue was declared gets its member.
-    fn start(&mut self) -> Option<Step> {
+    /// Adds a member on a node that was down when the queue was declared.
+    fn plan_unstarted(&mut self) -> Option<Step> {
         let observed = self.observed;
-        let mut refusals = Vec::new();
+        let mut skip_reasons = Vec::new();
         let mut step = None;
         for id in &observed.unstarted {
             let Some(node) = observed.node(*id) else { continue };
-            if observed.member(*id).is_some() || !node.keeps_queues {
+            if observed.member(*id).is_some() || !node.hosts_queues {
                 continue;
             }
-            match self.is_ready(node).and_then(|()| self.is_calm()) {
+            match self.check_node_ready(node).and_then(|()| self.check_group_healthy()) {
                 Ok(()) => {
                     let node = observed.label(*id);
-                    step = Some(Step { action: Action::Add { node }, reason: Reason::Unstarted });
+                    step =
+                        Some(Step { action: Action::Add { node }, reason: StepReason::Unstarted });
                     break;
                 }
-                Err(refusal) => refusals.push(refusal),
+                Err(skip_reason) => skip_reasons.push(skip_reason),
             }
         }
-        self.refusals.append(&mut refusals);
+        self.skip_reasons.append(&mut skip_reasons);
         step
     }
 
-    /// A member that was added and that nobody gives its vote: who did it may be gone.
-    fn promote(&self) -> Option<Step> {
-        let caution = self.desired.caution.as_ref()?;
+    /// Promotes a caught-up learner. The leader that added it may have failed before doing so.
+    fn plan_promote(&self) -> Option<Step> {
+        let limits = self.desired.limits.as_ref()?;
         let learner = self.learner()?;
-        let near = self.behind(learner).is_some_and(|behind| behind <= caution.lag);
-        let runs = self.observed.runs(learner);
+        let caught_up = self.lag(learner).is_some_and(|lag| lag <= limits.max_lag);
+        let is_running = self.observed.is_running(learner);
         let node = self.observed.label(learner.node);
-        (near && runs)
-            .then_some(Step { action: Action::Promote { node }, reason: Reason::Unpromoted })
+        (caught_up && is_running)
+            .then_some(Step { action: Action::Promote { node }, reason: StepReason::Unpromoted })
     }
 
-    /// One more member, while there are fewer than wanted.
-    fn grow(&mut self) -> Option<Step> {
+    /// Adds a member if the group is below its target size.
+    fn plan_grow(&mut self) -> Option<Step> {
         let observed = self.observed;
         let size = observed.size();
         let target = self.desired.target.effective();
@@ -242,100 +246,99 @@ impl Planner<'_> {
             .nodes
             .iter()
             .filter(|node| {
-                let is_free = node.is_up && !node.is_drained && node.keeps_queues;
-                is_free && observed.member(node.id).is_none()
+                let is_eligible = node.is_up && !node.is_drained && node.hosts_queues;
+                is_eligible && observed.member(node.id).is_none()
             })
             .collect();
-        let mut refusals = Vec::new();
+        let mut skip_reasons = Vec::new();
         if candidates.is_empty() {
-            refusals.push(Refusal::NoCandidate { size, target });
+            skip_reasons.push(SkipReason::NoCandidate { size, target });
         } else if size % 2 == 1 && candidates.len() < 2 {
-            refusals.push(Refusal::EvenSize { size, target });
+            skip_reasons.push(SkipReason::EvenSize { size, target });
         }
         let usable: Vec<&Node> = candidates
             .iter()
             .copied()
-            .filter(|node| self.desired.caution.is_none() || !observed.avoided.contains(&node.id))
+            .filter(|node| self.desired.limits.is_none() || !observed.avoided.contains(&node.id))
             .collect();
         if let (Some(first), true) = (candidates.first(), usable.is_empty()) {
-            refusals.push(Refusal::Avoided { node: observed.label(first.id) });
+            skip_reasons.push(SkipReason::Avoided { node: observed.label(first.id) });
         }
         // Lag is retried on a short timer, which is pointless while no node can take a member.
-        let is_stuck = self
-            .is_calm()
-            .err()
-            .filter(|stuck| refusals.is_empty() || !matches!(stuck, Refusal::MemberLags { .. }));
-        // Of a dangling member it was said already.
-        let is_repeated = is_stuck.as_ref().is_some_and(|stuck| match stuck {
-            Refusal::MemberDown { node } => {
-                self.refusals.contains(&Refusal::Dangling { node: node.clone() })
+        let blocker = self.check_group_healthy().err().filter(|reason| {
+            skip_reasons.is_empty() || !matches!(reason, SkipReason::MemberLags { .. })
+        });
+        // Do not also report a dangling member as down.
+        let already_reported = blocker.as_ref().is_some_and(|reason| match reason {
+            SkipReason::MemberDown { node } => {
+                self.skip_reasons.contains(&SkipReason::Dangling { node: node.clone() })
             }
             _ => false,
         });
-        let may = refusals.is_empty() && is_stuck.is_none();
-        refusals.extend(is_stuck.filter(|_| !is_repeated));
-        self.refusals.append(&mut refusals);
-        if !may {
+        let can_grow = skip_reasons.is_empty() && blocker.is_none();
+        skip_reasons.extend(blocker.filter(|_| !already_reported));
+        self.skip_reasons.append(&mut skip_reasons);
+        if !can_grow {
             return None;
         }
         let chosen = placement::choose(&usable, observed)?;
         Some(Step {
             action: Action::Add { node: observed.label(chosen) },
-            reason: Reason::BelowTarget { size, target },
+            reason: StepReason::BelowTarget { size, target },
         })
     }
 
-    /// Whether all other members are as they should be, so that one can be added.
-    fn is_calm(&self) -> Result<(), Refusal> {
+    /// Checks that the existing members and the transfer size allow adding a member.
+    fn check_group_healthy(&self) -> Result<(), SkipReason> {
         let observed = self.observed;
-        let others = || observed.members.iter().filter(|member| member.node != observed.me);
-        // Those that may come back first: of the dangling ones there is a word already.
-        let mut down: Vec<&Member> = others().filter(|member| !observed.runs(member)).collect();
-        down.sort_by_key(|member| observed.dangles(member));
+        let others = || observed.members.iter().filter(|member| member.node != observed.local_id);
+        // Prefer members that may return; dangling members are reported separately.
+        let mut down: Vec<&Member> =
+            others().filter(|member| !observed.is_running(member)).collect();
+        down.sort_by_key(|member| observed.is_dangling(member));
         if let Some(down) = down.first() {
-            return Err(Refusal::MemberDown { node: observed.label(down.node) });
+            return Err(SkipReason::MemberDown { node: observed.label(down.node) });
         }
-        let Some(caution) = &self.desired.caution else { return Ok(()) };
+        let Some(limits) = &self.desired.limits else { return Ok(()) };
         if let Some(learner) = self.learner() {
-            return Err(Refusal::MemberWithoutVote { node: observed.label(learner.node) });
+            return Err(SkipReason::MemberWithoutVote { node: observed.label(learner.node) });
         }
         for member in others() {
-            let behind = self.behind(member);
-            if behind.is_none_or(|behind| behind > caution.lag) {
+            let lag = self.lag(member);
+            if lag.is_none_or(|lag| lag > limits.max_lag) {
                 let node = observed.label(member.node);
-                return Err(Refusal::MemberLags { node, behind, limit: caution.lag });
+                return Err(SkipReason::MemberLags { node, lag, limit: limits.max_lag });
             }
         }
-        self.is_small(caution)
+        self.check_transfer_size(limits)
     }
 
-    /// Whether a node can be given a member now.
-    fn is_ready(&self, node: &Node) -> Result<(), Refusal> {
+    /// Checks that `node` can accept a new member now.
+    fn check_node_ready(&self, node: &Node) -> Result<(), SkipReason> {
         let label = || self.observed.label(node.id);
         if !node.is_up {
-            return Err(Refusal::NodeDown { node: label() });
+            return Err(SkipReason::NodeDown { node: label() });
         }
         if node.is_drained {
-            return Err(Refusal::NodeDrained { node: label() });
+            return Err(SkipReason::NodeDrained { node: label() });
         }
         if self.observed.avoided.contains(&node.id) {
-            return Err(Refusal::Avoided { node: label() });
+            return Err(SkipReason::Avoided { node: label() });
         }
         Ok(())
     }
 
-    /// Whether the log can be copied.
-    fn is_small(&self, caution: &Caution) -> Result<(), Refusal> {
-        let bytes = self.observed.whole_bytes;
-        if caution.log_bytes != 0 && bytes > caution.log_bytes {
-            return Err(Refusal::LogTooLarge { bytes, limit: caution.log_bytes });
+    fn check_transfer_size(&self, limits: &SafetyLimits) -> Result<(), SkipReason> {
+        let bytes = self.observed.transfer_bytes;
+        if limits.max_transfer_bytes != 0 && bytes > limits.max_transfer_bytes {
+            return Err(SkipReason::LogTooLarge { bytes, limit: limits.max_transfer_bytes });
         }
         Ok(())
     }
 
-    /// Whether the others are a majority of themselves without a member.
-    fn may_go(&self, member: &Member) -> Result<(), Refusal> {
-        if self.desired.caution.is_none() || !member.is_voter {
+    /// Checks that a majority of the remaining voters would be running without `member`.
+    fn check_removable(&self, member: &Member) -> Result<(), SkipReason> {
+        if self.desired.limits.is_none() || !member.is_voter {
             return Ok(());
         }
         let observed = self.observed;
@@ -344,25 +347,25 @@ impl Planner<'_> {
             .iter()
             .filter(|other| other.is_voter && other.node != member.node)
             .collect();
-        let running = others.iter().filter(|other| observed.runs(other)).count() as u64;
-        let left = others.len() as u64;
-        if running * 2 > left {
+        let running = others.iter().filter(|other| observed.is_running(other)).count() as u64;
+        let remaining = others.len() as u64;
+        if running * 2 > remaining {
             return Ok(());
         }
-        Err(Refusal::NoMajority { node: observed.label(member.node), running, left })
+        Err(SkipReason::NoMajority { node: observed.label(member.node), running, remaining })
     }
 
-    /// The first member without a vote that has its data.
+    /// The first learner with intact data.
     fn learner(&self) -> Option<&Member> {
         let mut members = self.observed.members.iter();
-        members.find(|member| !member.is_voter && member.data == Data::Kept)
+        members.find(|member| !member.is_voter && member.data == ReplicaData::Intact)
     }
 
-    /// How many entries a member is behind.
-    fn behind(&self, member: &Member) -> Option<u64> {
-        if member.node == self.observed.me {
+    /// Number of log entries by which `member` trails the leader, if known.
+    fn lag(&self, member: &Member) -> Option<u64> {
+        if member.node == self.observed.local_id {
             return Some(0);
         }
-        member.matched.map(|matched| self.observed.last.saturating_sub(matched))
+        member.match_index.map(|match_index| self.observed.last_index.saturating_sub(match_index))
     }
 }

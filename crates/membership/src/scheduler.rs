@@ -1,24 +1,22 @@
-//! When which queue is looked at, and how much is done at once.
+//! Decides when each queue is examined, and limits the number of concurrent steps.
 //!
 //! ```text
-//!            interval, or a trigger          a slot is free
-//!  waiting ──────────────────────► a pass ──────────────────► Order::Examine(queue)
-//!     ▲                              │ ▲                             │ examined(plan)
-//!     │  nothing left, nothing runs  │ │ next queue                  ├─ no step: next queue
-//!     └──────────────────────────────┘ └─────────────────────────────┤
-//!                                          finished(outcome)         ▼
-//!                                        ◄──────────────── Order::Perform(queue, step)
+//!          interval or trigger          a slot is free
+//!  idle ────────────────────────► pass ────────────────► Task::Examine(queue)
+//!    ▲                            │ ▲                        │ Examined(plan)
+//!    │    all queues examined     │ ├──────── no step ───────┤
+//!    └────────────────────────────┘ │                        ▼
+//!                                   └─ Finished(outcome) ─ Task::Perform(queue, step)
 //! ```
 //!
-//! A pass looks at all queues that are led here, one after the other, and waits with the next one
-//! while as many steps run as may run at once. The next pass comes after the long interval; a trigger
-//! brings it nearer, and triggers that do not end cannot put it off for ever. A queue for which
-//! something was done, or could not be done for the moment, is looked at again soon, alone.
+//! A pass examines every queue led by this node, pausing at the concurrency limit. Passes run
+//! periodically and after triggers, which are debounced with a bounded delay. A queue that had a
+//! step or a transient skip reason is rechecked individually.
 //!
-//! What fails is tried again after a time that doubles, queue by queue; and the node on which adding
-//! a member failed is passed over for that queue as long as there are others. That is forgotten when
-//! the cause may be gone: the node is there again, the settings have changed, or somebody asks. What
-//! could not even be begun has not failed, and is tried again soon.
+//! Failed steps are retried with exponential backoff per queue, and the node on which an addition
+//! failed is temporarily avoided for that queue. The backoff is reset when that node comes back up,
+//! the config changes or an operator requests a pass. A step that never started is retried without
+//! backoff.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,122 +26,114 @@ use model::time::{Millis, Timestamp};
 use crate::plan::Plan;
 use crate::step::Step;
 
-pub mod tally;
+pub mod stats;
 
-use tally::{Counts, Tally};
+use stats::{SchedulerStats, StatsCollector};
 
-/// How many trigger intervals a stream of triggers can put a pass off.
-pub const PATIENCE: u64 = 10;
+/// Maximum number of trigger intervals by which repeated triggers can postpone a pass.
+pub const MAX_DEBOUNCE_INTERVALS: u64 = 10;
 
-/// How often the scheduler acts.
+/// Intervals and concurrency limit of the scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timing {
-    /// Whether it acts at all.
+pub struct SchedulerConfig {
     pub enabled: bool,
-    /// Between passes in which there was nothing to do. At least 1 s; the caller adds jitter with
-    /// each pass.
+    /// Time between periodic passes, before jitter. At least 1 s.
     pub interval: Millis,
-    /// Between a trigger, or a pass in which something was done, and the next pass. At least 100 ms,
-    /// at most `interval`.
+    /// Delay from a trigger to the next pass, and before rechecking a queue. Between 100 ms and
+    /// `interval`.
     pub trigger_interval: Millis,
-    /// Steps that may run at once, at least 1.
+    /// Maximum number of concurrent steps, at least 1.
     pub concurrency: usize,
 }
 
-/// What happens to the scheduler.
+/// An input to the scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// This node leads the queue from now on.
-    Led(QueueId),
-    /// It does not lead it any more, or the queue is gone.
-    NotLed(QueueId),
-    /// Something has changed that may matter to all queues: a node is up, down, has joined, left or
-    /// entered or left maintenance; policies or settings have changed.
+    LeadershipGained(QueueId),
+    /// This node no longer leads the queue, or the queue was deleted.
+    LeadershipLost(QueueId),
+    /// A change that may affect all queues: node availability, cluster membership, maintenance
+    /// mode, policies or settings.
     Trigger,
-    /// Something has changed that matters to one queue.
-    Touched(QueueId),
-    /// A node is there again: what failed on it before says nothing any more.
-    Up(NodeId),
-    /// A pass over all queues is wanted now.
-    Now,
-    /// The settings have changed.
-    Reloaded(Timing),
-    /// An order to look at a queue has been followed.
+    /// A change that affects one queue.
+    QueueChanged(QueueId),
+    /// A node came back up. Resets the backoff of queues whose steps failed on it.
+    NodeUp(NodeId),
+    /// Requests an immediate pass.
+    RunNow,
+    Reloaded(SchedulerConfig),
+    /// The result of [`Task::Examine`].
     Examined(QueueId, Box<Plan>),
-    /// A step has ended.
+    /// The result of [`Task::Perform`].
     Finished {
-        /// Of which queue.
         queue: QueueId,
-        /// Which.
         step: Step,
-        /// How.
         outcome: Outcome,
     },
 }
 
-/// How a step ended.
+/// The result of performing a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is done.
     Done,
-    /// It failed, or nobody knows.
+    /// The step failed, or its result is unknown.
     Failed,
-    /// It was not begun, for a reason that passes by itself and is nobody's fault: it could not be
-    /// confirmed in time who leads, or another change was under way.
-    NotBegun,
+    /// A transient condition prevented the step: the leadership check timed out, or another change
+    /// was in progress.
+    NotStarted,
 }
 
-/// What the driver has to do.
+/// Work for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Order {
-    /// Make a plan for this queue and report [`Event::Examined`].
+pub enum Task {
+    /// Compute a plan for the queue and report [`Event::Examined`].
     Examine(QueueId),
-    /// Do this and report [`Event::Finished`].
+    /// Perform the step and report [`Event::Finished`].
     Perform(QueueId, Step),
 }
 
-/// See the module head.
+/// Schedules reconciliation of the queues led by this node.
+///
+/// The driver reports events with [`Self::on_event`], drains [`Self::next_task`] and sleeps until
+/// [`Self::deadline`].
 #[derive(Debug, Clone)]
 pub struct Scheduler {
-    timing: Timing,
-    queues: BTreeMap<QueueId, Track>,
-    /// Queues of the pass that have not been looked at.
-    todo: BTreeSet<QueueId>,
-    /// Queues that are being looked at.
+    config: SchedulerConfig,
+    queues: BTreeMap<QueueId, QueueState>,
+    /// Queues that are due to be examined.
+    pending: BTreeSet<QueueId>,
     examining: BTreeSet<QueueId>,
-    /// Steps that run.
     running: BTreeSet<QueueId>,
-    /// Steps that were found and not ordered yet.
+    /// Planned steps that the driver has not taken yet.
     ready: BTreeMap<QueueId, Step>,
-    /// Queues with a time of their own.
-    later: BTreeSet<(Timestamp, QueueId)>,
-    /// When the next pass begins; `None`: never.
-    next: Option<Timestamp>,
-    /// When the first of the triggers came that the next pass waits for.
-    triggered: Option<Timestamp>,
-    /// When the present pass began.
-    pass: Option<Timestamp>,
-    /// Of a pass: thousandths by which the interval is longer or shorter, from -100 to 100.
+    /// Individual rechecks, ordered by due time.
+    rechecks: BTreeSet<(Timestamp, QueueId)>,
+    /// `None` if no pass is scheduled.
+    next_pass: Option<Timestamp>,
+    /// Start of the current debounce window.
+    first_trigger: Option<Timestamp>,
+    /// `None` between passes.
+    pass_started: Option<Timestamp>,
+    /// Adjustment of the pass interval in thousandths, from -100 to 100.
     jitter: i16,
-    tally: Tally,
+    stats: StatsCollector,
 }
 
-/// A queue that is led here.
+/// Scheduling state of a queue led by this node.
 #[derive(Debug, Clone, Default)]
-struct Track {
-    /// Failures in a row.
+struct QueueState {
+    /// Number of consecutive failures.
     failures: u32,
-    /// Not before this time, after a failure.
+    /// End of the current backoff.
     not_before: Timestamp,
-    /// Nodes on which adding a member failed, until when they are passed over.
+    /// Nodes on which adding a member failed, with the time until which they are avoided.
     avoided: BTreeMap<NodeId, Timestamp>,
-    /// In `later` under this time.
-    later: Option<Timestamp>,
+    /// The time of this queue's entry in `Scheduler::rechecks`.
+    recheck_at: Option<Timestamp>,
 }
 
-impl Track {
-    /// What has failed before says nothing any more.
-    fn pardon(&mut self) {
+impl QueueState {
+    fn reset_backoff(&mut self) {
         self.failures = 0;
         self.not_before = Timestamp(0);
         self.avoided.clear();
@@ -151,272 +141,273 @@ impl Track {
 }
 
 impl Scheduler {
-    /// A scheduler that leads no queues. The first pass comes after the interval.
-    pub fn new(now: Timestamp, timing: Timing, jitter: i16) -> Self {
+    /// Creates a scheduler without queues. The first pass starts after the interval, adjusted by
+    /// `jitter` thousandths (-100 to 100).
+    pub fn new(now: Timestamp, config: SchedulerConfig, jitter: i16) -> Self {
         let mut scheduler = Self {
-            timing,
+            config,
             queues: BTreeMap::new(),
-            todo: BTreeSet::new(),
+            pending: BTreeSet::new(),
             examining: BTreeSet::new(),
             running: BTreeSet::new(),
             ready: BTreeMap::new(),
-            later: BTreeSet::new(),
-            next: None,
-            triggered: None,
-            pass: None,
+            rechecks: BTreeSet::new(),
+            next_pass: None,
+            first_trigger: None,
+            pass_started: None,
             jitter,
-            tally: Tally::default(),
+            stats: StatsCollector::default(),
         };
-        scheduler.rest(now);
+        scheduler.schedule_next_pass(now);
         scheduler
     }
 
-    /// Takes note of what has happened. `jitter`: see [`Scheduler::new`]; a fresh one with each call.
-    pub fn on(&mut self, now: Timestamp, event: Event, jitter: i16) {
+    /// Handles an event. Pass a fresh random `jitter` with each call (see [`Scheduler::new`]).
+    pub fn on_event(&mut self, now: Timestamp, event: Event, jitter: i16) {
         self.jitter = jitter.clamp(-100, 100);
         match event {
-            Event::Led(queue) => {
+            Event::LeadershipGained(queue) => {
                 self.queues.entry(queue).or_default();
-                self.touch(now, queue, self.timing.trigger_interval);
+                self.schedule_after(now, queue, self.config.trigger_interval);
             }
-            Event::NotLed(queue) => self.forget(queue),
+            Event::LeadershipLost(queue) => self.remove_queue(queue),
             Event::Trigger => self.trigger(now),
-            Event::Touched(queue) => self.touch(now, queue, self.timing.trigger_interval),
-            Event::Up(node) => {
-                for (queue, track) in &mut self.queues {
-                    if track.avoided.remove(&node).is_none() {
+            Event::QueueChanged(queue) => {
+                self.schedule_after(now, queue, self.config.trigger_interval)
+            }
+            Event::NodeUp(node) => {
+                for (queue, state) in &mut self.queues {
+                    if state.avoided.remove(&node).is_none() {
                         continue;
                     }
-                    track.pardon();
+                    state.reset_backoff();
                     if let Some(at) =
-                        track.later.filter(|at| *at > now + self.timing.trigger_interval)
+                        state.recheck_at.filter(|at| *at > now + self.config.trigger_interval)
                     {
-                        // It waits for what it had failed with.
-                        let sooner = now + self.timing.trigger_interval;
-                        self.later.remove(&(at, *queue));
-                        self.later.insert((sooner, *queue));
-                        track.later = Some(sooner);
+                        // The recheck was delayed by the backoff; bring it forward.
+                        let sooner = now + self.config.trigger_interval;
+                        self.rechecks.remove(&(at, *queue));
+                        self.rechecks.insert((sooner, *queue));
+                        state.recheck_at = Some(sooner);
                     }
                 }
             }
-            Event::Now => {
-                if self.timing.enabled {
-                    // Somebody who asks for it does not want to wait for what failed.
-                    self.queues.values_mut().for_each(Track::pardon);
-                    self.next = Some(now);
+            Event::RunNow => {
+                if self.config.enabled {
+                    // An explicit request overrides any backoff.
+                    self.queues.values_mut().for_each(QueueState::reset_backoff);
+                    self.next_pass = Some(now);
                 }
             }
-            Event::Reloaded(timing) => self.reload(now, timing),
-            Event::Examined(queue, plan) => self.examined(now, queue, &plan),
-            Event::Finished { queue, step, outcome } => self.finished(now, queue, &step, outcome),
+            Event::Reloaded(config) => self.reload(now, config),
+            Event::Examined(queue, plan) => self.on_examined(now, queue, &plan),
+            Event::Finished { queue, step, outcome } => {
+                self.on_finished(now, queue, &step, outcome)
+            }
         }
-        self.settle(now);
+        self.finish_pass_if_done(now);
     }
 
-    /// The next thing to do, if there is one now. Ask until there is none.
-    pub fn order(&mut self, now: Timestamp) -> Option<Order> {
-        self.begin(now);
+    /// Returns the next due task. Call repeatedly until it returns `None`.
+    pub fn next_task(&mut self, now: Timestamp) -> Option<Task> {
+        self.enqueue_due(now);
         if let Some((queue, step)) = self.ready.pop_first() {
             self.running.insert(queue);
-            return Some(Order::Perform(queue, step));
+            return Some(Task::Perform(queue, step));
         }
-        if self.running.len() + self.examining.len() >= self.timing.concurrency.max(1) {
+        if self.running.len() + self.examining.len() >= self.config.concurrency.max(1) {
             return None;
         }
-        while let Some(queue) = self.todo.pop_first() {
-            let Some(track) = self.queues.get(&queue) else { continue };
+        while let Some(queue) = self.pending.pop_first() {
+            let Some(state) = self.queues.get(&queue) else { continue };
             if self.running.contains(&queue) {
-                // It is looked at when its step has ended.
+                // The queue is rechecked when its step finishes.
                 continue;
             }
-            if track.not_before > now {
-                let until = track.not_before;
-                self.put_off(queue, until);
+            if state.not_before > now {
+                let until = state.not_before;
+                self.schedule_at(queue, until);
                 continue;
             }
             self.examining.insert(queue);
-            return Some(Order::Examine(queue));
+            return Some(Task::Examine(queue));
         }
-        self.settle(now);
+        self.finish_pass_if_done(now);
         None
     }
 
-    /// When [`Scheduler::order`] has something next, if nothing else happens.
+    /// The time at which to call [`Scheduler::next_task`] if no event arrives.
     pub fn deadline(&self) -> Option<Timestamp> {
-        let later = self.later.first().map(|(at, _)| *at);
-        // A pass that has not ended begins anew when it has.
-        let next = self.next.filter(|_| self.pass.is_none());
-        [later, next].into_iter().flatten().min()
+        let next_recheck = self.rechecks.first().map(|(at, _)| *at);
+        // Passes do not overlap.
+        let next_pass = self.next_pass.filter(|_| self.pass_started.is_none());
+        [next_recheck, next_pass].into_iter().flatten().min()
     }
 
-    /// The nodes that are passed over for a queue.
+    /// The nodes currently avoided for `queue` after failed steps.
     pub fn avoided(&self, now: Timestamp, queue: QueueId) -> Vec<NodeId> {
-        let track = self.queues.get(&queue);
-        let avoided = track.into_iter().flat_map(|track| &track.avoided);
+        let state = self.queues.get(&queue);
+        let avoided = state.into_iter().flat_map(|state| &state.avoided);
         avoided.filter(|(_, until)| **until > now).map(|(node, _)| *node).collect()
     }
 
-    /// Whether a queue is led here.
-    pub fn leads(&self, queue: QueueId) -> bool {
+    pub fn is_leader(&self, queue: QueueId) -> bool {
         self.queues.contains_key(&queue)
     }
 
-    /// What there is to count.
-    pub fn counts(&self) -> Counts {
-        Counts {
+    pub fn stats(&self) -> SchedulerStats {
+        SchedulerStats {
             queues: self.queues.len() as u64,
             running: self.running.len() as u64,
-            waiting: self.todo.len() as u64,
-            next_pass: self.next,
-            ..self.tally.counts()
+            waiting: self.pending.len() as u64,
+            next_pass: self.next_pass,
+            ..self.stats.snapshot()
         }
     }
 
     fn trigger(&mut self, now: Timestamp) {
-        if !self.timing.enabled {
+        if !self.config.enabled {
             return;
         }
-        let first = *self.triggered.get_or_insert(now);
-        let span = self.timing.trigger_interval;
-        let latest = first + Millis(span.0.saturating_mul(PATIENCE));
-        let at = (now + span).min(latest);
-        self.next = Some(at);
+        let first = *self.first_trigger.get_or_insert(now);
+        let delay = self.config.trigger_interval;
+        let latest = first + Millis(delay.0.saturating_mul(MAX_DEBOUNCE_INTERVALS));
+        let at = (now + delay).min(latest);
+        self.next_pass = Some(at);
     }
 
-    fn reload(&mut self, now: Timestamp, timing: Timing) {
-        self.timing = timing;
-        self.triggered = None;
-        if timing.enabled {
-            self.queues.values_mut().for_each(Track::pardon);
-            self.next = None;
+    fn reload(&mut self, now: Timestamp, config: SchedulerConfig) {
+        self.config = config;
+        self.first_trigger = None;
+        if config.enabled {
+            self.queues.values_mut().for_each(QueueState::reset_backoff);
+            self.next_pass = None;
             self.trigger(now);
             return;
         }
-        // Steps that run are ended by those who run them.
-        self.next = None;
-        self.pass = None;
-        self.todo.clear();
+        // Running steps are left for the driver to finish.
+        self.next_pass = None;
+        self.pass_started = None;
+        self.pending.clear();
         self.ready.clear();
-        self.later.clear();
-        for track in self.queues.values_mut() {
-            *track = Track::default();
+        self.rechecks.clear();
+        for state in self.queues.values_mut() {
+            *state = QueueState::default();
         }
-        self.tally.disabled();
+        self.stats.on_disabled();
     }
 
-    /// Looks at a queue after a while.
-    fn touch(&mut self, now: Timestamp, queue: QueueId, after: Millis) {
-        self.put_off(queue, now + after);
+    fn schedule_after(&mut self, now: Timestamp, queue: QueueId, after: Millis) {
+        self.schedule_at(queue, now + after);
     }
 
-    fn put_off(&mut self, queue: QueueId, until: Timestamp) {
-        if !self.timing.enabled {
+    fn schedule_at(&mut self, queue: QueueId, until: Timestamp) {
+        if !self.config.enabled {
             return;
         }
-        let Some(track) = self.queues.get_mut(&queue) else { return };
-        // The earlier one stays, or a stream of triggers would put it off for ever.
-        if track.later.is_some_and(|at| at <= until) {
+        let Some(state) = self.queues.get_mut(&queue) else { return };
+        // Keep the earlier time, so that repeated events cannot postpone the recheck indefinitely.
+        if state.recheck_at.is_some_and(|at| at <= until) {
             return;
         }
-        if let Some(at) = track.later.replace(until) {
-            self.later.remove(&(at, queue));
+        if let Some(at) = state.recheck_at.replace(until) {
+            self.rechecks.remove(&(at, queue));
         }
-        self.later.insert((until, queue));
+        self.rechecks.insert((until, queue));
     }
 
-    fn forget(&mut self, queue: QueueId) {
-        if let Some(at) = self.queues.remove(&queue).and_then(|track| track.later) {
-            self.later.remove(&(at, queue));
+    fn remove_queue(&mut self, queue: QueueId) {
+        if let Some(at) = self.queues.remove(&queue).and_then(|state| state.recheck_at) {
+            self.rechecks.remove(&(at, queue));
         }
-        self.todo.remove(&queue);
-        // Who looks at it may find that it is led elsewhere by now: that is an answer, too.
+        self.pending.remove(&queue);
+        // The driver may respond to `Examine` with `LeadershipLost`, which must free the slot.
         self.examining.remove(&queue);
         self.ready.remove(&queue);
-        self.tally.gone(queue);
+        self.stats.remove_queue(queue);
     }
 
-    /// Begins what is due.
-    fn begin(&mut self, now: Timestamp) {
-        while let Some((at, queue)) = self.later.first().copied().filter(|(at, _)| *at <= now) {
-            self.later.remove(&(at, queue));
-            if let Some(track) = self.queues.get_mut(&queue) {
-                track.later = None;
-                self.todo.insert(queue);
+    /// Enqueues due rechecks, and starts a pass if one is due.
+    fn enqueue_due(&mut self, now: Timestamp) {
+        while let Some((at, queue)) = self.rechecks.first().copied().filter(|(at, _)| *at <= now) {
+            self.rechecks.remove(&(at, queue));
+            if let Some(state) = self.queues.get_mut(&queue) {
+                state.recheck_at = None;
+                self.pending.insert(queue);
             }
         }
-        if self.pass.is_none() && self.next.is_some_and(|next| next <= now) {
-            self.pass = Some(now);
-            self.next = None;
-            self.triggered = None;
-            self.todo.extend(self.queues.keys().copied());
+        if self.pass_started.is_none() && self.next_pass.is_some_and(|next_pass| next_pass <= now) {
+            self.pass_started = Some(now);
+            self.next_pass = None;
+            self.first_trigger = None;
+            self.pending.extend(self.queues.keys().copied());
         }
     }
 
-    fn examined(&mut self, now: Timestamp, queue: QueueId, plan: &Plan) {
-        let was_asked = self.examining.remove(&queue);
-        if !was_asked || !self.timing.enabled || !self.queues.contains_key(&queue) {
+    fn on_examined(&mut self, now: Timestamp, queue: QueueId, plan: &Plan) {
+        let was_examining = self.examining.remove(&queue);
+        if !was_examining || !self.config.enabled || !self.queues.contains_key(&queue) {
             return;
         }
-        self.tally.examined(queue, plan);
+        self.stats.on_examined(queue, plan);
         if let Some(step) = &plan.step {
             self.ready.insert(queue, step.clone());
         }
         if !plan.is_settled() {
-            self.touch(now, queue, self.timing.trigger_interval);
+            self.schedule_after(now, queue, self.config.trigger_interval);
         }
     }
 
-    fn finished(&mut self, now: Timestamp, queue: QueueId, step: &Step, outcome: Outcome) {
+    fn on_finished(&mut self, now: Timestamp, queue: QueueId, step: &Step, outcome: Outcome) {
         self.running.remove(&queue);
-        self.tally.finished(step.action.kind(), outcome);
-        let (least, most) = (self.timing.trigger_interval, self.timing.interval);
-        let Some(track) = self.queues.get_mut(&queue) else { return };
+        self.stats.on_finished(step.action.kind(), outcome);
+        let (min_delay, max_delay) = (self.config.trigger_interval, self.config.interval);
+        let Some(state) = self.queues.get_mut(&queue) else { return };
         match outcome {
             Outcome::Done => {
-                track.failures = 0;
-                track.not_before = Timestamp(0);
-                track.avoided.retain(|_, until| *until > now);
-                self.touch(now, queue, least);
+                state.failures = 0;
+                state.not_before = Timestamp(0);
+                state.avoided.retain(|_, until| *until > now);
+                self.schedule_after(now, queue, min_delay);
             }
-            Outcome::NotBegun => self.touch(now, queue, least),
+            Outcome::NotStarted => self.schedule_after(now, queue, min_delay),
             Outcome::Failed => {
-                let factor = 1_u64 << track.failures.min(20);
-                let span = Millis(least.0.saturating_mul(factor).min(most.0));
-                track.failures += 1;
-                track.not_before = now + span;
-                if let Some(node) = step.action.relies_on() {
-                    // Longer than the queue waits, so that another node has its turn.
-                    let span = Millis(span.0.saturating_mul(2).min(most.0));
-                    track.avoided.insert(node, now + span);
+                let factor = 1_u64 << state.failures.min(20);
+                let delay = Millis(min_delay.0.saturating_mul(factor).min(max_delay.0));
+                state.failures += 1;
+                state.not_before = now + delay;
+                if let Some(node) = step.action.target_node() {
+                    // Avoid the node for longer than the backoff, so that the retry picks another
+                    // node.
+                    let delay = Millis(delay.0.saturating_mul(2).min(max_delay.0));
+                    state.avoided.insert(node, now + delay);
                 }
-                let until = track.not_before;
-                self.put_off(queue, until);
+                let until = state.not_before;
+                self.schedule_at(queue, until);
             }
         }
     }
 
-    /// Ends the pass, if every queue was looked at. It does not wait for the last steps, which may
-    /// take long.
-    fn settle(&mut self, now: Timestamp) {
-        if !self.todo.is_empty() || !self.examining.is_empty() || !self.ready.is_empty() {
+    /// Ends the pass once every queue has been examined, without waiting for running steps.
+    fn finish_pass_if_done(&mut self, now: Timestamp) {
+        if !self.pending.is_empty() || !self.examining.is_empty() || !self.ready.is_empty() {
             return;
         }
-        let Some(began) = self.pass.take() else { return };
-        self.tally.passed(now, began);
-        // Unless a trigger came meanwhile.
-        if self.next.is_none() {
-            self.rest(now);
+        let Some(started) = self.pass_started.take() else { return };
+        self.stats.on_pass_finished(now, started);
+        // A trigger during the pass may have scheduled the next pass already.
+        if self.next_pass.is_none() {
+            self.schedule_next_pass(now);
         }
     }
 
-    /// The next pass comes after the interval, give or take the jitter.
-    fn rest(&mut self, now: Timestamp) {
-        if !self.timing.enabled {
-            self.next = None;
+    fn schedule_next_pass(&mut self, now: Timestamp) {
+        if !self.config.enabled {
+            self.next_pass = None;
             return;
         }
-        let span = i128::from(self.timing.interval.0);
-        let span = span + span * i128::from(self.jitter) / 1000;
-        self.next = Some(now + Millis(u64::try_from(span).unwrap_or(u64::MAX)));
+        let delay = i128::from(self.config.interval.0);
+        let delay = delay + delay * i128::from(self.jitter) / 1000;
+        self.next_pass = Some(now + Millis(u64::try_from(delay).unwrap_or(u64::MAX)));
     }
 }

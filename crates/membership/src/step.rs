@@ -1,91 +1,70 @@
-//! The one thing that is done next.
+//! A single reconciliation step.
 
 use std::fmt;
 
 use model::id::NodeId;
 
-use crate::observed::Label;
+use crate::observed::NodeLabel;
 
-/// A change of a group's members, and why.
+/// A membership change and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// What is to be done.
     pub action: Action,
-    /// Why.
-    pub reason: Reason,
+    pub reason: StepReason,
 }
 
-/// What is to be done. Doing it again does nothing.
+/// An idempotent membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// A new member without a vote, which gets one as soon as it has caught up.
-    Add {
-        /// On which node.
-        node: Label,
-    },
-    /// The member gets its vote as soon as it has caught up.
-    Promote {
-        /// On which node.
-        node: Label,
-    },
-    /// The member is removed and its data, if there are any, are deleted.
-    Remove {
-        /// On which node.
-        node: Label,
-    },
-    /// It is recorded that a member is wanted on `with`; then `lost` leaves the group, since it counts
-    /// and cannot vote; then the new one gets the log, without a vote, and its vote once it has caught
-    /// up. Whoever leads next finishes that if it is interrupted.
+    /// Add a learner and promote it once it has caught up.
+    Add { node: NodeLabel },
+    /// Promote a learner once it has caught up.
+    Promote { node: NodeLabel },
+    /// Remove the member and delete any data it has.
+    Remove { node: NodeLabel },
+    /// Record the intent to add a member on `replacement`, remove `lost` (which counts towards the
+    /// quorum but cannot vote), then add and promote the new member. If interrupted, the next
+    /// leader completes the change.
     Replace {
         /// The member that has lost its data.
-        lost: Label,
-        /// The node of the new one.
-        with: Label,
+        lost: NodeLabel,
+        /// The node that hosts the new member.
+        replacement: NodeLabel,
     },
 }
 
-/// Why a step is taken.
+/// The reason a step was planned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reason {
-    /// There are fewer members than wanted.
-    BelowTarget {
-        /// Members now.
-        size: u64,
-        /// Members wanted.
-        target: u64,
-    },
+pub enum StepReason {
+    /// The group is smaller than its target size.
+    BelowTarget { size: u64, target: u64 },
     /// The queue was declared while this node was down.
     Unstarted,
-    /// A member that was added has caught up, or will, and nobody gives it its vote.
+    /// A learner was added but never promoted.
     Unpromoted,
-    /// Its node has left the cluster.
+    /// The member's node has left the cluster.
     Dangling,
-    /// Its node was wiped, or has lost its part.
+    /// The member's node was wiped or lost this replica.
     Lost,
-    /// Its node was wiped, and a new member has taken its place already.
+    /// The member's node was wiped, and its new incarnation is already a member.
     Superseded,
-    /// Its node was wiped, and the one that took its name keeps no queues.
-    Homeless,
+    /// The member's node was wiped, and its new incarnation hosts no queues.
+    BecameWitness,
 }
 
-/// The kinds of steps, to count them by.
+/// The variant of an [`Action`], used as a key in statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// See [`Action::Add`].
+pub enum ActionKind {
     Add,
-    /// See [`Action::Promote`].
     Promote,
-    /// See [`Action::Remove`].
     Remove,
-    /// See [`Action::Replace`].
     Replace,
 }
 
-impl Kind {
-    /// All of them.
+impl ActionKind {
     pub const ALL: [Self; 4] = [Self::Add, Self::Promote, Self::Remove, Self::Replace];
 
-    /// The word for it.
+    /// The stable name used in metrics and machine-readable output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Add => "add",
@@ -97,21 +76,20 @@ impl Kind {
 }
 
 impl Action {
-    /// Its kind.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ActionKind {
         match self {
-            Self::Add { .. } => Kind::Add,
-            Self::Promote { .. } => Kind::Promote,
-            Self::Remove { .. } => Kind::Remove,
-            Self::Replace { .. } => Kind::Replace,
+            Self::Add { .. } => ActionKind::Add,
+            Self::Promote { .. } => ActionKind::Promote,
+            Self::Remove { .. } => ActionKind::Remove,
+            Self::Replace { .. } => ActionKind::Replace,
         }
     }
 
-    /// The node that has to do something for it to succeed; of a removal, nobody.
-    pub fn relies_on(&self) -> Option<NodeId> {
+    /// The node that must take part for the action to succeed. `None` for a removal.
+    pub fn target_node(&self) -> Option<NodeId> {
         match self {
             Self::Add { node } | Self::Promote { node } => Some(node.id),
-            Self::Replace { with, .. } => Some(with.id),
+            Self::Replace { replacement, .. } => Some(replacement.id),
             Self::Remove { .. } => None,
         }
     }
@@ -127,28 +105,28 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Add { node } => write!(f, "add a member on {node}"),
-            Self::Promote { node } => write!(f, "give the member on {node} its vote"),
+            Self::Promote { node } => write!(f, "promote the member on {node} to voter"),
             Self::Remove { node } => write!(f, "remove the member on {node}"),
-            Self::Replace { lost, with } => {
-                write!(f, "replace the member {} of {lost} by {}", lost.id, with.id)
+            Self::Replace { lost, replacement } => {
+                write!(f, "replace the member {} of {lost} by {}", lost.id, replacement.id)
             }
         }
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for StepReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::BelowTarget { size, target } => {
                 write!(f, "the queue has {size} of {target} members")
             }
             Self::Unstarted => f.write_str("the node was down when the queue was declared"),
-            Self::Unpromoted => f.write_str("it was added and has no vote yet"),
+            Self::Unpromoted => f.write_str("it is still a learner"),
             Self::Dangling => f.write_str("the node has left the cluster"),
             Self::Lost => f.write_str("the node lost the member's data"),
-            Self::Superseded => f.write_str("a new member is in its place"),
-            Self::Homeless => {
-                f.write_str("the node lost the member's data and keeps no queues any more")
+            Self::Superseded => f.write_str("it has already been replaced"),
+            Self::BecameWitness => {
+                f.write_str("the node lost the member's data and no longer hosts queues")
             }
         }
     }

@@ -1,8 +1,8 @@
-//! What routing and binding cost. Run it with `--release`.
+//! Benchmarks routing and binding. Run with `--release`.
 //!
-//! Binding is measured with a snapshot taken and held after every change, as the broker does it.
-#![expect(clippy::print_stdout, reason = "it prints its figures")]
-#![expect(clippy::disallowed_methods, reason = "it measures time")]
+//! Like the broker, the binding benchmark takes and holds a snapshot after every change.
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
+#![expect(clippy::disallowed_methods, reason = "the benchmark reads the real clock")]
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -15,29 +15,29 @@ use metadata::objects::binding::{Binding, Destination};
 use metadata::routes::content::{Content, NoContent};
 use metadata::routes::targets::RouteSet;
 use metadata::state::State;
-use metadata::store::{self, Memory, Rocks};
+use metadata::store::{self, MemoryStore, RocksDbStore};
 
 fn main() {
-    bindings("topic", "k.%.a");
-    bindings("direct", "k%");
-    bindings("fanout", "%");
-    lookups();
-    topics();
-    headers();
-    one_of_many();
-    declarations();
+    bench_bindings("topic", "k.%.a");
+    bench_bindings("direct", "k%");
+    bench_bindings("fanout", "%");
+    bench_lookups();
+    bench_topic();
+    bench_headers();
+    bench_hash_exchanges();
+    bench_declarations();
 }
 
 fn state() -> State {
     let mut state = State::new();
     let user = DefaultUser { name: "guest".into(), password_hash: String::new(), tags: vec![] };
     for command in boot::commands("/", user) {
-        state.apply(command).expect("the first boot");
+        state.apply(command).expect("failed to bootstrap");
     }
     state
 }
 
-fn queue(state: &mut State, name: &str) {
+fn declare_queue(state: &mut State, name: &str) {
     let declare = DeclareQueue {
         vhost: "/".into(),
         name: name.into(),
@@ -47,14 +47,14 @@ fn queue(state: &mut State, name: &str) {
         exclusive_owner: None,
         home: model::id::NodeId(0),
         members: Vec::new(),
-        away: Vec::new(),
+        offline_members: Vec::new(),
         arguments: FieldTable::default(),
         user: "guest".into(),
     };
-    state.apply(Command::DeclareQueue(declare)).expect("a new queue");
+    state.apply(Command::DeclareQueue(declare)).expect("failed to declare queue");
 }
 
-fn exchange(state: &mut State, name: &str, kind: &str) {
+fn declare_exchange(state: &mut State, name: &str, kind: &str) {
     let declare = DeclareExchange {
         vhost: "/".into(),
         name: name.into(),
@@ -65,7 +65,7 @@ fn exchange(state: &mut State, name: &str, kind: &str) {
         arguments: FieldTable::default(),
         user: "guest".into(),
     };
-    state.apply(Command::DeclareExchange(declare)).expect("a new exchange");
+    state.apply(Command::DeclareExchange(declare)).expect("failed to declare exchange");
 }
 
 fn binding(source: &str, key: &str, queue: &str) -> Binding {
@@ -78,13 +78,13 @@ fn binding(source: &str, key: &str, queue: &str) -> Binding {
     }
 }
 
-/// 100,000 bindings of one exchange to ten queues, made and removed.
-fn bindings(kind: &str, key: &str) {
+/// Adds and removes 100,000 bindings from one exchange to ten queues.
+fn bench_bindings(kind: &str, key: &str) {
     const COUNT: usize = 100_000;
     let mut state = state();
-    exchange(&mut state, "e", kind);
+    declare_exchange(&mut state, "e", kind);
     for number in 0..10 {
-        queue(&mut state, &format!("q{number}"));
+        declare_queue(&mut state, &format!("q{number}"));
     }
     let all: Vec<_> = (0..COUNT)
         .map(|number| {
@@ -95,81 +95,83 @@ fn bindings(kind: &str, key: &str) {
     let mut snapshot = state.clone();
     let started = Instant::now();
     for binding in &all {
-        state.apply(Command::Bind(binding.clone())).expect("a binding");
+        state.apply(Command::Bind(binding.clone())).expect("failed to bind");
         snapshot = state.clone();
     }
-    let bound = started.elapsed();
-    let held = snapshot.clone();
+    let bind_time = started.elapsed();
+    let full_snapshot = snapshot.clone();
     let started = Instant::now();
     for binding in &all {
-        state.apply(Command::Unbind(binding.clone())).expect("a binding");
+        state.apply(Command::Unbind(binding.clone())).expect("failed to unbind");
         snapshot = state.clone();
     }
-    let unbound = started.elapsed();
-    assert_eq!((held.bindings("/").count(), snapshot.bindings("/").count()), (COUNT, 0));
+    let unbind_time = started.elapsed();
+    assert_eq!((full_snapshot.bindings("/").count(), snapshot.bindings("/").count()), (COUNT, 0));
     let resident = resident_mib();
     println!(
-        "{kind}: {COUNT} bindings, a snapshot after each: made in {bound:.2?}, removed in \
-         {unbound:.2?} ({resident} MiB resident with all of them held)"
+        "{kind}: {COUNT} bindings, one snapshot per change: added in {bind_time:.2?}, removed in \
+         {unbind_time:.2?} ({resident} MiB resident)"
     );
 }
 
-/// One queue among ten thousand, by the default exchange and by a direct one.
-fn lookups() {
+/// Routes to one of 10,000 queues through the default exchange and a direct exchange.
+fn bench_lookups() {
     let mut state = state();
     for number in 0..10_000 {
         let name = format!("queue number {number}");
-        queue(&mut state, &name);
+        declare_queue(&mut state, &name);
         let bind = Command::Bind(binding("amq.direct", &name, &name));
-        state.apply(bind).expect("a binding");
+        state.apply(bind).expect("failed to bind");
     }
     let names: Vec<_> = (0..10_000).step_by(97).map(|n| format!("queue number {n}")).collect();
     let routes = state.routes().clone();
-    let vhost = routes.vhost("/").expect("the vhost");
+    let vhost = routes.vhost("/").expect("vhost exists");
     let mut out = RouteSet::new();
     for exchange in ["", "amq.direct"] {
         let mut next = names.iter().cycle();
-        let each = measure(|| {
-            let exchange = vhost.exchange(exchange).expect("the exchange");
-            let key = next.next().expect("endless");
+        let per_message = measure(|| {
+            let exchange = vhost.exchange(exchange).expect("exchange exists");
+            let key = next.next().expect("the iterator cycles");
             out.clear();
             black_box(vhost.route(exchange, key, &NoContent, &mut out));
         });
-        println!("'{exchange}', 10000 queues: {each:?} per message, exchange lookup included");
+        println!(
+            "'{exchange}', 10000 queues: {per_message:?} per message, exchange lookup included"
+        );
     }
-    let known = Arc::clone(vhost.exchange("").expect("the exchange"));
-    let each = measure(|| {
+    let default_exchange = Arc::clone(vhost.exchange("").expect("exchange exists"));
+    let per_message = measure(|| {
         out.clear();
-        black_box(vhost.route(&known, "queue number 5000", &NoContent, &mut out));
+        black_box(vhost.route(&default_exchange, "queue number 5000", &NoContent, &mut out));
     });
-    println!("the default exchange, exchange and queue hot: {each:?} per message");
+    println!("the default exchange, exchange and queue hot: {per_message:?} per message");
 }
 
-fn topics() {
+fn bench_topic() {
     let mut state = state();
-    exchange(&mut state, "t", "topic");
+    declare_exchange(&mut state, "t", "topic");
     for number in 0..10_000 {
         let name = format!("q{number}");
-        queue(&mut state, &name);
+        declare_queue(&mut state, &name);
         for key in [format!("orders.{number}.created"), format!("orders.{number}.*")] {
-            state.apply(Command::Bind(binding("t", &key, &name))).expect("a binding");
+            state.apply(Command::Bind(binding("t", &key, &name))).expect("failed to bind");
         }
     }
-    state.apply(Command::Bind(binding("t", "orders.#", "q1"))).expect("a binding");
+    state.apply(Command::Bind(binding("t", "orders.#", "q1"))).expect("failed to bind");
     let routes = state.routes().clone();
-    let vhost = routes.vhost("/").expect("the vhost");
-    let topic = vhost.exchange("t").expect("the exchange");
+    let vhost = routes.vhost("/").expect("vhost exists");
+    let topic = vhost.exchange("t").expect("exchange exists");
     let mut out = RouteSet::new();
-    let each = measure(|| {
+    let per_message = measure(|| {
         out.clear();
         black_box(vhost.route(topic, "orders.7777.created", &NoContent, &mut out));
     });
-    println!("topic, 20001 bindings, 3 match, 2 queues: {each:?} per message");
+    println!("topic, 20001 bindings, 3 match, 2 queues: {per_message:?} per message");
 }
 
-fn headers() {
-    struct Parsed(FieldTable);
-    impl Content for Parsed {
+fn bench_headers() {
+    struct ParsedHeaders(FieldTable);
+    impl Content for ParsedHeaders {
         fn headers(&self) -> Option<&FieldTable> {
             Some(&self.0)
         }
@@ -195,54 +197,56 @@ fn headers() {
     let mut state = state();
     for number in 0..100 {
         let name = format!("q{number}");
-        queue(&mut state, &name);
+        declare_queue(&mut state, &name);
         let binding = binding("amq.headers", "", &name);
         let bind = Command::Bind(Binding { arguments: arguments(number), ..binding });
-        state.apply(bind).expect("a binding");
+        state.apply(bind).expect("failed to bind");
     }
     let routes = state.routes().clone();
-    let vhost = routes.vhost("/").expect("the vhost");
-    let exchange = vhost.exchange("amq.headers").expect("the exchange");
+    let vhost = routes.vhost("/").expect("vhost exists");
+    let exchange = vhost.exchange("amq.headers").expect("exchange exists");
     let mut out = RouteSet::new();
-    let content = Parsed(arguments(50));
-    let each = measure(|| {
+    let content = ParsedHeaders(arguments(50));
+    let per_message = measure(|| {
         out.clear();
         black_box(vhost.route(exchange, "", &content, &mut out));
     });
-    println!("headers, 100 bindings, 1 matches: {each:?} per message, headers parsed before");
+    println!(
+        "headers, 100 bindings, 1 matches: {per_message:?} per message, header parsing excluded"
+    );
 }
 
-fn one_of_many() {
+fn bench_hash_exchanges() {
     for kind in ["x-consistent-hash", "x-modulus-hash"] {
         let mut state = state();
-        exchange(&mut state, "c", kind);
+        declare_exchange(&mut state, "c", kind);
         for number in 0..10 {
             let name = format!("q{number}");
-            queue(&mut state, &name);
-            state.apply(Command::Bind(binding("c", "1", &name))).expect("a binding");
+            declare_queue(&mut state, &name);
+            state.apply(Command::Bind(binding("c", "1", &name))).expect("failed to bind");
         }
         let routes = state.routes().clone();
-        let vhost = routes.vhost("/").expect("the vhost");
-        let exchange = vhost.exchange("c").expect("the exchange");
+        let vhost = routes.vhost("/").expect("vhost exists");
+        let exchange = vhost.exchange("c").expect("exchange exists");
         let mut out = RouteSet::new();
-        let each = measure(|| {
+        let per_message = measure(|| {
             out.clear();
             black_box(vhost.route(exchange, "some key", &NoContent, &mut out));
         });
-        println!("{kind}, 10 bindings: {each:?} per message");
+        println!("{kind}, 10 bindings: {per_message:?} per message");
     }
 }
 
-/// Ten thousand queues declared and stored, and read again.
-fn declarations() {
+/// Declares, stores and reloads 10,000 queues.
+fn bench_declarations() {
     const COUNT: u64 = 10_000;
     let directory = std::env::temp_dir().join(format!("routes-bench-{}", std::process::id()));
-    let rocks = Rocks::open(&directory).expect("a store in the temporary directory");
-    let memory = Memory::new();
-    let stores: [(&str, &dyn store::Kv); 2] = [("memory", &memory), ("RocksDB", &rocks)];
+    let rocks = RocksDbStore::open(&directory).expect("failed to open the store");
+    let memory = MemoryStore::new();
+    let stores: [(&str, &dyn store::KvStore); 2] = [("memory", &memory), ("RocksDB", &rocks)];
     for (name, kv) in stores {
         let mut state = state();
-        store::save_all(kv, &state, 0).expect("a write");
+        store::save_all(kv, &state, 0).expect("failed to save the state");
         let started = Instant::now();
         for number in 1..=COUNT {
             let declare = Command::DeclareQueue(DeclareQueue {
@@ -254,46 +258,46 @@ fn declarations() {
                 exclusive_owner: None,
                 home: model::id::NodeId(0),
                 members: Vec::new(),
-                away: Vec::new(),
+                offline_members: Vec::new(),
                 arguments: FieldTable::default(),
                 user: "guest".into(),
             });
             black_box(declare.encode());
-            let outcome = state.apply(declare).expect("a new queue");
-            store::save(kv, &outcome, number).expect("a write");
+            let outcome = state.apply(declare).expect("failed to declare queue");
+            store::save(kv, &outcome, number).expect("failed to save the outcome");
         }
         let declared = started.elapsed();
-        kv.flush().expect("a write");
+        kv.flush().expect("failed to flush the store");
         let started = Instant::now();
-        let (read, _) = store::load(kv).expect("a read").expect("a state");
+        let (read, _) =
+            store::load(kv).expect("failed to load the state").expect("the store is not empty");
         assert_eq!(read.queue_count("/") as u64, COUNT);
         let loaded = started.elapsed();
         println!("{COUNT} queues in {name}: declared in {declared:.2?}, loaded in {loaded:.2?}");
     }
     drop(rocks);
-    std::fs::remove_dir_all(&directory).expect("it was made above");
+    std::fs::remove_dir_all(&directory).expect("failed to remove the temporary directory");
 }
 
-/// The time of one call, as the best of five rounds. Time on the processor where the system tells
-/// it, so that other work on the machine counts less.
+/// Returns the time per call in the best of five rounds. Uses CPU time where available, to reduce
+/// noise from other processes.
 fn measure(mut call: impl FnMut()) -> Duration {
     const CALLS: u32 = 1_000_000;
     (0..5)
         .map(|_| {
-            let (started, before) = (Instant::now(), on_processor());
+            let (started, before) = (Instant::now(), thread_cpu_time());
             for _ in 0..CALLS {
                 call();
             }
-            let spent =
-                on_processor().zip(before).map(|(after, before)| after.saturating_sub(before));
-            spent.unwrap_or_else(|| started.elapsed()) / CALLS
+            let cpu_time =
+                thread_cpu_time().zip(before).map(|(after, before)| after.saturating_sub(before));
+            cpu_time.unwrap_or_else(|| started.elapsed()) / CALLS
         })
         .min()
-        .expect("five rounds")
+        .expect("at least one round ran")
 }
 
-/// How long this thread has been on a processor.
-fn on_processor() -> Option<Duration> {
+fn thread_cpu_time() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     text.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
 }

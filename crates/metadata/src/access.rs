@@ -1,4 +1,4 @@
-//! Who may log in, and what a user may do in a vhost.
+//! Authentication and per-vhost authorization.
 
 use std::sync::Arc;
 
@@ -11,34 +11,32 @@ use crate::state::{CompiledPermission, State};
 pub mod password;
 pub(crate) mod topic;
 
-/// A user in a vhost, with what the permissions were when it was made: keep one per connection (or
-/// channel) and call [`Access::refresh`] with each new state.
+/// A snapshot of a user's permissions in a vhost.
+///
+/// Keep an instance per connection or channel and call [`Access::refresh`] when the state changes.
 #[derive(Debug, Clone)]
 pub struct Access {
-    /// Who.
     pub user: Arc<User>,
-    /// Where.
     pub vhost: Name,
-    /// The incarnation of that vhost.
     pub vhost_incarnation: u64,
-    /// `None`: revoked, so every check fails.
+    /// `None` if access was revoked, in which case every check fails.
     permission: Option<Arc<CompiledPermission>>,
-    topics: Vec<Arc<CompiledTopicPermission>>,
+    topic_permissions: Vec<Arc<CompiledTopicPermission>>,
 }
 
-/// What somebody wants to do with an exchange or a queue.
+/// A class of operations on an exchange or queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
-    /// Declare or delete it.
+    /// Declare or delete.
     Configure,
-    /// Publish to it, or bind it as a destination.
+    /// Publish, or bind as the destination.
     Write,
-    /// Consume from it, purge it, or bind it as a source.
+    /// Consume, purge, or bind as the source.
     Read,
 }
 
 impl Right {
-    /// The word in texts.
+    /// Returns the name used in error messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Configure => "configure",
@@ -48,19 +46,18 @@ impl Right {
     }
 }
 
-/// Why somebody may not log in. Clients learn nothing of it; it is for the log.
+/// The reason for a failed login. It is logged but never revealed to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoginRefusal {
-    /// There is no such user.
     UnknownUser,
-    /// The password is wrong, or the user has none.
+    /// The password is wrong, or the user has no password.
     WrongPassword,
-    /// The user may only log in from the machine itself.
+    /// The user may only connect from a loopback address.
     LoopbackOnly,
 }
 
 impl LoginRefusal {
-    /// The reason, as RabbitMQ's log says it.
+    /// Formats the reason as in RabbitMQ's log.
     pub fn reason(self, user: &str) -> String {
         match self {
             Self::UnknownUser | Self::WrongPassword => {
@@ -72,13 +69,14 @@ impl LoginRefusal {
 }
 
 impl State {
-    /// Checks a login. `from_loopback` says whether the peer is the machine itself (IPv4-mapped
-    /// addresses included); `loopback_users` may come from nowhere else.
+    /// Verifies a user name and password.
     ///
-    /// Takes as long for an unknown user as for a wrong password, as far as hashing goes.
+    /// `from_loopback` is true if the peer has a loopback address, including an IPv4-mapped
+    /// address. `loopback_users` may only connect from such an address. The password is hashed even
+    /// if the user is unknown, so that timing does not reveal which users exist.
     ///
     /// # Errors
-    /// Why not; clients must not be told which.
+    /// Returns the reason for the failure, which must not be sent to the client.
     pub fn authenticate(
         &self,
         user: &str,
@@ -86,34 +84,34 @@ impl State {
         from_loopback: bool,
         loopback_users: &[String],
     ) -> Result<Arc<User>, LoginRefusal> {
-        let Some(known) = self.users.get(user) else {
-            password::waste(password);
+        let Some(record) = self.users.get(user) else {
+            password::dummy_verify(password);
             return Err(LoginRefusal::UnknownUser);
         };
-        if !password::is_right(known, password) {
+        if !password::verify(record, password) {
             return Err(LoginRefusal::WrongPassword);
         }
         self.check_loopback(user, from_loopback, loopback_users)?;
-        Ok(Arc::clone(known))
+        Ok(Arc::clone(record))
     }
 
-    /// The part of a login that has nothing to do with passwords: the user exists and may come
-    /// from there. For users that a certificate or the configuration names.
+    /// Logs in a user without a password, for identities that come from a client certificate or the
+    /// configuration.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if the user does not exist or may not connect from this address.
     pub fn identify(
         &self,
         user: &str,
         from_loopback: bool,
         loopback_users: &[String],
     ) -> Result<Arc<User>, LoginRefusal> {
-        let known = self.users.get(user).ok_or(LoginRefusal::UnknownUser)?;
+        let record = self.users.get(user).ok_or(LoginRefusal::UnknownUser)?;
         self.check_loopback(user, from_loopback, loopback_users)?;
-        Ok(Arc::clone(known))
+        Ok(Arc::clone(record))
     }
 
-    #[expect(clippy::unused_self, reason = "it reads better beside the others")]
+    #[expect(clippy::unused_self, reason = "a method for consistency with the other checks")]
     fn check_loopback(
         &self,
         user: &str,
@@ -144,50 +142,50 @@ impl State {
         }
     }
 
-    /// Opens a vhost for a user. Limits of connections are the caller's to check, between this
-    /// vhost's existence ([`State::check_vhost`]) and this.
+    /// Authorizes a user to open a vhost. The caller checks connection limits after
+    /// [`State::check_vhost`] and before this call.
     ///
     /// # Errors
-    /// 530 if there is no such vhost, or no permission of the user in it.
+    /// 530 if the vhost does not exist or the user has no permission in it.
     pub fn access(&self, user: &str, vhost: &str) -> Result<Access, Refusal> {
         self.check_vhost(vhost)?;
-        let refused =
+        let refusal =
             || Refusal::not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"));
-        let known = self.users.get(user).ok_or_else(refused)?;
-        let inside = self.vhosts.get(vhost).ok_or_else(refused)?;
-        let permission = inside.permissions.get(user).ok_or_else(refused)?;
-        let topics = inside
+        let record = self.users.get(user).ok_or_else(refusal)?;
+        let vhost_state = self.vhosts.get(vhost).ok_or_else(refusal)?;
+        let permission = vhost_state.permissions.get(user).ok_or_else(refusal)?;
+        let topic_permissions = vhost_state
             .topic_permissions
-            .range((Arc::clone(&known.name), Name::from(""))..)
-            .take_while(|((owner, _), _)| *owner == known.name)
+            .range((Arc::clone(&record.name), Name::from(""))..)
+            .take_while(|((owner, _), _)| *owner == record.name)
             .map(|(_, compiled)| Arc::clone(compiled))
             .collect();
         Ok(Access {
-            user: Arc::clone(known),
-            vhost: Arc::clone(&inside.vhost.name),
-            vhost_incarnation: inside.vhost.incarnation,
+            user: Arc::clone(record),
+            vhost: Arc::clone(&vhost_state.vhost.name),
+            vhost_incarnation: vhost_state.vhost.incarnation,
             permission: Some(Arc::clone(permission)),
-            topics,
+            topic_permissions,
         })
     }
 }
 
-/// The text of 530 when a vhost has its number of connections.
-pub fn vhost_connection_limit(vhost: &str, user: &str, limit: u64) -> Refusal {
+/// Returns the 530 refusal for a vhost that has reached `max-connections`.
+pub fn vhost_connection_limit_error(vhost: &str, user: &str, limit: u64) -> Refusal {
     Refusal::not_allowed(format!(
         "access to vhost '{vhost}' refused for user '{user}': connection limit ({limit}) is reached"
     ))
 }
 
-/// The text of 530 when a user has its number of connections.
-pub fn user_connection_limit(user: &str, limit: u64) -> Refusal {
+/// Returns the 530 refusal for a user who has reached `max-connections`.
+pub fn user_connection_limit_error(user: &str, limit: u64) -> Refusal {
     Refusal::not_allowed(format!(
         "connection refused for user '{user}': user connection limit ({limit}) is reached"
     ))
 }
 
-/// The text of 530 when a user has its number of channels.
-pub fn user_channel_limit(user: &str, limit: u64) -> Refusal {
+/// Returns the 530 refusal for a user who has reached `max-channels`.
+pub fn user_channel_limit_error(user: &str, limit: u64) -> Refusal {
     Refusal::not_allowed(format!(
         "number of channels opened for user '{user}' has reached the maximum allowed user limit of \
          {limit}"
@@ -205,8 +203,9 @@ impl Access {
         }
     }
 
-    /// Whether both hold the very same permission, not revoked and not set again in between.
-    pub fn has_same_grant(&self, other: &Self) -> bool {
+    /// Whether both snapshots share a permission that was neither revoked nor set again between
+    /// them.
+    pub fn has_same_permission(&self, other: &Self) -> bool {
         matches!((&self.permission, &other.permission), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
     }
 
@@ -218,7 +217,7 @@ impl Access {
     /// Checks that the user may still use the vhost, for operations that need no specific right.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if access was revoked.
     pub fn check_not_revoked(&self) -> Result<(), Refusal> {
         if self.permission.is_some() {
             return Ok(());
@@ -227,13 +226,12 @@ impl Access {
         Err(Refusal::access_refused(format!("access to vhost '{vhost}' refused for user '{user}'")))
     }
 
-    /// Checks a right on an exchange; the empty name is the default exchange, which permissions
-    /// know as `amq.default`.
+    /// Checks a right on an exchange. The default exchange is matched as `amq.default`.
     ///
-    /// Cheap for `.*`, which is what most users have; else one run of the expression.
+    /// Costs one regex match, except for the common pattern `.*`.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if the user lacks the right.
     pub fn check_exchange(&self, right: Right, exchange: &str) -> Result<(), Refusal> {
         let name = if exchange.is_empty() { "amq.default" } else { exchange };
         self.check(right, "exchange", name)
@@ -242,41 +240,43 @@ impl Access {
     /// Checks a right on a queue.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if the user lacks the right.
     pub fn check_queue(&self, right: Right, queue: &str) -> Result<(), Refusal> {
         self.check(right, "queue", queue)
     }
 
-    /// Whether the user has any right on a queue: enough to ask for it passively.
+    /// Checks that the user has at least one right on a queue, as a passive declare requires.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if the user has no right on the queue.
     pub fn check_queue_any(&self, queue: &str) -> Result<(), Refusal> {
         self.check_any("queue", queue)
     }
 
-    /// Whether the user has any right on an exchange: enough to ask for it passively.
+    /// Checks that the user has at least one right on an exchange, as a passive declare requires.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if the user has no right on the exchange.
     pub fn check_exchange_any(&self, exchange: &str) -> Result<(), Refusal> {
         self.check_any("exchange", if exchange.is_empty() { "amq.default" } else { exchange })
     }
 
-    /// Checks a routing key on a topic exchange: `Write` to publish with it, `Read` to bind with
-    /// it. Without a topic permission for the exchange everything is allowed. Ask only for topic
-    /// exchanges.
+    /// Checks a routing key against the topic permissions: `Write` for publishing, `Read` for
+    /// binding. All keys are allowed if the exchange has no topic permission. Call this only for
+    /// topic exchanges.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if the key does not match.
     pub fn check_topic(
         &self,
         right: Right,
         exchange: &str,
         routing_key: &str,
     ) -> Result<(), Refusal> {
-        let Some(compiled) =
-            self.topics.iter().find(|compiled| &*compiled.permission.exchange == exchange)
+        let Some(compiled) = self
+            .topic_permissions
+            .iter()
+            .find(|compiled| &*compiled.permission.exchange == exchange)
         else {
             return Ok(());
         };
@@ -292,26 +292,26 @@ impl Access {
         )))
     }
 
-    /// Whether the user has topic permissions at all; if not, no key needs to be checked.
+    /// Whether the user has any topic permissions. If not, routing keys need not be checked.
     pub fn has_topic_permissions(&self) -> bool {
-        !self.topics.is_empty()
+        !self.topic_permissions.is_empty()
     }
 
-    fn check(&self, right: Right, what: &str, name: &str) -> Result<(), Refusal> {
+    fn check(&self, right: Right, object_type: &str, name: &str) -> Result<(), Refusal> {
         if self.allows(right, name) {
             return Ok(());
         }
-        Err(self.refused(right, what, name))
+        Err(self.refusal(right, object_type, name))
     }
 
-    fn check_any(&self, what: &str, name: &str) -> Result<(), Refusal> {
+    fn check_any(&self, object_type: &str, name: &str) -> Result<(), Refusal> {
         if [Right::Configure, Right::Write, Right::Read]
             .into_iter()
             .any(|right| self.allows(right, name))
         {
             return Ok(());
         }
-        Err(self.refused(Right::Configure, what, name))
+        Err(self.refusal(Right::Configure, object_type, name))
     }
 
     fn allows(&self, right: Right, name: &str) -> bool {
@@ -324,9 +324,9 @@ impl Access {
         matcher.matches(name)
     }
 
-    fn refused(&self, right: Right, what: &str, name: &str) -> Refusal {
+    fn refusal(&self, right: Right, object_type: &str, name: &str) -> Refusal {
         Refusal::access_refused(format!(
-            "{} access to {what} '{name}' in vhost '{}' refused for user '{}'",
+            "{} access to {object_type} '{name}' in vhost '{}' refused for user '{}'",
             right.as_str(),
             self.vhost,
             self.user.name

@@ -1,51 +1,52 @@
-//! Arguments: field tables compared, read and stored by value.
+//! Comparison, lookup and serialization of argument tables.
 //!
-//! Clients encode the same number in different widths, so all integers of one value are equal.
+//! Clients encode the same number in different widths, so integers are compared by value.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 
-/// Whether two values are the same, integers by value whatever their width.
-pub fn value_equal(one: &AMQPValue, other: &AMQPValue) -> bool {
-    if let (Some(one), Some(other)) = (integer_of(one), integer_of(other)) {
-        return one == other;
+/// Compares two values, ignoring the width of numbers.
+pub fn values_equal(left: &AMQPValue, right: &AMQPValue) -> bool {
+    if let (Some(left), Some(right)) = (as_integer(left), as_integer(right)) {
+        return left == right;
     }
-    if let (Some(one), Some(other)) = (bytes_of(one), bytes_of(other)) {
-        return one == other;
+    if let (Some(left), Some(right)) = (as_bytes(left), as_bytes(right)) {
+        return left == right;
     }
-    if let (Some(one), Some(other)) = (float_of(one), float_of(other)) {
-        return one.total_cmp(&other).is_eq();
+    if let (Some(left), Some(right)) = (as_float(left), as_float(right)) {
+        return left.total_cmp(&right).is_eq();
     }
-    match (one, other) {
-        (AMQPValue::FieldArray(one), AMQPValue::FieldArray(other)) => {
-            let (one, other) = (one.as_slice(), other.as_slice());
-            one.len() == other.len()
-                && one.iter().zip(other).all(|(one, other)| value_equal(one, other))
+    match (left, right) {
+        (AMQPValue::FieldArray(left), AMQPValue::FieldArray(right)) => {
+            let (left, right) = (left.as_slice(), right.as_slice());
+            left.len() == right.len()
+                && left.iter().zip(right).all(|(left, right)| values_equal(left, right))
         }
-        (AMQPValue::FieldTable(one), AMQPValue::FieldTable(other)) => equal(one, other),
-        _ => one == other,
+        (AMQPValue::FieldTable(left), AMQPValue::FieldTable(right)) => tables_equal(left, right),
+        _ => left == right,
     }
 }
 
 /// Whether two tables have the same keys with the same values.
-pub fn equal(one: &FieldTable, other: &FieldTable) -> bool {
-    let (one, other) = (one.inner(), other.inner());
-    one.len() == other.len()
-        && one.iter().zip(other).all(|((key, value), (other_key, other_value))| {
-            key == other_key && value_equal(value, other_value)
+pub fn tables_equal(left: &FieldTable, right: &FieldTable) -> bool {
+    let (left, right) = (left.inner(), right.inner());
+    left.len() == right.len()
+        && left.iter().zip(right).all(|((key, value), (right_key, right_value))| {
+            key == right_key && values_equal(value, right_value)
         })
 }
 
-/// A text that two tables share exactly if they are [`equal`]; empty for the empty table.
+/// Returns a string that is identical for two tables if and only if [`tables_equal`] holds. The
+/// empty table yields the empty string.
 pub fn canonical(table: &FieldTable) -> String {
     let mut out = String::new();
     write_table(&mut out, table);
     out
 }
 
-/// A text that two values share exactly if they are [`value_equal`].
+/// Returns a string that is identical for two values if and only if [`values_equal`] holds.
 pub fn canonical_value(value: &AMQPValue) -> String {
     let mut out = String::new();
     write_value(&mut out, value);
@@ -60,18 +61,18 @@ fn write_table(out: &mut String, table: &FieldTable) {
     }
 }
 
-/// Every value is a letter and either of fixed shape or preceded by its length, so that no two
-/// sequences of values have one text.
+/// Writes a type tag and a terminated or length-prefixed payload, which keeps sequences of values
+/// unambiguous.
 fn write_value(out: &mut String, value: &AMQPValue) {
-    let result = if let Some(integer) = integer_of(value) {
+    let result = if let Some(integer) = as_integer(value) {
         write!(out, "i{integer};")
-    } else if let Some(float) = float_of(value) {
+    } else if let Some(float) = as_float(value) {
         write!(out, "f{:x};", float.to_bits())
-    } else if let Some(bytes) = bytes_of(value) {
+    } else if let Some(bytes) = as_bytes(value) {
         if let Ok(text) = std::str::from_utf8(bytes) {
             write!(out, "s{}:{text}", text.len())
         } else {
-            write!(out, "x{}:", bytes.len()).expect("to a string");
+            write!(out, "x{}:", bytes.len()).expect("writing to a string does not fail");
             bytes.iter().try_for_each(|byte| write!(out, "{byte:02x}"))
         }
     } else {
@@ -82,12 +83,14 @@ fn write_value(out: &mut String, value: &AMQPValue) {
                 write!(out, "D{}e{};", decimal.value, decimal.scale)
             }
             AMQPValue::FieldArray(array) => {
-                write!(out, "A{}:", array.as_slice().len()).expect("to a string");
+                write!(out, "A{}:", array.as_slice().len())
+                    .expect("writing to a string does not fail");
                 array.as_slice().iter().for_each(|value| write_value(out, value));
                 Ok(())
             }
             AMQPValue::FieldTable(table) => {
-                write!(out, "F{}:", table.inner().len()).expect("to a string");
+                write!(out, "F{}:", table.inner().len())
+                    .expect("writing to a string does not fail");
                 write_table(out, table);
                 Ok(())
             }
@@ -97,8 +100,8 @@ fn write_value(out: &mut String, value: &AMQPValue) {
     result.expect("writing to a string does not fail");
 }
 
-/// The integer of a value of any integer type.
-pub fn integer_of(value: &AMQPValue) -> Option<i64> {
+/// Widens a value of any integer type to `i64`.
+pub fn as_integer(value: &AMQPValue) -> Option<i64> {
     match value {
         AMQPValue::ShortShortInt(value) => Some(i64::from(*value)),
         AMQPValue::ShortShortUInt(value) => Some(i64::from(*value)),
@@ -111,7 +114,7 @@ pub fn integer_of(value: &AMQPValue) -> Option<i64> {
     }
 }
 
-fn float_of(value: &AMQPValue) -> Option<f64> {
+fn as_float(value: &AMQPValue) -> Option<f64> {
     match value {
         AMQPValue::Float(value) => Some(f64::from(*value)),
         AMQPValue::Double(value) => Some(*value),
@@ -119,7 +122,7 @@ fn float_of(value: &AMQPValue) -> Option<f64> {
     }
 }
 
-pub(crate) fn bytes_of(value: &AMQPValue) -> Option<&[u8]> {
+pub(crate) fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
     match value {
         AMQPValue::ShortString(text) => Some(text.as_str().as_bytes()),
         AMQPValue::LongString(text) => Some(text.as_bytes()),
@@ -128,12 +131,12 @@ pub(crate) fn bytes_of(value: &AMQPValue) -> Option<&[u8]> {
     }
 }
 
-/// The integer under a key.
+/// Looks up an integer argument of any width.
 pub fn integer(table: &FieldTable, key: &str) -> Option<i64> {
-    table.inner().get(key).and_then(integer_of)
+    table.inner().get(key).and_then(as_integer)
 }
 
-/// The string under a key; bytes that are no UTF-8 are replaced.
+/// Looks up a string argument. Invalid UTF-8 is converted lossily.
 pub fn string<'t>(table: &'t FieldTable, key: &str) -> Option<Cow<'t, str>> {
     match table.inner().get(key)? {
         AMQPValue::LongString(text) => Some(String::from_utf8_lossy(text.as_bytes())),
@@ -142,7 +145,7 @@ pub fn string<'t>(table: &'t FieldTable, key: &str) -> Option<Cow<'t, str>> {
     }
 }
 
-/// The boolean under a key.
+/// Looks up a boolean argument.
 pub fn boolean(table: &FieldTable, key: &str) -> Option<bool> {
     match table.inner().get(key)? {
         AMQPValue::Boolean(value) => Some(*value),
@@ -150,7 +153,7 @@ pub fn boolean(table: &FieldTable, key: &str) -> Option<bool> {
     }
 }
 
-/// The name of a value's type in RabbitMQ's texts.
+/// Returns the type name used in RabbitMQ's error messages.
 pub fn type_name(value: &AMQPValue) -> &'static str {
     match value {
         AMQPValue::Boolean(_) => "bool",
@@ -173,12 +176,12 @@ pub fn type_name(value: &AMQPValue) -> &'static str {
     }
 }
 
-/// A value as RabbitMQ's texts show it.
-pub fn shown(value: &AMQPValue) -> String {
-    if let Some(integer) = integer_of(value) {
+/// Formats a value as in RabbitMQ's error messages.
+pub fn format_value(value: &AMQPValue) -> String {
+    if let Some(integer) = as_integer(value) {
         return integer.to_string();
     }
-    if let Some(bytes) = bytes_of(value) {
+    if let Some(bytes) = as_bytes(value) {
         return String::from_utf8_lossy(bytes).into_owned();
     }
     match value {
@@ -188,7 +191,7 @@ pub fn shown(value: &AMQPValue) -> String {
         AMQPValue::Timestamp(seconds) => seconds.to_string(),
         AMQPValue::DecimalValue(decimal) => format!("{{{},{}}}", decimal.scale, decimal.value),
         AMQPValue::FieldArray(array) => {
-            let values: Vec<_> = array.as_slice().iter().map(shown_with_type).collect();
+            let values: Vec<_> = array.as_slice().iter().map(format_with_type).collect();
             format!("[{}]", values.join(","))
         }
         AMQPValue::FieldTable(table) => {
@@ -196,7 +199,7 @@ pub fn shown(value: &AMQPValue) -> String {
                 .inner()
                 .iter()
                 .map(|(key, value)| {
-                    format!("{{<<\"{key}\">>,{},{}}}", type_name(value), shown_term(value))
+                    format!("{{<<\"{key}\">>,{},{}}}", type_name(value), format_erlang_term(value))
                 })
                 .collect();
             format!("[{}]", fields.join(","))
@@ -205,15 +208,20 @@ pub fn shown(value: &AMQPValue) -> String {
     }
 }
 
-fn shown_with_type(value: &AMQPValue) -> String {
-    format!("{{{},{}}}", type_name(value), shown_term(value))
+fn format_with_type(value: &AMQPValue) -> String {
+    format!("{{{},{}}}", type_name(value), format_erlang_term(value))
 }
 
-fn shown_term(value: &AMQPValue) -> String {
-    if bytes_of(value).is_some() { format!("<<\"{}\">>", shown(value)) } else { shown(value) }
+fn format_erlang_term(value: &AMQPValue) -> String {
+    if as_bytes(value).is_some() {
+        format!("<<\"{}\">>", format_value(value))
+    } else {
+        format_value(value)
+    }
 }
 
-/// Field tables in records: AMQP's own encoding, base64; nothing for the empty table.
+/// Serde adapter that stores a field table as base64 of its AMQP encoding. The empty table is
+/// stored as the empty string.
 pub mod text {
     use amq_protocol_types::generation::gen_field_table;
     use amq_protocol_types::parsing::parse_field_table;
@@ -224,38 +232,41 @@ pub mod text {
     use serde::ser::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    /// Writes a table.
+    /// Serializes a table as a string.
     ///
     /// # Errors
-    /// What the serializer reports.
-    pub fn serialize<S: Serializer>(table: &FieldTable, to: S) -> Result<S::Ok, S::Error> {
+    /// Fails if the table cannot be encoded or the serializer fails.
+    pub fn serialize<S: Serializer>(table: &FieldTable, serializer: S) -> Result<S::Ok, S::Error> {
         if table.inner().is_empty() {
-            return to.serialize_str("");
+            return serializer.serialize_str("");
         }
         let writable = with_long_strings(table);
-        let written = gen_field_table::<Vec<u8>>(&writable)(Vec::new().into())
-            .map_err(|error| S::Error::custom(format!("field table: {error:?}")))?;
-        to.serialize_str(&STANDARD.encode(written.write))
+        let written =
+            gen_field_table::<Vec<u8>>(&writable)(Vec::new().into()).map_err(|error| {
+                S::Error::custom(format!("failed to encode field table: {error:?}"))
+            })?;
+        serializer.serialize_str(&STANDARD.encode(written.write))
     }
 
-    /// Reads a table.
+    /// Deserializes a string written by [`serialize`].
     ///
     /// # Errors
-    /// If the text is not what [`serialize`] writes.
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<FieldTable, D::Error> {
-        let text = std::borrow::Cow::<'_, str>::deserialize(from)?;
+    /// Fails if the string is not a base64-encoded field table.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<FieldTable, D::Error> {
+        let text = std::borrow::Cow::<'_, str>::deserialize(deserializer)?;
         if text.is_empty() {
             return Ok(FieldTable::default());
         }
         let bytes = STANDARD.decode(text.as_bytes()).map_err(D::Error::custom)?;
         match parse_field_table(bytes.as_slice()) {
             Ok(([], table)) => Ok(table),
-            Ok(_) => Err(D::Error::custom("bytes behind the field table")),
-            Err(_) => Err(D::Error::custom("not a field table")),
+            Ok(_) => Err(D::Error::custom("trailing bytes after field table")),
+            Err(_) => Err(D::Error::custom("invalid field table")),
         }
     }
 
-    /// RabbitMQ's dialect has no short strings as values; they become long ones.
+    /// Converts short string values to long strings, because RabbitMQ's table encoding has no short
+    /// string type.
     fn with_long_strings(table: &FieldTable) -> FieldTable {
         let mut out = FieldTable::default();
         for (key, value) in table {

@@ -1,4 +1,4 @@
-//! What a node begins with.
+//! Default objects, created at first boot and with each new vhost.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use crate::command::Command;
 use crate::objects::Name;
 use crate::objects::exchange::{Exchange, ExchangeKind};
 
-/// The user that acts when nobody does.
+/// The user name recorded for actions that the broker performs itself.
 pub const INTERNAL_USER: &str = "rmq-internal";
 
-/// The global parameter by which monitoring tells clusters apart.
-pub const CLUSTER_ID: &str = "internal_cluster_id";
+/// The global parameter that monitoring tools use to identify a cluster.
+pub const INTERNAL_CLUSTER_ID: &str = "internal_cluster_id";
 
 /// The objects created at first boot; see [`Command::Bootstrap`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,27 +21,31 @@ pub struct Bootstrap {
     pub vhost: Name,
     /// A user with all permissions in that vhost, if one is configured.
     pub user: Option<DefaultUser>,
-    /// The value of the global parameter [`CLUSTER_ID`]; `None` leaves it unset.
-    pub cluster_id: Option<String>,
+    /// The value of the global parameter [`INTERNAL_CLUSTER_ID`]; `None` leaves it unset.
+    pub internal_cluster_id: Option<String>,
 }
 
-/// The first user of a new node.
+/// The user created at first boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultUser {
-    /// The login.
     pub name: Name,
     /// See [`crate::access::password::hash`].
     pub password_hash: String,
-    /// As a rule `administrator`.
+    /// Usually `administrator`.
     pub tags: Vec<String>,
 }
 
-/// The first boot of a test or simulation: a vhost and a user with all permissions in it.
+/// Returns first-boot commands for tests and simulations. They create a vhost and a user with all
+/// permissions in it.
 pub fn commands(vhost: &str, user: DefaultUser) -> Vec<Command> {
-    vec![Command::Bootstrap(Bootstrap { vhost: vhost.into(), user: Some(user), cluster_id: None })]
+    vec![Command::Bootstrap(Bootstrap {
+        vhost: vhost.into(),
+        user: Some(user),
+        internal_cluster_id: None,
+    })]
 }
 
-/// The exchanges that every vhost has from its birth, the default exchange among them.
+/// Returns the exchanges created with every vhost, including the default exchange.
 pub fn predeclared_exchanges(vhost: &Name) -> Vec<Exchange> {
     let exchange = |name: &str, kind, internal| Exchange {
         vhost: Arc::clone(vhost),

@@ -1,8 +1,8 @@
-//! What requests of clients would be answered with, in RabbitMQ's order of checks.
+//! Validation of client requests, in the same order as in RabbitMQ.
 //!
-//! A driver asks first: most declarations are of what exists and need no command, and a refusal is
-//! known without one. [`State::apply`] asks again, without a user, since the state may have moved
-//! on before the command was committed.
+//! Drivers run these checks before proposing a command, because refusals and redeclarations, the
+//! common case, need no command. [`State::apply`] repeats them, without authorization, because the
+//! state may change before the command commits.
 
 pub(crate) mod arguments;
 mod binding;
@@ -15,11 +15,11 @@ mod queue;
 use crate::refusal::Refusal;
 use crate::state::State;
 
-/// Names that begin with `amq.` are the broker's to give.
-fn check_reserved(what: &str, name: &str) -> Result<(), Refusal> {
+/// The prefix `amq.` is reserved for names assigned by the broker.
+fn check_not_reserved(object_type: &str, name: &str) -> Result<(), Refusal> {
     if name.starts_with("amq.") {
         return Err(Refusal::access_refused(format!(
-            "{what} name '{name}' contains reserved prefix 'amq.*'"
+            "{object_type} name '{name}' contains reserved prefix 'amq.*'"
         )));
     }
     Ok(())
@@ -33,8 +33,8 @@ fn check_not_default_exchange(name: &str) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// Clients are in a vhost that existed when they opened it; it may be gone since.
-    fn check_inside(&self, vhost: &str) -> Result<(), Refusal> {
+    /// The vhost may have been deleted since the client opened it.
+    fn check_vhost_not_deleted(&self, vhost: &str) -> Result<(), Refusal> {
         if self.vhosts.contains_key(vhost) {
             return Ok(());
         }

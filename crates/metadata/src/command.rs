@@ -1,11 +1,11 @@
-//! Every change of the topology, and its encoding.
+//! Commands of the metadata state machine and their encoding.
 //!
 //! ```text
 //!  [version: u8 = 1][the command as JSON]
 //! ```
 //!
-//! Field tables stand in it in AMQP's own encoding, base64, so that floats, decimals and bytes
-//! that are no UTF-8 come back exactly.
+//! Field tables are embedded as base64 of their AMQP encoding, so that floats, decimals and
+//! non-UTF-8 bytes round-trip exactly.
 
 use amq_protocol_types::FieldTable;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
 use crate::boot::Bootstrap;
-use crate::coordination::Coordination;
+use crate::coordination::CoordinationCommand;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::objects::limit::{UserLimit, VhostLimit};
@@ -25,398 +25,320 @@ use crate::objects::queue::{Queue, connection_id, queue_id};
 use crate::objects::user::User;
 use crate::objects::vhost::Vhost;
 
-/// A change. "Put" makes the object or replaces the one of its name; deleting what is not there
-/// is refused as not found where the HTTP API needs that, and is nothing for exchanges, queues and
-/// bindings, as AMQP wants it.
+/// A change to the metadata.
+///
+/// `Put…` commands create or replace an object. Deleting a missing exchange, queue or binding is a
+/// no-op, as AMQP clients expect. Deleting other missing objects is refused with 404, as the HTTP
+/// API requires.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Command {
     /// First boot: creates the default vhost and user atomically. Does nothing if first boot has
     /// already happened, so any new leader may propose it.
     Bootstrap(Bootstrap),
-    /// A new vhost gets its predeclared exchanges; of an existing one the fields change.
+    /// Creates a vhost with its predeclared exchanges, or updates an existing vhost.
     PutVhost(Vhost),
-    /// With all that is in it.
+    /// Deletes a vhost and all its objects.
     DeleteVhost {
-        /// Its name.
         name: Name,
     },
     /// Turns message tracing of a vhost on or off.
     SetTracing {
-        /// Which vhost.
         vhost: Name,
-        /// On or off.
-        on: bool,
+        enabled: bool,
     },
-    /// A user.
     PutUser(User),
-    /// With its permissions and limits.
+    /// Deletes a user together with the user's permissions and limits.
     DeleteUser {
-        /// Its name.
         name: Name,
     },
-    /// The permission of one user in one vhost.
     PutPermission(Permission),
-    /// The permission of one user in one vhost.
     DeletePermission {
-        /// Where.
         vhost: Name,
-        /// Who.
         user: Name,
     },
-    /// The permission of one user on one topic exchange.
     PutTopicPermission(TopicPermission),
-    /// The permission of one user on one topic exchange, or on all of the vhost.
     DeleteTopicPermission {
-        /// Where.
         vhost: Name,
-        /// Who.
         user: Name,
-        /// Which; `None`: all.
+        /// `None` deletes all of the user's topic permissions in the vhost.
         exchange: Option<Name>,
     },
-    /// `exchange.declare` that is not passive.
+    /// A non-passive `exchange.declare`.
     DeclareExchange(DeclareExchange),
-    /// `exchange.delete`, with the bindings from and to it.
+    /// Deletes an exchange and all bindings from and to it.
     DeleteExchange {
-        /// Where.
         vhost: Name,
-        /// Its name.
         name: Name,
-        /// Refuse if it has bindings as a source.
+        /// Refuse if the exchange is the source of a binding.
         if_unused: bool,
     },
-    /// `queue.declare` that is not passive.
+    /// A non-passive `queue.declare`.
     DeclareQueue(DeclareQueue),
-    /// `queue.delete`, queue expiry, auto-delete; with the bindings to it. Whether it is unused
-    /// or empty is known to the caller alone.
+    /// Deletes a queue and its bindings, for `queue.delete`, expiry and auto-delete. The caller
+    /// checks `if-unused` and `if-empty`.
     DeleteQueue {
-        /// Where.
         vhost: Name,
-        /// Its name.
         name: Name,
-        /// Only if it is still this one: what ends an old queue must not reach a new one of the
-        /// same name.
+        /// If set, the queue must have this ID. Prevents a delayed command from deleting a newer
+        /// queue with the same name.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        id: Option<SerialQueueId>,
+        id: Option<SerdeQueueId>,
     },
-    /// All exclusive queues of a connection that is gone.
+    /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues {
-        /// The connection.
         #[serde(with = "plain_connection_id")]
         owner: ConnectionId,
     },
-    /// `queue.bind`, `exchange.bind`. Nothing if the same binding exists.
+    /// `queue.bind` or `exchange.bind`. A no-op if the binding exists.
     Bind(Binding),
-    /// `queue.unbind`, `exchange.unbind`. Nothing if there is no such binding.
+    /// `queue.unbind` or `exchange.unbind`. A no-op if the binding does not exist.
     Unbind(Binding),
-    /// A policy.
     PutPolicy(Policy),
-    /// A policy.
     DeletePolicy {
-        /// Where.
         vhost: Name,
-        /// Its name.
         name: Name,
     },
-    /// An operator policy.
     PutOperatorPolicy(Policy),
-    /// An operator policy.
     DeleteOperatorPolicy {
-        /// Where.
         vhost: Name,
-        /// Its name.
         name: Name,
     },
-    /// A limit of a vhost.
     PutVhostLimit {
-        /// Where.
         vhost: Name,
-        /// Which limit.
         limit: VhostLimit,
-        /// Negative: none.
+        /// A negative value means unlimited.
         value: i64,
     },
-    /// A limit of a vhost, or all.
     DeleteVhostLimit {
-        /// Where.
         vhost: Name,
-        /// Which limit; `None`: all.
+        /// `None` deletes all limits.
         limit: Option<VhostLimit>,
     },
-    /// A limit of a user.
     PutUserLimit {
-        /// Who.
         user: Name,
-        /// Which limit.
         limit: UserLimit,
-        /// Negative: none.
+        /// A negative value means unlimited.
         value: i64,
     },
-    /// A limit of a user, or all.
     DeleteUserLimit {
-        /// Who.
         user: Name,
-        /// Which limit; `None`: all.
+        /// `None` deletes all limits.
         limit: Option<UserLimit>,
     },
-    /// A runtime parameter.
     PutParameter(Parameter),
-    /// A runtime parameter.
     DeleteParameter {
-        /// Whose.
         component: Name,
-        /// Where.
         vhost: Name,
-        /// Its name.
         name: Name,
     },
-    /// A parameter of the cluster.
     PutGlobalParameter(GlobalParameter),
-    /// A parameter of the cluster.
     DeleteGlobalParameter {
-        /// Its name.
         name: Name,
     },
-    /// The node has restarted: objects that are not durable go, and exclusive queues with them.
-    /// Only for a node on its own.
+    /// Deletes non-durable objects and exclusive queues after a standalone node has restarted.
     Restarted,
-    /// A node of a cluster has started, or has changed.
+    /// Registers a boot of a cluster node, or updates the node's record.
     PutNode(PutNode),
-    /// A start of a node is over, although no later one has made itself known yet: what lived with it
-    /// is gone.
-    NodeEnded {
-        /// Its incarnation.
+    /// Deletes the transient queues of a node whose boot has ended. A no-op if a later boot is
+    /// already registered.
+    BootEnded {
         id: u64,
-        /// Which start.
         boot: u64,
     },
-    /// A node does not come back: what it alone kept is gone.
+    /// Removes a node permanently, along with the classic queues and journals stored only on that
+    /// node.
     ForgetNode {
-        /// Its incarnation.
         id: u64,
     },
     /// A node enters or leaves maintenance mode.
     SetMaintenance {
-        /// Its incarnation.
         id: u64,
-        /// Enters it.
-        on: bool,
+        enabled: bool,
     },
-    /// A quorum queue gets a member, which has not started: in the place of a lost one, if that is on
-    /// this node. Nothing if it has another one there.
+    /// Adds an unstarted member to a quorum queue, replacing a lost member on the same node. A
+    /// no-op if the node already has a member that is not lost.
     AddMember {
-        /// The queue.
-        queue: SerialQueueId,
-        /// The incarnation of a node that keeps queues.
+        queue: SerdeQueueId,
+        /// The ID of a node that can host queues.
         node: u64,
     },
-    /// These have been told their groups' logs; nothing for those that are members no more.
-    MembersStarted(Vec<MemberName>),
-    /// A member has lost its data; it gets a successor on its node. Nothing if it is none.
-    MemberLost(MemberName),
-    /// The majority of a quorum queue's members is gone for good: its group goes on with this one
-    /// alone, under another number; the others delete what they have.
-    Reform(MemberName),
-    /// Somebody is not a member of a quorum queue's group any more: its node deletes what it has.
-    /// Nothing if it is none, or another one is there by now.
-    RemoveMember(MemberName),
-    /// The same, if it has not started: one that was told its group's log meanwhile may vote, so it
-    /// stays.
-    WithdrawMember(MemberName),
-    /// A lock or a register changes.
-    Coordinate(Coordination),
-    /// A named journal changes.
+    /// Records that these members have received their group's log. Removed members are skipped.
+    MembersStarted(Vec<MemberRef>),
+    /// Records that a member has lost its data and must be replaced on the same node. A no-op for
+    /// an unknown member.
+    MemberLost(MemberRef),
+    /// Shrinks a quorum queue that has permanently lost its majority to this single member, under a
+    /// new group ID. The other members delete their data.
+    ForceShrink(MemberRef),
+    /// Records that a member has left its Raft group, so that its node deletes the replica. A no-op
+    /// if the member is unknown or was replaced.
+    RemoveMember(MemberRef),
+    /// Like `RemoveMember`, but only if the member has not started. A member that has received the
+    /// log in the meantime may vote and must stay.
+    WithdrawMember(MemberRef),
+    /// Changes a lock or register.
+    Coordinate(CoordinationCommand),
     ChangeJournal(JournalChange),
 }
 
-/// A change of a named journal.
+/// A change to a named journal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum JournalChange {
-    /// A new one. With a backup it is paired from the beginning.
+    /// Creates a journal. If a backup is given, the journal is paired immediately.
     Create {
-        /// Its name.
         name: Name,
-        /// Its uid, drawn at random.
+        /// A random unique ID of 32 hexadecimal digits.
         uid: Name,
-        /// The incarnation of the node that has it first.
+        /// The ID of the node that initially hosts the journal.
         node: u64,
-        /// The incarnation of the backup; 0: none.
+        /// The ID of the backup node, or 0 for no backup.
         backup: u64,
-        /// Names the life of its register.
+        /// The incarnation of the journal's register.
         incarnation: u64,
     },
-    /// One that is on one node gets a backup.
-    SetBackup {
-        /// Its name.
-        name: Name,
-        /// The incarnation of the node.
-        node: u64,
-    },
-    /// The node that does not serve it leaves the pair, with its copy.
-    RemoveBackup {
-        /// Its name.
-        name: Name,
-    },
-    /// The node that serves it gives it a register. Repeated it answers the same.
+    /// Adds a backup node to a single-node journal.
+    SetBackup { name: Name, node: u64 },
+    /// Removes the passive node from the pair.
+    RemoveBackup { name: Name },
+    /// Creates the journal's register. Proposed by the active node; idempotent.
     Pair {
-        /// Its uid.
         uid: Name,
-        /// The incarnation of the node.
-        founder: u64,
-        /// Names the life of the register; drawn at random.
+        initial_node: u64,
+        /// The random incarnation of the new register.
         incarnation: u64,
     },
-    /// A node has begun to serve it.
+    /// Records that a node has become active for the journal.
     Serve {
-        /// Its uid.
         uid: Name,
-        /// The incarnation of the node.
         node: u64,
-        /// Which start of it.
         boot: u64,
-        /// Its grant of the journal's lock; of no account for a journal without a register.
+        /// The fencing token of the journal's lock. Ignored if the journal has no register.
         token: u64,
     },
-    /// One that a node has on its disk and the topology knows nothing of comes back, without a backup
-    /// and without a register, with all that was declared in it or with none of it.
+    /// Registers a journal that exists on a node's disk but not in the metadata, and atomically
+    /// restores its declarations. The adopted journal has no backup and no register.
     Adopt {
-        /// Its name.
         name: Name,
-        /// Its uid, which its folder has.
+        /// The UID of the journal's directory.
         uid: Name,
-        /// The incarnation of the node.
         node: u64,
-        /// Exchanges that its queues are bound to; those that are there stay as they are.
+        /// The source exchanges of `bindings`. Existing exchanges are left unchanged.
         exchanges: Vec<DeclareExchange>,
-        /// Its queues as they were declared. They keep their numbers, which its messages stand under.
+        /// The journal's queues. They keep their IDs, under which their messages are stored.
         queues: Vec<Queue>,
-        /// Bindings to its queues.
+        /// The bindings to `queues`.
         bindings: Vec<Binding>,
-        /// The highest number that any of its messages stands under: no other queue may get one of
-        /// these.
-        last_queue: u64,
+        /// The highest queue ID that has messages in the journal. New queues must get higher IDs.
+        last_queue_id: u64,
     },
-    /// One without queues goes, with its lock and its register.
-    Delete {
-        /// Its name.
-        name: Name,
-    },
+    /// Deletes a journal that has no queues, along with its lock and register.
+    Delete { name: Name },
 }
 
-/// A node that makes itself known. A new incarnation takes the place of an older one with its name.
+/// A node's registration. A new incarnation replaces a previous incarnation with the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutNode {
-    /// Its incarnation.
     pub id: u64,
-    /// Its name.
     pub name: Name,
-    /// Where its peers reach it.
+    /// The address that peers connect to.
     pub address: String,
-    /// What it does.
     pub role: NodeRole,
-    /// Which start of it this is; never lower than one that is known.
+    /// The boot number. Must not be lower than the registered boot number.
     pub boot: u64,
-    /// What starts on its data directory have drawn, as far back as the directory remembers, to this one.
-    /// If the last one that is known here is none of them, it ran on a copy of the directory. Empty: not
-    /// told.
+    /// The random nonces of the recent boots of this data directory, ending with the current boot.
+    /// If the registered nonce is not in the list, that boot ran on a copy of the directory. An
+    /// empty list skips the check.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub starts: Vec<u64>,
-    /// What members of a quorum queue are spread over, such as a rack.
+    pub boot_nonces: Vec<u64>,
+    /// The failure domain, such as a rack, used to spread quorum queue members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,
 }
 
-/// What `exchange.declare` asks for.
+/// The parameters of `exchange.declare`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeclareExchange {
-    /// Where.
     pub vhost: Name,
-    /// The name; the session has taken line breaks out of it.
+    /// The session has already stripped line breaks from the name.
     pub name: Name,
-    /// The type as the client wrote it.
+    /// The exchange type as sent by the client, not yet validated.
     pub kind: Name,
-    /// Survives a restart.
     pub durable: bool,
-    /// Goes with its last binding as a source.
+    /// Delete the exchange when its last outgoing binding is removed.
     pub auto_delete: bool,
-    /// Clients cannot publish to it.
+    /// Clients cannot publish to an internal exchange.
     pub internal: bool,
-    /// Such as `alternate-exchange`.
     #[serde(default, with = "crate::arguments::text")]
     pub arguments: FieldTable,
-    /// Who asks.
+    /// The declaring user.
     pub user: Name,
 }
 
-/// What `queue.declare` asks for.
+/// The parameters of `queue.declare`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeclareQueue {
-    /// Where.
     pub vhost: Name,
-    /// The name; the session has taken line breaks out of it, and the caller has replaced an empty
-    /// one by `amq.gen-…` and set `generated`.
+    /// The session has already stripped line breaks from the name. The caller replaces an empty
+    /// name with `amq.gen-…` and sets `generated`.
     pub name: Name,
-    /// The name was made by the broker, so that the reserved prefix is right.
+    /// The broker generated the name, so the reserved prefix is allowed.
     #[serde(default)]
     pub generated: bool,
-    /// Survives a restart; ignored for an exclusive queue.
+    /// Ignored for exclusive queues.
     pub durable: bool,
-    /// Goes with its last consumer.
+    /// Delete the queue when its last consumer is cancelled.
     pub auto_delete: bool,
-    /// The asking connection, for an exclusive queue.
+    /// The declaring connection, if the queue is exclusive.
     #[serde(default, with = "connection_id", skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
-    /// Such as `x-message-ttl`.
     #[serde(default, with = "crate::arguments::text")]
     pub arguments: FieldTable,
-    /// Who asks.
+    /// The declaring user.
     pub user: Name,
-    /// The node that asks, where a classic queue is kept; 0: a node on its own.
+    /// The home node of a classic queue; 0 on a standalone node.
     #[serde(
         default = "home::none",
         with = "crate::objects::node::node_id",
         skip_serializing_if = "home::is_none"
     )]
     pub home: NodeId,
-    /// The nodes that a quorum queue is put on, the first of which leads it (see
-    /// [`crate::placement`]).
+    /// The member nodes of a quorum queue, initial leader first. See [`crate::placement`].
     #[serde(default, with = "home::members", skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<NodeId>,
-    /// Those of them that are away: they do not found its group, and start when they are back.
+    /// The subset of `members` that is down. These members do not bootstrap the group and start
+    /// when their node returns.
     #[serde(default, with = "home::members", skip_serializing_if = "Vec::is_empty")]
-    pub away: Vec<NodeId>,
+    pub offline_members: Vec<NodeId>,
 }
 
-/// A member of a quorum queue, by all that names it.
+/// Uniquely identifies a member of a quorum queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct MemberName {
-    /// Of which queue.
-    pub queue: SerialQueueId,
-    /// On which node.
+pub struct MemberRef {
+    pub queue: SerdeQueueId,
     pub node: u64,
-    /// Its stream there.
+    /// The member's stream in the node's journal.
     pub stream: u64,
 }
 
-/// A [`QueueId`] that can stand in a record.
+/// A serializable [`QueueId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SerialQueueId(#[serde(with = "queue_id")] pub QueueId);
+pub struct SerdeQueueId(#[serde(with = "queue_id")] pub QueueId);
 
-/// Why bytes are not a command.
+/// The error returned by [`Command::decode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotACommand {
+pub enum CommandDecodeError {
     /// Written by another release. Other replicas may have applied it, so it must not be skipped.
     UnknownVersion(u8),
     /// Invalid in a known version. Every replica rejects it.
     Malformed(String),
 }
 
-impl std::fmt::Display for NotACommand {
+impl std::fmt::Display for CommandDecodeError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::UnknownVersion(version) => {
-                write!(f, "version {version}, and this node knows {}", Command::VERSION)
+                write!(f, "unsupported version {version} (expected {})", Command::VERSION)
             }
             Self::Malformed(reason) => f.write_str(reason),
         }
@@ -425,43 +347,46 @@ impl std::fmt::Display for NotACommand {
 
 impl Command {
     /// The version that [`Command::encode`] writes. A release that adds a command or changes a
-    /// limit must raise it, or older replicas would reject what newer ones apply.
+    /// limit must increment it, or older replicas would reject commands that newer replicas apply.
     pub const VERSION: u8 = 1;
 
-    /// The bytes of the command, for the journal.
+    /// Encodes the command for the journal.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![Self::VERSION];
-        serde_json::to_writer(&mut out, self).expect("a command has no keys that JSON cannot hold");
+        serde_json::to_writer(&mut out, self).expect("commands contain only string map keys");
         Bytes::from(out)
     }
 
-    /// Reads what [`Command::encode`] of this or an earlier version wrote.
+    /// Decodes the output of [`Command::encode`].
     ///
     /// # Errors
-    /// If the version is unknown or the bytes are damaged.
-    pub fn decode(bytes: &[u8]) -> Result<Self, NotACommand> {
+    /// Fails if the version is unknown or the bytes are malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CommandDecodeError> {
         match bytes.split_first() {
             Some((&Self::VERSION, json)) => serde_json::from_slice(json)
-                .map_err(|error| NotACommand::Malformed(error.to_string())),
-            Some((version, _)) => Err(NotACommand::UnknownVersion(*version)),
-            None => Err(NotACommand::Malformed("no bytes".into())),
+                .map_err(|error| CommandDecodeError::Malformed(error.to_string())),
+            Some((version, _)) => Err(CommandDecodeError::UnknownVersion(*version)),
+            None => Err(CommandDecodeError::Malformed("empty command".into())),
         }
     }
 }
 
-/// Ids are plain numbers in records.
+/// Serializes a connection ID as a plain number.
 mod plain_connection_id {
     use model::id::ConnectionId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
-    pub(super) fn serialize<S: Serializer>(id: &ConnectionId, to: S) -> Result<S::Ok, S::Error> {
-        id.0.serialize(to)
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
+    pub(super) fn serialize<S: Serializer>(
+        id: &ConnectionId,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        id.0.serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<ConnectionId, D::Error> {
-        u64::deserialize(from).map(ConnectionId)
+        u64::deserialize(deserializer).map(ConnectionId)
     }
 }

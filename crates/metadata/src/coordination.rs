@@ -1,178 +1,142 @@
-//! The cluster's locks and registers: what nodes ask, and how they are answered.
+//! Commands and results for cluster-wide locks and registers.
 //!
 //! ```text
-//!   lock       Acquire ─► granted: a token higher than any before ─► Renew … ─► Release
-//!                                                                    └─ silence ─► Expire
-//!   register   Create ─► 0 ─► CompareAndSet, under the token of the lock of the same id
+//!   lock       Acquire ─► granted with a new, higher token ─► Renew … ─► Release
+//!                                                              └─ no renewal ─► Expire
+//!   register   Create ─► 0 ─► CompareAndSet, fenced by the lock with the same ID
 //! ```
 //!
-//! There is no time in here. A grant lasts for a lease; the *leader* counts it, on its own clock that
-//! never goes back, from the moment at which it applied the last renewal or became leader,
-//! whichever is later, and then commits `Expire` for the grant and the number of renewals that it
-//! saw. A renewal that comes first makes that command void. The holder counts from before it sent
-//! the renewal and stops a tenth early, so that it has stopped when the grant ends.
+//! The state machine has no clock. The leader times each lease on its monotonic clock, starting
+//! when it applied the last renewal or became leader, whichever is later. It then proposes `Expire`
+//! with the fencing token and the renewal count, so a renewal that commits first cancels the
+//! expiry. The holder starts timing before it sends a renewal and stops a tenth of the lease early,
+//! so it has stopped by the time the lock is released.
 //!
-//! A lock and a register of one id are independent objects; only `CompareAndSet` and `Force` look
-//! at both.
+//! A lock and a register with the same ID are independent objects. Only `CompareAndSet` and `Force`
+//! check both.
 //!
-//! Reads that decide something must be linearizable: applied up to an index that was committed when
-//! the read was asked for.
+//! Reads that drive a decision must be linearizable: the replica must have applied all entries that
+//! were committed when the read began.
 
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// A change of a lock or a register.
+/// An operation on a lock or register.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Coordination {
-    /// Take a lock if nobody has it. Repeated with the same attempt it answers the same.
+pub enum CoordinationCommand {
+    /// Acquires a lock if it is free, creating it on first use. Idempotent for the same node, boot
+    /// and attempt.
     Acquire {
-        /// Which lock; it comes to be with its first grant.
         id: Name,
-        /// The incarnation of the node that asks.
         node: u64,
-        /// Which start of it.
         boot: u64,
-        /// A number that this start uses once.
+        /// A number that is unique within this boot.
         attempt: u64,
-        /// How long the grant shall last after each renewal.
+        /// The lease duration, counted from each renewal.
         lease_ms: u64,
     },
-    /// The holder is there.
-    Renew {
-        /// Which lock.
-        id: Name,
-        /// Its grant.
-        token: u64,
-    },
-    /// The holder has ended.
-    Release {
-        /// Which lock.
-        id: Name,
-        /// Its grant.
-        token: u64,
-    },
-    /// The lease of a grant has run out; proposed by the leader alone.
+    /// Extends the holder's lease.
+    Renew { id: Name, token: u64 },
+    /// Releases a lock at the holder's request.
+    Release { id: Name, token: u64 },
+    /// Releases a lock whose lease has run out. Proposed only by the leader.
     Expire {
-        /// Which lock.
         id: Name,
-        /// The grant.
         token: u64,
-        /// The renewals that the leader had applied when it began to count.
+        /// The renewal count when the leader started timing the lease.
         renewals: u64,
     },
-    /// Make a register that holds 0. Repeated by the founder with the same incarnation it answers
-    /// the same, as long as the register is in that life.
+    /// Creates a register with the value 0. Idempotent for the same initial node and incarnation.
     Create {
-        /// Its id.
         id: Name,
-        /// The incarnation of its founder.
-        founder: u64,
-        /// Names this life; drawn at random by who asks.
+        /// The ID of the creating node.
+        initial_node: u64,
+        /// Chosen at random by the caller.
         incarnation: u64,
     },
-    /// Change a register if it holds what is expected, in this life, under the grant of the lock of
-    /// the same id.
+    /// Sets a register if its value and incarnation match and the caller holds the lock with the
+    /// same ID.
     CompareAndSet {
-        /// Its id.
         id: Name,
-        /// The life that the caller means.
+        /// The expected incarnation of the register.
         incarnation: u64,
-        /// What it must hold.
         expected: i64,
-        /// What it shall hold.
         new: i64,
-        /// The grant.
+        /// The fencing token of the lock.
         token: u64,
     },
-    /// An operator sets a register, and begins a new life of it. Not while the lock is held, nor if it
-    /// is another one by then than what was weighed up.
+    /// Sets a register on an operator's request and starts a new incarnation. Fails if the lock is
+    /// held or the register has changed since the operator inspected it.
     Force {
-        /// Its id; an absent one comes to be.
+        /// The register is created if it is absent.
         id: Name,
-        /// What it held and in which life, when the operator was told what may be lost; `None`: it was
-        /// absent.
-        seen: Option<(i64, u64)>,
-        /// What it shall hold.
+        /// The value and incarnation at the time the operator was shown the possible data loss.
+        /// `None` if the register was absent.
+        expected: Option<(i64, u64)>,
         value: i64,
-        /// Names the new life.
+        /// The new incarnation.
         incarnation: u64,
-        /// The life of the copies that it goes on from.
-        adopts: u64,
-        /// The incarnation of the founder, if the register is absent.
-        founder: u64,
+        /// The incarnation of the journal copies that the register continues from.
+        adopted_incarnation: u64,
+        /// Used only if the register is absent.
+        initial_node: u64,
     },
-    /// Remove a register and the lock of the same id, whatever they hold. Grants are not given twice
-    /// all the same.
-    Remove {
-        /// Their id.
-        id: Name,
-    },
-    /// The data set is another one from now on: it was recovered from one node. All locks are free
-    /// and all registers count as absent until they are forced.
-    NewDataSet {
-        /// Names it.
-        incarnation: u64,
-    },
+    /// Unconditionally removes the register and the lock with this ID. Fencing tokens are still
+    /// never reused.
+    Remove { id: Name },
+    /// Changes the cluster ID after the cluster was recovered from a single node. Releases all
+    /// locks. Existing registers read as absent until they are forced.
+    SetClusterId { cluster_id: u64 },
 }
 
-/// How a change was answered.
+/// The result of a [`CoordinationCommand`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    /// The lock is the caller's, by this grant.
-    Granted {
-        /// The grant.
-        token: u64,
-    },
-    /// Another node, another start or another attempt has it.
+pub enum CoordinationResult {
+    /// The caller holds the lock with this fencing token.
+    Granted { token: u64 },
+    /// The lock is held by another node, boot or attempt.
     Busy {
-        /// The incarnation of the node.
+        /// The holder's node ID.
         node: u64,
     },
-    /// It was renewed, released or has expired.
+    /// The command succeeded and has no result value.
     Done,
-    /// The grant is not in force any more.
+    /// The fencing token is no longer valid.
     NotHeld,
-    /// A renewal came first.
+    /// The expiry was ignored because a renewal committed first.
     Renewed,
-    /// The register holds what was asked for.
-    Set {
-        /// Its life.
-        incarnation: u64,
-    },
+    /// The register has the requested value.
+    Set { incarnation: u64 },
     /// The register was not changed.
     NotSet {
-        /// What it holds; `None`: it is absent.
-        found: Option<i64>,
-        /// Why not.
-        why: NotSet,
+        /// The current value, or `None` if the register is absent.
+        current: Option<i64>,
+        reason: NotSetReason,
     },
 }
 
-/// Why a register was not changed.
+/// The reason a register was not changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotSet {
-    /// There is none, or it belongs to another data set.
+pub enum NotSetReason {
+    /// The register does not exist or belongs to another cluster ID.
     Absent,
-    /// It holds something else.
-    Different,
-    /// It is in another life.
-    OtherLife,
-    /// The grant is not that of the lock.
+    ValueMismatch,
+    IncarnationMismatch,
+    /// The fencing token does not belong to the lock's current holder.
     Fenced,
     /// The lock is held.
     Locked,
 }
 
-/// What a read answers.
+/// A consistent view of the register and the lock with the same ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reading<'s> {
-    /// The register, if it is there and of this data set.
+pub struct CoordinationView<'s> {
+    /// The register, if it exists under the current cluster ID.
     pub register: Option<&'s crate::objects::register::Register>,
-    /// The grant by which somebody has the lock of the same id.
-    pub holder: Option<u64>,
-    /// The data set.
-    pub data_set: u64,
+    /// The fencing token, if the lock is held.
+    pub lock_token: Option<u64>,
+    pub cluster_id: u64,
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! What the queues of a journal were declared as, in one text: kept beside the journal, so that it
-//! comes back with its queues even if the topology is gone.
+//! The declarations file stored next to a named journal. It allows the journal's queues to be
+//! restored if the metadata is lost.
 //!
 //! ```text
-//!  LVJD 1 CRC-32 of what follows, 8 hexadecimal digits
-//!  JSON
+//!  LVJD 1 <CRC-32 of the JSON, 8 hexadecimal digits>
+//!  <JSON>
 //! ```
 
 use std::collections::BTreeSet;
@@ -20,41 +20,38 @@ use crate::state::State;
 
 const MAGIC: &str = "LVJD 1 ";
 
-/// The durable declarations of a journal: its queues, their bindings, and the exchanges that these are
-/// to.
+/// The durable declarations of a journal: its queues, their bindings and the source exchanges.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Declarations {
     /// The journal's name.
     pub name: Name,
-    /// Its uid.
     pub uid: Name,
     /// Exchanges that are not predeclared.
     pub exchanges: Vec<DeclareExchange>,
-    /// Its queues.
     pub queues: Vec<Queue>,
-    /// Bindings to its queues, but those of the default exchange.
+    /// The bindings to `queues`, excluding those of the default exchange.
     pub bindings: Vec<Binding>,
-    /// The highest number that any of the journal's messages stands under, if somebody has looked: a
-    /// queue may be missing here that was declared a moment before all was lost.
+    /// The highest queue ID that has messages in the journal, or 0 if the journal was not scanned.
+    /// A queue declared just before the metadata was lost may be missing from `queues`.
     #[serde(default)]
-    pub last_queue: u64,
+    pub last_queue_id: u64,
 }
 
-/// Why a text is none.
+/// The error returned by [`Declarations::decode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NotDeclarations(String);
+pub struct DeclarationsDecodeError(String);
 
 impl Declarations {
-    /// Those of a journal; `None` if there is no such journal.
-    pub fn of(state: &State, name: &str) -> Option<Self> {
+    /// Collects the declarations of a journal. Returns `None` if the journal does not exist.
+    pub fn from_state(state: &State, name: &str) -> Option<Self> {
         let journal = state.journal(name)?;
         let queues: Vec<Queue> =
-            state.queues_of_journal(name).map(|queue| Queue::clone(queue)).collect();
+            state.queues_in_journal(name).map(|queue| Queue::clone(queue)).collect();
         let (mut exchanges, mut bindings) = (Vec::new(), Vec::new());
         let mut seen = BTreeSet::new();
         for queue in &queues {
-            let to = Destination::Queue(Name::clone(&queue.name));
-            for binding in state.bindings_to(&queue.vhost, &to) {
+            let destination = Destination::Queue(Name::clone(&queue.name));
+            for binding in state.bindings_to(&queue.vhost, &destination) {
                 let source = state.exchange(&queue.vhost, &binding.source);
                 let Some(source) = source.filter(|source| source.durable) else { continue };
                 bindings.push(Binding::clone(binding));
@@ -77,13 +74,14 @@ impl Declarations {
             }
         }
         let (name, uid) = (Name::clone(&journal.name), Name::clone(&journal.uid));
-        Some(Self { name, uid, exchanges, queues, bindings, last_queue: 0 })
+        Some(Self { name, uid, exchanges, queues, bindings, last_queue_id: 0 })
     }
 
-    /// What brings them back on a node, in order. Virtual hosts that are not there are made before; the
-    /// last command brings all the rest or nothing, so that all may be done again while the journal is
-    /// not there.
-    pub fn commands(&self, state: &State, node: u64) -> Vec<Command> {
+    /// Returns the commands that restore the journal on `node`, in order.
+    ///
+    /// Missing vhosts are created first. The last command restores everything else atomically, so
+    /// the sequence can be retried until the journal exists.
+    pub fn restore_commands(&self, state: &State, node: u64) -> Vec<Command> {
         let vhosts: BTreeSet<&Name> = self.queues.iter().map(|queue| &queue.vhost).collect();
         let missing = vhosts.into_iter().filter(|vhost| state.vhost(vhost).is_none());
         let mut commands: Vec<Command> =
@@ -95,64 +93,66 @@ impl Declarations {
             exchanges: self.exchanges.clone(),
             queues: self.queues.clone(),
             bindings: self.bindings.clone(),
-            last_queue: self.last_queue,
+            last_queue_id: self.last_queue_id,
         }));
         commands
     }
 
-    /// The text.
+    /// Returns the contents of the declarations file.
     pub fn encode(&self) -> String {
-        let json = serde_json::to_string(self).expect("all keys are texts");
+        let json = serde_json::to_string(self).expect("declarations contain only string map keys");
         format!("{MAGIC}{:08x}\n{json}\n", crc32fast::hash(json.as_bytes()))
     }
 
-    /// Reads the text.
+    /// Parses a declarations file.
     ///
     /// # Errors
-    /// If it is anything else.
-    pub fn decode(bytes: &[u8]) -> Result<Self, NotDeclarations> {
-        let no = |reason: &str| NotDeclarations(reason.to_owned());
-        let text = std::str::from_utf8(bytes).map_err(|_| no("they are no text"))?;
-        let (head, json) = text.split_once('\n').ok_or_else(|| no("they are cut off"))?;
-        let sum = head.strip_prefix(MAGIC).ok_or_else(|| no("they are of another version"))?;
+    /// Fails if the file is truncated, corrupt or has an unsupported version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DeclarationsDecodeError> {
+        let invalid = |reason: &str| DeclarationsDecodeError(reason.to_owned());
+        let text = std::str::from_utf8(bytes).map_err(|_| invalid("invalid UTF-8"))?;
+        let (header, json) = text.split_once('\n').ok_or_else(|| invalid("file is truncated"))?;
+        let checksum =
+            header.strip_prefix(MAGIC).ok_or_else(|| invalid("unsupported format version"))?;
         let json = json.trim_end();
-        let sum = u32::from_str_radix(sum, 16).map_err(|_| no("their checksum is none"))?;
-        if sum != crc32fast::hash(json.as_bytes()) {
-            return Err(no("their checksum is wrong"));
+        let checksum =
+            u32::from_str_radix(checksum, 16).map_err(|_| invalid("malformed checksum"))?;
+        if checksum != crc32fast::hash(json.as_bytes()) {
+            return Err(invalid("checksum mismatch"));
         }
-        serde_json::from_str(json).map_err(|error| NotDeclarations(error.to_string()))
+        serde_json::from_str(json).map_err(|error| DeclarationsDecodeError(error.to_string()))
     }
 }
 
-impl fmt::Display for NotDeclarations {
+impl fmt::Display for DeclarationsDecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the declarations cannot be read: {}", self.0)
+        write!(f, "failed to decode journal declarations: {}", self.0)
     }
 }
 
-impl std::error::Error for NotDeclarations {}
+impl std::error::Error for DeclarationsDecodeError {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::command::{DeclareQueue, PutNode};
+    use crate::fixture::{StateExt as _, exchange, queue, state, table, text};
     use crate::objects::node::NodeRole;
-    use crate::scene::{Act as _, exchange, queue, state, table, text};
 
     const UID: &str = "0123456789abcdef0011223344556677";
 
-    fn with_node() -> State {
+    fn state_with_node() -> State {
         let mut state = state();
         let (name, address) = ("a".into(), "x:1".to_owned());
-        let (role, starts) = (NodeRole::Full, Vec::new());
-        let put = PutNode { id: 7, name, address, role, boot: 1, zone: None, starts };
+        let (role, boot_nonces) = (NodeRole::Full, Vec::new());
+        let put = PutNode { id: 7, name, address, role, boot: 1, zone: None, boot_nonces };
         state.apply(Command::PutNode(put)).unwrap();
         state
     }
 
     #[test]
-    fn a_journal_comes_back_in_another_topology() {
-        let mut old = with_node();
+    fn journal_is_restored_into_new_metadata() {
+        let mut old = state_with_node();
         let create = JournalChange::Create {
             name: "j".into(),
             uid: UID.into(),
@@ -182,35 +182,38 @@ mod tests {
             };
             old.apply(Command::Bind(binding)).unwrap();
         }
-        let known = Declarations::of(&old, "j").unwrap();
-        assert_eq!((known.exchanges.len(), known.bindings.len(), known.queues.len()), (1, 2, 1));
-        assert_eq!(Declarations::of(&old, "other"), None);
-        let read = Declarations::decode(known.encode().as_bytes()).unwrap();
-        assert_eq!(read, known);
+        let original = Declarations::from_state(&old, "j").unwrap();
+        assert_eq!(
+            (original.exchanges.len(), original.bindings.len(), original.queues.len()),
+            (1, 2, 1)
+        );
+        assert_eq!(Declarations::from_state(&old, "other"), None);
+        let decoded = Declarations::decode(original.encode().as_bytes()).unwrap();
+        assert_eq!(decoded, original);
 
-        let mut new = with_node();
-        let commands = read.commands(&new, 7);
+        let mut new = state_with_node();
+        let commands = decoded.restore_commands(&new, 7);
         let [Command::PutVhost(_), adopt] = &commands[..] else { panic!("{commands:?}") };
-        // Cut off after the first one, it begins anew.
+        // A restore that was interrupted after the first command can be retried.
         new.apply(commands[0].clone()).unwrap();
-        assert_eq!(read.commands(&new, 7), std::slice::from_ref(adopt));
-        // Something else has the exchange's name and cannot take the binding: nothing comes back, so
-        // that it can be tried again.
+        assert_eq!(decoded.restore_commands(&new, 7), std::slice::from_ref(adopt));
+        // An existing exchange with the same name rejects the binding. Nothing is restored, so a
+        // retry remains possible.
         let other = DeclareExchange { vhost: "v".into(), ..exchange("mine", "x-consistent-hash") };
         new.apply(Command::DeclareExchange(other)).unwrap();
-        new.refused(adopt.clone());
+        new.expect_refusal(adopt.clone());
         assert!(new.journal("j").is_none() && new.queue("v", "q").is_none());
         let (vhost, name) = ("v".into(), "mine".into());
         new.apply(Command::DeleteExchange { vhost, name, if_unused: false }).unwrap();
         new.apply(adopt.clone()).unwrap();
-        assert_eq!(Declarations::of(&new, "j").as_ref(), Some(&known));
+        assert_eq!(Declarations::from_state(&new, "j").as_ref(), Some(&original));
         assert!(new.exchange("v", "passing").is_none());
     }
 
     #[test]
-    fn damage_is_seen() {
+    fn corruption_and_truncation_are_detected() {
         let state = {
-            let mut state = with_node();
+            let mut state = state_with_node();
             let create = JournalChange::Create {
                 name: "j".into(),
                 uid: UID.into(),
@@ -221,12 +224,12 @@ mod tests {
             state.apply(Command::ChangeJournal(create)).unwrap();
             state
         };
-        let text = Declarations::of(&state, "j").unwrap().encode();
-        for at in 0..text.trim_end().len() {
+        let text = Declarations::from_state(&state, "j").unwrap().encode();
+        for offset in 0..text.trim_end().len() {
             let mut bytes = text.clone().into_bytes();
-            bytes[at] ^= 1;
-            assert!(Declarations::decode(&bytes).is_err(), "byte {at}");
-            assert!(Declarations::decode(&text.as_bytes()[..at]).is_err(), "cut at {at}");
+            bytes[offset] ^= 1;
+            assert!(Declarations::decode(&bytes).is_err(), "byte {offset}");
+            assert!(Declarations::decode(&text.as_bytes()[..offset]).is_err(), "cut at {offset}");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! What arguments, policy and operator policy come to for a queue or an exchange.
+//! Effective settings of queues and exchanges, merged from arguments, policy and operator policy.
 //!
 //! ```text
-//!  numbers           the smallest of argument, policy and operator policy
-//!  a target size     the largest of them: it is a goal and no limit
-//!  everything else   operator policy over policy; argument over both
+//!  numeric limits      minimum of argument, policy and operator policy
+//!  target group size   maximum of the three, because it is not a limit
+//!  other settings      argument, then operator policy, then policy
 //! ```
 
 use amq_protocol_types::FieldTable;
@@ -11,75 +11,69 @@ use model::time::Millis;
 use serde_json::{Map, Value};
 
 use crate::arguments;
-use crate::checks::policy::suits_queue;
+use crate::checks::policy::is_supported_by;
 use crate::objects::Name;
 use crate::objects::exchange::Exchange;
 use crate::objects::policy::Policy;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::state::{CompiledPolicy, State, VhostState};
 
-/// The settings that a queue has to keep.
+/// The effective settings of a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct QueueSettings {
-    /// How long a message may wait; `Some(0)`: only if it is delivered at once.
+    /// Message TTL. With `Some(0)`, a message expires unless it is delivered immediately.
     pub ttl: Option<Millis>,
-    /// How long the queue lives without use.
+    /// The queue is deleted after being unused for this long.
     pub expires: Option<Millis>,
-    /// The most ready messages.
+    /// Maximum number of ready messages.
     pub max_length: Option<u64>,
-    /// The most bytes of bodies of ready messages.
+    /// Maximum total body size of ready messages.
     pub max_bytes: Option<u64>,
-    /// What happens beyond these.
     pub overflow: Overflow,
-    /// Where dead letters go; `Some("")` is the default exchange.
+    /// `Some("")` is the default exchange.
     pub dead_letter_exchange: Option<Name>,
-    /// The key of dead letters; `None`: their own.
+    /// `None` keeps the message's original routing key.
     pub dead_letter_routing_key: Option<Name>,
-    /// A dead letter stays until its targets have it. The queue takes it as false unless it is a
-    /// quorum queue that refuses what is over its limits.
+    /// Retain dead letters until the target queues confirm them. Takes effect only for quorum
+    /// queues with `reject-publish` overflow.
     pub dead_letters_at_least_once: bool,
-    /// How often a message may be given back; `None`: any number of times.
+    /// Maximum number of times a message may be requeued; `None` means unlimited.
     pub delivery_limit: Option<u64>,
-    /// Which messages wait when they come back, and how long; `None`: none does.
+    /// `None` redelivers requeued messages immediately.
     pub delayed_retry: Option<DelayedRetry>,
-    /// The highest priority; `None`: no priorities.
+    /// `None` disables priorities.
     pub max_priority: Option<u8>,
-    /// One consumer at a time.
     pub single_active_consumer: bool,
-    /// How long a consumer may hold a message; `None`: what the node's configuration says.
+    /// Delivery acknowledgement timeout; `None` uses the node's configuration.
     pub consumer_timeout: Option<Millis>,
-    /// The policy that applies.
     pub policy: Option<Name>,
-    /// The operator policy that applies.
     pub operator_policy: Option<Name>,
-    /// Both merged.
+    /// The policy merged with the operator policy.
     pub effective_policy_definition: Map<String, Value>,
 }
 
-/// Messages that come back wait before they are delivered again.
+/// Backoff applied to requeued messages before redelivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DelayedRetry {
-    /// Which of them.
-    pub which: Retried,
-    /// How long for each time that it failed; at least 1 ms.
+    pub retry_type: RetryType,
+    /// Delay per failed delivery; at least 1 ms.
     pub min: Millis,
-    /// How long at most.
+    /// Upper bound on the delay.
     pub max: Millis,
 }
 
-/// Which messages wait when they come back.
+/// Selects the requeued messages that are delayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retried {
-    /// Those that failed.
+pub enum RetryType {
+    /// Messages whose delivery counts as failed.
     Failed,
-    /// Those that did not.
+    /// Messages requeued without a delivery failure.
     Returned,
-    /// All.
     All,
 }
 
-impl Retried {
-    /// The value of that name; `disabled` is none.
+impl RetryType {
+    /// Parses a `delayed-retry-type`. Returns `None` for `disabled` and unknown values.
     pub fn parse(name: &str) -> Option<Self> {
         match name {
             "failed" => Some(Self::Failed),
@@ -93,17 +87,15 @@ impl Retried {
 /// The policies that apply to a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct QueuePolicies {
-    /// The policy.
     pub policy: Option<Name>,
-    /// The operator policy.
     pub operator_policy: Option<Name>,
-    /// Both merged.
+    /// The policy merged with the operator policy.
     pub definition: Map<String, Value>,
 }
 
-/// What asks for how many members of a quorum queue; see [`State::target_size`].
+/// The target group size of a quorum queue according to each source; see [`State::target_size`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TargetSize {
+pub struct TargetSizeSources {
     /// `target-group-size` of the policy that applies.
     pub policy: Option<u64>,
     /// `target-group-size` of the operator policy that applies.
@@ -112,23 +104,21 @@ pub struct TargetSize {
     pub argument: Option<u64>,
 }
 
-/// The key of a policy that asks for members.
-const TARGET_SIZE: &str = "target-group-size";
+const TARGET_SIZE_KEY: &str = "target-group-size";
 
-/// What happens to messages beyond a queue's limits.
+/// The behaviour of a queue that has reached its length limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Overflow {
-    /// The oldest goes.
+    /// Drop the oldest message.
     #[default]
     DropHead,
-    /// The new one is refused.
+    /// Reject the new message.
     RejectPublish,
-    /// The new one is refused and dead-lettered.
+    /// Reject and dead-letter the new message.
     RejectPublishDlx,
 }
 
 impl Overflow {
-    /// The value of that name.
     pub fn parse(name: &str) -> Option<Self> {
         match name {
             "drop-head" => Some(Self::DropHead),
@@ -140,11 +130,11 @@ impl Overflow {
 }
 
 impl State {
-    /// The settings of a queue as of now.
+    /// Computes the current effective settings of a queue.
     pub fn effective_queue(&self, queue: &Queue) -> QueueSettings {
         let Some(vhost) = self.vhosts.get(&queue.vhost) else { return QueueSettings::default() };
         let policies = vhost.queue_policies(queue);
-        settings(queue.kind, &queue.arguments, policies)
+        resolve_settings(queue.kind, &queue.arguments, policies)
     }
 
     /// The policies that apply to a queue, for listings.
@@ -152,14 +142,16 @@ impl State {
         self.vhosts.get(&queue.vhost).map(|vhost| vhost.queue_policies(queue)).unwrap_or_default()
     }
 
-    /// What asks for how many members of a quorum queue there should be, as of now.
-    pub fn target_size(&self, queue: &Queue) -> TargetSize {
-        let Some(vhost) = self.vhosts.get(&queue.vhost) else { return TargetSize::default() };
-        let said = |policy: Option<&Policy>| policy?.definition.get(TARGET_SIZE)?.as_u64();
+    /// Returns the target group sizes currently configured for a quorum queue.
+    pub fn target_size(&self, queue: &Queue) -> TargetSizeSources {
+        let Some(vhost) = self.vhosts.get(&queue.vhost) else {
+            return TargetSizeSources::default();
+        };
+        let size_from = |policy: Option<&Policy>| policy?.definition.get(TARGET_SIZE_KEY)?.as_u64();
         let argument = arguments::integer(&queue.arguments, "x-quorum-target-group-size");
-        TargetSize {
-            policy: said(vhost.queue_policy(queue)),
-            operator_policy: said(vhost.operator_policy(queue)),
+        TargetSizeSources {
+            policy: size_from(vhost.queue_policy(queue)),
+            operator_policy: size_from(vhost.operator_policy(queue)),
             argument: argument.and_then(|size| u64::try_from(size).ok()),
         }
     }
@@ -169,7 +161,7 @@ impl State {
         self.vhosts.get(&exchange.vhost)?.exchange_policy(exchange)
     }
 
-    /// Where an exchange's unroutable messages go; the argument wins over the policy.
+    /// Returns the effective alternate exchange. The argument takes precedence over the policy.
     pub fn alternate_exchange(&self, exchange: &Exchange) -> Option<Name> {
         self.vhosts.get(&exchange.vhost)?.alternate_exchange(exchange)
     }
@@ -181,27 +173,27 @@ impl VhostState {
         let operator = self.operator_policy(queue);
         let mut definition = policy.map(|policy| policy.definition.clone()).unwrap_or_default();
         if let Some(operator) = operator {
-            merge(&mut definition, &operator.definition);
+            merge_operator_policy(&mut definition, &operator.definition);
         }
         let name = |policy: &Policy| Name::clone(&policy.name);
         QueuePolicies { policy: policy.map(name), operator_policy: operator.map(name), definition }
     }
 
     pub(crate) fn queue_policy(&self, queue: &Queue) -> Option<&Policy> {
-        best(self.policies.values(), |policy| policy.applies_to_queue(queue))
+        best_match(self.policies.values(), |policy| policy.applies_to_queue(queue))
     }
 
-    /// The policy that a queue will have.
-    pub(crate) fn policy_of_new_queue(&self, kind: QueueKind, name: &str) -> Option<&Policy> {
-        best(self.policies.values(), |policy| policy.applies_to(kind, name))
+    /// Returns the policy that will apply to a queue once it is declared.
+    pub(crate) fn policy_for_new_queue(&self, kind: QueueKind, name: &str) -> Option<&Policy> {
+        best_match(self.policies.values(), |policy| policy.applies_to(kind, name))
     }
 
     pub(crate) fn operator_policy(&self, queue: &Queue) -> Option<&Policy> {
-        best(self.operator_policies.values(), |policy| policy.applies_to_queue(queue))
+        best_match(self.operator_policies.values(), |policy| policy.applies_to_queue(queue))
     }
 
     pub(crate) fn exchange_policy(&self, exchange: &Exchange) -> Option<&Policy> {
-        best(self.policies.values(), |policy| {
+        best_match(self.policies.values(), |policy| {
             policy.policy.apply_to.covers_exchanges() && policy.pattern.matches(&exchange.name)
         })
     }
@@ -216,7 +208,7 @@ impl VhostState {
 }
 
 impl CompiledPolicy {
-    /// A policy with a key that the queue's type cannot honour does not apply.
+    /// A policy does not apply if the queue type does not support one of its keys.
     pub(crate) fn applies_to_queue(&self, queue: &Queue) -> bool {
         self.applies_to(queue.kind, &queue.name)
     }
@@ -224,46 +216,53 @@ impl CompiledPolicy {
     fn applies_to(&self, kind: QueueKind, name: &str) -> bool {
         self.policy.apply_to.covers_queue(kind)
             && self.pattern.matches(name)
-            && suits_queue(&self.policy.definition, kind)
+            && is_supported_by(&self.policy.definition, kind)
     }
 }
 
-/// The matching policy of the highest priority; among equals the first by name.
-fn best<'p>(
+/// Returns the matching policy with the highest priority. Ties go to the first name.
+fn best_match<'p>(
     policies: impl Iterator<Item = &'p std::sync::Arc<CompiledPolicy>>,
     matches: impl Fn(&CompiledPolicy) -> bool,
 ) -> Option<&'p Policy> {
     let mut best: Option<&Policy> = None;
     for compiled in policies {
-        let beats = best.is_none_or(|best| compiled.policy.priority > best.priority);
-        if beats && matches(compiled) {
+        let has_higher_priority = best.is_none_or(|best| compiled.policy.priority > best.priority);
+        if has_higher_priority && matches(compiled) {
             best = Some(&compiled.policy);
         }
     }
     best
 }
 
-/// Lays an operator policy over a policy.
-fn merge(definition: &mut Map<String, Value>, operator: &Map<String, Value>) {
+fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<String, Value>) {
     for (key, value) in operator {
         let merged = match (definition.get(key).and_then(Value::as_i64), value.as_i64()) {
-            // A negative delivery limit is none, so the other one is the smaller.
-            (Some(own), Some(operator)) if own < 0 => operator.into(),
-            (Some(own), Some(operator)) if operator < 0 => own.into(),
-            // The longest of the shortest waits.
-            (Some(own), Some(operator)) if key == "delayed-retry-min" => own.max(operator).into(),
-            (Some(own), Some(operator)) if key == TARGET_SIZE => own.max(operator).into(),
-            (Some(own), Some(operator)) => own.min(operator).into(),
+            // A negative delivery limit means unlimited, so the other value is stricter.
+            (Some(regular), Some(operator)) if regular < 0 => operator.into(),
+            (Some(regular), Some(operator)) if operator < 0 => regular.into(),
+            // For a lower bound, the larger value is stricter.
+            (Some(regular), Some(operator)) if key == "delayed-retry-min" => {
+                regular.max(operator).into()
+            }
+            (Some(regular), Some(operator)) if key == TARGET_SIZE_KEY => {
+                regular.max(operator).into()
+            }
+            (Some(regular), Some(operator)) => regular.min(operator).into(),
             _ => value.clone(),
         };
         definition.insert(key.clone(), merged);
     }
 }
 
-/// How often a message of a quorum queue may come back that says nothing itself.
-const QUORUM_DELIVERY_LIMIT: u64 = 20;
+/// Applies if neither an argument nor a policy sets a delivery limit.
+const DEFAULT_QUORUM_DELIVERY_LIMIT: u64 = 20;
 
-fn settings(kind: QueueKind, arguments: &FieldTable, policies: QueuePolicies) -> QueueSettings {
+fn resolve_settings(
+    kind: QueueKind,
+    arguments: &FieldTable,
+    policies: QueuePolicies,
+) -> QueueSettings {
     let QueuePolicies { policy, operator_policy, definition } = policies;
     let number = |argument: &str, key: &str| {
         let argument = arguments::integer(arguments, argument);
@@ -277,25 +276,25 @@ fn settings(kind: QueueKind, arguments: &FieldTable, policies: QueuePolicies) ->
     };
     let millis = |argument: &str, key: &str| number(argument, key).map(Millis);
     let delayed_retry = || {
-        let which = Retried::parse(&text("x-delayed-retry-type", "delayed-retry-type")?)?;
-        // A queue that does not say how long is one that does not wait: RabbitMQ's policies must
-        // say it, its arguments need not.
-        let longest = [
+        let retry_type = RetryType::parse(&text("x-delayed-retry-type", "delayed-retry-type")?)?;
+        // Without a minimum delay, delayed retry is disabled. RabbitMQ requires the minimum in
+        // policies but not in arguments.
+        let min_delays = [
             arguments::integer(arguments, "x-delayed-retry-min"),
             definition.get("delayed-retry-min").and_then(Value::as_i64),
         ];
-        let min = longest.into_iter().flatten().filter(|&min| min > 0).max()?;
+        let min = min_delays.into_iter().flatten().filter(|&min| min > 0).max()?;
         let min = Millis(u64::try_from(min).ok()?);
         let max =
             millis("x-delayed-retry-max", "delayed-retry-max").map_or(min, |max| max.max(min));
-        Some(DelayedRetry { which, min, max })
+        Some(DelayedRetry { retry_type, min, max })
     };
-    // A negative one says that there is none.
-    let says_limit =
+    // An explicit negative limit disables the default.
+    let has_explicit_limit =
         arguments.contains_key("x-delivery-limit") || definition.contains_key("delivery-limit");
     let overflow = match kind {
         QueueKind::Classic => text("x-overflow", "overflow"),
-        // Here the policy wins.
+        // For quorum queues, the policy takes precedence over the argument.
         QueueKind::Quorum => definition
             .get("overflow")
             .and_then(Value::as_str)
@@ -303,7 +302,7 @@ fn settings(kind: QueueKind, arguments: &FieldTable, policies: QueuePolicies) ->
             .or_else(|| text("x-overflow", "overflow")),
     };
     let overflow = match (kind, overflow.and_then(|name| Overflow::parse(&name))) {
-        // A quorum queue does not know it, and does what it does by default.
+        // Quorum queues do not support this mode and fall back to the default.
         (QueueKind::Quorum, Some(Overflow::RejectPublishDlx)) => Overflow::DropHead,
         (_, overflow) => overflow.unwrap_or_default(),
     };
@@ -319,7 +318,8 @@ fn settings(kind: QueueKind, arguments: &FieldTable, policies: QueuePolicies) ->
             && text("x-dead-letter-strategy", "dead-letter-strategy").as_deref()
                 == Some("at-least-once"),
         delivery_limit: number("x-delivery-limit", "delivery-limit").or_else(|| {
-            (kind == QueueKind::Quorum && !says_limit).then_some(QUORUM_DELIVERY_LIMIT)
+            (kind == QueueKind::Quorum && !has_explicit_limit)
+                .then_some(DEFAULT_QUORUM_DELIVERY_LIMIT)
         }),
         delayed_retry: delayed_retry().filter(|_| kind == QueueKind::Quorum),
         max_priority: arguments::integer(arguments, "x-max-priority")
@@ -341,8 +341,8 @@ mod tests {
 
     use super::*;
     use crate::command::{Command, DeclareQueue};
+    use crate::fixture::{StateExt, integer, queue, state, table, text};
     use crate::objects::policy::{ApplyTo, Policy};
-    use crate::scene::{Act, integer, queue, state, table, text};
 
     fn policy(target: u64) -> Policy {
         let Value::Object(definition) = json!({"target-group-size": target}) else {
@@ -359,28 +359,31 @@ mod tests {
     }
 
     #[test]
-    fn a_target_size_is_a_goal_so_the_largest_counts() {
+    fn largest_target_group_size_wins() {
         let mut state = state();
         let quorum =
             table([("x-queue-type", text("quorum")), ("x-quorum-target-group-size", integer(3))]);
         let declare = DeclareQueue { arguments: quorum, ..queue("q") };
         let queue = state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap();
-        let expected =
-            |policy, operator_policy| TargetSize { policy, operator_policy, argument: Some(3) };
+        let expected = |policy, operator_policy| TargetSizeSources {
+            policy,
+            operator_policy,
+            argument: Some(3),
+        };
         assert_eq!(state.target_size(&queue), expected(None, None));
         let outcome = state.apply(Command::PutPolicy(policy(7))).unwrap();
-        assert_eq!(outcome.queues_changed, [queue.id], "whoever keeps it whole hears of it");
+        assert_eq!(outcome.queues_changed, [queue.id], "the reconciler must be notified");
         state.apply(Command::PutOperatorPolicy(policy(5))).unwrap();
         assert_eq!(state.target_size(&queue), expected(Some(7), Some(5)));
         let merged = state.effective_queue(&queue).effective_policy_definition;
         assert_eq!(json!(merged), json!({"target-group-size": 7}));
-        let gone = Command::DeletePolicy { vhost: "/".into(), name: "p".into() };
-        assert_eq!(state.apply(gone).unwrap().queues_changed, [queue.id]);
+        let delete = Command::DeletePolicy { vhost: "/".into(), name: "p".into() };
+        assert_eq!(state.apply(delete).unwrap().queues_changed, [queue.id]);
         assert_eq!(state.target_size(&queue), expected(None, Some(5)));
-        // Zero says nothing, and classic queues have no members.
+        // Zero is accepted and sets no target. Classic queues have no target size.
         state.apply(Command::PutOperatorPolicy(policy(0))).unwrap();
         assert_eq!(state.target_size(&queue), expected(None, Some(0)));
         let classic = state.add_queue("classic");
-        assert_eq!(state.target_size(&classic), TargetSize::default());
+        assert_eq!(state.target_size(&classic), TargetSizeSources::default());
     }
 }

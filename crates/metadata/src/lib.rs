@@ -1,17 +1,17 @@
-//! The topology of exchanges, queues, bindings, users and policies, pure.
+//! The metadata state machine: vhosts, exchanges, queues, bindings, users, policies and nodes.
 //!
 //! ```text
-//!  Command ──► State::apply ──► Outcome          what changed, for the driver to act on
-//!                   │   └─────► Refusal          reply code, RabbitMQ's text
-//!                   ├─ routes() ──► Routes       immutable, shared structure, read by publishers
-//!                   └─ records  ──► store::Kv    RocksDB or memory, without sync
+//!  Command ──► State::apply ──► Outcome          changes for the driver to act on
+//!                   │   └─────► Refusal          reply code and RabbitMQ's error text
+//!                   ├─ routes() ──► Routes       immutable routing table, read by publishers
+//!                   └─ records  ──► KvStore      RocksDB or memory, written without fsync
 //! ```
 //!
-//! `apply` is a function of the state and the command: no clock, no entropy, no configuration, so
-//! that replicas that apply the same commands are equal. `check_…` functions say without a command
-//! what a command would be answered with; drivers ask them first.
+//! `apply` is deterministic. It uses no clock, randomness or configuration, so replicas that apply
+//! the same commands reach the same state. The `check_…` methods validate a request without
+//! changing the state; drivers call them before proposing a command.
 //!
-//! `State` and `Routes` are cheap to clone and share structure with what they were cloned from.
+//! `State` and `Routes` are persistent data structures and are cheap to clone.
 
 pub mod objects;
 
@@ -25,9 +25,9 @@ pub mod arguments;
 pub mod checks;
 pub mod effective;
 pub mod limits;
-pub mod machine;
 pub mod pattern;
 pub mod state;
+pub mod state_machine;
 
 pub mod routes;
 
@@ -37,7 +37,7 @@ pub mod leases;
 pub mod placement;
 pub mod store;
 
-mod compact;
-mod quoted;
+mod compact_map;
 #[cfg(test)]
-mod scene;
+mod fixture;
+mod quoted;

@@ -10,24 +10,25 @@ use serde_json::Value;
 
 use crate::checks::policy;
 use crate::command::{Command, JournalChange};
-use crate::machine::users;
 use crate::objects::binding::Binding;
 use crate::objects::exchange::Exchange;
 use crate::objects::parameter::Parameter;
 use crate::objects::queue::Queue;
 use crate::refusal::Refusal;
 use crate::state::{CompiledPolicy, State};
+use crate::state_machine::users;
 
 /// Maximum nesting of a value. The JSON parser stops at 128 levels, envelopes included.
-const DEPTH_MAX: usize = 64;
+const MAX_DEPTH: usize = 64;
 /// Maximum parsed size of an argument table, a policy definition or a parameter, in bytes.
-const VALUE_MAX: usize = 256 << 10;
-/// The same for tables that do not count towards the capacity of the topology.
-const SESSION_TABLE_MAX: usize = 16 << 10;
+const MAX_VALUE_BYTES: usize = 256 << 10;
+/// Maximum parsed size of a per-connection table, which does not count towards the metadata
+/// capacity.
+const MAX_SESSION_TABLE_BYTES: usize = 16 << 10;
 /// Maximum length of a name that AMQP does not limit to a short string, in bytes.
-pub(crate) const NAME_MAX: usize = 1024;
+pub(crate) const MAX_NAME_BYTES: usize = 1024;
 /// Maximum size of an encoded command from a client, in bytes.
-const COMMAND_MAX: usize = 512 << 10;
+const MAX_COMMAND_BYTES: usize = 512 << 10;
 
 /// Estimated bytes of a parsed value or key, without its text.
 pub const VALUE_BYTES: usize = 64;
@@ -38,7 +39,7 @@ const OBJECT_BYTES: usize = 512;
 /// Estimated bytes of an empty queue with ordinary arguments.
 const QUEUE_BYTES: usize = 4096;
 /// Bytes that a virtual host may use even if others have exhausted the capacity.
-const VHOST_GUARANTEE: usize = 1 << 20;
+const GUARANTEED_VHOST_BYTES: usize = 1 << 20;
 
 impl Command {
     /// Encodes a command after checking everything that does not depend on the state: size, depth,
@@ -49,18 +50,20 @@ impl Command {
     pub fn encode_checked(&self) -> Result<Bytes, Refusal> {
         self.check_limits()?;
         let bytes = self.encode();
-        // These list objects that were accepted one by one.
+        // Bulk commands list objects that were already accepted individually.
         let is_bulk = matches!(
             self,
             Self::MembersStarted(_) | Self::ChangeJournal(JournalChange::Adopt { .. })
         );
-        if bytes.len() > COMMAND_MAX && !is_bulk {
-            return Err(Refusal::invalid(format!("the change is larger than {COMMAND_MAX} bytes")));
+        if bytes.len() > MAX_COMMAND_BYTES && !is_bulk {
+            return Err(Refusal::invalid(format!(
+                "the change is larger than {MAX_COMMAND_BYTES} bytes"
+            )));
         }
         match self {
             Self::PutPolicy(put) => drop(policy::compile(put, false)?),
             Self::PutOperatorPolicy(put) => drop(policy::compile(put, true)?),
-            Self::PutPermission(put) => drop(users::compile(put.clone())?),
+            Self::PutPermission(put) => drop(users::compile_permission(put.clone())?),
             Self::PutTopicPermission(put) => users::check_topic_permission(put)?,
             _ => {}
         }
@@ -93,10 +96,11 @@ impl Command {
 }
 
 impl State {
-    /// Checks that the topology has room for a command. Queues may occupy `capacity` bytes, and
-    /// exchanges, bindings, policies and parameters together as much again.
+    /// Checks that a command fits the metadata capacity. Queues may occupy `capacity` bytes.
+    /// Exchanges, bindings, policies and parameters share another `capacity` bytes.
     ///
-    /// The proposing node decides this, not [`State::apply`]: capacities differ between nodes.
+    /// The proposing node runs this check instead of [`State::apply`], because capacities differ
+    /// between nodes.
     ///
     /// # Errors
     /// 406 (HTTP 400) if the capacity is exhausted and the command would use more.
@@ -110,15 +114,16 @@ impl State {
             _ => return Ok(()),
         };
         let Some(vhost) = self.vhosts.get(name) else { return Ok(()) };
-        let queues_full = vhost.queues.len() * QUEUE_BYTES >= VHOST_GUARANTEE
+        let queues_full = vhost.queues.len() * QUEUE_BYTES >= GUARANTEED_VHOST_BYTES
             && self.queues_by_id.len() * QUEUE_BYTES >= capacity;
-        let objects_full = vhost.footprint >= VHOST_GUARANTEE && self.footprint() >= capacity;
+        let objects_full =
+            vhost.footprint >= GUARANTEED_VHOST_BYTES && self.footprint() >= capacity;
         if !queues_full && !objects_full {
             return Ok(());
         }
         let mut after = self.clone();
         after.apply(command.clone())?;
-        let what = if queues_full && after.queues_by_id.len() > self.queues_by_id.len() {
+        let label = if queues_full && after.queues_by_id.len() > self.queues_by_id.len() {
             "queues"
         } else if objects_full && after.footprint() > self.footprint() {
             "exchanges, bindings, arguments and policies"
@@ -126,7 +131,7 @@ impl State {
             return Ok(());
         };
         Err(Refusal::precondition(format!(
-            "the memory for {what} ({capacity} bytes) is exhausted in vhost '{name}'; \
+            "the memory for {label} ({capacity} bytes) is exhausted in vhost '{name}'; \
              delete some or raise memory.limit"
         )))
     }
@@ -136,9 +141,9 @@ impl State {
     }
 }
 
-/// An object that counts towards the capacity of the topology.
+/// An object that counts towards the metadata capacity.
 pub(crate) trait Footprint {
-    /// Estimated memory in bytes; constant over the life of the object.
+    /// Estimated memory in bytes. Must not change while the object exists.
     fn footprint(&self) -> usize;
 }
 
@@ -150,7 +155,7 @@ impl Footprint for Exchange {
 }
 
 impl Footprint for Queue {
-    /// Only unusually large arguments: queues themselves are limited by their number.
+    /// Counts only unusually large arguments, because the number of queues is limited separately.
     fn footprint(&self) -> usize {
         (2 * table_size(&self.arguments).bytes).saturating_sub(2 * QUEUE_BYTES)
     }
@@ -167,98 +172,106 @@ impl Footprint for Binding {
 
 impl Footprint for CompiledPolicy {
     fn footprint(&self) -> usize {
-        let definition = Size::of(self.policy.definition.values().map(json_size)).bytes;
-        OBJECT_BYTES + NAME_MAX + 2 * definition + self.pattern.footprint()
+        let definition =
+            ValueSize::from_items(self.policy.definition.values().map(json_size)).bytes;
+        OBJECT_BYTES + MAX_NAME_BYTES + 2 * definition + self.pattern.footprint()
     }
 }
 
 impl Footprint for Parameter {
     fn footprint(&self) -> usize {
-        OBJECT_BYTES + NAME_MAX + 2 * json_size(&self.value).bytes
+        OBJECT_BYTES + MAX_NAME_BYTES + 2 * json_size(&self.value).bytes
     }
 }
 
-/// Checks a table that lives with a connection: client properties or consumer arguments.
+/// Checks a per-connection table: client properties or consumer arguments.
 ///
 /// # Errors
-/// 406 if it is too large or nested too deeply; the text begins with `what`.
-pub fn check_session_table(what: &str, table: &FieldTable) -> Result<(), Refusal> {
-    table_size(table).check(what, SESSION_TABLE_MAX).map_err(Refusal::precondition)
+/// 406 if the table is too large or nested too deeply. The error text begins with `label`.
+pub fn check_session_table(label: &str, table: &FieldTable) -> Result<(), Refusal> {
+    table_size(table).check(label, MAX_SESSION_TABLE_BYTES).map_err(Refusal::precondition)
 }
 
 fn check_arguments(arguments: &FieldTable) -> Result<(), Refusal> {
-    table_size(arguments).check("the argument table", VALUE_MAX).map_err(Refusal::precondition)
+    table_size(arguments)
+        .check("the argument table", MAX_VALUE_BYTES)
+        .map_err(Refusal::precondition)
 }
 
 fn check_json<'a>(values: impl IntoIterator<Item = &'a Value>) -> Result<(), Refusal> {
-    Size::of(values.into_iter().map(json_size))
-        .check("the value", VALUE_MAX)
+    ValueSize::from_items(values.into_iter().map(json_size))
+        .check("the value", MAX_VALUE_BYTES)
         .map_err(Refusal::invalid)
 }
 
 fn check_name(name: &str) -> Result<(), Refusal> {
-    if name.len() > NAME_MAX {
-        return Err(Refusal::invalid(format!("the name is longer than {NAME_MAX} bytes")));
+    if name.len() > MAX_NAME_BYTES {
+        return Err(Refusal::invalid(format!("the name is longer than {MAX_NAME_BYTES} bytes")));
     }
     Ok(())
 }
 
 /// Estimated memory and nesting of a parsed value.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Size {
+pub(crate) struct ValueSize {
     pub(crate) bytes: usize,
     depth: usize,
 }
 
-impl Size {
+impl ValueSize {
     fn text(bytes: usize) -> Self {
         Self { bytes, depth: 0 }
     }
 
     /// The size of a sequence of values.
-    fn of(items: impl Iterator<Item = Self>) -> Self {
+    fn from_items(items: impl Iterator<Item = Self>) -> Self {
         items.fold(Self::default(), |sum, item| Self {
             bytes: sum.bytes + VALUE_BYTES + item.bytes,
             depth: sum.depth.max(item.depth + 1),
         })
     }
 
-    fn of_map<'a>(entries: impl Iterator<Item = (&'a str, Self)>) -> Self {
-        let size = Self::of(entries.flat_map(|(key, value)| [Self::text(key.len()), value]));
+    fn from_entries<'a>(entries: impl Iterator<Item = (&'a str, Self)>) -> Self {
+        let size =
+            Self::from_items(entries.flat_map(|(key, value)| [Self::text(key.len()), value]));
         if size.depth == 0 { size } else { Self { bytes: size.bytes + MAP_BYTES, ..size } }
     }
 
-    fn check(self, what: &str, max: usize) -> Result<(), String> {
+    fn check(self, label: &str, max: usize) -> Result<(), String> {
         let Self { bytes, depth } = self;
-        if depth > DEPTH_MAX {
-            Err(format!("{what} is nested deeper than {DEPTH_MAX}"))
+        if depth > MAX_DEPTH {
+            Err(format!("{label} is nested deeper than {MAX_DEPTH}"))
         } else if bytes > max {
-            Err(format!("{what} takes {bytes} bytes when parsed, at most {max} are allowed"))
+            Err(format!("{label} takes {bytes} bytes when parsed, at most {max} are allowed"))
         } else {
             Ok(())
         }
     }
 }
 
-fn table_size(table: &FieldTable) -> Size {
-    Size::of_map(table.inner().iter().map(|(key, value)| (key.as_str(), field_size(value))))
+fn table_size(table: &FieldTable) -> ValueSize {
+    ValueSize::from_entries(
+        table.inner().iter().map(|(key, value)| (key.as_str(), field_size(value))),
+    )
 }
 
-pub(crate) fn field_size(value: &AMQPValue) -> Size {
+pub(crate) fn field_size(value: &AMQPValue) -> ValueSize {
     match value {
         AMQPValue::FieldTable(table) => table_size(table),
-        AMQPValue::FieldArray(items) => Size::of(items.as_slice().iter().map(field_size)),
-        _ => Size::text(crate::arguments::bytes_of(value).map_or(0, <[u8]>::len)),
+        AMQPValue::FieldArray(items) => {
+            ValueSize::from_items(items.as_slice().iter().map(field_size))
+        }
+        _ => ValueSize::text(crate::arguments::as_bytes(value).map_or(0, <[u8]>::len)),
     }
 }
 
-fn json_size(value: &Value) -> Size {
+fn json_size(value: &Value) -> ValueSize {
     match value {
         Value::Object(map) => {
-            Size::of_map(map.iter().map(|(key, value)| (key.as_str(), json_size(value))))
+            ValueSize::from_entries(map.iter().map(|(key, value)| (key.as_str(), json_size(value))))
         }
-        Value::Array(items) => Size::of(items.iter().map(json_size)),
-        _ => Size::text(value.as_str().map_or(0, str::len)),
+        Value::Array(items) => ValueSize::from_items(items.iter().map(json_size)),
+        _ => ValueSize::text(value.as_str().map_or(0, str::len)),
     }
 }
 

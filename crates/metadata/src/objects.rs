@@ -1,4 +1,4 @@
-//! The things that make up the topology, as they are stored.
+//! The objects stored in the metadata.
 
 pub mod binding;
 pub mod exchange;
@@ -15,5 +15,5 @@ pub mod register;
 pub mod user;
 pub mod vhost;
 
-/// A name as every object and every index shares it.
+/// A reference-counted name, shared between objects and indexes.
 pub type Name = std::sync::Arc<str>;

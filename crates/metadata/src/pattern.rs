@@ -7,11 +7,11 @@
 use fancy_regex::{Expr, Regex, RegexBuilder};
 
 /// Maximum length of an expression, in bytes.
-const LENGTH_MAX: usize = 4096;
+const MAX_PATTERN_BYTES: usize = 4096;
 /// Maximum cost of an expression. One unit is about one state of the compiled automaton.
-const COST_MAX: usize = 8192;
+const MAX_COST: usize = 8192;
 /// Backtracking steps after which a name counts as not matching.
-const STEPS_MAX: usize = 10_000;
+const MAX_BACKTRACK_STEPS: usize = 10_000;
 
 /// A compiled expression. It matches anywhere in a name, as Erlang's `re:run` does.
 #[derive(Debug, Clone)]
@@ -43,22 +43,22 @@ impl Matcher {
         if matches!(expression, "" | ".*" | "^.*" | "^.*$" | ".*$" | "^") {
             return Ok(Self(Kind::Constant(true)));
         }
-        if expression.len() > LENGTH_MAX {
-            return Err(format!("the expression is longer than {LENGTH_MAX} bytes"));
+        if expression.len() > MAX_PATTERN_BYTES {
+            return Err(format!("the expression is longer than {MAX_PATTERN_BYTES} bytes"));
         }
         let expression = with_ascii_classes(expression);
         let cost = cost(&Expr::parse_tree(&expression).map_err(|error| error.to_string())?.expr);
-        if cost > COST_MAX {
+        if cost > MAX_COST {
             return Err("the expression is too complex; use fewer repetitions and classes".into());
         }
-        let regex = RegexBuilder::new(&expression).backtrack_limit(STEPS_MAX).build();
+        let regex = RegexBuilder::new(&expression).backtrack_limit(MAX_BACKTRACK_STEPS).build();
         Ok(Self(Kind::Regex { regex: Box::new(regex.map_err(|error| error.to_string())?), cost }))
     }
 
     /// Whether the expression matches anywhere in `name`.
     pub fn matches(&self, name: &str) -> bool {
         match &self.0 {
-            Kind::Constant(answer) => *answer,
+            Kind::Constant(result) => *result,
             Kind::Regex { regex, .. } => regex.is_match(name).unwrap_or(false),
         }
     }
@@ -96,10 +96,10 @@ fn with_ascii_classes(expression: &str) -> String {
     out
 }
 
-/// The cost of an expression with its repetitions expanded; saturates just above [`COST_MAX`].
+/// The cost of an expression with its repetitions expanded; saturates just above [`MAX_COST`].
 fn cost(expr: &Expr) -> usize {
     /// A construct that needs backtracking splits the expression into separate automata.
-    const SPLIT: usize = 64;
+    const SPLIT_COST: usize = 64;
     let cost = match expr {
         Expr::Empty => 1,
         Expr::Literal { val, casei } => val.len().max(1) << u8::from(*casei),
@@ -112,13 +112,13 @@ fn cost(expr: &Expr) -> usize {
             let copies = if *hi == usize::MAX { *lo } else { *hi.max(lo) };
             (1 + cost(child)).saturating_mul(copies.max(1))
         }
-        Expr::LookAround(child, _) | Expr::AtomicGroup(child) => SPLIT + cost(child),
+        Expr::LookAround(child, _) | Expr::AtomicGroup(child) => SPLIT_COST + cost(child),
         Expr::Conditional { condition, true_branch, false_branch } => {
-            SPLIT + cost(condition) + cost(true_branch) + cost(false_branch)
+            SPLIT_COST + cost(condition) + cost(true_branch) + cost(false_branch)
         }
-        _ => SPLIT,
+        _ => SPLIT_COST,
     };
-    cost.min(COST_MAX + 1)
+    cost.min(MAX_COST + 1)
 }
 
 fn class_cost(class: &str, ignore_case: bool) -> usize {
@@ -139,39 +139,39 @@ fn class_cost(class: &str, ignore_case: bool) -> usize {
 mod tests {
     use super::Matcher;
 
-    fn check(expression: &str, name: &str) -> bool {
+    fn is_match(expression: &str, name: &str) -> bool {
         Matcher::pattern(expression).unwrap().matches(name)
     }
 
     #[test]
     fn expressions_match_anywhere() {
-        assert!(check("b", "abc") && !check("^b", "abc") && check("c$", "abc"));
-        assert!(check("", "abc") && check(".*", "abc") && check("^a.c$", "abc"));
-        assert!(!Matcher::permission("").unwrap().matches("") && check("^$", ""));
+        assert!(is_match("b", "abc") && !is_match("^b", "abc") && is_match("c$", "abc"));
+        assert!(is_match("", "abc") && is_match(".*", "abc") && is_match("^a.c$", "abc"));
+        assert!(!Matcher::permission("").unwrap().matches("") && is_match("^$", ""));
     }
 
     #[test]
-    fn look_around() {
-        assert!(check(r"^(?!amq\.).*", "queue") && !check(r"^(?!amq\.).*", "amq.gen-1"));
-        assert!(check(r"^(?=.*x)(?=.*y)", "yx") && !check(r"^(?=.*x)(?=.*y)", "x"));
+    fn look_around_is_supported() {
+        assert!(is_match(r"^(?!amq\.).*", "queue") && !is_match(r"^(?!amq\.).*", "amq.gen-1"));
+        assert!(is_match(r"^(?=.*x)(?=.*y)", "yx") && !is_match(r"^(?=.*x)(?=.*y)", "x"));
     }
 
     #[test]
-    fn what_takes_too_long_does_not_match() {
-        assert!(!check(r"^(?=a)(a|aa)+\1$b", &"a".repeat(200)));
+    fn exceeding_backtrack_limit_is_no_match() {
+        assert!(!is_match(r"^(?=a)(a|aa)+\1$b", &"a".repeat(200)));
     }
 
     #[test]
-    fn bad_expressions_are_named() {
+    fn syntax_error_is_reported() {
         assert!(Matcher::pattern("(").unwrap_err().contains("parenthesis"));
     }
 
     #[test]
     fn ordinary_expressions_are_within_the_limits() {
-        assert!(check(r"^(?!amq\.)[\w.-]{1,255}$", "a-b.c_1") && !check(r"^[\w-]+$", "é"));
-        assert!(check(r"(?i)^\D\d\s\S\W[\s\S]\p{L}$", "a1 b.\né") && check(r"^\\w$", r"\w"));
+        assert!(is_match(r"^(?!amq\.)[\w.-]{1,255}$", "a-b.c_1") && !is_match(r"^[\w-]+$", "é"));
+        assert!(is_match(r"(?i)^\D\d\s\S\W[\s\S]\p{L}$", "a1 b.\né") && is_match(r"^\\w$", r"\w"));
         let names: Vec<_> = (0..300).map(|number| format!("queue-{number}")).collect();
-        assert!(check(&format!("^({})$", names.join("|")), "queue-299"));
+        assert!(is_match(&format!("^({})$", names.join("|")), "queue-299"));
     }
 
     #[test]

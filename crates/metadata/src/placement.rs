@@ -1,7 +1,7 @@
 //! Chooses the nodes of a new queue.
 //!
-//! Decided once, where it is declared, and told to all in the command: what it depends on may have
-//! changed by the time at which the command is applied.
+//! The declaring node decides once and records the result in the command, because the inputs may
+//! change before the command is applied.
 
 use model::id::NodeId;
 
@@ -11,79 +11,84 @@ use crate::objects::node::{Node, NodeRole};
 use crate::objects::queue::QueueKind;
 use crate::state::State;
 
-/// The members that a quorum queue gets unless something else is asked for.
-pub const GROUP_SIZE: u64 = 3;
+/// The default number of members of a quorum queue.
+pub const DEFAULT_GROUP_SIZE: u64 = 3;
 
 /// With more queues than this, balanced placement uses a hash instead of counting queues per node.
-const COUNTED_QUEUES_MAX: usize = 1000;
+const MAX_COUNTED_QUEUES: usize = 1000;
 
 /// Returns the home node of a new classic queue.
 ///
 /// This is the declaring node, unless the queue is not exclusive and its locator is `balanced`.
 /// Such a queue goes to the running node with the fewest classic queues.
-pub fn home(
+pub fn choose_home(
     state: &State,
-    declarer: NodeId,
+    declaring_node: NodeId,
     declare: &DeclareQueue,
     is_up: impl Fn(NodeId) -> bool,
 ) -> NodeId {
     let DeclareQueue { vhost, name, arguments, exclusive_owner, .. } = declare;
     if exclusive_owner.is_some() || !is_balanced(state, QueueKind::Classic, vhost, name, arguments)
     {
-        return declarer;
+        return declaring_node;
     }
     let load = |node: NodeId| {
         let classic = state.all_queues().filter(|queue| queue.kind == QueueKind::Classic);
-        (state.queues_by_id.len() <= COUNTED_QUEUES_MAX)
+        (state.queues_by_id.len() <= MAX_COUNTED_QUEUES)
             .then(|| classic.filter(|queue| queue.home == node).count())
     };
     state
         .nodes()
-        .filter(|node| node.takes_queues() && is_up(node.id))
-        .min_by_key(|node| (load(node.id), weight(vhost, name, node.id)))
-        .map_or(declarer, |node| node.id)
+        .filter(|node| node.accepts_new_queues() && is_up(node.id))
+        .min_by_key(|node| (load(node.id), placement_hash(vhost, name, node.id)))
+        .map_or(declaring_node, |node| node.id)
 }
 
-/// The members of a new quorum queue, the first of which is to lead it: the declaring node, unless
-/// the queue's arguments or its policy want leaders spread or the node keeps no queues; then others in an order
-/// that differs from queue to queue, those that are there before those that are not (`is_up`). An odd
-/// number of them, at most `size` or what `x-quorum-initial-group-size` says. A node in maintenance
-/// mode is not among them unless there is no other.
-pub fn members(
+/// Returns the member nodes of a new quorum queue, initial leader first.
+///
+/// The declaring node comes first, unless the leader locator is `balanced` or the node cannot host
+/// queues. The other nodes follow in a per-queue hash order, online nodes before offline nodes. The
+/// member count is odd and at most `x-quorum-initial-group-size`, which defaults to `size`. Nodes
+/// in maintenance mode are used only if there are no others.
+pub fn choose_members(
     state: &State,
-    declarer: NodeId,
+    declaring_node: NodeId,
     vhost: &str,
     queue: &str,
     table: &amq_protocol_types::FieldTable,
     size: u64,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
-    let full = || state.nodes().filter(|node| node.role == NodeRole::Full && !node.lost);
+    let full_nodes = || state.nodes().filter(|node| node.role == NodeRole::Full && !node.lost);
     let mut nodes: Vec<&Node> =
-        full().filter(|node| node.takes_queues()).map(AsRef::as_ref).collect();
+        full_nodes().filter(|node| node.accepts_new_queues()).map(AsRef::as_ref).collect();
     if nodes.is_empty() {
-        nodes = full().map(AsRef::as_ref).collect();
+        nodes = full_nodes().map(AsRef::as_ref).collect();
     }
     if nodes.is_empty() {
-        return vec![declarer];
+        return vec![declaring_node];
     }
     let balanced = is_balanced(state, QueueKind::Quorum, vhost, queue, table);
     nodes.sort_by_key(|node| {
-        (!is_up(node.id), balanced || node.id != declarer, weight(vhost, queue, node.id))
+        (
+            !is_up(node.id),
+            balanced || node.id != declaring_node,
+            placement_hash(vhost, queue, node.id),
+        )
     });
     let size = usize::try_from(declared_size(table, size)).unwrap_or(usize::MAX).min(nodes.len());
-    spread(nodes, size - usize::from(size % 2 == 0), is_up)
+    spread_across_zones(nodes, size - usize::from(size % 2 == 0), is_up)
 }
 
 /// Returns the group size that a quorum queue's arguments request: `x-quorum-initial-group-size`,
 /// or else `default`, rounded down to an odd number of at least 1.
 pub fn declared_size(table: &amq_protocol_types::FieldTable, default: u64) -> u64 {
-    let asked = arguments::integer(table, "x-quorum-initial-group-size");
-    let size = asked.and_then(|size| u64::try_from(size).ok()).unwrap_or(default);
+    let requested = arguments::integer(table, "x-quorum-initial-group-size");
+    let size = requested.and_then(|size| u64::try_from(size).ok()).unwrap_or(default);
     size.saturating_sub(1) | 1
 }
 
-/// Whether leaders are spread: the argument says so, or without one the policy.
+/// Whether the leader locator is `balanced`. The argument takes precedence over the policy.
 fn is_balanced(
     state: &State,
     kind: QueueKind,
@@ -98,31 +103,36 @@ fn is_balanced(
         return ["balanced", "min-masters", "random"].iter().any(|name| locator == *name);
     }
     let vhost = state.vhosts.get(vhost);
-    let policy = vhost.and_then(|vhost| vhost.policy_of_new_queue(kind, queue));
+    let policy = vhost.and_then(|vhost| vhost.policy_for_new_queue(kind, queue));
     let locator = policy.and_then(|policy| policy.definition.get("queue-leader-locator"));
     locator.is_some_and(|locator| locator == "balanced")
 }
 
-/// The first `size` nodes, but one whose zone has more already than the zone of another one that is
-/// there waits for that one. Nodes without a zone are a zone of their own.
-fn spread(mut nodes: Vec<&Node>, size: usize, is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+/// Picks `size` nodes, preferring online nodes, then the least used zone, then the given order. All
+/// nodes without a zone count as one zone.
+fn spread_across_zones(
+    mut nodes: Vec<&Node>,
+    size: usize,
+    is_up: impl Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
     let mut chosen: Vec<&Node> = Vec::new();
     while chosen.len() < size && !nodes.is_empty() {
-        let crowd = |node: &Node| chosen.iter().filter(|other| other.zone == node.zone).count();
-        // The first of those with the least.
-        let rank = |at: &usize| (!is_up(nodes[*at].id), crowd(nodes[*at]));
-        let at = (0..nodes.len()).min_by_key(rank).expect("there are some");
-        chosen.push(nodes.remove(at));
+        let zone_count =
+            |node: &Node| chosen.iter().filter(|other| other.zone == node.zone).count();
+        // `min_by_key` returns the first minimum, which preserves the given order.
+        let rank = |index: &usize| (!is_up(nodes[*index].id), zone_count(nodes[*index]));
+        let index = (0..nodes.len()).min_by_key(rank).expect("nodes is not empty");
+        chosen.push(nodes.remove(index));
     }
     chosen.into_iter().map(|node| node.id).collect()
 }
 
-/// FNV-1a: the same everywhere and in every version.
-fn weight(vhost: &str, queue: &str, node: NodeId) -> u64 {
+/// Uses FNV-1a, which is stable across platforms and releases.
+fn placement_hash(vhost: &str, queue: &str, node: NodeId) -> u64 {
     let parts = [vhost.as_bytes(), &[0], queue.as_bytes(), &[0], &node.0.to_le_bytes()];
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let hash = parts.iter().flat_map(|part| part.iter()).fold(0xcbf2_9ce4_8422_2325, mix);
-    // The last byte alone moves only few bits.
+    // Mix again, because the last input byte affects only a few bits.
     (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -135,8 +145,8 @@ mod tests {
 
     use super::*;
     use crate::command::{Command, PutNode};
+    use crate::fixture::{integer, policy, table, text};
     use crate::objects::vhost::Vhost;
-    use crate::scene::{integer, policy, table, text};
 
     fn cluster(full: u64, witnesses: u64) -> State {
         let mut state = State::new();
@@ -149,7 +159,7 @@ mod tests {
                 address: String::new(),
                 role,
                 boot: 1,
-                starts: Vec::new(),
+                boot_nonces: Vec::new(),
                 zone: None,
             };
             state.apply(Command::PutNode(put)).unwrap();
@@ -157,17 +167,18 @@ mod tests {
         state
     }
 
-    fn placed(state: &State, queue: &str, arguments: &FieldTable) -> Vec<u64> {
-        let members = members(state, NodeId(2), "/", queue, arguments, GROUP_SIZE, |_| true);
+    fn place(state: &State, queue: &str, arguments: &FieldTable) -> Vec<u64> {
+        let members =
+            choose_members(state, NodeId(2), "/", queue, arguments, DEFAULT_GROUP_SIZE, |_| true);
         members.into_iter().map(|node| node.0).collect()
     }
 
     #[test]
-    fn the_declaring_node_leads_and_the_size_is_odd() {
-        let none = FieldTable::default();
-        assert_eq!(placed(&State::new(), "q", &none), [2], "a node on its own");
+    fn declaring_node_leads_and_group_size_is_odd() {
+        let no_arguments = FieldTable::default();
+        assert_eq!(place(&State::new(), "q", &no_arguments), [2], "standalone node");
         for (full, expected) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)] {
-            let placed = placed(&cluster(full, 1), "q", &none);
+            let placed = place(&cluster(full, 1), "q", &no_arguments);
             assert_eq!(placed.len(), expected, "{full} nodes");
             assert!(placed.iter().all(|node| *node <= full), "no witness");
             assert!(full < 2 || placed[0] == 2);
@@ -175,31 +186,31 @@ mod tests {
         let state = cluster(7, 0);
         for (size, expected) in [(1, 1), (2, 1), (4, 3), (5, 5), (100, 7), (0, 1)] {
             let arguments = table([("x-quorum-initial-group-size", integer(size))]);
-            assert_eq!(placed(&state, "q", &arguments).len(), expected, "asked for {size}");
+            assert_eq!(place(&state, "q", &arguments).len(), expected, "requested size {size}");
         }
     }
 
     #[test]
-    fn nodes_that_are_there_come_first_and_drained_ones_do_not_come() {
+    fn prefers_online_nodes_and_skips_drained_nodes() {
         let mut state = cluster(5, 0);
-        let none = FieldTable::default();
+        let no_arguments = FieldTable::default();
         let is_up = |node: NodeId| node.0 != 4 && node.0 != 5;
-        let placed = |state: &State| {
-            let members = members(state, NodeId(2), "/", "q", &none, 3, is_up);
+        let place = |state: &State| {
+            let members = choose_members(state, NodeId(2), "/", "q", &no_arguments, 3, is_up);
             members.into_iter().map(|node| node.0).collect::<Vec<u64>>()
         };
-        let mut found = placed(&state);
+        let mut found = place(&state);
         assert_eq!(found[0], 2);
         found.sort_unstable();
         assert_eq!(found, [1, 2, 3]);
-        state.apply(Command::SetMaintenance { id: 2, on: true }).unwrap();
-        let found = placed(&state);
+        state.apply(Command::SetMaintenance { id: 2, enabled: true }).unwrap();
+        let found = place(&state);
         assert!(!found.contains(&2) && found.len() == 3, "{found:?}");
-        assert!([1, 3].contains(&found[0]), "who leads is there: {found:?}");
+        assert!([1, 3].contains(&found[0]), "the leader must be online: {found:?}");
         for id in [1, 3, 4, 5] {
-            state.apply(Command::SetMaintenance { id, on: true }).unwrap();
+            state.apply(Command::SetMaintenance { id, enabled: true }).unwrap();
         }
-        assert_eq!(placed(&state)[0], 2, "there is no other");
+        assert_eq!(place(&state)[0], 2, "drained nodes are used as a last resort");
     }
 
     #[test]
@@ -214,72 +225,75 @@ mod tests {
                 address: String::new(),
                 role,
                 boot: 1,
-                starts: Vec::new(),
+                boot_nonces: Vec::new(),
                 zone,
             };
             state.apply(Command::PutNode(put)).unwrap();
         }
         let zone = |node: &u64| state.node(NodeId(*node)).unwrap().zone.clone().unwrap();
         for number in 0..100 {
-            let found = placed(&state, &format!("queue-{number}"), &FieldTable::default());
+            let found = place(&state, &format!("queue-{number}"), &FieldTable::default());
             assert_eq!(found[0], 2, "the declaring node leads");
             let mut zones: Vec<_> = found.iter().map(zone).collect();
             zones.sort();
             assert_eq!(zones.iter().map(|zone| &**zone).collect::<Vec<_>>(), ["a", "b", "c"]);
         }
         let five = table([("x-quorum-initial-group-size", integer(5))]);
-        let mut zones: Vec<_> = placed(&state, "q", &five).iter().map(zone).collect();
+        let mut zones: Vec<_> = place(&state, "q", &five).iter().map(zone).collect();
         zones.sort();
         assert_eq!(zones.iter().map(|zone| &**zone).collect::<Vec<_>>(), ["a", "a", "b", "b", "c"]);
     }
 
-    /// The queue's argument goes before its policy; a policy that does not fit the queue says nothing.
+    /// The argument takes precedence over the policy. A policy that does not apply is ignored.
     #[test]
-    fn leaders_are_where_the_queue_or_its_policy_wants_them() {
+    fn leader_locator_comes_from_argument_or_policy() {
         let mut state = cluster(5, 0);
         state.apply(Command::PutVhost(Vhost::named("/"))).unwrap();
-        let led = |state: &State, arguments: &FieldTable| {
+        let leaders = |state: &State, arguments: &FieldTable| {
             let names = (0..50).map(|number| format!("q-{number}"));
-            names.map(|name| placed(state, &name, arguments)[0]).collect::<BTreeSet<u64>>()
+            names.map(|name| place(state, &name, arguments)[0]).collect::<BTreeSet<u64>>()
         };
         let argument = |locator| table([("x-queue-leader-locator", text(locator))]);
-        let (none, local, balanced) =
+        let (no_arguments, local, balanced) =
             (FieldTable::default(), argument("client-local"), argument("balanced"));
-        let here = BTreeSet::from([2]);
-        let everywhere = BTreeSet::from([1, 2, 3, 4, 5]);
-        assert_eq!(led(&state, &none), here);
-        assert_eq!(led(&state, &balanced), everywhere);
+        let only_declaring_node = BTreeSet::from([2]);
+        let all_nodes = BTreeSet::from([1, 2, 3, 4, 5]);
+        assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
+        assert_eq!(leaders(&state, &balanced), all_nodes);
         let put = |pattern, definition| Command::PutPolicy(policy("p", pattern, 0, definition));
         let spread = json!({"queue-leader-locator": "balanced"});
         state.apply(put("^other-", spread.clone())).unwrap();
-        assert_eq!(led(&state, &none), here);
+        assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
         state.apply(put("^q-", spread)).unwrap();
-        assert_eq!(led(&state, &none), everywhere);
-        assert_eq!(led(&state, &local), here);
+        assert_eq!(leaders(&state, &no_arguments), all_nodes);
+        assert_eq!(leaders(&state, &local), only_declaring_node);
         state.apply(put("^q-", json!({"queue-leader-locator": "client-local"}))).unwrap();
-        assert_eq!(led(&state, &none), here);
-        assert_eq!(led(&state, &balanced), everywhere);
-        let of_classic = json!({"queue-leader-locator": "balanced", "queue-mode": "lazy"});
-        state.apply(put("^q-", of_classic)).unwrap();
-        assert_eq!(led(&state, &none), here);
-        // Who is drained does not lead, wherever the queue is declared.
-        state.apply(Command::SetMaintenance { id: 2, on: true }).unwrap();
-        assert!(!led(&state, &local).contains(&2) && !led(&state, &balanced).contains(&2));
+        assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
+        assert_eq!(leaders(&state, &balanced), all_nodes);
+        let classic_only = json!({"queue-leader-locator": "balanced", "queue-mode": "lazy"});
+        state.apply(put("^q-", classic_only)).unwrap();
+        assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
+        // A drained node is not chosen as leader, even if it declares the queue.
+        state.apply(Command::SetMaintenance { id: 2, enabled: true }).unwrap();
+        assert!(!leaders(&state, &local).contains(&2) && !leaders(&state, &balanced).contains(&2));
     }
 
     #[test]
-    fn queues_are_spread() {
+    fn balanced_locator_spreads_queues_evenly() {
         let state = cluster(5, 0);
         let balanced = table([("x-queue-leader-locator", text("balanced"))]);
-        let (mut led, mut kept) = (BTreeMap::new(), BTreeMap::new());
+        let (mut leaders, mut member_counts) = (BTreeMap::new(), BTreeMap::new());
         for number in 0..1000 {
-            let placed = placed(&state, &format!("queue-{number}"), &balanced);
-            *led.entry(placed[0]).or_insert(0) += 1;
+            let placed = place(&state, &format!("queue-{number}"), &balanced);
+            *leaders.entry(placed[0]).or_insert(0) += 1;
             for node in placed {
-                *kept.entry(node).or_insert(0) += 1;
+                *member_counts.entry(node).or_insert(0) += 1;
             }
         }
-        assert!(led.values().all(|count| (140..260).contains(count)), "{led:?}");
-        assert!(kept.values().all(|count| (500..700).contains(count)), "{kept:?}");
+        assert!(leaders.values().all(|count| (140..260).contains(count)), "{leaders:?}");
+        assert!(
+            member_counts.values().all(|count| (500..700).contains(count)),
+            "{member_counts:?}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! How texts name an object: `queue 'q' in vhost '/'`.
+//! Formats object names for error messages: `queue 'q' in vhost '/'`.
 
 pub(crate) fn queue(vhost: &str, name: &str) -> String {
     format!("queue '{name}' in vhost '{vhost}'")

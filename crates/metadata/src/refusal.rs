@@ -1,85 +1,76 @@
-//! Why a command or a question is refused, as clients see it.
+//! Errors returned to clients for refused commands and requests.
 
 use std::fmt;
 
-/// A refusal: RabbitMQ's reply code and text, and the kind that the HTTP API answers by.
+/// A rejected request, with RabbitMQ's reply code and error text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// What is wrong.
-    pub kind: Kind,
-    /// The AMQP reply code; 403, 404, 405 and 406 end the channel, others the connection.
+    pub kind: RefusalKind,
+    /// The AMQP reply code. 403, 404, 405 and 406 close the channel; other codes close the
+    /// connection.
     pub code: u16,
-    /// The text without the name of the code before it.
+    /// The reply text, without the code name prefix.
     pub text: String,
 }
 
-/// What is wrong.
+/// The category of a refusal, which determines the HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// 404: the object, or one that it needs, does not exist.
+pub enum RefusalKind {
+    /// 404: the object or one of its dependencies does not exist.
     NotFound,
     /// 403: no permission, or a reserved name.
     AccessRefused,
     /// 405: exclusive to another connection.
     Locked,
-    /// 406: arguments that cannot be, or that differ from those of the existing object.
+    /// 406: the arguments are invalid or differ from those of the existing object.
     Precondition,
-    /// 406, over HTTP 400: it has bindings, consumers or messages, and the client said not then.
+    /// 406 (HTTP 400): an `if-unused` or `if-empty` condition failed.
     InUse,
-    /// 530: no access to the vhost, or a limit.
+    /// 530: access to the vhost is denied or a limit was reached.
     NotAllowed,
-    /// A value that only the HTTP API can give is wrong (HTTP 400).
+    /// HTTP 400: a value supplied through the HTTP API is invalid.
     Invalid,
-    /// The vhost is protected from deletion (HTTP 412).
+    /// HTTP 412: the vhost is protected from deletion.
     Protected,
-    /// 541, over HTTP 503: nobody can decide it now.
+    /// 541 (HTTP 503): the request cannot be processed at the moment.
     Unavailable,
 }
 
 impl Refusal {
-    /// 404.
     pub fn not_found(text: impl Into<String>) -> Self {
-        Self { kind: Kind::NotFound, code: 404, text: text.into() }
+        Self { kind: RefusalKind::NotFound, code: 404, text: text.into() }
     }
 
-    /// 403.
     pub fn access_refused(text: impl Into<String>) -> Self {
-        Self { kind: Kind::AccessRefused, code: 403, text: text.into() }
+        Self { kind: RefusalKind::AccessRefused, code: 403, text: text.into() }
     }
 
-    /// 405.
     pub fn locked(text: impl Into<String>) -> Self {
-        Self { kind: Kind::Locked, code: 405, text: text.into() }
+        Self { kind: RefusalKind::Locked, code: 405, text: text.into() }
     }
 
-    /// 406.
     pub fn precondition(text: impl Into<String>) -> Self {
-        Self { kind: Kind::Precondition, code: 406, text: text.into() }
+        Self { kind: RefusalKind::Precondition, code: 406, text: text.into() }
     }
 
-    /// 406 for something that is in use.
     pub fn in_use(text: impl Into<String>) -> Self {
-        Self { kind: Kind::InUse, code: 406, text: text.into() }
+        Self { kind: RefusalKind::InUse, code: 406, text: text.into() }
     }
 
-    /// 530.
     pub fn not_allowed(text: impl Into<String>) -> Self {
-        Self { kind: Kind::NotAllowed, code: 530, text: text.into() }
+        Self { kind: RefusalKind::NotAllowed, code: 530, text: text.into() }
     }
 
-    /// A value that only the HTTP API can give.
     pub fn invalid(text: impl Into<String>) -> Self {
-        Self { kind: Kind::Invalid, code: 406, text: text.into() }
+        Self { kind: RefusalKind::Invalid, code: 406, text: text.into() }
     }
 
-    /// The vhost is protected from deletion.
     pub fn protected(text: impl Into<String>) -> Self {
-        Self { kind: Kind::Protected, code: 406, text: text.into() }
+        Self { kind: RefusalKind::Protected, code: 406, text: text.into() }
     }
 
-    /// 541.
     pub fn unavailable(text: impl Into<String>) -> Self {
-        Self { kind: Kind::Unavailable, code: 541, text: text.into() }
+        Self { kind: RefusalKind::Unavailable, code: 541, text: text.into() }
     }
 
     /// The name of the reply code, such as `PRECONDITION_FAILED`.
@@ -96,7 +87,7 @@ impl Refusal {
 }
 
 impl fmt::Display for Refusal {
-    /// As a client sees it: `PRECONDITION_FAILED - …`.
+    /// Formats the full reply text: `PRECONDITION_FAILED - …`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} - {}", self.code_name(), self.text)
     }

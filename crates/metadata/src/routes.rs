@@ -1,20 +1,20 @@
-//! The routing table: which queues a message goes to.
+//! The routing table, which maps messages to queues.
 //!
 //! ```text
 //!  Routes ─► VhostRoutes ─┬─► queues     name → QueueRoute        (the default exchange)
 //!                         └─► exchanges  name → ExchangeRoutes
 //!                                                └─ table: direct │ fanout │ topic │ headers │ …
-//!                                                            └─► hops: queue ids, exchange names
+//!                                                            └─► hops: queue IDs, exchange names
 //! ```
 //!
-//! Immutable for readers: `Routes` is cloned in constant time, and the machine's next change copies
-//! only the path to what it changes. Readers need no lock and see one moment of the topology.
+//! `Routes` is cloned in constant time, and an update copies only the path to the changed entry.
+//! Readers therefore see a consistent snapshot without locking.
 
 mod direct;
 mod headers;
 mod hop;
 mod index;
-mod lottery;
+mod modulo;
 mod rendezvous;
 mod table;
 mod topic;
@@ -36,7 +36,7 @@ use crate::objects::queue::Queue;
 use crate::routes::content::Content;
 use crate::routes::exchange::ExchangeRoutes;
 use crate::routes::hop::Hop;
-use crate::routes::index::Index;
+use crate::routes::index::NameIndex;
 use crate::routes::targets::{RouteSet, Target};
 
 /// The routing table of the node.
@@ -48,47 +48,43 @@ pub struct Routes {
 /// The routing table of one vhost.
 #[derive(Debug, Clone, Default)]
 pub struct VhostRoutes {
-    queues: Index<QueueRoute>,
-    exchanges: Index<Arc<ExchangeRoutes>>,
+    queues: NameIndex<QueueRoute>,
+    exchanges: NameIndex<Arc<ExchangeRoutes>>,
 }
 
-/// A queue as publishers need to know it.
+/// The queue properties needed for publishing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueRoute {
-    /// The queue.
     pub id: QueueId,
-    /// Its persistent messages survive a restart.
     pub durable: bool,
-    /// Its name.
     pub name: Name,
 }
 
-/// How a message was routed.
+/// A summary of routing one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Routed {
-    /// At least one queue takes it.
+pub struct RouteResult {
+    /// At least one queue matched.
     pub matched: bool,
-    /// An alternate exchange had a part in it.
+    /// An alternate exchange was used.
     pub via_alternate: bool,
-    /// Only the keys decided: the answer is the same for every message with these keys as long as
-    /// the snapshot is the same.
-    pub by_keys_alone: bool,
+    /// The result depends only on the routing keys, so it can be cached for this snapshot.
+    pub depends_only_on_keys: bool,
     /// The work done: keys looked up, and exchanges, trie nodes and bindings visited.
     pub steps: usize,
 }
 
-impl Routed {
+impl RouteResult {
     /// Maximum work for one message; some tens of milliseconds.
-    pub const STEPS_MAX: usize = 1_000_000;
+    pub const MAX_STEPS: usize = 1_000_000;
 
-    /// Whether routing was abandoned at [`Routed::STEPS_MAX`]. The message then has no targets.
+    /// Whether routing was abandoned at [`RouteResult::MAX_STEPS`]. The message then has no
+    /// targets.
     pub fn is_too_expensive(&self) -> bool {
-        self.steps > Self::STEPS_MAX
+        self.steps > Self::MAX_STEPS
     }
 }
 
 impl Routes {
-    /// The table of a vhost.
     pub fn vhost(&self, name: &str) -> Option<&Arc<VhostRoutes>> {
         self.vhosts.get(name)
     }
@@ -102,48 +98,46 @@ impl Routes {
     }
 
     /// # Panics
-    /// If there is no such vhost: the machine adds it before anything in it.
+    /// If the vhost is missing. The state machine adds a vhost before its objects.
     pub(crate) fn vhost_mut(&mut self, name: &str) -> &mut VhostRoutes {
-        let vhost = self.vhosts.get_mut(name).expect("a vhost has routes from its birth");
+        let vhost = self.vhosts.get_mut(name).expect("every vhost has a routing table");
         Arc::make_mut(vhost)
     }
 }
 
 impl VhostRoutes {
-    /// A queue by its name, which is its key on the default exchange.
+    /// Looks up a queue by name, which is its routing key on the default exchange.
     pub fn queue(&self, name: &str) -> Option<&QueueRoute> {
         self.queues.get(name)
     }
 
-    /// An exchange by its name; the empty one is the default exchange.
+    /// Looks up an exchange. The empty name is the default exchange.
     pub fn exchange(&self, name: &str) -> Option<&Arc<ExchangeRoutes>> {
         self.exchanges.get(name)
     }
 
-    /// Adds the queues that a message with this key goes to, each once; `out` is not cleared
-    /// first.
+    /// Adds the message's target queues to `out`, without duplicates. Does not clear `out` first.
     ///
-    /// Allocates nothing for direct exchanges and the default exchange, once `out` is large
-    /// enough.
+    /// Does not allocate for direct exchanges and the default exchange, once `out` is large enough.
     pub fn route(
         &self,
         exchange: &ExchangeRoutes,
         routing_key: &str,
         content: &dyn Content,
         out: &mut RouteSet,
-    ) -> Routed {
+    ) -> RouteResult {
         self.route_keys(exchange, &[routing_key], content, out)
     }
 
-    /// The same for a message with several keys (headers `CC` and `BCC`): it goes to every queue
-    /// that one of them leads to, and to the alternate exchange only if none matches.
+    /// Like [`Self::route`], for a message with several keys (`CC` and `BCC` headers). The targets
+    /// are the union over all keys. The alternate exchange is used only if no key matches.
     pub fn route_keys(
         &self,
         exchange: &ExchangeRoutes,
         routing_keys: &[&str],
         content: &dyn Content,
         out: &mut RouteSet,
-    ) -> Routed {
+    ) -> RouteResult {
         walk::walk(self, exchange, routing_keys, content, out)
     }
 
@@ -166,7 +160,7 @@ impl VhostRoutes {
         self.exchanges.remove(name);
     }
 
-    /// Returns whether it was another one before.
+    /// Returns whether the alternate exchange changed.
     pub(crate) fn set_alternate(&mut self, exchange: &str, alternate: Option<Name>) -> bool {
         let Some(routes) = self.exchanges.get_mut(exchange) else { return false };
         if routes.alternate == alternate {
@@ -177,14 +171,14 @@ impl VhostRoutes {
     }
 
     /// # Panics
-    /// If one of the ends is missing: the machine has checked that.
+    /// If the source or destination is missing. The state machine checks both first.
     pub(crate) fn bind(&mut self, binding: &Binding) {
         let hop = self.hop(&binding.destination);
         self.source_mut(binding).bind(hop, binding);
     }
 
     /// # Panics
-    /// If one of the ends is missing: the machine removes bindings before their ends.
+    /// If the source or destination is missing. The state machine removes bindings first.
     pub(crate) fn unbind(&mut self, binding: &Binding) {
         let hop = self.hop(&binding.destination);
         self.source_mut(binding).unbind(&hop, binding);
@@ -206,10 +200,10 @@ impl VhostRoutes {
     }
 }
 
-/// The weight that a binding key of a consistent-hash exchange stands for; `None` if it is not a
-/// positive integer.
-pub(crate) fn weight(routing_key: &str) -> Option<u32> {
-    rendezvous::weight(routing_key)
+/// Parses the binding key of a consistent-hash exchange. Returns `None` unless it is a positive
+/// integer.
+pub(crate) fn parse_weight(routing_key: &str) -> Option<u32> {
+    rendezvous::parse_weight(routing_key)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! A small ordered key-value store, in RocksDB or in memory, and the records of the topology in it.
+//! Metadata persistence in an ordered key-value store, backed by RocksDB or memory.
 //!
-//! This is the one file that touches RocksDB. Nothing here is synced: the journal holds the
-//! commands, and after a crash those after [`applied`] are applied again. A batch is written
-//! whole or not at all, so that the records are always those of one moment.
+//! This is the only module that uses RocksDB. Writes are not synced: the journal holds the
+//! commands, and those after [`last_applied`] are replayed after a crash. Batches are atomic, so
+//! the records always form a consistent state.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,149 +14,148 @@ pub mod dump;
 mod load;
 pub(crate) mod record;
 
-/// Why the store failed.
+/// A failure to read, write or decode stored metadata.
 #[derive(Debug)]
-pub struct Failure {
-    /// What was done, and what the store says.
+pub struct StoreError {
+    /// The failed operation and its cause.
     pub reason: String,
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for StoreError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.reason)
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for StoreError {}
 
-/// A write that is part of a batch.
+/// An operation in a write batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Write {
-    /// Puts a value under a key.
+pub enum WriteOp {
+    /// Sets a key to a value.
     Put(Vec<u8>, Vec<u8>),
-    /// Removes a key; nothing if it is not there.
+    /// Removes a key if it exists.
     Delete(Vec<u8>),
 }
 
-/// What [`Kv::scan`] calls for each pair; `false` ends the scan.
-pub type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> bool + 'v;
+/// The callback of [`KvStore::scan`]. Returning `false` stops the scan.
+pub type ScanVisitor<'v> = dyn FnMut(&[u8], &[u8]) -> bool + 'v;
 
 /// An ordered key-value store.
-pub trait Kv: Send + Sync {
-    /// The value under a key.
+pub trait KvStore: Send + Sync {
+    /// Returns the value of a key.
     ///
     /// # Errors
     /// If the store cannot be read.
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure>;
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// Writes all or nothing. Survives the end of the process, but not of the machine before
-    /// [`Kv::flush`].
+    /// Writes a batch atomically. The batch survives a process crash, but survives a power failure
+    /// only after [`KvStore::flush`].
     ///
     /// # Errors
     /// If the store cannot be written.
-    fn write(&self, batch: Vec<Write>) -> Result<(), Failure>;
+    fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError>;
 
-    /// Visits the pairs whose keys begin with `prefix`, in the order of keys.
+    /// Visits the entries whose keys start with `prefix`, in key order.
     ///
     /// # Errors
     /// If the store cannot be read.
-    fn scan(&self, prefix: &[u8], visit: &mut Visit<'_>) -> Result<(), Failure>;
+    fn scan(&self, prefix: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), StoreError>;
 
-    /// Blocks until everything written is on the disk.
+    /// Blocks until all previous writes are durable.
     ///
     /// # Errors
     /// If the store cannot be written.
-    fn flush(&self) -> Result<(), Failure>;
+    fn flush(&self) -> Result<(), StoreError>;
 
     /// Puts one value.
     ///
     /// # Errors
     /// If the store cannot be written.
-    fn put(&self, key: &[u8], value: &[u8]) -> Result<(), Failure> {
-        self.write(vec![Write::Put(key.to_vec(), value.to_vec())])
+    fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        self.write(vec![WriteOp::Put(key.to_vec(), value.to_vec())])
     }
 
     /// Removes one key.
     ///
     /// # Errors
     /// If the store cannot be written.
-    fn delete(&self, key: &[u8]) -> Result<(), Failure> {
-        self.write(vec![Write::Delete(key.to_vec())])
+    fn delete(&self, key: &[u8]) -> Result<(), StoreError> {
+        self.write(vec![WriteOp::Delete(key.to_vec())])
     }
 }
 
-/// Writes what a command changed, together with `applied`, the position of the command in the
-/// journal. Also for a command that was refused (with an empty outcome), if the position shall
-/// move. After a failure nothing more may be saved but the whole ([`save_all`]): the position would
-/// say that what was not written is there.
+/// Writes a command's changes together with `applied`, its position in the journal. Pass an empty
+/// outcome to advance the position past a refused command.
 ///
-/// Objects that are not durable are written too, so that a replay from here finds exactly what was
-/// there and decides the same; `Command::Restarted`, applied after the replay, drops them.
+/// Non-durable objects are written too, so that a replay starts from the same state and produces
+/// the same results. `Command::Restarted` deletes them after the replay.
 ///
 /// # Errors
-/// If the store cannot be written.
-pub fn save(kv: &dyn Kv, outcome: &Outcome, applied: u64) -> Result<(), Failure> {
+/// If the store cannot be written. The next write must then be [`save_all`], because another `save`
+/// would advance the position past the missing records.
+pub fn save(kv: &dyn KvStore, outcome: &Outcome, applied: u64) -> Result<(), StoreError> {
     load::save(kv, outcome, applied)
 }
 
-/// Writes the whole state and drops whatever else was there.
+/// Replaces the contents of the store with `state`.
 ///
 /// # Errors
 /// If the store cannot be written.
-pub fn save_all(kv: &dyn Kv, state: &State, applied: u64) -> Result<(), Failure> {
+pub fn save_all(kv: &dyn KvStore, state: &State, applied: u64) -> Result<(), StoreError> {
     load::save_all(kv, state, applied)
 }
 
-/// Reads the state and the position of the last command in it; `None` from an empty store.
+/// Loads the state and the position of the last applied command. Returns `None` if the store is
+/// empty.
 ///
 /// # Errors
-/// If the store cannot be read or holds what this version does not understand.
-pub fn load(kv: &dyn Kv) -> Result<Option<(State, u64)>, Failure> {
+/// If the store cannot be read or contains a corrupt or unsupported record.
+pub fn load(kv: &dyn KvStore) -> Result<Option<(State, u64)>, StoreError> {
     load::load(kv)
 }
 
-/// The position of the last command whose change is in the store.
+/// Returns the position of the last command saved to the store.
 ///
 /// # Errors
 /// If the store cannot be read.
-pub fn applied(kv: &dyn Kv) -> Result<Option<u64>, Failure> {
-    load::applied(kv)
+pub fn last_applied(kv: &dyn KvStore) -> Result<Option<u64>, StoreError> {
+    load::last_applied(kv)
 }
 
-/// A store in memory, for tests and simulations.
+/// An in-memory store for tests and simulations.
 #[derive(Debug, Default)]
-pub struct Memory {
-    pairs: std::sync::RwLock<BTreeMap<Vec<u8>, Vec<u8>>>,
+pub struct MemoryStore {
+    entries: std::sync::RwLock<BTreeMap<Vec<u8>, Vec<u8>>>,
 }
 
-impl Memory {
-    /// An empty store.
+impl MemoryStore {
     pub fn new() -> Self {
         Self::default()
     }
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<Vec<u8>, Vec<u8>>> {
-        self.pairs.read().expect("nobody panics while holding the lock")
+        self.entries.read().expect("store lock poisoned")
     }
 }
 
-impl Kv for Memory {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+impl KvStore for MemoryStore {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         Ok(self.read().get(key).cloned())
     }
 
-    fn write(&self, batch: Vec<Write>) -> Result<(), Failure> {
-        let mut pairs = self.pairs.write().expect("nobody panics while holding the lock");
+    fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError> {
+        let mut entries = self.entries.write().expect("store lock poisoned");
         for write in batch {
             match write {
-                Write::Put(key, value) => drop(pairs.insert(key, value)),
-                Write::Delete(key) => drop(pairs.remove(&key)),
+                WriteOp::Put(key, value) => drop(entries.insert(key, value)),
+                WriteOp::Delete(key) => drop(entries.remove(&key)),
             }
         }
         Ok(())
     }
 
-    fn scan(&self, prefix: &[u8], visit: &mut Visit<'_>) -> Result<(), Failure> {
+    fn scan(&self, prefix: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), StoreError> {
         for (key, value) in self.read().range(prefix.to_vec()..) {
             if !key.starts_with(prefix) || !visit(key, value) {
                 break;
@@ -165,75 +164,79 @@ impl Kv for Memory {
         Ok(())
     }
 
-    fn flush(&self) -> Result<(), Failure> {
+    fn flush(&self) -> Result<(), StoreError> {
         Ok(())
     }
 }
 
-/// A store in RocksDB. Its own write-ahead log is written without sync: it makes a batch whole and
-/// survives the end of the process; what a power cut takes is applied again from the journal.
-pub struct Rocks {
+/// A RocksDB store. Its unsynced write-ahead log makes batches atomic and survives a process crash.
+/// Writes lost to a power failure are replayed from the journal.
+pub struct RocksDbStore {
     db: rocksdb::DB,
 }
 
-impl std::fmt::Debug for Rocks {
+impl std::fmt::Debug for RocksDbStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Rocks").field("path", &self.db.path()).finish()
     }
 }
 
-impl Rocks {
-    /// Opens the store in a directory of its own, making it if need be. Blocks. Takes RocksDB's
-    /// lock on the directory, so that no two processes have it open.
+impl RocksDbStore {
+    /// Opens or creates the store in a dedicated directory and locks the directory against other
+    /// processes. This call blocks.
     ///
     /// # Errors
-    /// If the directory cannot be used, is in use, or holds damaged files.
-    pub fn open(directory: &Path) -> Result<Self, Failure> {
+    /// If the directory is inaccessible, locked or contains corrupt files.
+    pub fn open(directory: &Path) -> Result<Self, StoreError> {
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
         options.set_compression_type(rocksdb::DBCompressionType::None);
-        // The topology is small: ten thousand queues are a few megabytes.
+        // The metadata is small: 10,000 queues take a few megabytes.
         options.set_write_buffer_size(4 << 20);
         options.set_max_write_buffer_number(2);
         options.set_max_open_files(64);
         options.set_max_background_jobs(2);
         options.set_max_total_wal_size(16 << 20);
-        // All of it is in memory once it was read, so that caching blocks would only cost.
-        let mut blocks = rocksdb::BlockBasedOptions::default();
-        blocks.set_block_cache(&rocksdb::Cache::new_lru_cache(1 << 20));
-        options.set_block_based_table_factory(&blocks);
+        // The state stays in memory after loading, so a larger block cache would be wasted.
+        let mut block_options = rocksdb::BlockBasedOptions::default();
+        block_options.set_block_cache(&rocksdb::Cache::new_lru_cache(1 << 20));
+        options.set_block_based_table_factory(&block_options);
         options.set_stats_dump_period_sec(0);
         options.set_keep_log_file_num(2);
         options.set_recycle_log_file_num(0);
         options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
-        let db = rocksdb::DB::open(&options, directory)
-            .map_err(failure(&format!("cannot open the store {}", directory.display())))?;
+        let db = rocksdb::DB::open(&options, directory).map_err(with_context(&format!(
+            "failed to open the metadata store {}",
+            directory.display()
+        )))?;
         Ok(Self { db })
     }
 }
 
-impl Kv for Rocks {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
-        self.db.get(key).map_err(failure("cannot read the store"))
+impl KvStore for RocksDbStore {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        self.db.get(key).map_err(with_context("failed to read the metadata store"))
     }
 
-    fn write(&self, batch: Vec<Write>) -> Result<(), Failure> {
+    fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError> {
         let mut writes = rocksdb::WriteBatch::default();
         for write in batch {
             match write {
-                Write::Put(key, value) => writes.put(key, value),
-                Write::Delete(key) => writes.delete(key),
+                WriteOp::Put(key, value) => writes.put(key, value),
+                WriteOp::Delete(key) => writes.delete(key),
             }
         }
         let mut options = rocksdb::WriteOptions::default();
         options.set_sync(false);
-        self.db.write_opt(writes, &options).map_err(failure("cannot write the store"))
+        self.db
+            .write_opt(writes, &options)
+            .map_err(with_context("failed to write to the metadata store"))
     }
 
-    fn scan(&self, prefix: &[u8], visit: &mut Visit<'_>) -> Result<(), Failure> {
-        let from = rocksdb::IteratorMode::From(prefix, rocksdb::Direction::Forward);
-        for pair in self.db.iterator(from) {
-            let (key, value) = pair.map_err(failure("cannot read the store"))?;
+    fn scan(&self, prefix: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), StoreError> {
+        let mode = rocksdb::IteratorMode::From(prefix, rocksdb::Direction::Forward);
+        for entry in self.db.iterator(mode) {
+            let (key, value) = entry.map_err(with_context("failed to read the metadata store"))?;
             if !key.starts_with(prefix) || !visit(&key, &value) {
                 break;
             }
@@ -241,15 +244,15 @@ impl Kv for Rocks {
         Ok(())
     }
 
-    fn flush(&self) -> Result<(), Failure> {
-        self.db.flush_wal(true).map_err(failure("cannot flush the store"))?;
-        self.db.flush().map_err(failure("cannot flush the store"))
+    fn flush(&self) -> Result<(), StoreError> {
+        self.db.flush_wal(true).map_err(with_context("failed to flush the metadata store"))?;
+        self.db.flush().map_err(with_context("failed to flush the metadata store"))
     }
 }
 
-fn failure(what: &str) -> impl FnOnce(rocksdb::Error) -> Failure {
-    let what = what.to_owned();
-    move |error| Failure { reason: format!("{what}: {error}") }
+fn with_context(context: &str) -> impl FnOnce(rocksdb::Error) -> StoreError {
+    let context = context.to_owned();
+    move |error| StoreError { reason: format!("{context}: {error}") }
 }
 
 #[cfg(test)]

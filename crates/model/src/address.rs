@@ -1,11 +1,12 @@
-//! Where something listens, and nodes by name and address, as operators write them.
+//! Listener and peer addresses in the form used in configuration.
 
 use std::fmt;
 use std::net::IpAddr;
 
-/// `ADDRESS:PORT` as written: a name, an IPv4 address or an IPv6 address in brackets.
+/// An unresolved `ADDRESS:PORT`, where the address is a host name, an IPv4 address or an IPv6
+/// address in brackets.
 ///
-/// It is resolved when it is bound or dialled.
+/// The host is resolved when binding or connecting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     /// Host, without brackets.
@@ -15,7 +16,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads `ADDRESS:PORT`; `None` if that is not its form.
+    /// Parses `ADDRESS:PORT`. Returns `None` if `text` is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         let host = match host.strip_prefix('[') {
@@ -23,15 +24,17 @@ impl Address {
             None if host.contains(':') => return None,
             None => host,
         };
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte);
-        if host.is_empty() || !host.bytes().all(plain) || !port.bytes().all(|b| b.is_ascii_digit())
+        let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte);
+        if host.is_empty()
+            || !host.bytes().all(is_host_byte)
+            || !port.bytes().all(|b| b.is_ascii_digit())
         {
             return None;
         }
         Some(Self { host: host.to_owned(), port: port.parse().ok()? })
     }
 
-    /// Whether it is written as an address that only this machine reaches.
+    /// Whether the host is `localhost` or a loopback IP address. Does not resolve names.
     pub fn is_loopback(&self) -> bool {
         let ip: Option<IpAddr> = self.host.parse().ok();
         ip.map_or(self.host == "localhost", |ip| ip.is_loopback())
@@ -51,25 +54,24 @@ impl fmt::Display for Address {
 /// Another node, `NAME@ADDRESS:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The node's name.
     pub name: String,
-    /// Its peer listener.
+    /// Address of the node's peer listener.
     pub address: Address,
 }
 
 impl Peer {
-    /// Reads `NAME@ADDRESS:PORT`; `None` if that is not its form.
+    /// Parses `NAME@ADDRESS:PORT`. Returns `None` if `text` is malformed or the port is 0.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, address) = text.split_once('@')?;
         let address = Address::parse(address).filter(|address| address.port != 0)?;
-        is_node_name(name).then(|| Self { name: name.to_owned(), address })
+        is_valid_node_name(name).then(|| Self { name: name.to_owned(), address })
     }
 }
 
-/// Whether a node may be called so: letters, digits, `.`, `-`, `_`, 255 bytes at most.
-pub fn is_node_name(name: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    !name.is_empty() && name.len() <= 255 && name.bytes().all(fits)
+/// Whether `name` consists of 1 to 255 ASCII letters, digits, `.`, `-` or `_`.
+pub fn is_valid_node_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    !name.is_empty() && name.len() <= 255 && name.bytes().all(is_allowed)
 }
 
 #[cfg(test)]
@@ -77,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_read_as_they_are_written() {
+    fn peer_parsing_round_trips_and_rejects_invalid_input() {
         for (text, address) in [
             ("a@10.0.0.1:25672", "10.0.0.1:25672"),
             ("b-1.c_d@[::1]:1", "[::1]:1"),
@@ -109,13 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_here_is_known() {
-        let is_only_here = |text| Address::parse(text).unwrap().is_loopback();
+    fn loopback_addresses_are_detected() {
+        let is_loopback = |text| Address::parse(text).unwrap().is_loopback();
         for text in ["127.0.0.1:1", "127.4.0.1:1", "[::1]:1", "localhost:1"] {
-            assert!(is_only_here(text), "{text}");
+            assert!(is_loopback(text), "{text}");
         }
         for text in ["10.0.0.1:1", "0.0.0.0:1", "[::]:1", "host:1"] {
-            assert!(!is_only_here(text), "{text}");
+            assert!(!is_loopback(text), "{text}");
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Names of things that outlive a process.
+//! Identifiers that remain valid across restarts.
 
 use std::fmt;
 
-/// A queue's life. Given once by the metadata machine and never reused: a queue that is deleted
-/// and declared again under its old name has a new id, so nothing of the old one can reach it.
+/// Identifies one incarnation of a queue. Assigned by the metadata state machine and never reused,
+/// so operations on a deleted queue cannot affect a new queue with the same name.
 ///
-/// The same number names the queue's stream in the journal (see [`StreamId`]).
+/// The same number identifies the queue's journal stream (see [`StreamId`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueId(pub u64);
 
@@ -13,51 +13,50 @@ pub struct QueueId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
-/// The position of a message in its queue: strictly increasing in the order of arrival.
+/// The sequence number of a message in its queue, strictly increasing in arrival order.
 ///
-/// In a classic queue it is the position in the queue's stream of the journal and has no gaps at
-/// birth; in a quorum queue it is made of the Raft index and the ordinal within the entry.
+/// A classic queue assigns consecutive numbers, which are also the keys in its journal stream. A
+/// quorum queue derives the number from the Raft index and the position within the entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
 impl Seq {
-    /// The position after this one.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// A number that nobody else in the cluster gives: the number of a node in 12 bits, which start of it
-/// in 16, and the giver's own counter in 36. The last bits of each count: a start 65,536 starts ago is
-/// long gone.
-pub fn unique(node: u16, boot: u64, counter: u64) -> u64 {
-    let cut = |value: u64, bits: u32| value & ((1 << bits) - 1);
-    (cut(node.into(), 12) << 52) | (cut(boot, 16) << 36) | cut(counter, 36)
+/// Builds a cluster-wide unique ID from a node number (12 bits), a boot number (16 bits) and a
+/// local counter (36 bits).
+///
+/// Each part is truncated to its low bits. IDs from 65,536 boots ago are assumed to be out of use.
+pub fn unique_id(node: u16, boot: u64, counter: u64) -> u64 {
+    let low_bits = |value: u64, bits: u32| value & ((1 << bits) - 1);
+    (low_bits(node.into(), 12) << 52) | (low_bits(boot, 16) << 36) | low_bits(counter, 36)
 }
 
-/// A client connection: [`unique`] in the cluster.
+/// Identifies a client connection across the cluster; see [`unique_id`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
 impl ConnectionId {
-    /// The connection of a node's start with this counter.
     pub fn new(node: u16, boot: u64, counter: u64) -> Self {
-        Self(unique(node, boot, counter))
+        Self(unique_id(node, boot, counter))
     }
 
-    /// The number of the node that it is connected to.
+    /// The number of the node that accepted the connection.
     pub fn node(self) -> u16 {
         (self.0 >> 52) as u16
     }
 }
 
-/// A subscription to a queue: [`unique`] in the cluster.
+/// Identifies a consumer across the cluster; see [`unique_id`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConsumerId(pub u64);
 
-/// A node's incarnation: drawn at random when its data directory is made, so a node that lost its
-/// data is another node although it bears the same name.
+/// Identifies one incarnation of a node. Generated randomly when the data directory is created, so
+/// a node that loses its data gets a new ID even if it keeps its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -96,14 +95,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn starts_and_nodes_do_not_share_numbers() {
-        assert_eq!(unique(0, 0, 7), 7);
+    fn ids_are_unique_across_nodes_and_boots() {
+        assert_eq!(unique_id(0, 0, 7), 7);
         let ids = [(0, 1, 1), (1, 0, 1), (1, 1, 0), (1, 1, 1), (4095, 65_535, (1 << 36) - 1)];
-        let mut all: Vec<u64> = ids.map(|(node, boot, counter)| unique(node, boot, counter)).into();
+        let mut all: Vec<u64> =
+            ids.map(|(node, boot, counter)| unique_id(node, boot, counter)).into();
         all.sort_unstable();
         all.dedup();
         assert_eq!(all.len(), ids.len());
-        assert_eq!(unique(1, 65_536 + 3, 5), unique(1, 3, 5));
+        assert_eq!(unique_id(1, 65_536 + 3, 5), unique_id(1, 3, 5));
         assert_eq!(ConnectionId::new(4095, 9, 9).node(), 4095);
     }
 }

@@ -1,6 +1,6 @@
-//! The nouns that two or more crates share: ids, times, addresses, the opaque message.
+//! Types shared across crates: IDs, timestamps, addresses and the opaque message.
 //!
-//! A type enters this crate only when two crates need it. Nothing here does I/O.
+//! A type belongs here only if at least two crates need it. This crate performs no I/O.
 
 pub mod address;
 pub mod id;

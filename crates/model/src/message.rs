@@ -1,4 +1,4 @@
-//! The opaque message: what a publisher gave, byte for byte.
+//! The opaque message, which preserves the publisher's bytes exactly.
 //!
 //! ```text
 //!  route                                 properties                    body
@@ -6,15 +6,14 @@
 //!  └── a slice of the publish method     └── a slice of the header     └── a slice of the body frame
 //! ```
 //!
-//! The three spans lie in **one** buffer, as a rule the very buffer that was read from the socket,
-//! so a message costs one reference count and no copy. The encodings of `route` and `properties`
-//! are those of AMQP 0.9.1, since a delivery repeats them unchanged; nobody below `wire` looks
-//! inside.
+//! All three spans point into **one** buffer, usually the socket read buffer, so a message costs
+//! one reference count and no copy. `route` and `properties` keep their AMQP 0.9.1 encoding because
+//! deliveries repeat them unchanged. Layers below `amqp-codec` treat them as opaque.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// A route is at most 512 bytes long, so its length leaves this bit free.
-const DEAD_LETTERED: u16 = 1 << 15;
+const DEAD_LETTERED_FLAG: u16 = 1 << 15;
 
 /// A half-open range of the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +23,7 @@ struct Span {
 }
 
 impl Span {
-    fn of(self, buffer: &[u8]) -> &[u8] {
+    fn slice(self, buffer: &[u8]) -> &[u8] {
         &buffer[self.start as usize..self.end as usize]
     }
 
@@ -43,43 +42,44 @@ pub struct Message {
     dead_lettered: bool,
 }
 
-/// Why stored bytes are not a message.
+/// The bytes are not a valid encoded message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Malformed;
+pub struct MalformedMessage;
 
 impl Message {
     /// The bytes that [`Message::encode_into`] adds to the three parts.
     pub const OVERHEAD: usize = 6;
 
-    /// Names three spans of one buffer as a message.
+    /// Creates a message from three ranges of `buffer` without copying.
     ///
     /// # Errors
-    /// If the ranges do not lie in the buffer or `route` is not two short strings.
+    /// Returns an error if a range is out of bounds or `route` is not two UTF-8 short strings.
     pub fn from_spans(
         buffer: Bytes,
         route: std::ops::Range<usize>,
         properties: std::ops::Range<usize>,
         body: std::ops::Range<usize>,
-    ) -> Result<Self, Malformed> {
+    ) -> Result<Self, MalformedMessage> {
         let span = |range: std::ops::Range<usize>| {
             if range.start > range.end || range.end > buffer.len() {
-                return Err(Malformed);
+                return Err(MalformedMessage);
             }
-            let start = u32::try_from(range.start).map_err(|_| Malformed)?;
-            let end = u32::try_from(range.end).map_err(|_| Malformed)?;
+            let start = u32::try_from(range.start).map_err(|_| MalformedMessage)?;
+            let end = u32::try_from(range.end).map_err(|_| MalformedMessage)?;
             Ok(Span { start, end })
         };
         let (route, properties, body) = (span(route)?, span(properties)?, span(body)?);
-        if !is_two_short_strings(route.of(&buffer)) {
-            return Err(Malformed);
+        if !is_two_short_strings(route.slice(&buffer)) {
+            return Err(MalformedMessage);
         }
         Ok(Self { buffer, route, properties, body, dead_lettered: false })
     }
 
-    /// Copies the parts into a buffer of their own.
+    /// Copies the parts into a new buffer.
     ///
     /// # Panics
-    /// If `exchange` or `routing_key` is longer than 255 bytes, or the whole exceeds 4 GiB.
+    /// Panics if `exchange` or `routing_key` is longer than 255 bytes, or the total size exceeds 4
+    /// GiB.
     pub fn from_parts(exchange: &str, routing_key: &str, properties: &[u8], body: &[u8]) -> Self {
         let length = 2 + exchange.len() + routing_key.len() + properties.len() + body.len();
         let mut buffer = BytesMut::with_capacity(length);
@@ -101,13 +101,12 @@ impl Message {
         .expect("the spans were just laid out")
     }
 
-    /// The name of the exchange that it was published to; empty for the default exchange.
+    /// The exchange that the message was published to; empty for the default exchange.
     pub fn exchange(&self) -> &str {
         let route = self.route();
         std::str::from_utf8(&route[1..=(route[0] as usize)]).unwrap_or_default()
     }
 
-    /// The routing key that it was published with.
     pub fn routing_key(&self) -> &str {
         let route = self.route();
         std::str::from_utf8(&route[2 + route[0] as usize..]).unwrap_or_default()
@@ -115,25 +114,24 @@ impl Message {
 
     /// Exchange and routing key as two AMQP short strings.
     pub fn route(&self) -> &[u8] {
-        self.route.of(&self.buffer)
+        self.route.slice(&self.buffer)
     }
 
-    /// Property flags and fields as they stand in an AMQP content header.
+    /// Property flags and fields, encoded as in an AMQP content header.
     pub fn properties(&self) -> &[u8] {
-        self.properties.of(&self.buffer)
+        self.properties.slice(&self.buffer)
     }
 
-    /// The payload.
     pub fn body(&self) -> &[u8] {
-        self.body.of(&self.buffer)
+        self.body.slice(&self.buffer)
     }
 
-    /// The payload, sharing the buffer.
+    /// Returns the body as a reference-counted slice of the buffer.
     pub fn body_bytes(&self) -> Bytes {
         self.buffer.slice(self.body.start as usize..self.body.end as usize)
     }
 
-    /// The same route and body with other properties; copies the whole.
+    /// Copies the message into a new buffer, replacing its properties.
     #[must_use]
     pub fn with_properties(&self, properties: &[u8]) -> Self {
         Self {
@@ -142,15 +140,15 @@ impl Message {
         }
     }
 
-    /// Whether the broker has dead-lettered it: its `x-death` header is then the broker's own and
-    /// not something that a client made up.
+    /// Whether the broker has dead-lettered the message. If so, the `x-death` header was written by
+    /// the broker rather than by a client.
     pub fn is_dead_lettered(&self) -> bool {
         self.dead_lettered
     }
 
-    /// Says that its `x-death` header is the broker's own.
+    /// Marks the `x-death` header as written by the broker.
     #[must_use]
-    pub fn dead_lettered(mut self) -> Self {
+    pub fn mark_dead_lettered(mut self) -> Self {
         self.dead_lettered = true;
         self
     }
@@ -160,32 +158,35 @@ impl Message {
         Self::OVERHEAD + self.route.len() + self.properties.len() + self.body.len()
     }
 
-    /// Writes the storage form: `[route len: u16][properties len: u32][route][properties][body]`,
-    /// numbers little-endian. The body's length is what remains, so the bytes must be framed. The
-    /// highest bit of the route's length says that the message was dead-lettered.
+    /// Writes the storage encoding: `[route len: u16][properties len:
+    /// u32][route][properties][body]`, with little-endian integers.
+    ///
+    /// The body length is implicit, so the caller must frame the bytes. The top bit of the route
+    /// length is the dead-lettered flag.
     pub fn encode_into(&self, out: &mut impl BufMut) {
-        let route = u16::try_from(self.route.len()).expect("two short strings are short");
-        out.put_u16_le(if self.dead_lettered { route | DEAD_LETTERED } else { route });
+        let route = u16::try_from(self.route.len()).expect("a route is at most 512 bytes");
+        out.put_u16_le(if self.dead_lettered { route | DEAD_LETTERED_FLAG } else { route });
         out.put_u32_le(self.properties.end - self.properties.start);
         out.put_slice(self.route());
         out.put_slice(self.properties());
         out.put_slice(self.body());
     }
 
-    /// Reads the storage form; the message shares `bytes`.
+    /// Decodes the storage encoding without copying.
     ///
     /// # Errors
-    /// If the bytes are not what [`Message::encode_into`] writes.
-    pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+    /// Returns an error if `bytes` is not a valid output of [`Message::encode_into`].
+    pub fn decode(bytes: Bytes) -> Result<Self, MalformedMessage> {
         let (Some(route), Some(properties)) = (bytes.get(0..2), bytes.get(2..6)) else {
-            return Err(Malformed);
+            return Err(MalformedMessage);
         };
-        let route = u16::from_le_bytes(route.try_into().map_err(|_| Malformed)?);
-        let dead_lettered = route & DEAD_LETTERED != 0;
-        let route = usize::from(route & !DEAD_LETTERED);
-        let properties = u32::from_le_bytes(properties.try_into().map_err(|_| Malformed)?) as usize;
+        let route = u16::from_le_bytes(route.try_into().map_err(|_| MalformedMessage)?);
+        let dead_lettered = route & DEAD_LETTERED_FLAG != 0;
+        let route = usize::from(route & !DEAD_LETTERED_FLAG);
+        let properties =
+            u32::from_le_bytes(properties.try_into().map_err(|_| MalformedMessage)?) as usize;
         let route_end = Self::OVERHEAD + route;
-        let properties_end = route_end.checked_add(properties).ok_or(Malformed)?;
+        let properties_end = route_end.checked_add(properties).ok_or(MalformedMessage)?;
         let end = bytes.len();
         let message = Self::from_spans(
             bytes,
@@ -196,13 +197,13 @@ impl Message {
         Ok(Self { dead_lettered, ..message })
     }
 
-    /// The memory that keeping this message keeps alive, if nobody else holds its buffer.
+    /// Length of the buffer that this message keeps alive. The buffer may be shared.
     pub fn buffer_len(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The same message in a buffer of its own, so that a small message that waits does not keep
-    /// the large read buffer that it arrived in.
+    /// Copies the message into its own buffer, so that a small queued message does not pin a large
+    /// read buffer.
     #[must_use]
     pub fn detach(&self) -> Self {
         self.with_properties(self.properties())
@@ -213,7 +214,7 @@ fn is_two_short_strings(route: &[u8]) -> bool {
     let Some(&exchange) = route.first() else { return false };
     let Some(&key) = route.get(1 + exchange as usize) else { return false };
     route.len() == 2 + exchange as usize + key as usize
-        // nearly always, and cheaper than two looks
+        // Fast path: routes are almost always ASCII, which avoids two UTF-8 checks.
         && (route.is_ascii()
             || std::str::from_utf8(&route[1..=exchange as usize]).is_ok()
                 && std::str::from_utf8(&route[2 + exchange as usize..]).is_ok())
@@ -224,30 +225,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn storage_form_round_trips() {
+    fn encoding_round_trips() {
         let message = Message::from_parts("amq.topic", "a.b", &[0x10, 0, 2], b"hello");
         assert!(!message.is_dead_lettered());
-        let message = message.dead_lettered();
+        let message = message.mark_dead_lettered();
         let mut stored = BytesMut::new();
         message.encode_into(&mut stored);
         assert_eq!(stored.len(), message.encoded_len());
-        let read = Message::decode(stored.freeze()).unwrap();
-        assert_eq!(read.exchange(), "amq.topic");
-        assert_eq!(read.routing_key(), "a.b");
-        assert_eq!(read.properties(), &[0x10, 0, 2]);
-        assert_eq!(read.body(), b"hello");
-        assert!(read.is_dead_lettered() && read.detach().is_dead_lettered());
+        let decoded = Message::decode(stored.freeze()).unwrap();
+        assert_eq!(decoded.exchange(), "amq.topic");
+        assert_eq!(decoded.routing_key(), "a.b");
+        assert_eq!(decoded.properties(), &[0x10, 0, 2]);
+        assert_eq!(decoded.body(), b"hello");
+        assert!(decoded.is_dead_lettered() && decoded.detach().is_dead_lettered());
     }
 
     #[test]
-    fn damaged_storage_forms_are_refused() {
+    fn truncated_encoding_is_rejected() {
         let message = Message::from_parts("e", "k", &[0, 0], b"");
         let mut stored = BytesMut::new();
         message.encode_into(&mut stored);
         let stored = stored.freeze();
         assert!(Message::decode(stored.clone()).is_ok());
-        for cut in 0..stored.len() {
-            assert_eq!(Message::decode(stored.slice(..cut)).err(), Some(Malformed), "cut at {cut}");
+        for length in 0..stored.len() {
+            assert_eq!(
+                Message::decode(stored.slice(..length)).err(),
+                Some(MalformedMessage),
+                "cut at {length}"
+            );
         }
     }
 

@@ -1,19 +1,19 @@
-//! Time as the pure cores know it: a number that somebody gives them.
+//! Time types for the deterministic cores, which receive the time as an input.
 
 use std::ops::Add;
 
-/// Milliseconds since the Unix epoch. Stamped by drivers, never read by cores.
+/// Milliseconds since the Unix epoch. Drivers supply timestamps; cores never read the clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(pub u64);
 
-/// A span of milliseconds.
+/// A duration in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Millis(pub u64);
 
 impl Add<Millis> for Timestamp {
     type Output = Timestamp;
 
-    /// Saturates at the end of time, which is how "never" is reached by very long spans.
+    /// Saturates, so that a very long duration means "never".
     fn add(self, span: Millis) -> Timestamp {
         Timestamp(self.0.saturating_add(span.0))
     }

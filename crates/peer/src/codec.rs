@@ -1,17 +1,17 @@
-//! Reading and writing the fields of a handshake.
+//! Field encoding for handshake messages.
 
 use bytes::{BufMut, BytesMut};
 
-pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
+pub(crate) fn put_str(out: &mut BytesMut, text: &str) {
     put_bytes(out, text.as_bytes());
 }
 
 pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u32(u32::try_from(bytes.len()).expect("fields are bounded when they are made"));
+    out.put_u32(u32::try_from(bytes.len()).expect("field lengths are validated on construction"));
     out.put_slice(bytes);
 }
 
-/// Reads fields one after the other; `None` once something is missing or too long.
+/// A cursor over encoded fields. Reads return `None` if a field is truncated, too long or invalid.
 #[derive(Debug)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
@@ -34,13 +34,13 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    pub(crate) fn bytes(&mut self, max: usize) -> Option<&'a [u8]> {
+    pub(crate) fn bytes(&mut self, max_len: usize) -> Option<&'a [u8]> {
         let count = usize::try_from(u32::from_be_bytes(self.array()?)).ok()?;
-        if count > max { None } else { self.take(count) }
+        if count > max_len { None } else { self.take(count) }
     }
 
-    pub(crate) fn text(&mut self, max: usize) -> Option<&'a str> {
-        std::str::from_utf8(self.bytes(max)?).ok()
+    pub(crate) fn text(&mut self, max_len: usize) -> Option<&'a str> {
+        std::str::from_utf8(self.bytes(max_len)?).ok()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

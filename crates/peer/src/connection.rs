@@ -1,14 +1,16 @@
-//! One socket: coalesced writes, frames cut from reads.
+//! A single peer connection: write coalescing and read buffering.
 
-use crate::frame::{Frame, FrameError, Front, Kind, Parts, front};
-use crate::outbox::Outbox;
-use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+
+use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+
+use crate::frame::{Frame, FrameError, FrameKind, FrameStatus, Reassembler, peek_frame};
+use crate::outbox::Outbox;
 
 #[cfg(test)]
 mod tests;
@@ -16,14 +18,14 @@ mod tests;
 /// A socket, plain or with TLS.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-/// Makes room for a read while `missing` bytes of the current frame have not arrived.
-fn make_room(input: &mut BytesMut, missing: usize) {
-    if input.capacity() - input.len() < missing.max(READ_MIN) {
-        input.reserve(missing.max(READ));
+/// Reserves buffer space for a read, given that the current frame needs `missing` more bytes.
+fn reserve_for_read(input: &mut BytesMut, missing: usize) {
+    if input.capacity() - input.len() < missing.max(MIN_READ_BYTES) {
+        input.reserve(missing.max(READ_BUFFER_BYTES));
     }
     // `reserve` reuses the buffer of an earlier large frame. Frames are slices of the buffer, and a
     // small one that stays in a Raft log would keep all of it alive.
-    let needed = input.len() + missing.max(READ);
+    let needed = input.len() + missing.max(READ_BUFFER_BYTES);
     if input.capacity() > 8 * needed {
         let large = std::mem::replace(input, BytesMut::with_capacity(needed));
         input.extend_from_slice(&large);
@@ -32,46 +34,45 @@ fn make_room(input: &mut BytesMut, missing: usize) {
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Payloads up to that are copied next to their headers: the copy costs less than one more slice.
-const COPIED_MAX: usize = 2048;
-/// How much is made ready for writing at once. A ping waits for that much at most.
-const STAGED_MIN: usize = 256 * 1024;
-/// Slices of one write.
-const SLICES: usize = 64;
-/// How much one read may bring.
-const READ: usize = 128 * 1024;
-/// A read is worth its call with that much room.
-const READ_MIN: usize = 16 * 1024;
+/// Payloads up to this size are copied next to their header, which is cheaper than another I/O
+/// slice.
+const MAX_INLINE_PAYLOAD_BYTES: usize = 2048;
+/// Staging stops once a batch reaches this size, which bounds the delay of a ping.
+const WRITE_BATCH_BYTES: usize = 256 * 1024;
+const MAX_IO_SLICES: usize = 64;
+const READ_BUFFER_BYTES: usize = 128 * 1024;
+/// The buffer grows if less than this is free, to avoid tiny reads.
+const MIN_READ_BYTES: usize = 16 * 1024;
 
-/// A connection whose handshake is over. Dropping it closes its socket and its outbox.
+/// An authenticated connection. Dropping it closes the socket and the outbox.
 pub(crate) struct Connection {
     stream: Box<dyn Stream>,
     pub(crate) outbox: Arc<Outbox>,
-    /// What was read and not cut yet.
+    /// Received bytes that have not been decoded yet.
     pub(crate) input: BytesMut,
-    /// A whole frame at the front of the input may not be handed over yet, so no more is read.
-    pub(crate) held: bool,
-    /// What has come of a payload whose rest is still to come.
-    pub(crate) parts: Parts,
-    /// Pings and pongs, which jump the queue.
+    /// Set while the first frame in `input` cannot be dispatched yet.
+    pub(crate) read_paused: bool,
+    pub(crate) reassembler: Reassembler,
+    /// Pings and pongs, which bypass the queue.
     urgent: Vec<Frame>,
-    /// Taken from the outbox and not staged.
+    /// Frames taken from the outbox but not yet staged.
     queue: VecDeque<Frame>,
     staged: VecDeque<Bytes>,
-    /// Bytes of the staged frames that the outbox still counts.
-    counted: usize,
+    /// The size of the staged frames, which counts against the outbox limit until they are written.
+    staged_bytes: usize,
     scratch: BytesMut,
-    unflushed: bool,
+    needs_flush: bool,
 }
 
 impl std::fmt::Debug for Connection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Connection").field("held", &self.held).finish_non_exhaustive()
+        f.debug_struct("Connection").field("read_paused", &self.read_paused).finish_non_exhaustive()
     }
 }
 
 impl Connection {
-    /// `input` was read behind the handshake, `output` is the end of it.
+    /// `input` holds bytes read past the end of the handshake, and `output` any unsent handshake
+    /// bytes.
     pub(crate) fn new(
         stream: Box<dyn Stream>,
         outbox: Arc<Outbox>,
@@ -86,74 +87,74 @@ impl Connection {
             stream,
             outbox,
             input,
-            held: false,
-            parts: Parts::default(),
+            read_paused: false,
+            reassembler: Reassembler::default(),
             urgent: Vec::new(),
             queue: VecDeque::new(),
             staged,
-            counted: 0,
+            staged_bytes: 0,
             scratch: BytesMut::new(),
-            unflushed: false,
+            needs_flush: false,
         }
     }
 
-    /// Sends a ping or a pong before all that is not staged.
-    pub(crate) fn send_urgent(&mut self, kind: Kind) {
-        // One that still waits says the same.
+    /// Queues a ping or pong ahead of all unstaged frames.
+    pub(crate) fn send_urgent(&mut self, kind: FrameKind) {
+        // A second pending frame of the same kind would be redundant.
         if !self.urgent.iter().any(|frame| frame.kind == kind) {
-            self.urgent.push(Frame { kind, channel: 0, correlation: 0, payload: Bytes::new() });
+            self.urgent.push(Frame { kind, channel: 0, correlation_id: 0, payload: Bytes::new() });
         }
     }
 
-    /// Makes what waits ready for writing, if nothing is.
+    /// Encodes the next write batch unless the previous batch is still being written.
     pub(crate) fn stage(&mut self) {
         if !self.staged.is_empty() {
             return;
         }
         if self.queue.is_empty() {
-            self.outbox.take(&mut self.queue);
+            self.outbox.drain_into(&mut self.queue);
         }
         let mut bytes = 0;
         for frame in self.urgent.drain(..) {
             frame.put_header(&mut self.scratch);
         }
-        while bytes < STAGED_MIN
+        while bytes < WRITE_BATCH_BYTES
             && let Some(frame) = self.queue.pop_front()
         {
             bytes += frame.len();
             frame.put_header(&mut self.scratch);
-            if frame.payload.len() <= COPIED_MAX {
+            if frame.payload.len() <= MAX_INLINE_PAYLOAD_BYTES {
                 self.scratch.extend_from_slice(&frame.payload);
             } else {
                 self.staged.push_back(self.scratch.split().freeze());
                 self.staged.push_back(frame.payload);
             }
         }
-        self.counted = bytes;
+        self.staged_bytes = bytes;
         if !self.scratch.is_empty() {
             self.staged.push_back(self.scratch.split().freeze());
         }
     }
 
-    /// Writes and reads what can be. Ready when something was read, or when all that was staged is
-    /// written: what was put into the outbox meanwhile is staged by the next call.
+    /// Drives writes and reads. Ready when bytes were read or the staged batch was fully written;
+    /// the next call stages any frames queued in the meantime.
     ///
     /// # Errors
-    /// Those of the socket, and its end.
-    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Moved>> {
+    /// Returns an error on an I/O failure or EOF.
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<PollProgress>> {
         self.stage();
         let wrote = self.poll_write(context)?.is_ready();
-        let read = !self.held && self.poll_read(context)?.is_ready();
-        if read || wrote { Poll::Ready(Ok(Moved { read })) } else { Poll::Pending }
+        let read = !self.read_paused && self.poll_read(context)?.is_ready();
+        if read || wrote { Poll::Ready(Ok(PollProgress { read })) } else { Poll::Pending }
     }
 
-    /// Ready when all that was staged has just been written.
+    /// Ready only on the call that finishes writing the staged batch.
     fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.staged.is_empty() && !self.unflushed {
+        if self.staged.is_empty() && !self.needs_flush {
             return Poll::Pending;
         }
         while !self.staged.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES];
+            let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
             let mut count = 0;
             for (slice, bytes) in slices.iter_mut().zip(&self.staged) {
                 *slice = IoSlice::new(bytes);
@@ -168,16 +169,16 @@ impl Connection {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.advance(written);
-            self.unflushed = true;
+            self.needs_flush = true;
         }
-        if self.counted > 0 {
-            self.outbox.written(std::mem::take(&mut self.counted));
+        if self.staged_bytes > 0 {
+            self.outbox.on_written(std::mem::take(&mut self.staged_bytes));
         }
-        // TLS may keep the end of it.
+        // TLS may have buffered the last bytes.
         if Pin::new(&mut *self.stream).poll_flush(context)?.is_pending() {
             return Poll::Pending;
         }
-        self.unflushed = false;
+        self.needs_flush = false;
         Poll::Ready(Ok(()))
     }
 
@@ -193,12 +194,12 @@ impl Connection {
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let missing = match front(&self.input) {
-            Ok(Front::Partial(missing)) => missing,
-            // Told to the one who cuts.
-            Ok(Front::Whole(_)) | Err(_) => 0,
+        let missing = match peek_frame(&self.input) {
+            Ok(FrameStatus::Partial(missing)) => missing,
+            // The error is reported when the caller decodes the frame.
+            Ok(FrameStatus::Complete(_)) | Err(_) => 0,
         };
-        make_room(&mut self.input, missing);
+        reserve_for_read(&mut self.input, missing);
         let reading = pin!(self.stream.read_buf(&mut self.input));
         match reading.poll(context)? {
             Poll::Pending => Poll::Pending,
@@ -207,12 +208,12 @@ impl Connection {
         }
     }
 
-    /// What stands at the front of the input.
+    /// Inspects the first frame in the read buffer.
     ///
     /// # Errors
-    /// If it is no frame: the connection is of no use any more.
-    pub(crate) fn front(&self) -> Result<Front, FrameError> {
-        front(&self.input)
+    /// Returns an error if the frame is invalid. The connection must then be closed.
+    pub(crate) fn peek_frame(&self) -> Result<FrameStatus, FrameError> {
+        peek_frame(&self.input)
     }
 }
 
@@ -222,8 +223,8 @@ impl Drop for Connection {
     }
 }
 
-/// What a poll has moved.
+/// The result of a successful [`Connection::poll`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Moved {
+pub(crate) struct PollProgress {
     pub(crate) read: bool,
 }

@@ -1,181 +1,183 @@
-//! Bytes ↔ frames.
+//! Frame codec.
 //!
 //! ```text
-//!   length u32 │ kind u8 │ channel u8 │ correlation u64 │ payload
-//!              └──────────────── length bytes ─────────────────┘
+//!   length u32 │ kind u8 │ channel u8 │ correlation ID u64 │ payload
+//!              └───────────────── length bytes ────────────────────┘
 //! ```
 //!
-//! Numbers are big-endian. Messages, pings and pongs have correlation 0; pings and pongs have
-//! channel 0 and no payload.
+//! Integers are big-endian. Messages, pings and pongs have correlation ID 0. Pings and pongs use
+//! channel 0 and have no payload.
 //!
-//! A payload of more than 8 MiB goes in several frames: parts, and then the message, request or
-//! answer with the rest. Nothing but pings and pongs comes between them.
+//! A payload above 8 MiB is sent as `Fragment` frames followed by a message, request or response
+//! frame with the remainder. Only pings and pongs are interleaved with them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 #[cfg(test)]
 mod tests;
 
-/// The most bytes that one message, request or answer can carry: what a record of the journal can. It
-/// holds up everything behind it but pings, so large things that can be cut are the caller's to cut.
-pub const PAYLOAD_MAX: usize = (1 << 30) - (1 << 20);
+/// The largest message, request or response, chosen to fit a journal record. A large payload blocks
+/// all later frames except pings, so callers should split data where they can.
+pub const MAX_PAYLOAD_BYTES: usize = (1 << 30) - (1 << 20);
 
-/// The most bytes of it that one frame carries: a ping waits for one frame at most, and so much is
-/// put together again at the other end without a copy.
-pub(crate) const PART: usize = 8 << 20;
+/// The largest payload of a single frame. It bounds the delay of a ping. Payloads up to this size
+/// are received without copying.
+pub(crate) const MAX_FRAGMENT_BYTES: usize = 8 << 20;
 
-/// Bytes of a frame beside its payload.
-pub(crate) const HEADER: usize = 14;
-/// Those of them that the length counts.
-const COUNTED: usize = 10;
+pub(crate) const HEADER_LEN: usize = 14;
+/// The header bytes that follow the length field and are included in its value.
+const HEADER_FIELDS_LEN: usize = 10;
 
-/// What a frame is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum FrameKind {
     Message = 1,
     Request = 2,
-    Answer = 3,
-    /// There will be no answer: the one who was asked has dropped the question.
+    Response = 3,
+    /// The receiver dropped the request without responding.
     Dropped = 4,
     Ping = 5,
     Pong = 6,
-    /// The beginning of a payload whose rest follows.
-    Part = 7,
+    /// A non-final piece of a large payload.
+    Fragment = 7,
 }
 
-impl Kind {
+impl FrameKind {
     fn from_wire(code: u8) -> Option<Self> {
-        use Kind::{Answer, Dropped, Message, Part, Ping, Pong, Request};
-        let all = [Message, Request, Answer, Dropped, Ping, Pong, Part];
+        use FrameKind::{Dropped, Fragment, Message, Ping, Pong, Request, Response};
+        let all = [Message, Request, Response, Dropped, Ping, Pong, Fragment];
         all.into_iter().find(|kind| *kind as u8 == code)
     }
 }
 
-/// A frame.
+/// A decoded frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Frame {
-    pub(crate) kind: Kind,
+    pub(crate) kind: FrameKind,
     pub(crate) channel: u8,
-    pub(crate) correlation: u64,
+    pub(crate) correlation_id: u64,
     pub(crate) payload: Bytes,
 }
 
-/// Why bytes are no frame. The connection is of no use then.
+/// A protocol violation, after which the connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("frame of {bytes} bytes exceeds the maximum of {max}")]
     TooLong { bytes: usize, max: usize },
-    #[error("frame of {0} bytes is too short to be one")]
+    #[error("frame of {0} bytes is shorter than the header")]
     TooShort(usize),
     #[error("frame of unknown kind {0}")]
     UnknownKind(u8),
-    #[error("frame of kind {0:?} with a payload")]
-    UnwantedPayload(Kind),
-    #[error("a payload of {0} bytes in parts exceeds the maximum of {PAYLOAD_MAX}")]
-    TooManyParts(usize),
+    #[error("unexpected payload in {0:?} frame")]
+    UnexpectedPayload(FrameKind),
+    #[error("fragmented payload of {0} bytes exceeds the maximum of {MAX_PAYLOAD_BYTES}")]
+    PayloadTooLarge(usize),
 }
 
 impl Frame {
-    /// Bytes of the frame on the wire.
+    /// The encoded size in bytes, including the header.
     pub(crate) fn len(&self) -> usize {
-        HEADER + self.payload.len()
+        HEADER_LEN + self.payload.len()
     }
 
-    /// Writes everything but the payload.
     pub(crate) fn put_header(&self, out: &mut BytesMut) {
-        debug_assert!(self.payload.len() <= PART);
-        // One write of 14 bytes: frames are many and small.
-        let length = u32::try_from(COUNTED + self.payload.len()).expect("payloads are bounded");
-        let mut header = [0; HEADER];
+        debug_assert!(self.payload.len() <= MAX_FRAGMENT_BYTES);
+        // Append the header in one call, because this is a hot path.
+        let length =
+            u32::try_from(HEADER_FIELDS_LEN + self.payload.len()).expect("payloads are bounded");
+        let mut header = [0; HEADER_LEN];
         header[..4].copy_from_slice(&length.to_be_bytes());
         header[4] = self.kind as u8;
         header[5] = self.channel;
-        header[6..].copy_from_slice(&self.correlation.to_be_bytes());
+        header[6..].copy_from_slice(&self.correlation_id.to_be_bytes());
         out.put_slice(&header);
     }
 }
 
-/// What stands at the front of a buffer.
+/// Whether a buffer starts with a complete frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Front {
-    /// A whole frame of this kind: [`cut`] takes it off.
-    Whole(Kind),
-    /// A part of one: this many bytes more are needed, at least.
+pub(crate) enum FrameStatus {
+    /// A frame of this kind can be taken with [`split_frame`].
+    Complete(FrameKind),
+    /// At least this many more bytes are needed.
     Partial(usize),
 }
 
-/// Looks at the front of `input` without taking anything off.
+/// Inspects the first frame in `input` without consuming it.
 ///
 /// # Errors
-/// As soon as the bytes cannot become a frame, before its payload is there.
-pub(crate) fn front(input: &[u8]) -> Result<Front, FrameError> {
-    let Some(length) = input.first_chunk() else { return Ok(Front::Partial(HEADER - input.len())) };
+/// Returns an error as soon as the header is invalid, without waiting for the payload.
+pub(crate) fn peek_frame(input: &[u8]) -> Result<FrameStatus, FrameError> {
+    let Some(length) = input.first_chunk() else {
+        return Ok(FrameStatus::Partial(HEADER_LEN - input.len()));
+    };
     let length = u32::from_be_bytes(*length) as usize;
-    let max = COUNTED + PART;
+    let max = HEADER_FIELDS_LEN + MAX_FRAGMENT_BYTES;
     if length > max {
         return Err(FrameError::TooLong { bytes: length, max });
     }
-    if length < COUNTED {
+    if length < HEADER_FIELDS_LEN {
         return Err(FrameError::TooShort(length));
     }
-    let Some(&code) = input.get(4) else { return Ok(Front::Partial(HEADER - input.len())) };
-    let kind = Kind::from_wire(code).ok_or(FrameError::UnknownKind(code))?;
+    let Some(&code) = input.get(4) else {
+        return Ok(FrameStatus::Partial(HEADER_LEN - input.len()));
+    };
+    let kind = FrameKind::from_wire(code).ok_or(FrameError::UnknownKind(code))?;
     match kind {
-        Kind::Message | Kind::Request | Kind::Answer | Kind::Part => {}
-        Kind::Dropped | Kind::Ping | Kind::Pong if length > COUNTED => {
-            return Err(FrameError::UnwantedPayload(kind));
+        FrameKind::Message | FrameKind::Request | FrameKind::Response | FrameKind::Fragment => {}
+        FrameKind::Dropped | FrameKind::Ping | FrameKind::Pong if length > HEADER_FIELDS_LEN => {
+            return Err(FrameError::UnexpectedPayload(kind));
         }
-        Kind::Dropped | Kind::Ping | Kind::Pong => {}
+        FrameKind::Dropped | FrameKind::Ping | FrameKind::Pong => {}
     }
     match (4 + length).checked_sub(input.len()) {
-        None | Some(0) => Ok(Front::Whole(kind)),
-        Some(missing) => Ok(Front::Partial(missing)),
+        None | Some(0) => Ok(FrameStatus::Complete(kind)),
+        Some(missing) => Ok(FrameStatus::Partial(missing)),
     }
 }
 
-/// Takes the frame off the front of `input`; its payload is a slice of the same memory.
+/// Splits the first frame off `input` without copying its payload.
 ///
 /// # Panics
-/// Unless [`front`] said that it is whole.
-pub(crate) fn cut(input: &mut BytesMut, kind: Kind) -> Frame {
+/// Panics unless [`peek_frame`] reported a complete frame.
+pub(crate) fn split_frame(input: &mut BytesMut, kind: FrameKind) -> Frame {
     let length = input.get_u32() as usize;
     let mut frame = input.split_to(length).freeze();
     debug_assert_eq!(frame[0], kind as u8);
     let channel = frame[1];
-    let correlation = u64::from_be_bytes(*frame[2..].first_chunk().expect("it is whole"));
-    frame.advance(COUNTED);
-    Frame { kind, channel, correlation, payload: frame }
+    let correlation_id = u64::from_be_bytes(*frame[2..].first_chunk().expect("frame is complete"));
+    frame.advance(HEADER_FIELDS_LEN);
+    Frame { kind, channel, correlation_id, payload: frame }
 }
 
-/// The beginning of a payload that comes in parts.
+/// Collects the fragments of a large payload.
 #[derive(Debug, Default)]
-pub(crate) struct Parts(BytesMut);
+pub(crate) struct Reassembler(BytesMut);
 
-impl Parts {
-    /// Takes a part.
+impl Reassembler {
+    /// Appends a fragment.
     ///
     /// # Errors
-    /// If it is more than a payload can be.
-    pub(crate) fn push(&mut self, part: &[u8]) -> Result<(), FrameError> {
-        let bytes = self.0.len() + part.len();
-        if bytes > PAYLOAD_MAX {
-            return Err(FrameError::TooManyParts(bytes));
+    /// Returns an error if the total exceeds [`MAX_PAYLOAD_BYTES`].
+    pub(crate) fn push(&mut self, fragment: &[u8]) -> Result<(), FrameError> {
+        let bytes = self.0.len() + fragment.len();
+        if bytes > MAX_PAYLOAD_BYTES {
+            return Err(FrameError::PayloadTooLarge(bytes));
         }
-        self.0.extend_from_slice(part);
+        self.0.extend_from_slice(fragment);
         Ok(())
     }
 
-    /// The whole payload, of which this is the rest.
+    /// Appends the last piece and returns the complete payload.
     ///
     /// # Errors
-    /// If it is more than a payload can be.
-    pub(crate) fn join(&mut self, rest: Bytes) -> Result<Bytes, FrameError> {
+    /// Returns an error if the total exceeds [`MAX_PAYLOAD_BYTES`].
+    pub(crate) fn finish(&mut self, last: Bytes) -> Result<Bytes, FrameError> {
         if self.0.is_empty() {
-            return Ok(rest);
+            return Ok(last);
         }
-        self.push(&rest)?;
-        // Not to be kept: the next large one may be long in coming.
+        self.push(&last)?;
+        // Large payloads are rare, so do not keep the buffer.
         Ok(std::mem::take(&mut self.0).freeze())
     }
 }

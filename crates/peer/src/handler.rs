@@ -1,85 +1,88 @@
-//! What a node hears of its peers.
+//! Callbacks for peer events and incoming traffic.
 
-use crate::answer::Answer;
-use crate::identity::Identity;
-use crate::refusal::Refusal;
-use bytes::Bytes;
-use model::id::NodeId;
 use std::fmt;
 
-/// The node, as its links see it.
+use bytes::Bytes;
+use model::id::NodeId;
+
+use crate::identity::Identity;
+use crate::refusal::Refusal;
+use crate::responder::Responder;
+
+/// Receives events from [`Links`](crate::links::Links).
 ///
-/// Calls that concern one peer come one after the other, in order: `up`, then what it sends, then
-/// `down`. Calls that concern different peers come at the same time. Each must return at once: while
-/// it runs, nothing is read from or written to that peer, and no ping is answered. They may call
-/// everything of [`Links`](crate::links::Links) that does not wait.
+/// Calls for one peer are sequential: `on_up`, its messages and requests, then `on_down`. Calls for
+/// different peers are concurrent. Callbacks must not block, because all I/O with that peer,
+/// including pings, stops while they run. They may call any non-blocking method of `Links`.
 pub trait Handler: Send + Sync + 'static {
-    /// A node wants to be a peer. Asked once its proof is good: for names that were configured and
-    /// for others, who come in this way.
+    /// Decides whether an authenticated node may connect. Called for configured and unknown nodes
+    /// alike; an admitted unknown node becomes a peer.
     ///
     /// # Errors
-    /// Why it may not: it is told so, and both sides log it.
+    /// Returns the refusal, which is sent to a dialing peer and logged on both sides.
     fn admit(&self, _peer: &Identity) -> Result<(), Refusal> {
         Ok(())
     }
 
-    /// A node that this one has dialled does not want it. Told at every try, and it is tried again.
-    fn refused(&self, _peer: &str, _refusal: &Refusal) {}
+    /// A dialed peer refused the handshake. Called on every attempt; dialing continues.
+    fn on_refused(&self, _peer: &str, _refusal: &Refusal) {}
 
-    /// A peer can be reached and reaches this node. Never twice without a `down` between.
-    fn up(&self, peer: &Identity);
+    /// The link is established in both directions. Strictly alternates with `on_down`.
+    fn on_up(&self, peer: &Identity);
 
-    /// It is so no longer. What was sent and not answered may have arrived or not.
-    fn down(&self, peer: &Identity, why: Loss);
+    /// The link is down. In-flight messages and requests may or may not have been delivered.
+    fn on_down(&self, peer: &Identity, reason: DisconnectReason);
 
-    /// A peer that was lost as [`Loss::Gone`] or [`Loss::Silent`] has come to its end: nothing listens
-    /// at its address any more, another incarnation or a later start of it has connected, or it was
-    /// removed. Told once at most, between its `down` and the next `up`.
-    fn ended(&self, _peer: &Identity) {}
+    /// A peer that went down as [`DisconnectReason::Unreachable`] or [`DisconnectReason::TimedOut`]
+    /// is now known to be dead: its port refuses connections, another incarnation or a later boot
+    /// connected, or it was removed. Called at most once between `on_down` and the next `on_up`.
+    fn on_terminated(&self, _peer: &Identity) {}
 
-    /// Nothing listens at the address of the peer with this name. Called after every such dial, even
-    /// if the peer has not been up since this node started.
-    fn not_listening(&self, _peer: &str) {}
+    /// The peer's port refused a connection. Called after every such dial, even if the peer has not
+    /// been up since this node started.
+    fn on_not_listening(&self, _peer: &str) {}
 
-    /// Messages of one channel, in the order in which they were sent: all that one read has brought.
-    /// The list is emptied afterwards. A payload is a slice of a read buffer (some 64 KiB): who keeps
-    /// a small one for long copies it.
-    fn messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>);
+    /// Delivers one channel's messages from a single read, in send order. The vector is cleared
+    /// afterwards. Payloads share the read buffer (about 128 KiB), so copy small payloads that are
+    /// kept for long.
+    fn on_messages(&self, from: NodeId, channel: u8, batch: &mut Vec<Bytes>);
 
-    /// A request, in order with the messages of its channel. The answer may be sent from anywhere
-    /// and at any time.
-    fn request(&self, from: NodeId, channel: u8, payload: Bytes, answer: Answer);
+    /// Delivers a request, in order with the messages of its channel. The responder may be used
+    /// later and from any thread.
+    fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder);
 
-    /// A task of the links has failed by a defect: the peer that it served is not served any more. It is in the log already.
-    fn failed(&self, _error: String) {}
+    /// A peer task panicked, so that peer's link no longer works. The panic has already been
+    /// logged.
+    fn on_panic(&self, _error: String) {}
 }
 
-/// Why a peer is down.
+/// The reason a link went down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Loss {
-    /// A connection broke, and nothing listens at the peer's address: its process is dead.
+pub enum DisconnectReason {
+    /// A connection broke and the peer's port refuses connections, so its process is dead.
     Refused,
-    /// A connection broke, and it could not be made again.
-    Gone,
-    /// Nothing was heard of it for the silence timeout.
-    Silent,
-    /// A connection broke and stands again, to the same process: only what was under way is lost.
-    /// `up` follows at once.
+    /// A connection broke and could not be re-established.
+    Unreachable,
+    /// Nothing was received within the silence timeout.
+    TimedOut,
+    /// A connection broke and was re-established to the same process, so only in-flight data is
+    /// lost. `on_up` follows immediately.
     Reset,
-    /// Another incarnation or a later start of it has connected. Its `up` follows.
+    /// Another incarnation or a later boot of the peer connected. `on_up` follows for the new
+    /// process.
     Restarted,
-    /// It was removed from the peers.
+    /// The peer was removed locally.
     Removed,
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for DisconnectReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Refused => "connection lost, and nothing listens there any more",
-            Self::Gone => "connection lost, and it cannot be reached",
-            Self::Silent => "silent",
-            Self::Reset => "connection broken for a moment",
-            Self::Restarted => "started anew",
+            Self::Refused => "connection lost and reconnect refused",
+            Self::Unreachable => "connection lost and peer unreachable",
+            Self::TimedOut => "silence timeout expired",
+            Self::Reset => "connection reset",
+            Self::Restarted => "peer restarted",
             Self::Removed => "removed",
         })
     }

@@ -1,154 +1,164 @@
-//! Who is there: two machines that talk to each other before the first frame.
+//! Sans-I/O state machines for the mutual authentication that precedes the first frame.
 //!
 //! ```text
-//!   dialler                                             acceptor
+//!   dialer                                                acceptor
 //!     ── magic, version │ Hello { nonce, cluster } ──────────▶
 //!     ◀─ magic, version │ Challenge { nonce } ────────────────
-//!     ── Proof { who I am, session, whom I dial, proof } ────▶   knows the dialler
-//!     ◀─ Welcome { who I am, session, proof } ────────────────
-//!   knows the acceptor
+//!     ── Proof { identity, session, expected name, proof } ──▶   dialer authenticated
+//!     ◀─ Welcome { identity, session, proof } ────────────────
+//!   acceptor authenticated
 //! ```
 //!
-//! Each proof covers all that was said before it, the fresh nonces of both sides and the identity
-//! that it stands for; so none can be used twice, and none that was overheard fits elsewhere. The
-//! dialler proves first: a stranger who connects learns nothing with which to try out secrets.
-//! Instead of its next word the acceptor may say `Refused { reason, detail }`.
+//! Each proof is an HMAC over the transcript so far, including both nonces and the sender's
+//! identity, so it cannot be replayed. The dialer authenticates first, so a client without the
+//! secret obtains nothing to use in an offline guessing attack. The acceptor may send
+//! `Refused { reason, detail }` in place of either of its messages.
 //!
-//! The proofs say who is there when the connection begins. They do not guard what follows: where
-//! others can change what goes over the wire, TLS is needed.
+//! The handshake does not protect later frames. Use TLS if traffic can be tampered with.
 //!
-//! What is said is bounded, by little until the other has proven that it knows the secret.
+//! Message sizes are limited to bound the memory that an unauthenticated client can use.
 
-use crate::codec::{Reader, put_bytes, put_text};
-use crate::identity::{Claim, NAME_MAX};
-use crate::refusal::{Reason, Refusal};
-use crate::secret::{PROOF, Role, Secret};
-use bytes::{BufMut, BytesMut};
 use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+
+use crate::codec::{Reader, put_bytes, put_str};
+use crate::identity::{MAX_NAME_BYTES, ProcessIdentity};
+use crate::refusal::{Reason, Refusal};
+use crate::secret::{PROOF_LEN, Role, Secret};
 
 #[cfg(test)]
 mod tests;
 
 const MAGIC: [u8; 8] = *b"LEVRPEER";
-/// The version of all that goes over a connection.
+/// The peer protocol version, covering everything sent on a connection.
 pub(crate) const VERSION: u16 = 2;
-const PREAMBLE: usize = MAGIC.len() + 2;
-const NONCE: usize = 32;
+const PREAMBLE_LEN: usize = MAGIC.len() + 2;
+const NONCE_LEN: usize = 32;
 
 const HELLO: u8 = 1;
 const CHALLENGE: u8 = 2;
-const PROOF_OF_DIALLER: u8 = 3;
+const DIALER_PROOF: u8 = 3;
 const WELCOME: u8 = 4;
 const REFUSED: u8 = 5;
 
-/// The longest Hello, Challenge or Refused.
-const SMALL_MAX: usize = 1024;
-/// The longest Proof or Welcome: room for an identity.
-const LARGE_MAX: usize = 72 * 1024;
-/// The longest detail of a refusal.
-const DETAIL_MAX: usize = 512;
+/// Size limit of `Hello`, `Challenge` and `Refused`.
+const MAX_SMALL_MESSAGE_BYTES: usize = 1024;
+/// Size limit of `Proof` and `Welcome`, which contain an identity.
+const MAX_LARGE_MESSAGE_BYTES: usize = 72 * 1024;
+/// Longer refusal details are truncated.
+const MAX_DETAIL_BYTES: usize = 512;
 
-const _: () = assert!(SMALL_MAX > NONCE + NAME_MAX + 16 && SMALL_MAX > DETAIL_MAX + 16);
+const _: () = assert!(
+    MAX_SMALL_MESSAGE_BYTES > NONCE_LEN + MAX_NAME_BYTES + 16
+        && MAX_SMALL_MESSAGE_BYTES > MAX_DETAIL_BYTES + 16
+);
 const _: () = {
-    use crate::identity::{ADDRESS_MAX, FACTS_MAX};
-    assert!(LARGE_MAX > FACTS_MAX + ADDRESS_MAX + 2 * NAME_MAX + 32 + PROOF + 64);
+    use crate::identity::{MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES};
+    assert!(
+        MAX_LARGE_MESSAGE_BYTES
+            > MAX_HANDSHAKE_INFO_BYTES
+                + MAX_ADDRESS_BYTES
+                + 2 * MAX_NAME_BYTES
+                + 32
+                + PROOF_LEN
+                + 64
+    );
 };
 
-/// A number that is used once.
-pub(crate) type Nonce = [u8; NONCE];
+/// A random value that makes each transcript unique.
+pub(crate) type Nonce = [u8; NONCE_LEN];
 
-/// Why a handshake has failed.
+/// A handshake failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    /// What came is not this protocol.
-    #[error("it does not speak the protocol of peers")]
-    NotAPeer,
-    /// What came is this protocol and wrong.
-    #[error("malformed {0}")]
+    #[error("remote end does not use the peer protocol; check the address and TLS settings")]
+    BadMagic,
+    #[error("malformed handshake {0}")]
     Malformed(&'static str),
-    /// The other refused.
     #[error("refused: {0}")]
-    Refused(Refusal),
-    /// This node refused; what to tell the other is in the output.
+    RefusedByPeer(Refusal),
+    /// This node refused the peer. The acceptor has written the refusal to its output buffer.
     #[error("{0}")]
-    Refuse(Refusal),
+    RefusedLocally(Refusal),
 }
 
-/// What one side has learnt of the other.
+/// The authenticated remote end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Introduced {
-    pub(crate) claim: Claim,
-    /// Which of its sessions with this node the connection belongs to; see [`Link`](crate::link).
+pub(crate) struct RemotePeer {
+    pub(crate) process: ProcessIdentity,
+    /// The peer's session number; see [`link`](crate::link).
     pub(crate) session: u64,
 }
 
-impl Introduced {
+impl RemotePeer {
     fn decode(input: &mut Reader<'_>) -> Option<Self> {
-        Some(Self { claim: Claim::decode(input)?, session: input.u64()? })
+        Some(Self { process: ProcessIdentity::decode(input)?, session: input.u64()? })
     }
 }
 
-/// What both sides of a handshake know from the start.
+/// The local node's inputs to a handshake.
 #[derive(Debug, Clone)]
-pub(crate) struct Party {
+pub(crate) struct Credentials {
     pub(crate) secret: Secret,
     pub(crate) cluster: Arc<str>,
-    pub(crate) me: Arc<Claim>,
+    pub(crate) local: Arc<ProcessIdentity>,
 }
 
-/// One that speaks the words of the other side from its input and writes its own.
+/// Message encoding and the transcript, shared by both roles.
 #[derive(Debug)]
-struct Talk {
-    party: Party,
+struct HandshakeCodec {
+    credentials: Credentials,
     transcript: Vec<u8>,
-    greeted: bool,
+    preamble_received: bool,
 }
 
-impl Talk {
-    /// Writes a word that ends with a proof of `role`, or with none.
-    fn say(&mut self, out: &mut BytesMut, code: u8, body: &[u8], role: Option<Role>) {
-        let proof = if role.is_some() { PROOF } else { 0 };
-        let length = u32::try_from(1 + body.len() + proof).expect("words are bounded");
+impl HandshakeCodec {
+    /// Writes a message, followed by a proof if `role` is given.
+    fn write_message(&mut self, out: &mut BytesMut, code: u8, body: &[u8], role: Option<Role>) {
+        let proof_len = if role.is_some() { PROOF_LEN } else { 0 };
+        let length =
+            u32::try_from(1 + body.len() + proof_len).expect("handshake messages are bounded");
         let start = out.len();
         out.put_u32(length);
         out.put_u8(code);
         out.put_slice(body);
         self.transcript.extend_from_slice(&out[start..]);
         if let Some(role) = role {
-            let proof = self.party.secret.prove(role, &self.transcript);
+            let proof = self.credentials.secret.prove(role, &self.transcript);
             self.transcript.extend_from_slice(&proof);
             out.put_slice(&proof);
         }
     }
 
-    fn greet(&mut self, out: &mut BytesMut) {
+    fn write_preamble(&mut self, out: &mut BytesMut) {
         out.put_slice(&MAGIC);
         out.put_u16(VERSION);
         self.transcript.extend_from_slice(&MAGIC);
         self.transcript.extend_from_slice(&VERSION.to_be_bytes());
     }
 
-    /// Takes the magic and the version of the other off the input, once. `None`: not there yet.
-    fn greeting(&mut self, input: &mut BytesMut) -> Result<Option<u16>, HandshakeError> {
-        let seen = input.len().min(MAGIC.len());
-        if input[..seen] != MAGIC[..seen] {
-            return Err(HandshakeError::NotAPeer);
+    /// Consumes the peer's magic and returns its version, or `None` if more input is needed.
+    fn read_preamble(&mut self, input: &mut BytesMut) -> Result<Option<u16>, HandshakeError> {
+        let prefix_len = input.len().min(MAGIC.len());
+        if input[..prefix_len] != MAGIC[..prefix_len] {
+            return Err(HandshakeError::BadMagic);
         }
-        if input.len() < PREAMBLE {
+        if input.len() < PREAMBLE_LEN {
             return Ok(None);
         }
-        let greeting = input.split_to(PREAMBLE);
-        self.transcript.extend_from_slice(&greeting);
-        self.greeted = true;
-        Ok(Some(u16::from_be_bytes([greeting[8], greeting[9]])))
+        let preamble = input.split_to(PREAMBLE_LEN);
+        self.transcript.extend_from_slice(&preamble);
+        self.preamble_received = true;
+        Ok(Some(u16::from_be_bytes([preamble[8], preamble[9]])))
     }
 
-    /// Takes a word of at most `max` bytes off the input. `None`: not there yet.
-    fn word(
+    /// Consumes a message of at most `max` bytes. Returns `None` if more input is needed.
+    fn read_message(
         input: &mut BytesMut,
         expected: u8,
         max: usize,
-    ) -> Result<Option<Word>, HandshakeError> {
+    ) -> Result<Option<RawMessage>, HandshakeError> {
         let Some(length) = input.first_chunk() else { return Ok(None) };
         let length = u32::from_be_bytes(*length) as usize;
         if length == 0 || length > max {
@@ -156,252 +166,273 @@ impl Talk {
         }
         let Some(&code) = input.get(4) else { return Ok(None) };
         if code != expected && code != REFUSED {
-            return Err(HandshakeError::Malformed("word"));
+            return Err(HandshakeError::Malformed("message type"));
         }
         if input.len() < 4 + length {
             return Ok(None);
         }
-        let word = input.split_to(4 + length);
+        let message = input.split_to(4 + length);
         if code == REFUSED {
-            return Err(refused(&word[5..]));
+            return Err(decode_refusal(&message[5..]));
         }
-        Ok(Some(Word(word)))
+        Ok(Some(RawMessage(message)))
     }
 
-    /// Checks the proof of `role` at the end of `word`, over all that was said.
-    fn proven(&mut self, word: &Word, role: Role) -> Result<bool, HandshakeError> {
-        let said = word.0.len().checked_sub(PROOF).filter(|said| *said >= 5);
-        let (said, proof) = word.0.split_at(said.ok_or(HandshakeError::Malformed("proof"))?);
-        self.transcript.extend_from_slice(said);
-        let proven = self.party.secret.verify(role, &self.transcript, proof);
+    /// Appends `message` to the transcript and verifies its trailing proof.
+    fn verify_proof(&mut self, message: &RawMessage, role: Role) -> Result<bool, HandshakeError> {
+        let signed_len =
+            message.0.len().checked_sub(PROOF_LEN).filter(|signed_len| *signed_len >= 5);
+        let (signed, proof) =
+            message.0.split_at(signed_len.ok_or(HandshakeError::Malformed("proof"))?);
+        self.transcript.extend_from_slice(signed);
+        let is_valid = self.credentials.secret.verify(role, &self.transcript, proof);
         self.transcript.extend_from_slice(proof);
-        Ok(proven)
+        Ok(is_valid)
     }
 
-    fn heard(&mut self, word: &Word) {
-        self.transcript.extend_from_slice(&word.0);
+    fn append_to_transcript(&mut self, message: &RawMessage) {
+        self.transcript.extend_from_slice(&message.0);
     }
 }
 
-/// A word as it came, with its length and code.
+/// A received message, including its length prefix and type code.
 #[derive(Debug)]
-struct Word(BytesMut);
+struct RawMessage(BytesMut);
 
-impl Word {
+impl RawMessage {
     fn body(&self) -> &[u8] {
         &self.0[5..]
     }
 
     fn body_before_proof(&self) -> &[u8] {
-        &self.0[5..self.0.len() - PROOF]
+        &self.0[5..self.0.len() - PROOF_LEN]
     }
 }
 
-fn refused(body: &[u8]) -> HandshakeError {
+fn decode_refusal(body: &[u8]) -> HandshakeError {
     let mut reader = Reader(body);
-    let (Some(code), Some(detail)) = (reader.u8(), reader.text(DETAIL_MAX)) else {
+    let (Some(code), Some(detail)) = (reader.u8(), reader.text(MAX_DETAIL_BYTES)) else {
         return HandshakeError::Malformed("refusal");
     };
-    HandshakeError::Refused(Refusal::new(Reason::from_wire(code), detail))
+    HandshakeError::RefusedByPeer(Refusal::new(Reason::from_wire(code), detail))
 }
 
-/// Writes a refusal.
 pub(crate) fn put_refusal(out: &mut BytesMut, refusal: &Refusal) {
     let mut detail = refusal.detail.as_str();
-    while detail.len() > DETAIL_MAX {
-        let end = detail.char_indices().next_back().map_or(0, |(at, _)| at);
+    while detail.len() > MAX_DETAIL_BYTES {
+        let end = detail.char_indices().next_back().map_or(0, |(index, _)| index);
         detail = detail.get(..end).unwrap_or_default();
     }
     out.put_u32(u32::try_from(1 + 1 + 4 + detail.len()).expect("details are bounded"));
     out.put_u8(REFUSED);
     out.put_u8(refusal.reason as u8);
-    put_text(out, detail);
+    put_str(out, detail);
 }
 
-/// The side that connects.
+/// The client side of the handshake.
 #[derive(Debug)]
-pub(crate) struct Dialler {
-    talk: Talk,
-    to: Option<Arc<str>>,
+pub(crate) struct Dialer {
+    codec: HandshakeCodec,
+    expected_name: Option<Arc<str>>,
     session: u64,
-    state: DiallerState,
+    state: DialerState,
 }
 
 #[derive(Debug)]
-enum DiallerState {
-    AwaitsChallenge,
-    AwaitsWelcome,
+enum DialerState {
+    AwaitingChallenge,
+    AwaitingWelcome,
 }
 
-impl Dialler {
-    /// Begins. `to` is the name that the node at the other end must have, `session` what it is told.
+impl Dialer {
+    /// Writes `Hello` to `out`. `session` is the local session number to send to the peer.
     pub(crate) fn new(
-        party: Party,
-        to: Option<Arc<str>>,
+        credentials: Credentials,
+        expected_name: Option<Arc<str>>,
         session: u64,
         nonce: Nonce,
         out: &mut BytesMut,
     ) -> Self {
-        let cluster = Arc::clone(&party.cluster);
-        let mut talk = Talk { party, transcript: Vec::new(), greeted: false };
-        talk.greet(out);
+        let cluster = Arc::clone(&credentials.cluster);
+        let mut codec =
+            HandshakeCodec { credentials, transcript: Vec::new(), preamble_received: false };
+        codec.write_preamble(out);
         let mut body = BytesMut::new();
         body.put_slice(&nonce);
-        put_text(&mut body, &cluster);
-        talk.say(out, HELLO, &body, None);
-        Self { talk, to, session, state: DiallerState::AwaitsChallenge }
+        put_str(&mut body, &cluster);
+        codec.write_message(out, HELLO, &body, None);
+        Self { codec, expected_name, session, state: DialerState::AwaitingChallenge }
     }
 
-    /// Takes what has come off `input`. Returns who the acceptor is once that is known; what is
-    /// left in `input` then belongs to the frames. Not to be called again after that or an error.
+    /// Consumes `input` and returns the acceptor's identity once it is authenticated. Any remaining
+    /// input belongs to frames. Must not be called after completion or an error.
     pub(crate) fn read(
         &mut self,
         input: &mut BytesMut,
         out: &mut BytesMut,
-    ) -> Result<Option<Introduced>, HandshakeError> {
-        if !self.talk.greeted {
-            let Some(version) = self.talk.greeting(input)? else { return Ok(None) };
+    ) -> Result<Option<RemotePeer>, HandshakeError> {
+        if !self.codec.preamble_received {
+            let Some(version) = self.codec.read_preamble(input)? else { return Ok(None) };
             if version != VERSION {
-                return Err(HandshakeError::Refuse(wrong_version(version)));
+                return Err(HandshakeError::RefusedLocally(wrong_version(version)));
             }
         }
-        if let DiallerState::AwaitsChallenge = self.state {
-            let Some(word) = Talk::word(input, CHALLENGE, SMALL_MAX)? else { return Ok(None) };
-            if word.body().len() != NONCE {
+        if let DialerState::AwaitingChallenge = self.state {
+            let Some(message) =
+                HandshakeCodec::read_message(input, CHALLENGE, MAX_SMALL_MESSAGE_BYTES)?
+            else {
+                return Ok(None);
+            };
+            if message.body().len() != NONCE_LEN {
                 return Err(HandshakeError::Malformed("challenge"));
             }
-            self.talk.heard(&word);
+            self.codec.append_to_transcript(&message);
             let mut body = BytesMut::new();
-            self.talk.party.me.encode(&mut body);
+            self.codec.credentials.local.encode(&mut body);
             body.put_u64(self.session);
-            put_bytes(&mut body, self.to.as_deref().unwrap_or_default().as_bytes());
-            self.talk.say(out, PROOF_OF_DIALLER, &body, Some(Role::Dialler));
-            self.state = DiallerState::AwaitsWelcome;
+            put_bytes(&mut body, self.expected_name.as_deref().unwrap_or_default().as_bytes());
+            self.codec.write_message(out, DIALER_PROOF, &body, Some(Role::Dialer));
+            self.state = DialerState::AwaitingWelcome;
         }
-        let Some(word) = Talk::word(input, WELCOME, LARGE_MAX)? else { return Ok(None) };
-        if !self.talk.proven(&word, Role::Acceptor)? {
-            return Err(HandshakeError::Refuse(Refusal::new(
+        let Some(message) = HandshakeCodec::read_message(input, WELCOME, MAX_LARGE_MESSAGE_BYTES)?
+        else {
+            return Ok(None);
+        };
+        if !self.codec.verify_proof(&message, Role::Acceptor)? {
+            return Err(HandshakeError::RefusedLocally(Refusal::new(
                 Reason::WrongSecret,
-                "the acceptor's proof is wrong",
+                "invalid proof from the acceptor; compare cluster.secret on both nodes",
             )));
         }
-        let mut body = Reader(word.body_before_proof());
-        let introduced = Introduced::decode(&mut body).filter(|_| body.is_empty());
-        let introduced = introduced.ok_or(HandshakeError::Malformed("welcome"))?;
-        let name = &introduced.claim.identity.name;
-        match &self.to {
-            Some(to) if to != name => Err(HandshakeError::Refuse(wrong_name(to, name))),
-            _ => Ok(Some(introduced)),
+        let mut body = Reader(message.body_before_proof());
+        let remote = RemotePeer::decode(&mut body).filter(|_| body.is_empty());
+        let remote = remote.ok_or(HandshakeError::Malformed("welcome"))?;
+        let name = &remote.process.identity.name;
+        match &self.expected_name {
+            Some(expected_name) if expected_name != name => {
+                Err(HandshakeError::RefusedLocally(wrong_name(expected_name, name)))
+            }
+            _ => Ok(Some(remote)),
         }
     }
 }
 
-/// The side that is connected to.
+/// The server side of the handshake.
 #[derive(Debug)]
 pub(crate) struct Acceptor {
-    talk: Talk,
+    codec: HandshakeCodec,
     nonce: Nonce,
     state: AcceptorState,
 }
 
 #[derive(Debug)]
 enum AcceptorState {
-    AwaitsHello,
-    AwaitsProof,
-    Proven,
+    AwaitingHello,
+    AwaitingProof,
+    Authenticated,
 }
 
 impl Acceptor {
-    pub(crate) fn new(party: Party, nonce: Nonce) -> Self {
-        let talk = Talk { party, transcript: Vec::new(), greeted: false };
-        Self { talk, nonce, state: AcceptorState::AwaitsHello }
+    pub(crate) fn new(credentials: Credentials, nonce: Nonce) -> Self {
+        let codec =
+            HandshakeCodec { credentials, transcript: Vec::new(), preamble_received: false };
+        Self { codec, nonce, state: AcceptorState::AwaitingHello }
     }
 
-    /// Takes what has come off `input`. Returns who the dialler is once that is proven; then
-    /// [`welcome`](Self::welcome) it, or refuse it with [`put_refusal`].
+    /// Consumes `input` and returns the dialer's identity once it is authenticated. The caller must
+    /// then call [`welcome`](Self::welcome) or [`put_refusal`].
     pub(crate) fn read(
         &mut self,
         input: &mut BytesMut,
         out: &mut BytesMut,
-    ) -> Result<Option<Introduced>, HandshakeError> {
-        if !self.talk.greeted {
-            let Some(version) = self.talk.greeting(input)? else { return Ok(None) };
+    ) -> Result<Option<RemotePeer>, HandshakeError> {
+        if !self.codec.preamble_received {
+            let Some(version) = self.codec.read_preamble(input)? else { return Ok(None) };
             if version != VERSION {
-                self.talk.greet(out);
+                self.codec.write_preamble(out);
                 return refuse(out, wrong_version(version));
             }
         }
-        if let AcceptorState::AwaitsHello = self.state {
-            let Some(word) = Talk::word(input, HELLO, SMALL_MAX)? else { return Ok(None) };
-            let mut body = Reader(word.body());
-            let hello = body.array::<NONCE>().and_then(|_| body.text(NAME_MAX));
+        if let AcceptorState::AwaitingHello = self.state {
+            let Some(message) =
+                HandshakeCodec::read_message(input, HELLO, MAX_SMALL_MESSAGE_BYTES)?
+            else {
+                return Ok(None);
+            };
+            let mut body = Reader(message.body());
+            let hello = body.array::<NONCE_LEN>().and_then(|_| body.text(MAX_NAME_BYTES));
             let cluster =
                 hello.filter(|_| body.is_empty()).ok_or(HandshakeError::Malformed("hello"))?;
-            let mine = &self.talk.party.cluster;
-            if cluster != &**mine {
-                // The dialler has not authenticated yet, so it is not told the right name.
-                let detail = format!("dialled as {cluster:?}; compare cluster.name on both nodes");
-                self.talk.greet(out);
+            let local_cluster = &self.codec.credentials.cluster;
+            if cluster != &**local_cluster {
+                // The dialer is not authenticated yet, so do not reveal the cluster name.
+                let detail = format!("dialed as {cluster:?}; compare cluster.name on both nodes");
+                self.codec.write_preamble(out);
                 return refuse(out, Refusal::new(Reason::OtherCluster, detail));
             }
-            self.talk.heard(&word);
-            self.talk.greet(out);
-            self.talk.say(out, CHALLENGE, &self.nonce, None);
-            self.state = AcceptorState::AwaitsProof;
+            self.codec.append_to_transcript(&message);
+            self.codec.write_preamble(out);
+            self.codec.write_message(out, CHALLENGE, &self.nonce, None);
+            self.state = AcceptorState::AwaitingProof;
         }
-        let Some(word) = Talk::word(input, PROOF_OF_DIALLER, LARGE_MAX)? else {
+        let Some(message) =
+            HandshakeCodec::read_message(input, DIALER_PROOF, MAX_LARGE_MESSAGE_BYTES)?
+        else {
             return Ok(None);
         };
-        if !self.talk.proven(&word, Role::Dialler)? {
+        if !self.codec.verify_proof(&message, Role::Dialer)? {
             return refuse(out, Refusal::new(Reason::WrongSecret, ""));
         }
-        self.state = AcceptorState::Proven;
-        let mut body = Reader(word.body_before_proof());
-        let introduced = Introduced::decode(&mut body);
-        let to = body.text(NAME_MAX).filter(|_| body.is_empty());
-        let (Some(introduced), Some(to)) = (introduced, to) else {
+        self.state = AcceptorState::Authenticated;
+        let mut body = Reader(message.body_before_proof());
+        let remote = RemotePeer::decode(&mut body);
+        let expected_name = body.text(MAX_NAME_BYTES).filter(|_| body.is_empty());
+        let (Some(remote), Some(expected_name)) = (remote, expected_name) else {
             return Err(HandshakeError::Malformed("proof"));
         };
-        let claim = &introduced.claim;
-        let me = &self.talk.party.me;
-        let (id, name) = (me.identity.id, &me.identity.name);
-        if claim.instance == me.instance {
-            refuse(out, Refusal::new(Reason::Oneself, ""))
-        } else if claim.identity.id == id {
-            let detail = format!("node {id} is here under the name {name:?}");
+        let process = &remote.process;
+        let local = &self.codec.credentials.local;
+        let (id, name) = (local.identity.id, &local.identity.name);
+        if process.instance == local.instance {
+            refuse(out, Refusal::new(Reason::SelfConnection, ""))
+        } else if process.identity.id == id {
+            let detail = format!("node ID {id} is already used by {name:?}");
             refuse(out, Refusal::new(Reason::DuplicateIdentity, detail))
-        } else if claim.identity.name == *name {
-            let detail = format!("{name:?} is node {id} here");
+        } else if process.identity.name == *name {
+            let detail = format!("{name:?} belongs to node {id}");
             refuse(out, Refusal::new(Reason::NameTaken, detail))
-        } else if !to.is_empty() && to != &**name {
-            refuse(out, wrong_name(to, name))
+        } else if !expected_name.is_empty() && expected_name != &**name {
+            refuse(out, wrong_name(expected_name, name))
         } else {
-            Ok(Some(introduced))
+            Ok(Some(remote))
         }
     }
 
-    /// Tells the dialler that it is connected.
+    /// Writes `Welcome`, completing the handshake.
     ///
     /// # Panics
-    /// Unless [`read`](Self::read) has said who it is.
+    /// Panics unless [`read`](Self::read) has authenticated the dialer.
     pub(crate) fn welcome(mut self, session: u64, out: &mut BytesMut) {
-        assert!(matches!(self.state, AcceptorState::Proven), "only the proven are welcome");
+        assert!(matches!(self.state, AcceptorState::Authenticated), "dialer is not authenticated");
         let mut body = BytesMut::new();
-        self.talk.party.me.encode(&mut body);
+        self.codec.credentials.local.encode(&mut body);
         body.put_u64(session);
-        self.talk.say(out, WELCOME, &body, Some(Role::Acceptor));
+        self.codec.write_message(out, WELCOME, &body, Some(Role::Acceptor));
     }
 }
 
 fn refuse<T>(out: &mut BytesMut, refusal: Refusal) -> Result<T, HandshakeError> {
     put_refusal(out, &refusal);
-    Err(HandshakeError::Refuse(refusal))
+    Err(HandshakeError::RefusedLocally(refusal))
 }
 
-fn wrong_version(theirs: u16) -> Refusal {
-    Refusal::new(Reason::WrongVersion, format!("{theirs} and {VERSION} do not fit"))
+fn wrong_version(remote_version: u16) -> Refusal {
+    Refusal::new(
+        Reason::WrongVersion,
+        format!("protocol versions {remote_version} and {VERSION} are incompatible"),
+    )
 }
 
-fn wrong_name(dialled: &str, name: &str) -> Refusal {
-    Refusal::new(Reason::WrongName, format!("dialled as {dialled:?}, it is {name:?}"))
+fn wrong_name(expected: &str, name: &str) -> Refusal {
+    Refusal::new(Reason::WrongName, format!("expected node {expected:?}, reached {name:?}"))
 }

@@ -1,67 +1,66 @@
-//! Who a node is.
+//! Node identities exchanged in the handshake.
 
-use crate::codec::{Reader, put_bytes, put_text};
-use bytes::{BufMut, Bytes, BytesMut};
-use model::id::NodeId;
 use std::sync::Arc;
 
-/// The longest name of a node or of a cluster, in bytes.
-pub const NAME_MAX: usize = 255;
-/// The longest address, in bytes.
-pub const ADDRESS_MAX: usize = 1024;
-/// The most facts, in bytes.
-pub const FACTS_MAX: usize = 64 * 1024;
+use bytes::{BufMut, Bytes, BytesMut};
+use model::id::NodeId;
 
-/// What a node tells its peers of itself.
+use crate::codec::{Reader, put_bytes, put_str};
+
+/// Length limit of node and cluster names.
+pub const MAX_NAME_BYTES: usize = 255;
+pub const MAX_ADDRESS_BYTES: usize = 1024;
+pub const MAX_HANDSHAKE_INFO_BYTES: usize = 64 * 1024;
+
+/// The identity that a node presents to its peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Its name in the cluster. 1 to [`NAME_MAX`] bytes.
+    /// The node name, 1 to [`MAX_NAME_BYTES`] bytes.
     pub name: Arc<str>,
-    /// Its incarnation: another one under the same name has none of its data.
+    /// Identifies the incarnation. A node with the same name and another ID has none of its data.
     pub id: NodeId,
-    /// Which start of the incarnation this is; higher at each.
+    /// Increases on every boot of the incarnation.
     pub boot: u64,
-    /// Where it can be dialled, `host:port`. Empty for oneself: the address listened on.
+    /// The advertised `host:port`. In the local options, empty means the listen address.
     pub address: String,
-    /// What its upper layers want peers to know; at most [`FACTS_MAX`] bytes.
-    pub facts: Bytes,
+    /// Opaque data from higher layers, at most [`MAX_HANDSHAKE_INFO_BYTES`] bytes.
+    pub handshake_info: Bytes,
 }
 
-/// An identity that was proven, and the process that claims it.
+/// A node identity together with the process that uses it.
 ///
-/// `instance` is drawn at each start of a process: two processes with one data directory (a copy)
-/// have the same identity but not the same instance.
+/// `instance` is chosen at random on startup. It distinguishes processes that run on copies of one
+/// data directory and therefore have the same identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Claim {
+pub(crate) struct ProcessIdentity {
     pub(crate) identity: Identity,
     pub(crate) instance: u64,
 }
 
-impl Claim {
-    /// Whether both are the same process.
-    pub(crate) fn same_process(&self, other: &Self) -> bool {
+impl ProcessIdentity {
+    pub(crate) fn is_same_process(&self, other: &Self) -> bool {
         (self.identity.id, self.identity.boot, self.instance)
             == (other.identity.id, other.identity.boot, other.instance)
     }
 
     pub(crate) fn encode(&self, out: &mut BytesMut) {
-        put_text(out, &self.identity.name);
+        put_str(out, &self.identity.name);
         out.put_u64(self.identity.id.0);
         out.put_u64(self.identity.boot);
         out.put_u64(self.instance);
-        put_text(out, &self.identity.address);
-        put_bytes(out, &self.identity.facts);
+        put_str(out, &self.identity.address);
+        put_bytes(out, &self.identity.handshake_info);
     }
 
     pub(crate) fn decode(input: &mut Reader<'_>) -> Option<Self> {
-        let name = input.text(NAME_MAX)?;
+        let name = input.text(MAX_NAME_BYTES)?;
         if name.is_empty() {
             return None;
         }
         let (id, boot, instance) = (NodeId(input.u64()?), input.u64()?, input.u64()?);
-        let address = input.text(ADDRESS_MAX)?.to_owned();
-        let facts = Bytes::copy_from_slice(input.bytes(FACTS_MAX)?);
-        let identity = Identity { name: name.into(), id, boot, address, facts };
+        let address = input.text(MAX_ADDRESS_BYTES)?.to_owned();
+        let handshake_info = Bytes::copy_from_slice(input.bytes(MAX_HANDSHAKE_INFO_BYTES)?);
+        let identity = Identity { name: name.into(), id, boot, address, handshake_info };
         Some(Self { identity, instance })
     }
 }

@@ -1,38 +1,38 @@
-//! Links between the nodes of a cluster.
+//! Authenticated links between the nodes of a cluster.
 //!
-//! Knows bytes, channels, requests and answers; nothing of Raft, AMQP or queues. Each node dials
-//! each other one, so a pair of nodes shares two connections: a node sends its messages and
-//! requests on the one that it dialled, and answers come back on the same one. A link is *up* when
-//! both stand and lead to the same incarnation of the peer.
+//! Carries opaque messages, requests and responses on numbered channels, and is independent of
+//! Raft, AMQP and queues. Every node dials every other node, so a link consists of two connections.
+//! A node sends messages and requests on its outbound connection and receives the responses there.
+//! A link is *up* when both connections are established to the same process.
 //!
 //! ```text
-//!   links      what the node uses: send, request, peers
-//!   ├── pair   one task per peer: owns its two connections, performs what the link asks for
-//!   │   ├── link        (pure)  when to dial, ping, call it up or down
-//!   │   ├── connection          one socket: coalesced writes, frames cut from reads
-//!   │   │   └── frame   (pure)  bytes ↔ frames
-//!   │   └── outbox              what waits to be written, and who waits for an answer
-//!   └── door   accepts and dials
-//!       ├── handshake   (pure)  who is there: identities, proofs of the shared secret
-//!       └── tls                 certificates
+//!   links          public API: send, request, peers
+//!   ├── task       one per peer: owns both connections and drives the link
+//!   │   ├── link        (pure)  dialing, pings and failure detection
+//!   │   ├── connection          one socket: write coalescing and read buffering
+//!   │   │   └── frame   (pure)  frame codec
+//!   │   └── outbox              send queue and pending requests
+//!   └── connector  accepts and dials
+//!       ├── handshake   (pure)  mutual authentication with the shared secret
+//!       └── tls                 certificate loading
 //! ```
 
 pub mod links;
 
-pub mod answer;
 pub mod frame;
 pub mod handler;
 pub mod identity;
 pub mod options;
 pub mod outbox;
 pub mod refusal;
+pub mod responder;
 pub mod secret;
 pub mod shared;
 pub mod tls;
 
 mod codec;
 mod connection;
-mod door;
+mod connector;
 mod handshake;
 mod link;
-mod pair;
+mod task;

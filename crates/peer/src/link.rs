@@ -1,213 +1,222 @@
-//! When to dial a peer, when to ping it, and whether it is up. Pure.
+//! Sans-I/O state machine of one link: dialing, pings and failure detection.
 //!
 //! ```text
-//!            both connections stand, to one incarnation
+//!            both connections established to one process
 //!    ┌──────┐ ─────────────────────────────────────▶ ┌────┐
 //!    │ Down │                                        │ Up │
 //!    └──────┘ ◀───────────────────────────────────── └────┘
-//!       ▲         silent, or a later incarnation      │  ▲
-//!       │                                        lost │  │ both stand again:
-//!       │   redial failed, or not back in time        ▼  │ down (Reset), then up
-//!       └────────────────────────────────────── ┌─────────┐
-//!                                               │ Mending │
-//!                                               └─────────┘
+//!       ▲       silence timeout, or peer restarted    │  ▲
+//!       │                             connection lost │  │ both re-established:
+//!       │   redial failed or timed out                ▼  │ down (Reset), then up
+//!       └───────────────────────────────────── ┌──────────────┐
+//!                                              │ Reconnecting │
+//!                                              └──────────────┘
 //! ```
 //!
-//! A *session* is a time of being up, seen from one end; its number rises when it ends, and each end
-//! tells its own in every handshake. All connections are closed with a session. So two connections
-//! with the same number of the peer stand at the peer too, and one with a lower number does not,
-//! though the news may still be on its way. Without that, a new connection that overtakes the end
-//! of an old one would pair with it and be torn down when the end arrives, over and over.
+//! A *link session* is one period of being up, as seen by one end. Ending a session closes both
+//! connections and increments the session number, which each end sends in every handshake. Two
+//! connections with the same remote session number are therefore both open at the peer, while a
+//! connection with a lower number has been closed there, even if the close has not arrived yet.
+//! Without session numbers, a new connection could pair with such a stale connection and be torn
+//! down with it, indefinitely.
 //!
-//! Invariants: it is up exactly while both halves stand and their claims are of one process and one session; a half
-//! is never replaced without closing it; one dial is under way at most, and only while the half that
-//! it would bring is missing. Both sides of a connection ping on it, each as often as its own
-//! `silence` asks for, so that peers with other settings are not taken for dead; but not while they
-//! hear the other one anyway, so that of two with the same settings one pings and the other answers.
+//! Invariants:
+//!
+//! - The link is up exactly when both connections exist and have the same process and session.
+//! - A connection is always closed before it is replaced.
+//! - At most one dial is in progress, and only while there is no outbound connection.
+//!
+//! Each end pings at a rate derived from its own silence timeout, so nodes may use different
+//! settings. Pings are skipped while data is arriving, so with equal settings one end pings and the
+//! other responds.
 
-use crate::handler::Loss;
-use crate::identity::Claim;
-use crate::refusal::{Reason, Refusal};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use crate::handler::DisconnectReason;
+use crate::identity::ProcessIdentity;
+use crate::refusal::{Reason, Refusal};
 
 #[cfg(test)]
 mod tests;
 
-/// The first pause between dials; it doubles up to [`BACKOFF_MAX`].
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Pings in a silence timeout.
-const PINGS: u32 = 4;
-/// How many times in a row this process may have been late itself before it takes silence for what
-/// it seems to be.
-const LATE_MAX: u32 = 3;
+/// The initial delay between dials. It doubles up to [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const PINGS_PER_TIMEOUT: u32 = 4;
+/// The number of consecutive late ticks (local stalls) that may restart the silence timeout.
+const MAX_LATE_TICKS: u32 = 3;
 
-/// One of the two connections of a pair.
+/// One of the two connections of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// The one that this node dialled.
-    Out,
-    /// The one that the peer dialled.
-    In,
+    /// Dialed by this node.
+    Outbound,
+    /// Dialed by the peer.
+    Inbound,
 }
 
 impl Side {
-    pub(crate) const BOTH: [Self; 2] = [Self::Out, Self::In];
+    pub(crate) const BOTH: [Self; 2] = [Self::Outbound, Self::Inbound];
 }
 
-/// What happens to a link.
+/// An input to [`Link::step`].
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A handshake has succeeded and [`Link::judge`] has nothing against it. A connection that
-    /// stood on this side was closed by the driver if it gets `Close` for it.
+    /// A handshake succeeded and passed [`Link::validate_connection`]. A resulting `Close` for this
+    /// side refers to the previous connection.
     Connected {
         side: Side,
-        claim: Arc<Claim>,
-        /// What the peer has told.
+        process: Arc<ProcessIdentity>,
+        /// The peer's session number.
         session: u64,
     },
-    /// The dial that was asked for has failed.
+    /// The dial requested by [`Effect::Dial`] failed.
     DialFailed(DialFailure),
-    /// The connection of this side has ended.
+    /// The connection broke or was closed by the peer.
     Lost { side: Side },
-    /// The time of [`Link::wake_at`] has come.
+    /// [`Link::wake_at`] was reached.
     Tick,
-    /// The peer is no longer to be linked to.
+    /// The peer was removed locally.
     Removed,
 }
 
-/// Why there is no connection.
+/// The kind of a dial failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DialFailure {
-    /// Nothing listens at the address: there is a host and no such process.
+    /// TCP connection refused: the host is up but the process is not running.
     Refused,
-    /// The peer has dialled meanwhile and taken back what it said to this one: it is there.
-    Overtaken,
-    /// Anything else.
+    /// The peer connected with a later session or boot during the dial, so it is alive.
+    Superseded,
     Other,
 }
 
-/// What the driver owes, in this order.
+/// An action for the driver. Effects must be applied in order.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Output {
-    /// Connect, and tell the outcome by `Connected` or `DialFailed`.
+pub(crate) enum Effect {
+    /// Connect, and report the result with `Connected` or `DialFailed`.
     Dial,
-    /// Close the connection of this side; what it carried is lost.
+    /// Close the connection, discarding in-flight data.
     Close(Side),
-    /// Send a ping.
     Ping(Side),
-    /// Tell the handler; hand over messages from here on.
-    Up(Arc<Claim>),
-    /// Tell the handler; nothing of this incarnation is handed over any more.
-    Down(Arc<Claim>, Loss),
-    /// Tell the handler: this incarnation, of which only its silence was known, is no more.
-    Ended(Arc<Claim>),
+    /// Notify the handler and start dispatching messages.
+    Up(Arc<ProcessIdentity>),
+    /// Notify the handler and stop dispatching messages from this process.
+    Down(Arc<ProcessIdentity>, DisconnectReason),
+    /// Notify the handler that a previously unreachable process is now known to be dead.
+    Terminated(Arc<ProcessIdentity>),
 }
 
 #[derive(Debug)]
-struct Half {
-    claim: Arc<Claim>,
+struct HalfLink {
+    process: Arc<ProcessIdentity>,
     session: u64,
-    heard: Instant,
+    last_received: Instant,
 }
 
 #[derive(Debug)]
 enum Phase {
     Down {
-        /// It may live, as far as this end can tell.
-        was: Option<Arc<Claim>>,
+        /// The last connected process, while it may still be alive.
+        previous: Option<Arc<ProcessIdentity>>,
     },
-    Up(Arc<Claim>),
-    Mending {
-        was: Arc<Claim>,
-        until: Instant,
+    Up(Arc<ProcessIdentity>),
+    Reconnecting {
+        previous: Arc<ProcessIdentity>,
+        deadline: Instant,
     },
 }
 
 #[derive(Debug)]
-enum Dial {
-    At(Instant),
-    UnderWay,
+enum DialState {
+    Scheduled(Instant),
+    InProgress,
 }
 
 /// The link to one peer.
 #[derive(Debug)]
 pub(crate) struct Link {
-    silence: Duration,
+    silence_timeout: Duration,
     session: u64,
     phase: Phase,
-    out: Option<Half>,
-    inn: Option<Half>,
-    dial: Dial,
-    failures: u32,
+    outbound: Option<HalfLink>,
+    inbound: Option<HalfLink>,
+    dial: DialState,
+    dial_failures: u32,
     ping_at: Instant,
     wake_at: Instant,
-    late: u32,
+    late_ticks: u32,
 }
 
 impl Link {
-    /// A link that wants to dial at once. `session` is above all that the peer was told before by
-    /// this process.
-    pub(crate) fn new(silence: Duration, session: u64, now: Instant) -> Self {
+    /// Creates a link that dials on its first tick. `session` must exceed every session number that
+    /// this process has sent to the peer.
+    pub(crate) fn new(silence_timeout: Duration, session: u64, now: Instant) -> Self {
         Self {
-            silence,
+            silence_timeout,
             session,
-            phase: Phase::Down { was: None },
-            out: None,
-            inn: None,
-            dial: Dial::At(now),
-            failures: 0,
+            phase: Phase::Down { previous: None },
+            outbound: None,
+            inbound: None,
+            dial: DialState::Scheduled(now),
+            dial_failures: 0,
             ping_at: now,
             wake_at: now,
-            late: 0,
+            late_ticks: 0,
         }
     }
 
-    /// When to `Tick`.
+    /// The time at which to deliver the next [`Event::Tick`].
     pub(crate) fn wake_at(&self) -> Instant {
         self.wake_at
     }
 
-    /// What to tell the peer in a handshake: in one that ends with `Connected`, after that step.
+    /// The local session number to send in a handshake. For `Welcome`, read it after the
+    /// `Connected` step.
     pub(crate) fn session(&self) -> u64 {
         self.session
     }
 
-    /// The incarnation that is up.
-    pub(crate) fn up(&self) -> Option<&Arc<Claim>> {
+    /// The remote process, if the link is up.
+    pub(crate) fn connected_peer(&self) -> Option<&Arc<ProcessIdentity>> {
         match &self.phase {
-            Phase::Up(claim) => Some(claim),
-            Phase::Down { .. } | Phase::Mending { .. } => None,
+            Phase::Up(process) => Some(process),
+            Phase::Down { .. } | Phase::Reconnecting { .. } => None,
         }
     }
 
-    /// Whether the connection of this side stands.
-    pub(crate) fn stands(&self, side: Side) -> bool {
+    pub(crate) fn is_connected(&self, side: Side) -> bool {
         self.half(side).is_some()
     }
 
-    /// Whether a connection to the one who claims this may join the link.
+    /// Checks a new connection for conflicts with the existing connections.
     ///
     /// # Errors
-    /// What to refuse it with. What stands in its way may be dead and not known to be yet, so the
-    /// other should try again later.
-    pub(crate) fn judge(&self, claim: &Claim, session: u64) -> Result<(), Refusal> {
-        let new = &claim.identity;
-        for known in [&self.out, &self.inn].into_iter().flatten() {
-            let old = &known.claim.identity;
+    /// Returns the refusal to send. The conflicting connection may be dead but undetected, so the
+    /// peer should retry.
+    pub(crate) fn validate_connection(
+        &self,
+        process: &ProcessIdentity,
+        session: u64,
+    ) -> Result<(), Refusal> {
+        let new = &process.identity;
+        for existing in [&self.outbound, &self.inbound].into_iter().flatten() {
+            let old = &existing.process.identity;
             let refusal = if old.id != new.id {
-                let detail = format!("{:?} is node {} here", new.name, old.id);
+                let detail = format!("{:?} belongs to node {}", new.name, old.id);
                 Refusal::new(Reason::NameTaken, detail)
             } else if new.boot < old.boot {
-                let detail = format!("boot {} came, boot {} is connected", new.boot, old.boot);
-                Refusal::new(Reason::LaterStart, detail)
-            } else if new.boot == old.boot && claim.instance != known.claim.instance {
+                let detail = format!("boot {} is older than connected boot {}", new.boot, old.boot);
+                Refusal::new(Reason::StaleBoot, detail)
+            } else if new.boot == old.boot && process.instance != existing.process.instance {
                 let detail = format!("node {} is connected from {}", new.id, old.address);
                 Refusal::new(Reason::DuplicateIdentity, detail)
-            } else if claim.same_process(&known.claim) && session < known.session {
-                let detail = format!("session {session} came after {}", known.session);
-                Refusal::new(Reason::Stale, detail)
+            } else if process.is_same_process(&existing.process) && session < existing.session {
+                let detail = format!(
+                    "session {session} is older than connected session {}",
+                    existing.session
+                );
+                Refusal::new(Reason::StaleSession, detail)
             } else {
                 continue;
             };
@@ -216,253 +225,273 @@ impl Link {
         Ok(())
     }
 
-    /// Notes that something has come on this side.
-    pub(crate) fn heard(&mut self, side: Side, now: Instant) {
-        self.late = 0;
+    /// Restarts the silence timeout of `side`.
+    pub(crate) fn on_received(&mut self, side: Side, now: Instant) {
+        self.late_ticks = 0;
         if let Some(half) = self.half_mut(side) {
-            half.heard = now;
+            half.last_received = now;
         }
     }
 
     /// Advances the link by one event.
-    pub(crate) fn step(&mut self, now: Instant, event: Event, out: &mut Vec<Output>) {
+    pub(crate) fn step(&mut self, now: Instant, event: Event, effects: &mut Vec<Effect>) {
         match event {
-            Event::Connected { side, claim, session } => {
-                let new = Half { claim, session, heard: now };
-                self.connected(now, side, new, out);
+            Event::Connected { side, process, session } => {
+                let new = HalfLink { process, session, last_received: now };
+                self.on_connected(now, side, new, effects);
             }
             Event::DialFailed(failure) => {
-                debug_assert!(matches!(self.dial, Dial::UnderWay) && self.out.is_none());
+                debug_assert!(
+                    matches!(self.dial, DialState::InProgress) && self.outbound.is_none()
+                );
                 self.dial_later(now);
                 match failure {
                     DialFailure::Refused => {
-                        self.give_up(Loss::Refused, out);
-                        self.has_ended(out);
+                        self.abort_reconnect(DisconnectReason::Refused, effects);
+                        self.mark_terminated(effects);
                     }
-                    DialFailure::Overtaken => {}
-                    DialFailure::Other => self.give_up(Loss::Gone, out),
+                    DialFailure::Superseded => {}
+                    DialFailure::Other => {
+                        self.abort_reconnect(DisconnectReason::Unreachable, effects)
+                    }
                 }
             }
-            Event::Lost { side } => self.lost(now, side, out),
-            Event::Tick => self.tick(now, out),
+            Event::Lost { side } => self.on_lost(now, side, effects),
+            Event::Tick => self.on_tick(now, effects),
             Event::Removed => {
-                self.close_all(out);
-                self.fall(Loss::Removed, out);
-                self.has_ended(out);
+                self.close_all(effects);
+                self.mark_down(DisconnectReason::Removed, effects);
+                self.mark_terminated(effects);
             }
         }
-        self.plan(now);
-        self.check();
+        self.schedule_wakeup(now);
+        self.assert_invariants();
     }
 
-    fn connected(&mut self, now: Instant, side: Side, new: Half, out: &mut Vec<Output>) {
-        debug_assert!(self.judge(&new.claim, new.session).is_ok());
-        if side == Side::Out {
-            debug_assert!(matches!(self.dial, Dial::UnderWay));
-            self.dial = Dial::At(now);
-            self.failures = 0;
+    fn on_connected(&mut self, now: Instant, side: Side, new: HalfLink, effects: &mut Vec<Effect>) {
+        debug_assert!(self.validate_connection(&new.process, new.session).is_ok());
+        if side == Side::Outbound {
+            debug_assert!(matches!(self.dial, DialState::InProgress));
+            self.dial = DialState::Scheduled(now);
+            self.dial_failures = 0;
         }
-        // What the peer has given up, or had before it started anew.
-        let stale = Side::BOTH.map(|known| {
-            self.half(known).is_some_and(|old| {
-                known == side || !old.claim.same_process(&new.claim) || old.session < new.session
+        // Find connections that the peer has abandoned or that predate its restart.
+        let stale = Side::BOTH.map(|existing| {
+            self.half(existing).is_some_and(|old| {
+                existing == side
+                    || !old.process.is_same_process(&new.process)
+                    || old.session < new.session
             })
         });
         if stale != [false, false] {
-            self.end_session(now, out);
+            self.end_session(now, effects);
             for (side, stale) in Side::BOTH.into_iter().zip(stale) {
                 if stale {
-                    self.close(side, out);
+                    self.close(side, effects);
                 }
             }
         }
-        if let Phase::Mending { was, .. } = &self.phase
-            && !was.same_process(&new.claim)
+        if let Phase::Reconnecting { previous, .. } = &self.phase
+            && !previous.is_same_process(&new.process)
         {
-            self.fall(Loss::Restarted, out);
+            self.mark_down(DisconnectReason::Restarted, effects);
         }
-        if let Phase::Down { was: Some(was) } = &self.phase
-            && !was.same_process(&new.claim)
+        if let Phase::Down { previous: Some(previous) } = &self.phase
+            && !previous.is_same_process(&new.process)
         {
-            self.has_ended(out);
+            self.mark_terminated(effects);
         }
-        let claim = Arc::clone(&new.claim);
+        let process = Arc::clone(&new.process);
         *self.slot(side) = Some(new);
-        match (&self.out, &self.inn) {
+        match (&self.outbound, &self.inbound) {
             (Some(_), Some(_)) => {
-                self.fall(Loss::Reset, out);
-                self.phase = Phase::Up(Arc::clone(&claim));
-                out.push(Output::Up(claim));
+                self.mark_down(DisconnectReason::Reset, effects);
+                self.phase = Phase::Up(Arc::clone(&process));
+                effects.push(Effect::Up(process));
             }
-            // It is there, so it is worth a try at once.
-            (None, _) => self.dial_now(out),
+            // The peer is alive, so skip the backoff.
+            (None, _) => self.dial_now(effects),
             (Some(_), None) => {}
         }
     }
 
-    fn lost(&mut self, now: Instant, side: Side, out: &mut Vec<Output>) {
+    fn on_lost(&mut self, now: Instant, side: Side, effects: &mut Vec<Effect>) {
         if self.slot(side).take().is_none() {
             return;
         }
         if let Phase::Up(_) = self.phase {
-            self.end_session(now, out);
-            self.failures = 0;
-            self.dial_now(out);
-        } else if side == Side::Out {
+            self.end_session(now, effects);
+            self.dial_failures = 0;
+            self.dial_now(effects);
+        } else if side == Side::Outbound {
             self.dial_later(now);
         }
     }
 
-    fn tick(&mut self, now: Instant, out: &mut Vec<Output>) {
-        let quarter = self.silence / PINGS;
-        // The answer to the last ping came a whole quarter ago: what is newer has come by itself.
-        let is_quiet = |half: &Half| half.heard + quarter / 2 <= now;
+    fn on_tick(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        let ping_interval = self.silence_timeout / PINGS_PER_TIMEOUT;
+        // The last pong arrived about one interval ago, so anything more recent is other traffic.
+        let is_quiet = |half: &HalfLink| half.last_received + ping_interval / 2 <= now;
         let quiet = Side::BOTH.map(|side| self.half(side).is_some_and(is_quiet));
-        if now > self.wake_at + quarter && self.late < LATE_MAX {
-            // This process did not run when it should have: what it has not heard may wait unread.
-            self.late += 1;
+        if now > self.wake_at + ping_interval && self.late_ticks < MAX_LATE_TICKS {
+            // This process stalled, so data from the peer may be waiting unread in the socket.
+            self.late_ticks += 1;
             for side in Side::BOTH {
                 if let Some(half) = self.half_mut(side) {
-                    half.heard = now;
+                    half.last_received = now;
                 }
             }
             self.ping_at = now;
         }
-        let silence = self.silence;
-        let silent =
-            [&self.out, &self.inn].into_iter().flatten().any(|half| half.heard + silence <= now);
-        if silent {
-            self.close_all(out);
-            if let Dial::At(_) = self.dial {
+        let silence_timeout = self.silence_timeout;
+        let timed_out = [&self.outbound, &self.inbound]
+            .into_iter()
+            .flatten()
+            .any(|half| half.last_received + silence_timeout <= now);
+        if timed_out {
+            self.close_all(effects);
+            if let DialState::Scheduled(_) = self.dial {
                 self.dial_later(now);
             }
             match self.phase {
-                Phase::Up(_) => self.fall(Loss::Silent, out),
-                Phase::Mending { .. } => self.fall(Loss::Gone, out),
+                Phase::Up(_) => self.mark_down(DisconnectReason::TimedOut, effects),
+                Phase::Reconnecting { .. } => {
+                    self.mark_down(DisconnectReason::Unreachable, effects)
+                }
                 Phase::Down { .. } => {}
             }
         }
-        if let Phase::Mending { until, .. } = self.phase
-            && until <= now
+        if let Phase::Reconnecting { deadline, .. } = self.phase
+            && deadline <= now
         {
-            self.give_up(Loss::Gone, out);
+            self.abort_reconnect(DisconnectReason::Unreachable, effects);
         }
-        if let Dial::At(at) = self.dial
+        if let DialState::Scheduled(at) = self.dial
             && at <= now
-            && self.out.is_none()
+            && self.outbound.is_none()
         {
-            self.dial_now(out);
+            self.dial_now(effects);
         }
         if self.ping_at <= now {
-            self.ping_at = now + quarter;
-            let asked = Side::BOTH.into_iter().zip(quiet).filter(|(side, quiet)| {
-                // It may just have been closed.
-                *quiet && self.stands(*side)
+            self.ping_at = now + ping_interval;
+            let to_ping = Side::BOTH.into_iter().zip(quiet).filter(|(side, quiet)| {
+                // The connection may have been closed above.
+                *quiet && self.is_connected(*side)
             });
-            out.extend(asked.map(|(side, _)| Output::Ping(side)));
+            effects.extend(to_ping.map(|(side, _)| Effect::Ping(side)));
         }
     }
 
-    /// If it was up, closes both sides, and is mending now.
-    fn end_session(&mut self, now: Instant, out: &mut Vec<Output>) {
-        if let Phase::Up(was) = &self.phase {
-            self.phase = Phase::Mending { was: Arc::clone(was), until: now + self.silence };
-            self.close_all(out);
+    /// If the link is up, closes both connections and enters `Reconnecting`.
+    fn end_session(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        if let Phase::Up(previous) = &self.phase {
+            self.phase = Phase::Reconnecting {
+                previous: Arc::clone(previous),
+                deadline: now + self.silence_timeout,
+            };
+            self.close_all(effects);
         }
     }
 
-    /// Closes what the peer may think to stand.
-    fn close_all(&mut self, out: &mut Vec<Output>) {
+    /// Closes both connections and starts a new session.
+    fn close_all(&mut self, effects: &mut Vec<Effect>) {
         self.session += 1;
         for side in Side::BOTH {
-            self.close(side, out);
+            self.close(side, effects);
         }
     }
 
-    fn close(&mut self, side: Side, out: &mut Vec<Output>) {
+    fn close(&mut self, side: Side, effects: &mut Vec<Effect>) {
         if self.slot(side).take().is_some() {
-            out.push(Output::Close(side));
+            effects.push(Effect::Close(side));
         }
     }
 
-    /// If it is mending, that has failed.
-    fn give_up(&mut self, why: Loss, out: &mut Vec<Output>) {
-        if let Phase::Mending { .. } = self.phase {
-            self.fall(why, out);
+    /// Marks the link down if it is reconnecting.
+    fn abort_reconnect(&mut self, reason: DisconnectReason, effects: &mut Vec<Effect>) {
+        if let Phase::Reconnecting { .. } = self.phase {
+            self.mark_down(reason, effects);
         }
     }
 
-    fn fall(&mut self, why: Loss, out: &mut Vec<Output>) {
-        if let Phase::Up(was) | Phase::Mending { was, .. } = &self.phase {
-            let was = Arc::clone(was);
-            let may_live = matches!(why, Loss::Gone | Loss::Silent).then(|| Arc::clone(&was));
-            self.phase = Phase::Down { was: may_live };
-            out.push(Output::Down(was, why));
+    fn mark_down(&mut self, reason: DisconnectReason, effects: &mut Vec<Effect>) {
+        if let Phase::Up(previous) | Phase::Reconnecting { previous, .. } = &self.phase {
+            let previous = Arc::clone(previous);
+            let possibly_alive =
+                matches!(reason, DisconnectReason::Unreachable | DisconnectReason::TimedOut)
+                    .then(|| Arc::clone(&previous));
+            self.phase = Phase::Down { previous: possibly_alive };
+            effects.push(Effect::Down(previous, reason));
         }
     }
 
-    /// If it is down and could have been alive, it is not.
-    fn has_ended(&mut self, out: &mut Vec<Output>) {
-        if let Phase::Down { was } = &mut self.phase {
-            out.extend(was.take().map(Output::Ended));
+    /// Emits `Terminated` if the link is down and the previous process was considered possibly
+    /// alive.
+    fn mark_terminated(&mut self, effects: &mut Vec<Effect>) {
+        if let Phase::Down { previous } = &mut self.phase {
+            effects.extend(previous.take().map(Effect::Terminated));
         }
     }
 
-    fn dial_now(&mut self, out: &mut Vec<Output>) {
-        if let Dial::At(_) = self.dial {
-            self.dial = Dial::UnderWay;
-            out.push(Output::Dial);
+    fn dial_now(&mut self, effects: &mut Vec<Effect>) {
+        if let DialState::Scheduled(_) = self.dial {
+            self.dial = DialState::InProgress;
+            effects.push(Effect::Dial);
         }
     }
 
     fn dial_later(&mut self, now: Instant) {
-        let pause = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
-        self.failures = self.failures.saturating_add(1);
-        self.dial = Dial::At(now + pause);
+        let backoff = MIN_BACKOFF.saturating_mul(1 << self.dial_failures.min(10)).min(MAX_BACKOFF);
+        self.dial_failures = self.dial_failures.saturating_add(1);
+        self.dial = DialState::Scheduled(now + backoff);
     }
 
-    fn plan(&mut self, now: Instant) {
-        let mut wake = now + self.silence;
+    fn schedule_wakeup(&mut self, now: Instant) {
+        let mut wake = now + self.silence_timeout;
         let mut consider = |at: Instant| wake = wake.min(at);
-        for half in [&self.out, &self.inn].into_iter().flatten() {
+        for half in [&self.outbound, &self.inbound].into_iter().flatten() {
             consider(self.ping_at.max(now));
-            consider(half.heard + self.silence);
+            consider(half.last_received + self.silence_timeout);
         }
-        if let Phase::Mending { until, .. } = self.phase {
-            consider(until);
+        if let Phase::Reconnecting { deadline, .. } = self.phase {
+            consider(deadline);
         }
-        if let Dial::At(at) = self.dial
-            && self.out.is_none()
+        if let DialState::Scheduled(at) = self.dial
+            && self.outbound.is_none()
         {
             consider(at);
         }
         self.wake_at = wake;
     }
 
-    fn check(&self) {
-        if let Phase::Up(claim) = &self.phase {
-            let [out, inn] = Side::BOTH.map(|side| self.half(side).expect("both stand"));
-            assert!(out.claim.same_process(claim) && inn.claim.same_process(claim));
-            assert_eq!(out.session, inn.session);
+    fn assert_invariants(&self) {
+        if let Phase::Up(process) = &self.phase {
+            let [outbound, inbound] =
+                Side::BOTH.map(|side| self.half(side).expect("an up link has both connections"));
+            assert!(
+                outbound.process.is_same_process(process)
+                    && inbound.process.is_same_process(process)
+            );
+            assert_eq!(outbound.session, inbound.session);
         }
-        assert!(self.out.is_none() || matches!(self.dial, Dial::At(_)));
+        assert!(self.outbound.is_none() || matches!(self.dial, DialState::Scheduled(_)));
     }
 
-    fn half(&self, side: Side) -> Option<&Half> {
+    fn half(&self, side: Side) -> Option<&HalfLink> {
         match side {
-            Side::Out => self.out.as_ref(),
-            Side::In => self.inn.as_ref(),
+            Side::Outbound => self.outbound.as_ref(),
+            Side::Inbound => self.inbound.as_ref(),
         }
     }
 
-    fn slot(&mut self, side: Side) -> &mut Option<Half> {
+    fn slot(&mut self, side: Side) -> &mut Option<HalfLink> {
         match side {
-            Side::Out => &mut self.out,
-            Side::In => &mut self.inn,
+            Side::Outbound => &mut self.outbound,
+            Side::Inbound => &mut self.inbound,
         }
     }
 
-    fn half_mut(&mut self, side: Side) -> Option<&mut Half> {
+    fn half_mut(&mut self, side: Side) -> Option<&mut HalfLink> {
         self.slot(side).as_mut()
     }
 }

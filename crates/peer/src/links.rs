@@ -1,124 +1,125 @@
-//! The links of a node to all its peers.
+//! The public API: a node's links to all its peers.
 
-use crate::door::{Threshold, bind, listen, nonce};
-use crate::handler::Handler;
-use crate::handshake::Party;
-use crate::identity::{Claim, Identity};
-use crate::options::{Options, OutOfRange, SILENCE_TIMEOUT_MIN};
-use crate::outbox::{NotSent, Outbox, Outcome, Unanswered};
-use crate::shared::{PeerState, Shared};
-use crate::tls::{Certificates, Tls};
-use bytes::Bytes;
-use model::id::NodeId;
-use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+
+use bytes::Bytes;
+use model::id::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Why links cannot be had.
+use crate::connector::{PeerListener, accept_loop, bind, random_nonce};
+use crate::handler::Handler;
+use crate::handshake::Credentials;
+use crate::identity::{Identity, ProcessIdentity};
+use crate::options::{MIN_SILENCE_TIMEOUT, Options, OutOfRange};
+use crate::outbox::{Outbox, RequestDropped, ResponseResult, SendError};
+use crate::shared::{PeerState, Shared};
+use crate::tls::{Certificates, Tls};
+
+/// An error from [`Links::bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum LinksError {
-    /// An option is out of range.
     #[error(transparent)]
     Options(#[from] OutOfRange),
-    /// A file of TLS cannot be used; the text names it.
-    #[error("TLS between nodes: {0}")]
+    /// A TLS file is unreadable or invalid. The message contains its path.
+    #[error("failed to load inter-node TLS files: {0}")]
     Tls(io::Error),
-    /// The address cannot be listened on.
     #[error("cannot listen on {address}: {error}")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// What the system says.
-        error: io::Error,
-    },
+    Listen { address: SocketAddr, error: io::Error },
 }
 
-/// Why a request has no answer.
+/// The reason a request got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// It was not sent.
+    /// The request was not queued, so the peer has not seen it.
     #[error(transparent)]
-    NotSent(#[from] NotSent),
-    /// The connection was lost: it may have been carried out or not.
-    #[error("the connection was lost before the answer came")]
+    NotSent(#[from] SendError),
+    /// The connection was lost. The request may or may not have been processed.
+    #[error("connection lost before the response arrived")]
     Lost,
-    /// The peer has dropped it without an answer.
-    #[error("the peer has dropped the request")]
+    /// The peer dropped the request without responding.
+    #[error("the peer dropped the request")]
     Dropped,
-    /// The time is over: it may be carried out still.
-    #[error("no answer in time")]
+    /// The timeout expired. The request may still be processed.
+    #[error("request timed out")]
     TimedOut,
 }
 
-/// The links of a node. Dropping it stops them without waiting.
+/// A node's links to its peers. Dropping this stops their tasks without waiting for them.
 #[derive(Debug)]
 pub struct Links {
     shared: Arc<Shared>,
     address: SocketAddr,
-    door: Mutex<Door>,
+    listener_state: Mutex<ListenerState>,
 }
 
 #[derive(Debug)]
-enum Door {
-    Closed(Threshold),
-    Open(JoinHandle<()>),
-    Gone,
+enum ListenerState {
+    Bound(PeerListener),
+    Accepting(JoinHandle<()>),
+    Stopped,
 }
 
 impl Links {
-    /// Listens, and does no more until [`serve`](Self::serve): so the handler can have the links
-    /// before it hears of a peer.
+    /// Binds the listener but does not accept or dial until [`serve`](Self::serve), so that the
+    /// handler can be given the `Links` before its first event. Reads the TLS files with blocking
+    /// I/O.
     ///
     /// # Errors
-    /// If an option is out of range, a file of TLS cannot be used, or the address cannot be
-    /// listened on. The files are read at once, so it blocks on the disk.
+    /// Returns an error if an option is out of range, a TLS file is unusable or binding fails.
     pub async fn bind(mut options: Options) -> Result<Arc<Self>, LinksError> {
-        options.check()?;
+        options.validate()?;
         let tls = options.tls.take().map(Tls::load).transpose().map_err(LinksError::Tls)?;
-        let listen = |error| LinksError::Listen { address: options.listen, error };
-        let (listener, address) = bind(options.listen).await.map_err(listen)?;
-        if options.me.address.is_empty() {
-            options.me.address = address.to_string();
+        let listen_error = |error| LinksError::Listen { address: options.listen, error };
+        let (listener, address) = bind(options.listen).await.map_err(listen_error)?;
+        if options.identity.address.is_empty() {
+            options.identity.address = address.to_string();
         }
-        let instance = u64::from_be_bytes(*nonce().first_chunk().expect("it is long enough"));
-        let me = Arc::new(Claim { identity: options.me, instance });
-        let party = Party { secret: options.secret, cluster: options.cluster, me };
-        let bytes_max = options.queue_bytes_max.max(1);
-        let silence_timeout = options.silence_timeout.max(SILENCE_TIMEOUT_MIN);
-        let shared = Shared::new(party, silence_timeout, bytes_max, tls);
-        let links =
-            Self { shared: Arc::new(shared), address, door: Mutex::new(Door::Closed(listener)) };
+        let instance = u64::from_be_bytes(
+            *random_nonce().first_chunk().expect("a nonce has at least 8 bytes"),
+        );
+        let local = Arc::new(ProcessIdentity { identity: options.identity, instance });
+        let credentials = Credentials { secret: options.secret, cluster: options.cluster, local };
+        let max_bytes = options.max_queue_bytes.max(1);
+        let silence_timeout = options.silence_timeout.max(MIN_SILENCE_TIMEOUT);
+        let shared = Shared::new(credentials, silence_timeout, max_bytes, tls);
+        let links = Self {
+            shared: Arc::new(shared),
+            address,
+            listener_state: Mutex::new(ListenerState::Bound(listener)),
+        };
         for (name, address) in &options.peers {
             links.shared.add(name, address);
         }
         Ok(Arc::new(links))
     }
 
-    /// Begins to dial peers and to accept them. Must be called within a Tokio runtime; later calls
-    /// do nothing.
+    /// Starts dialing and accepting peers. Must be called within a Tokio runtime. Later calls do
+    /// nothing.
     pub fn serve(&self, handler: Arc<dyn Handler>) {
         if !self.shared.serve(handler) {
             return;
         }
-        let mut door = self.door.lock();
-        *door = match std::mem::replace(&mut *door, Door::Gone) {
-            Door::Closed(listener) => {
-                Door::Open(tokio::spawn(listen(listener, Arc::clone(&self.shared))))
-            }
+        let mut listener_state = self.listener_state.lock();
+        *listener_state = match std::mem::replace(&mut *listener_state, ListenerState::Stopped) {
+            ListenerState::Bound(listener) => ListenerState::Accepting(tokio::spawn(accept_loop(
+                listener,
+                Arc::clone(&self.shared),
+            ))),
             other => other,
         };
     }
 
-    /// [`bind`](Self::bind) and [`serve`](Self::serve).
+    /// Calls [`bind`](Self::bind) and [`serve`](Self::serve).
     ///
     /// # Errors
-    /// Those of `bind`.
+    /// See [`bind`](Self::bind).
     pub async fn start(
         options: Options,
         handler: Arc<dyn Handler>,
@@ -128,162 +129,168 @@ impl Links {
         Ok(links)
     }
 
-    /// Where it listens.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// What the peers are told of this node.
-    pub fn me(&self) -> &Identity {
-        self.shared.me()
+    /// This node's identity as of [`bind`](Self::bind).
+    pub fn local_identity(&self) -> &Identity {
+        self.shared.local_identity()
     }
 
-    /// From now on peers are told these facts. Those that are connected have heard the former.
+    /// Sets [`Identity::handshake_info`] for future handshakes. Connected peers are not updated.
     ///
     /// # Errors
-    /// If they are too long; nothing has changed.
-    pub fn set_facts(&self, facts: Bytes) -> Result<(), OutOfRange> {
-        OutOfRange::check_facts(&facts)?;
-        self.shared.set_facts(facts);
+    /// Returns an error and keeps the old value if `info` is too long.
+    pub fn set_handshake_info(&self, info: Bytes) -> Result<(), OutOfRange> {
+        OutOfRange::check_handshake_info(&info)?;
+        self.shared.set_handshake_info(info);
         Ok(())
     }
 
-    /// Sends a message. Never blocks. Messages and requests of one channel arrive in the order in
-    /// which they were taken; when the connection is lost, some of the last do not arrive.
+    /// Queues a message without blocking. Messages and requests on one channel arrive in order. If
+    /// the connection breaks, a suffix of them may be lost.
     ///
     /// # Errors
-    /// If the peer is not up, too much waits already, or the payload is too large.
-    pub fn send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), NotSent> {
-        self.shared.route(to).ok_or(NotSent::NotConnected)?.message(channel, payload)
+    /// Returns an error if the peer is not up, the send queue is full or the payload is too large.
+    pub fn send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
+        self.shared.route(to).ok_or(SendError::NotConnected)?.push_message(channel, payload)
     }
 
-    /// The same, however much waits: for messages of which their senders have few under way, and which
-    /// nobody sends again.
+    /// Like [`send`](Self::send), but ignores the queue limit. For messages that are never
+    /// retransmitted and whose number in flight is bounded by the caller.
     ///
     /// # Errors
-    /// If the peer is not up, or the payload is too large.
-    pub fn send_bounded(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), NotSent> {
-        self.shared.route(to).ok_or(NotSent::NotConnected)?.bounded_message(channel, payload)
+    /// Returns an error if the peer is not up or the payload is too large.
+    pub fn force_send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
+        self.shared.route(to).ok_or(SendError::NotConnected)?.force_push_message(channel, payload)
     }
 
-    /// Waits until there is room to send more to this peer, or it is not up.
-    pub async fn room(&self, to: NodeId) {
+    /// Waits until the peer's send queue has capacity or the peer is not up.
+    pub async fn wait_for_capacity(&self, to: NodeId) {
         if let Some(outbox) = self.shared.route(to) {
-            outbox.room().await;
+            outbox.wait_for_capacity().await;
         }
     }
 
-    /// Sends a request, in order with all else that is sent, and returns the answer to come. Never
-    /// blocks. Dropping the question gives up the answer.
+    /// Queues a request without blocking, in order with other traffic. Dropping the returned future
+    /// discards the response.
     ///
     /// # Errors
-    /// Those of [`send`](Self::send).
-    pub fn ask(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<Question, NotSent> {
-        let outbox = self.shared.route(to).ok_or(NotSent::NotConnected)?;
-        let (correlation, answer) = outbox.request(channel, payload)?;
-        Ok(Question { outbox, correlation, answer })
+    /// See [`send`](Self::send).
+    pub fn send_request(
+        &self,
+        to: NodeId,
+        channel: u8,
+        payload: Bytes,
+    ) -> Result<PendingRequest, SendError> {
+        let outbox = self.shared.route(to).ok_or(SendError::NotConnected)?;
+        let (correlation_id, response) = outbox.push_request(channel, payload)?;
+        Ok(PendingRequest { outbox, correlation_id, response })
     }
 
-    /// Sends a request, once there is room, and waits for the answer.
+    /// Waits for queue capacity, sends a request and waits for the response.
     ///
     /// # Errors
-    /// At once if the peer is not up or the connection is lost; else when the time is over.
+    /// Fails immediately if the peer is not up, drops the request or disconnects, and otherwise
+    /// after `timeout`.
     pub async fn request(
         &self,
         to: NodeId,
         channel: u8,
         payload: Bytes,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, RequestError> {
-        let asking = async {
+        let exchange = async {
             loop {
-                match self.ask(to, channel, payload.clone()) {
-                    Ok(question) => return question.await,
-                    Err(NotSent::Full) => self.room(to).await,
+                match self.send_request(to, channel, payload.clone()) {
+                    Ok(pending) => return pending.await,
+                    Err(SendError::Full) => self.wait_for_capacity(to).await,
                     Err(error) => return Err(error.into()),
                 }
             }
         };
-        tokio::time::timeout(within, asking).await.unwrap_or(Err(RequestError::TimedOut))
+        tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(RequestError::TimedOut))
     }
 
-    /// Adds a peer, or gives a known one another address to be dialled at. This node itself is left
-    /// out. Peers that dial this node and are admitted need not be added.
+    /// Adds a peer or updates its address. The local node's name is ignored. Admitted inbound peers
+    /// are added automatically.
     pub fn add_peer(&self, name: &Arc<str>, address: &str) {
         self.shared.add(name, address);
     }
 
-    /// Closes the connections to a peer and does not dial it any more. If it dials, it is a peer
-    /// again, unless the handler does not admit it.
+    /// Disconnects a peer and stops dialing it. It can still reconnect unless [`Handler::admit`]
+    /// refuses it.
     pub fn remove_peer(&self, name: &str) {
         self.shared.remove(name);
     }
 
-    /// All peers, by name.
+    /// The state of all peers, sorted by name.
     pub fn peers(&self) -> Vec<PeerState> {
         self.shared.peers()
     }
 
-    /// The certificates that a new connection would use; `None` without TLS. Blocks on the disk.
+    /// The certificates that a new connection would use, or `None` without TLS. May block on file
+    /// I/O.
     pub fn certificates(&self) -> Option<Certificates> {
         self.shared.tls.as_ref().map(Tls::certificates)
     }
 
-    /// Closes everything. What waits to be written is lost; the handler hears nothing more once this
-    /// has returned. Not to be called by the handler.
+    /// Closes all connections and discards unsent data. The handler is not called after this
+    /// returns. Must not be called from the handler.
     pub async fn stop(&self) {
-        // First the door: a peer that loses its connection and dials at once is then refused, and
-        // knows that nobody is here.
-        if let Some(listening) = self.shut() {
-            let _aborted = listening.await.is_err();
+        // Close the listener first, so that a peer's immediate redial is refused and the peer
+        // learns that this node has stopped.
+        if let Some(accept_task) = self.stop_listening() {
+            let _aborted = accept_task.await.is_err();
         }
-        for ended in self.shared.stop() {
-            let _panicked = ended.await.is_err();
+        for task in self.shared.stop() {
+            let _panicked = task.await.is_err();
         }
     }
 
-    /// Ends listening. The socket is closed when the handle resolves.
-    fn shut(&self) -> Option<JoinHandle<()>> {
-        match std::mem::replace(&mut *self.door.lock(), Door::Gone) {
-            Door::Open(listening) => {
-                listening.abort();
-                Some(listening)
+    /// Aborts the accept task. The socket is closed once the returned handle resolves.
+    fn stop_listening(&self) -> Option<JoinHandle<()>> {
+        match std::mem::replace(&mut *self.listener_state.lock(), ListenerState::Stopped) {
+            ListenerState::Accepting(accept_task) => {
+                accept_task.abort();
+                Some(accept_task)
             }
-            Door::Closed(_) | Door::Gone => None,
+            ListenerState::Bound(_) | ListenerState::Stopped => None,
         }
     }
 }
 
 impl Drop for Links {
     fn drop(&mut self) {
-        drop(self.shut());
+        drop(self.stop_listening());
         drop(self.shared.stop());
     }
 }
 
-/// A request that was sent; resolves to its answer. [`RequestError::Lost`] comes at once when the
-/// connection is lost.
+/// A future for the response to a request. It fails with [`RequestError::Lost`] as soon as the
+/// connection breaks.
 #[derive(Debug)]
-pub struct Question {
+pub struct PendingRequest {
     outbox: Arc<Outbox>,
-    correlation: u64,
-    answer: oneshot::Receiver<Outcome>,
+    correlation_id: u64,
+    response: oneshot::Receiver<ResponseResult>,
 }
 
-impl Future for Question {
+impl Future for PendingRequest {
     type Output = Result<Bytes, RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.answer).poll(context).map(|outcome| match outcome {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(Unanswered)) => Err(RequestError::Dropped),
+        Pin::new(&mut self.response).poll(context).map(|outcome| match outcome {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(RequestDropped)) => Err(RequestError::Dropped),
             Err(_) => Err(RequestError::Lost),
         })
     }
 }
 
-impl Drop for Question {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
-        self.outbox.forget(self.correlation);
+        self.outbox.cancel_request(self.correlation_id);
     }
 }

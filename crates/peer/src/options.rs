@@ -1,73 +1,72 @@
-//! What a node is told about its peers.
+//! Link configuration.
 
-use crate::identity::{ADDRESS_MAX, FACTS_MAX, Identity, NAME_MAX};
-use crate::secret::Secret;
-use crate::tls::TlsFiles;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::identity::{Identity, MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES, MAX_NAME_BYTES};
+use crate::secret::Secret;
+use crate::tls::TlsFiles;
+
 /// The default of [`Options::silence_timeout`].
-pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The least silence timeout; a shorter one counts as that.
-pub const SILENCE_TIMEOUT_MIN: Duration = Duration::from_millis(20);
-/// The default of [`Options::queue_bytes_max`].
-pub const QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const DEFAULT_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Shorter silence timeouts are clamped to this value.
+pub const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(20);
+/// The default of [`Options::max_queue_bytes`].
+pub const DEFAULT_MAX_QUEUE_BYTES: usize = 32 * 1024 * 1024;
 
 /// Settings of [`Links`](crate::links::Links).
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// What the peers are told of this node.
-    pub me: Identity,
-    /// The cluster's name: nodes of others are refused. At most [`NAME_MAX`] bytes.
+    /// The identity presented to peers.
+    pub identity: Identity,
+    /// The cluster name, at most [`MAX_NAME_BYTES`] bytes. Nodes with another cluster name are
+    /// refused.
     pub cluster: Arc<str>,
-    /// What all its nodes know.
+    /// The secret shared by all nodes of the cluster.
     pub secret: Secret,
-    /// Where to listen; port 0 takes a free one.
+    /// The listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Names and addresses (`host:port`) of the peers that are known from the start. One with the
-    /// name of this node is left out, so that all nodes can have the same list.
+    /// Names and `host:port` addresses of the initial peers. The local node's entry is ignored, so
+    /// all nodes can share one list.
     pub peers: Vec<(Arc<str>, String)>,
-    /// A peer that is not heard for so long is down. It is also the limit of one dial. At least
-    /// [`SILENCE_TIMEOUT_MIN`]; below some 500 ms a busy machine is taken for a dead one.
+    /// A peer is down if nothing is received for this long. Also the dial timeout. At least
+    /// [`MIN_SILENCE_TIMEOUT`]; values below about 500 ms cause false positives on busy hosts.
     pub silence_timeout: Duration,
-    /// Messages and requests to one peer are taken while fewer bytes than that wait to be written;
-    /// as much again may wait of answers to it. At least 1.
-    pub queue_bytes_max: usize,
-    /// `None`: connections are in the clear. All nodes of a cluster must agree.
+    /// Per-peer limit on unwritten messages and requests, at least 1. Responses have a separate
+    /// limit of the same size.
+    pub max_queue_bytes: usize,
+    /// `None` for plaintext. Either all nodes of a cluster use TLS or none.
     pub tls: Option<TlsFiles>,
 }
 
-/// Why [`Options`] cannot be used.
+/// A field of [`Options`] has an invalid length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{what} of {bytes} bytes; {min} to {max} are possible")]
+#[error("{field} is {bytes} bytes long; expected {min} to {max}")]
 pub struct OutOfRange {
-    /// What it is.
-    pub what: &'static str,
-    /// How long it is.
+    pub field: &'static str,
+    /// The actual length.
     pub bytes: usize,
-    /// The least.
     pub min: usize,
-    /// The most.
     pub max: usize,
 }
 
 impl Options {
-    pub(crate) fn check(&self) -> Result<(), OutOfRange> {
+    pub(crate) fn validate(&self) -> Result<(), OutOfRange> {
         let check = OutOfRange::check;
-        check("node name", self.me.name.len(), 1, NAME_MAX)?;
-        check("cluster name", self.cluster.len(), 0, NAME_MAX)?;
-        check("address", self.me.address.len(), 0, ADDRESS_MAX)?;
-        OutOfRange::check_facts(&self.me.facts)
+        check("node name", self.identity.name.len(), 1, MAX_NAME_BYTES)?;
+        check("cluster name", self.cluster.len(), 0, MAX_NAME_BYTES)?;
+        check("address", self.identity.address.len(), 0, MAX_ADDRESS_BYTES)?;
+        OutOfRange::check_handshake_info(&self.identity.handshake_info)
     }
 }
 
 impl OutOfRange {
-    fn check(what: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), Self> {
-        if (min..=max).contains(&bytes) { Ok(()) } else { Err(Self { what, bytes, min, max }) }
+    fn check(field: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), Self> {
+        if (min..=max).contains(&bytes) { Ok(()) } else { Err(Self { field, bytes, min, max }) }
     }
 
-    pub(crate) fn check_facts(facts: &[u8]) -> Result<(), Self> {
-        Self::check("facts", facts.len(), 0, FACTS_MAX)
+    pub(crate) fn check_handshake_info(info: &[u8]) -> Result<(), Self> {
+        Self::check("handshake info", info.len(), 0, MAX_HANDSHAKE_INFO_BYTES)
     }
 }

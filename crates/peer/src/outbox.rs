@@ -1,222 +1,237 @@
-//! What waits to be written on one connection, and who waits for an answer from it.
+//! The send queue and pending requests of one connection.
 
-use crate::frame::{Frame, Kind, PART, PAYLOAD_MAX};
-use bytes::Bytes;
-use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+
+use crate::frame::{Frame, FrameKind, MAX_FRAGMENT_BYTES, MAX_PAYLOAD_BYTES};
 
 #[cfg(test)]
 mod tests;
 
-/// Why something was not taken to be sent.
+/// The reason a message or request was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotSent {
+pub enum SendError {
     /// The peer is not up.
     #[error("not connected")]
     NotConnected,
-    /// As much waits already as may: wait for [`room`](crate::links::Links::room).
+    /// The send queue is full. Retry after
+    /// [`wait_for_capacity`](crate::links::Links::wait_for_capacity).
     #[error("the queue to the peer is full")]
     Full,
-    /// It is longer than [`PAYLOAD_MAX`].
-    #[error("payload of {0} bytes exceeds the maximum of {PAYLOAD_MAX}")]
+    /// The payload exceeds [`MAX_PAYLOAD_BYTES`].
+    #[error("payload of {0} bytes exceeds the maximum of {MAX_PAYLOAD_BYTES}")]
     TooLarge(usize),
 }
 
-/// The answer to a request, or that there will be none.
-pub(crate) type Outcome = Result<Bytes, Unanswered>;
+/// The peer's reply to a request.
+pub(crate) type ResponseResult = Result<Bytes, RequestDropped>;
 
-/// The other side has dropped the request.
+/// The peer dropped the request without responding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Unanswered;
+pub(crate) struct RequestDropped;
 
-/// Filled from anywhere, emptied by the task that owns the connection. Once closed it takes nothing
-/// and holds nothing.
+/// A multi-producer frame queue, drained by the task that owns the connection. Once closed, it
+/// stays empty.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     state: Mutex<State>,
-    /// Wakes the task that writes.
-    wake: Arc<Notify>,
-    /// Wakes those who wait for room.
-    room: Notify,
-    bytes_max: usize,
+    writer_wakeup: Arc<Notify>,
+    capacity_available: Notify,
+    max_bytes: usize,
 }
 
 #[derive(Debug)]
 struct State {
     open: bool,
     frames: VecDeque<Frame>,
-    /// Bytes of frames that are not on their way yet, also of those that were taken to be written.
+    /// Unwritten bytes, including frames that the writer has already drained.
     bytes: usize,
-    /// The writer was woken and has not looked yet.
-    woken: bool,
-    waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
-    correlation: u64,
+    /// The writer has been notified and has not drained the queue since.
+    writer_notified: bool,
+    pending: BTreeMap<u64, oneshot::Sender<ResponseResult>>,
+    last_correlation_id: u64,
 }
 
 impl Outbox {
-    /// `bytes_max`: it takes messages and requests while less than that waits.
-    pub(crate) fn new(wake: Arc<Notify>, bytes_max: usize) -> Self {
+    /// Creates an outbox that accepts messages and requests while fewer than `max_bytes` are
+    /// unwritten.
+    pub(crate) fn new(writer_wakeup: Arc<Notify>, max_bytes: usize) -> Self {
         let state = State {
             open: true,
             frames: VecDeque::new(),
             bytes: 0,
-            woken: false,
-            waiting: BTreeMap::new(),
-            correlation: 0,
+            writer_notified: false,
+            pending: BTreeMap::new(),
+            last_correlation_id: 0,
         };
-        Self { state: Mutex::new(state), wake, room: Notify::new(), bytes_max }
+        Self {
+            state: Mutex::new(state),
+            writer_wakeup,
+            capacity_available: Notify::new(),
+            max_bytes,
+        }
     }
 
-    /// Takes a message.
-    pub(crate) fn message(&self, channel: u8, payload: Bytes) -> Result<(), NotSent> {
+    pub(crate) fn push_message(&self, channel: u8, payload: Bytes) -> Result<(), SendError> {
         let mut state = self.state.lock();
-        self.admits(&state, &payload)?;
-        self.push(&mut state, Frame { kind: Kind::Message, channel, correlation: 0, payload });
+        self.check_can_push(&state, &payload)?;
+        self.push(
+            &mut state,
+            Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload },
+        );
         Ok(())
     }
 
-    /// Takes a message, however much waits: whoever has it sent bounds that.
-    pub(crate) fn bounded_message(&self, channel: u8, payload: Bytes) -> Result<(), NotSent> {
+    /// Queues a message even if the outbox is full. The caller must bound such messages.
+    pub(crate) fn force_push_message(&self, channel: u8, payload: Bytes) -> Result<(), SendError> {
         let mut state = self.state.lock();
-        match self.admits(&state, &payload) {
-            Ok(()) | Err(NotSent::Full) => {}
+        match self.check_can_push(&state, &payload) {
+            Ok(()) | Err(SendError::Full) => {}
             Err(other) => return Err(other),
         }
-        self.push(&mut state, Frame { kind: Kind::Message, channel, correlation: 0, payload });
+        self.push(
+            &mut state,
+            Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload },
+        );
         Ok(())
     }
 
-    /// Takes a request. The receiver hears the answer; it errs once the connection is lost.
-    pub(crate) fn request(
+    /// Queues a request. Returns its correlation ID and a receiver that fails if the connection is
+    /// lost.
+    pub(crate) fn push_request(
         &self,
         channel: u8,
         payload: Bytes,
-    ) -> Result<(u64, oneshot::Receiver<Outcome>), NotSent> {
+    ) -> Result<(u64, oneshot::Receiver<ResponseResult>), SendError> {
         let mut state = self.state.lock();
-        self.admits(&state, &payload)?;
-        state.correlation += 1;
-        let correlation = state.correlation;
+        self.check_can_push(&state, &payload)?;
+        state.last_correlation_id += 1;
+        let correlation_id = state.last_correlation_id;
         let (sender, receiver) = oneshot::channel();
-        state.waiting.insert(correlation, sender);
-        self.push(&mut state, Frame { kind: Kind::Request, channel, correlation, payload });
-        Ok((correlation, receiver))
+        state.pending.insert(correlation_id, sender);
+        self.push(&mut state, Frame { kind: FrameKind::Request, channel, correlation_id, payload });
+        Ok((correlation_id, receiver))
     }
 
-    /// Nobody waits any more for the answer to this request.
-    pub(crate) fn forget(&self, correlation: u64) {
-        self.state.lock().waiting.remove(&correlation);
+    /// Stops waiting for a response. The request itself is still sent.
+    pub(crate) fn cancel_request(&self, correlation_id: u64) {
+        self.state.lock().pending.remove(&correlation_id);
     }
 
-    /// An answer has come.
-    pub(crate) fn answered(&self, correlation: u64, outcome: Outcome) {
-        let waiting = self.state.lock().waiting.remove(&correlation);
-        if let Some(waiting) = waiting {
-            // Who does not listen any more has given up in this moment.
-            let _gone = waiting.send(outcome).is_err();
+    pub(crate) fn complete_request(&self, correlation_id: u64, result: ResponseResult) {
+        let pending = self.state.lock().pending.remove(&correlation_id);
+        if let Some(pending) = pending {
+            // The requester may have cancelled concurrently.
+            let _closed = pending.send(result).is_err();
         }
     }
 
-    /// Takes an answer, however much waits: it was asked for. When too much waits, the requests of
-    /// the other are no longer read (see [`is_full`](Self::is_full)).
-    pub(crate) fn answer(&self, correlation: u64, answer: Option<Bytes>) {
-        let (kind, payload) = match answer {
-            Some(payload) if payload.len() <= PAYLOAD_MAX => (Kind::Answer, payload),
+    /// Queues a response (`Dropped` for `None`) even if the outbox is full. For backpressure, the
+    /// task stops reading requests while [`is_full`](Self::is_full) holds.
+    pub(crate) fn push_response(&self, correlation_id: u64, response: Option<Bytes>) {
+        let (kind, payload) = match response {
+            Some(payload) if payload.len() <= MAX_PAYLOAD_BYTES => (FrameKind::Response, payload),
             Some(payload) => {
-                tracing::error!(bytes = payload.len(), "an answer is too large to be sent");
-                (Kind::Dropped, Bytes::new())
+                tracing::error!(
+                    bytes = payload.len(),
+                    "dropping a response to a peer: payload exceeds the size limit"
+                );
+                (FrameKind::Dropped, Bytes::new())
             }
-            None => (Kind::Dropped, Bytes::new()),
+            None => (FrameKind::Dropped, Bytes::new()),
         };
         let mut state = self.state.lock();
         if state.open {
-            self.push(&mut state, Frame { kind, channel: 0, correlation, payload });
+            self.push(&mut state, Frame { kind, channel: 0, correlation_id, payload });
         }
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.state.lock().bytes >= self.bytes_max
+        self.state.lock().bytes >= self.max_bytes
     }
 
-    /// Moves all that waits behind what is in `into`.
-    pub(crate) fn take(&self, into: &mut VecDeque<Frame>) {
+    /// Moves all queued frames to the end of `queue`.
+    pub(crate) fn drain_into(&self, queue: &mut VecDeque<Frame>) {
         let mut state = self.state.lock();
-        state.woken = false;
-        if into.is_empty() {
-            std::mem::swap(into, &mut state.frames);
+        state.writer_notified = false;
+        if queue.is_empty() {
+            std::mem::swap(queue, &mut state.frames);
         } else {
-            into.append(&mut state.frames);
+            queue.append(&mut state.frames);
         }
     }
 
-    /// Frames of that many bytes have been written.
-    pub(crate) fn written(&self, bytes: usize) {
+    /// Releases the capacity of written frames.
+    pub(crate) fn on_written(&self, bytes: usize) {
         let mut state = self.state.lock();
-        let was_full = state.bytes >= self.bytes_max;
+        let was_full = state.bytes >= self.max_bytes;
         state.bytes = state.bytes.saturating_sub(bytes);
-        if was_full && state.bytes < self.bytes_max {
+        if was_full && state.bytes < self.max_bytes {
             drop(state);
-            self.room.notify_waiters();
+            self.capacity_available.notify_waiters();
         }
     }
 
-    /// Waits until there is room, or it is closed.
-    pub(crate) async fn room(&self) {
+    /// Waits until the outbox has capacity or is closed.
+    pub(crate) async fn wait_for_capacity(&self) {
         loop {
-            let room = self.room.notified();
-            tokio::pin!(room);
-            // Registered before looking, so that room made in between is not missed.
-            room.as_mut().enable();
+            let notified = self.capacity_available.notified();
+            tokio::pin!(notified);
+            // Register before checking so that a concurrent notification is not missed.
+            notified.as_mut().enable();
             {
                 let state = self.state.lock();
-                if !state.open || state.bytes < self.bytes_max {
+                if !state.open || state.bytes < self.max_bytes {
                     return;
                 }
             }
-            room.await;
+            notified.await;
         }
     }
 
-    /// The connection is lost: whoever waits hears it now.
+    /// Discards queued frames, fails pending requests and wakes all waiters.
     pub(crate) fn close(&self) {
-        let (frames, waiting);
+        let (frames, pending);
         {
             let mut state = self.state.lock();
             state.open = false;
             state.bytes = 0;
             frames = std::mem::take(&mut state.frames);
-            waiting = std::mem::take(&mut state.waiting);
+            pending = std::mem::take(&mut state.pending);
         }
-        drop((frames, waiting));
-        self.room.notify_waiters();
+        drop((frames, pending));
+        self.capacity_available.notify_waiters();
     }
 
-    fn admits(&self, state: &State, payload: &Bytes) -> Result<(), NotSent> {
+    fn check_can_push(&self, state: &State, payload: &Bytes) -> Result<(), SendError> {
         if !state.open {
-            Err(NotSent::NotConnected)
-        } else if payload.len() > PAYLOAD_MAX {
-            Err(NotSent::TooLarge(payload.len()))
-        } else if state.bytes >= self.bytes_max {
-            Err(NotSent::Full)
+            Err(SendError::NotConnected)
+        } else if payload.len() > MAX_PAYLOAD_BYTES {
+            Err(SendError::TooLarge(payload.len()))
+        } else if state.bytes >= self.max_bytes {
+            Err(SendError::Full)
         } else {
             Ok(())
         }
     }
 
-    /// Puts a frame behind all that waits, its payload in parts if it is large.
+    /// Appends a frame, fragmenting a large payload.
     fn push(&self, state: &mut State, mut frame: Frame) {
-        while frame.payload.len() > PART {
-            let payload = frame.payload.split_to(PART);
-            let part = Frame { kind: Kind::Part, payload, ..frame.clone() };
-            state.bytes += part.len();
-            state.frames.push_back(part);
+        while frame.payload.len() > MAX_FRAGMENT_BYTES {
+            let payload = frame.payload.split_to(MAX_FRAGMENT_BYTES);
+            let fragment = Frame { kind: FrameKind::Fragment, payload, ..frame.clone() };
+            state.bytes += fragment.len();
+            state.frames.push_back(fragment);
         }
         state.bytes += frame.len();
         state.frames.push_back(frame);
-        if !state.woken {
-            state.woken = true;
-            self.wake.notify_one();
+        if !state.writer_notified {
+            state.writer_notified = true;
+            self.writer_wakeup.notify_one();
         }
     }
 }

@@ -1,43 +1,42 @@
-//! Why a node does not talk to another.
+//! Reasons for refusing a peer connection.
 
 use std::fmt;
 
-/// The reasons. Their numbers go over the wire and are never given twice.
+/// A refusal code. The values are part of the wire protocol and must never be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Reason {
-    /// The other speaks a version of the protocol that this node does not.
+    /// The protocol versions differ.
     WrongVersion = 1,
-    /// The other belongs to another cluster, by name or by data.
+    /// The cluster names or cluster IDs differ.
     OtherCluster = 2,
-    /// The other does not know the secret.
+    /// The peer failed to prove that it knows the secret.
     WrongSecret = 3,
-    /// The dialler took this node for one with another name.
+    /// The dialer expected a node with another name.
     WrongName = 4,
     /// A node with that name and another [`NodeId`](model::id::NodeId) is connected.
     NameTaken = 5,
     /// The same node is connected from elsewhere: a copy of its data directory is in use.
     DuplicateIdentity = 6,
-    /// A later connection of the same start of the node is there.
-    Stale = 7,
-    /// The node has dialled itself.
-    Oneself = 8,
-    /// The upper layers do not want it; the detail says why.
+    /// The same process is already connected with a later session.
+    StaleSession = 7,
+    /// The node dialed itself.
+    SelfConnection = 8,
+    /// The handler refused the peer for the reason given in the detail.
     NotAdmitted = 9,
-    /// A later start of the same node is connected or known: this one has been overtaken by it.
-    LaterStart = 10,
-    /// The node was taken out of the cluster, or another one has its place: it is of no cluster any
-    /// more.
+    /// A later boot of the same node is connected or known.
+    StaleBoot = 10,
+    /// The node was removed from the cluster or replaced.
     Removed = 11,
-    /// A reason that this version does not know.
+    /// A code that this version does not recognize.
     Unknown = 255,
 }
 
 impl Reason {
     pub(crate) fn from_wire(code: u8) -> Self {
         use Reason::{
-            DuplicateIdentity, LaterStart, NameTaken, NotAdmitted, Oneself, OtherCluster, Removed,
-            Stale, Unknown, WrongName, WrongSecret, WrongVersion,
+            DuplicateIdentity, NameTaken, NotAdmitted, OtherCluster, Removed, SelfConnection,
+            StaleBoot, StaleSession, Unknown, WrongName, WrongSecret, WrongVersion,
         };
         [
             WrongVersion,
@@ -46,10 +45,10 @@ impl Reason {
             WrongName,
             NameTaken,
             DuplicateIdentity,
-            Stale,
-            Oneself,
+            StaleSession,
+            SelfConnection,
             NotAdmitted,
-            LaterStart,
+            StaleBoot,
             Removed,
         ]
         .into_iter()
@@ -67,27 +66,25 @@ impl fmt::Display for Reason {
             Self::WrongName => "wrong name",
             Self::NameTaken => "name already connected with another node id",
             Self::DuplicateIdentity => "duplicate identity",
-            Self::Stale => "overtaken by a later connection",
-            Self::Oneself => "dialled oneself",
+            Self::StaleSession => "superseded by a later connection",
+            Self::SelfConnection => "node dialed itself",
             Self::NotAdmitted => "not admitted",
-            Self::LaterStart => "a later start of the node is known",
+            Self::StaleBoot => "a later boot of the node is known",
             Self::Removed => "removed from the cluster",
             Self::Unknown => "unknown reason",
         })
     }
 }
 
-/// A refusal: the reason and what stands behind it in this case.
+/// A refused handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// For programs.
     pub reason: Reason,
-    /// For people; may be empty.
+    /// A human-readable explanation. May be empty.
     pub detail: String,
 }
 
 impl Refusal {
-    /// A refusal with what is to be told of it.
     pub fn new(reason: Reason, detail: impl Into<String>) -> Self {
         Self { reason, detail: detail.into() }
     }

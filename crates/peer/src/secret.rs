@@ -1,34 +1,34 @@
-//! The secret that the nodes of a cluster share.
+//! The shared cluster secret.
 
-use ring::hmac;
 use std::fmt;
 use std::sync::Arc;
 
-/// How long a proof is, in bytes.
-pub(crate) const PROOF: usize = 32;
+use ring::hmac;
 
-/// A shared secret. It never leaves the process: nodes prove to each other that they know it.
+pub(crate) const PROOF_LEN: usize = 32;
+
+/// The HMAC-SHA256 key that authenticates handshakes. It is never sent over the network.
 #[derive(Clone)]
 pub struct Secret(Arc<hmac::Key>);
 
 impl Secret {
-    /// The secret that these bytes are. At least 16 random bytes, or a word that cannot be guessed:
-    /// who watches a handshake in the clear can try words at leisure.
+    /// Creates a secret. Use at least 16 random bytes or a strong passphrase, because an observed
+    /// plaintext handshake allows offline guessing.
     pub fn new(bytes: &[u8]) -> Self {
         Self(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, bytes)))
     }
 
-    /// Proves that the secret is known to the one who has `role` in the conversation `transcript`.
-    pub(crate) fn prove(&self, role: Role, transcript: &[u8]) -> [u8; PROOF] {
-        let tag = hmac::sign(&self.0, &said(role, transcript));
-        let mut proof = [0; PROOF];
+    /// Computes the HMAC of `transcript` for `role`.
+    pub(crate) fn prove(&self, role: Role, transcript: &[u8]) -> [u8; PROOF_LEN] {
+        let tag = hmac::sign(&self.0, &mac_input(role, transcript));
+        let mut proof = [0; PROOF_LEN];
         proof.copy_from_slice(tag.as_ref());
         proof
     }
 
-    /// Whether `proof` is that of [`prove`](Self::prove); takes the same time for every wrong one.
+    /// Verifies the result of [`prove`](Self::prove) in constant time.
     pub(crate) fn verify(&self, role: Role, transcript: &[u8], proof: &[u8]) -> bool {
-        hmac::verify(&self.0, &said(role, transcript), proof).is_ok()
+        hmac::verify(&self.0, &mac_input(role, transcript), proof).is_ok()
     }
 }
 
@@ -38,16 +38,16 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Who proves. A proof of one role is none of the other, so nobody is fooled by an echo.
+/// The side that produces a proof. It is part of the HMAC input to prevent reflection attacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    Dialler,
+    Dialer,
     Acceptor,
 }
 
-fn said(role: Role, transcript: &[u8]) -> Vec<u8> {
+fn mac_input(role: Role, transcript: &[u8]) -> Vec<u8> {
     let label: &[u8] = match role {
-        Role::Dialler => b"leveret peer dialler\0",
+        Role::Dialer => b"leveret peer dialler\0",
         Role::Acceptor => b"leveret peer acceptor\0",
     };
     [label, transcript].concat()

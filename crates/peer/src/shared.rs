@@ -1,192 +1,197 @@
-//! What all tasks of the links share: who is who, and where to send.
+//! State shared by all peer tasks: the peer registry and the routing table.
 
-use crate::handler::Handler;
-use crate::handshake::Party;
-use crate::identity::{Claim, Identity};
-use crate::outbox::Outbox;
-use crate::pair::{Command, Pair};
-use crate::tls::Tls;
-use bytes::Bytes;
-use model::id::NodeId;
-use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use bytes::Bytes;
+use model::id::NodeId;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Locks are short and never held while the handler is called. Of two, `peers` is taken first.
+use crate::handler::Handler;
+use crate::handshake::Credentials;
+use crate::identity::{Identity, ProcessIdentity};
+use crate::outbox::Outbox;
+use crate::task::{Command, PeerTask};
+use crate::tls::Tls;
+
+/// Locks are held briefly and never across handler calls. When nesting locks, take `peers` first.
 pub(crate) struct Shared {
-    party: Party,
-    /// What peers are told beside the rest; see [`Identity::facts`].
-    facts: Mutex<Bytes>,
+    credentials: Credentials,
+    /// The current value of [`Identity::handshake_info`].
+    handshake_info: Mutex<Bytes>,
     pub(crate) silence_timeout: Duration,
-    pub(crate) queue_bytes_max: usize,
+    pub(crate) max_queue_bytes: usize,
     pub(crate) tls: Option<Tls>,
     handler: OnceLock<Arc<dyn Handler>>,
-    /// Where to put what goes to a peer that is up.
+    /// The outbound outbox of each peer that is up.
     routes: RwLock<BTreeMap<NodeId, Arc<Outbox>>>,
     /// The name under which each node is connected.
     names: Mutex<BTreeMap<NodeId, Arc<str>>>,
     peers: Mutex<Peers>,
-    /// How many links there have been.
-    links: AtomicU64,
+    links_created: AtomicU64,
 }
 
 struct Peers {
     stopped: bool,
     by_name: BTreeMap<Arc<str>, Peer>,
-    /// Tasks of removed peers. One that comes again under the name waits for them, so that the
-    /// handler hears the end of the former first.
-    ending: BTreeMap<Arc<str>, JoinHandle<()>>,
+    /// Tasks of removed peers. A new task for the same name waits for its predecessor, so that the
+    /// handler sees `on_down` before the next `on_up`.
+    stopping: BTreeMap<Arc<str>, JoinHandle<()>>,
 }
 
 impl Peers {
-    /// What is seen of the peer with this name, which is known from now on.
-    fn entry(&mut self, name: &Arc<str>) -> Arc<Seen> {
+    /// Returns the peer's state, inserting the peer if it is unknown.
+    fn entry(&mut self, name: &Arc<str>) -> Arc<SharedPeerState> {
         let peer = self.by_name.entry(Arc::clone(name)).or_insert_with(|| {
             let state = PeerState { name: Arc::clone(name), ..PeerState::default() };
-            Peer { seen: Arc::new(Seen(Mutex::new(state))), task: None }
+            Peer { state: Arc::new(SharedPeerState(Mutex::new(state))), task: None }
         });
-        Arc::clone(&peer.seen)
+        Arc::clone(&peer.state)
     }
 }
 
 struct Peer {
-    seen: Arc<Seen>,
-    /// Absent until the links are served.
-    task: Option<Task>,
+    state: Arc<SharedPeerState>,
+    /// `None` until [`Shared::handle_request`] is called.
+    task: Option<TaskHandle>,
 }
 
-struct Task {
+struct TaskHandle {
     commands: mpsc::UnboundedSender<Command>,
-    ended: JoinHandle<()>,
+    join_handle: JoinHandle<()>,
 }
 
-/// What the task of a peer shows of it, and what it is told to use next.
+/// A peer's task publishes its status here and reads the addresses to dial.
 #[derive(Debug, Default)]
-pub(crate) struct Seen(pub(crate) Mutex<PeerState>);
+pub(crate) struct SharedPeerState(pub(crate) Mutex<PeerState>);
 
-/// A peer, as the links see it.
+/// The addresses and link status of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerState {
-    /// Its name.
     pub name: Arc<str>,
-    /// The address that it was added with.
+    /// The configured address.
     pub address: Option<String>,
-    /// The address that it gave itself. Both are tried in turn.
+    /// The address from the peer's handshake. Failed dials alternate between this and `address`.
     pub advertised: Option<String>,
-    /// Who it is, while it is up.
+    /// The peer's identity while the link is up.
     pub up: Option<Identity>,
-    /// Why the last try to connect to it has failed, until one succeeds.
+    /// The last dial error. Cleared by a successful dial.
     pub error: Option<String>,
 }
 
 impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("me", &self.party.me).finish_non_exhaustive()
+        f.debug_struct("Shared").field("local", &self.credentials.local).finish_non_exhaustive()
     }
 }
 
 impl Shared {
     pub(crate) fn new(
-        party: Party,
+        credentials: Credentials,
         silence_timeout: Duration,
-        queue_bytes_max: usize,
+        max_queue_bytes: usize,
         tls: Option<Tls>,
     ) -> Self {
-        let peers = Peers { stopped: false, by_name: BTreeMap::new(), ending: BTreeMap::new() };
-        let facts = Mutex::new(party.me.identity.facts.clone());
+        let peers = Peers { stopped: false, by_name: BTreeMap::new(), stopping: BTreeMap::new() };
+        let handshake_info = Mutex::new(credentials.local.identity.handshake_info.clone());
         Self {
-            party,
-            facts,
+            credentials,
+            handshake_info,
             silence_timeout,
-            queue_bytes_max,
+            max_queue_bytes,
             tls,
             handler: OnceLock::new(),
             routes: RwLock::default(),
             names: Mutex::default(),
             peers: Mutex::new(peers),
-            links: AtomicU64::new(0),
+            links_created: AtomicU64::new(0),
         }
     }
 
-    /// Who this node is.
-    pub(crate) fn me(&self) -> &Identity {
-        &self.party.me.identity
+    pub(crate) fn local_identity(&self) -> &Identity {
+        &self.credentials.local.identity
     }
 
-    /// What it says in a handshake that begins now.
-    pub(crate) fn party(&self) -> Party {
-        let facts = self.facts.lock().clone();
-        let identity = Identity { facts, ..self.party.me.identity.clone() };
-        let me = Arc::new(Claim { identity, instance: self.party.me.instance });
-        Party { me, ..self.party.clone() }
+    /// The credentials for a new handshake, with the current handshake info.
+    pub(crate) fn credentials(&self) -> Credentials {
+        let handshake_info = self.handshake_info.lock().clone();
+        let identity = Identity { handshake_info, ..self.credentials.local.identity.clone() };
+        let local =
+            Arc::new(ProcessIdentity { identity, instance: self.credentials.local.instance });
+        Credentials { local, ..self.credentials.clone() }
     }
 
-    pub(crate) fn set_facts(&self, facts: Bytes) {
-        *self.facts.lock() = facts;
+    pub(crate) fn set_handshake_info(&self, handshake_info: Bytes) {
+        *self.handshake_info.lock() = handshake_info;
     }
 
     /// # Panics
-    /// If nobody serves yet; no connection is accepted or made before.
+    /// Panics before [`Shared::handle_request`]. No connection is made or accepted until then.
     pub(crate) fn handler(&self) -> &Arc<dyn Handler> {
-        self.handler.get().expect("connections are made once there is a handler")
+        self.handler.get().expect("the handler is set before any connection is made")
     }
 
-    /// Begins to dial the peers that are known. Returns whether it is the first time.
+    /// Sets the handler and spawns the peer tasks. Returns `false` if already serving or stopped.
     pub(crate) fn serve(self: &Arc<Self>, handler: Arc<dyn Handler>) -> bool {
         let mut peers = self.peers.lock();
         if peers.stopped || self.handler.set(handler).is_err() {
             return false;
         }
         for peer in peers.by_name.values_mut() {
-            peer.task = Some(self.spawn(&peer.seen, None));
+            peer.task = Some(self.spawn(&peer.state, None));
         }
         true
     }
 
-    /// A number for the first session of a link, above those of all links before it.
-    pub(crate) fn first_session(&self) -> u64 {
-        self.links.fetch_add(1, Ordering::Relaxed) << 40
+    /// Returns a session number above those used by all earlier links.
+    pub(crate) fn allocate_initial_session(&self) -> u64 {
+        self.links_created.fetch_add(1, Ordering::Relaxed) << 40
     }
 
-    fn spawn(self: &Arc<Self>, seen: &Arc<Seen>, after: Option<JoinHandle<()>>) -> Task {
+    fn spawn(
+        self: &Arc<Self>,
+        state: &Arc<SharedPeerState>,
+        predecessor: Option<JoinHandle<()>>,
+    ) -> TaskHandle {
         let (commands, receiver) = mpsc::unbounded_channel();
-        let pair = Pair::new(Arc::clone(self), Arc::clone(seen), receiver);
+        let task = PeerTask::new(Arc::clone(self), Arc::clone(state), receiver);
         let running = tokio::spawn(async move {
-            if let Some(after) = after {
-                let _panicked = after.await.is_err();
+            if let Some(predecessor) = predecessor {
+                let _panicked = predecessor.await.is_err();
             }
-            pair.run().await;
+            task.run().await;
         });
         let handler = Arc::clone(self.handler());
-        let name = Arc::clone(&seen.0.lock().name);
-        let ended = tokio::spawn(async move {
+        let name = Arc::clone(&state.0.lock().name);
+        let join_handle = tokio::spawn(async move {
             if let Err(error) = running.await
                 && error.is_panic()
             {
-                tracing::error!(peer = &*name, "the link to a peer has failed by a defect");
-                handler.failed(format!("the link to {name} panicked"));
+                tracing::error!(peer = &*name, "peer task panicked");
+                handler.on_panic(format!("the link to {name} panicked"));
             }
         });
-        Task { commands, ended }
+        TaskHandle { commands, join_handle }
     }
 
-    /// Adds a peer, or gives a known one another address.
+    /// Adds a peer or updates its address.
     pub(crate) fn add(self: &Arc<Self>, name: &Arc<str>, address: &str) {
         let mut peers = self.peers.lock();
-        if *name == self.party.me.identity.name || peers.stopped {
+        if *name == self.credentials.local.identity.name || peers.stopped {
             return;
         }
-        let seen = peers.entry(name);
-        seen.0.lock().address = Some(address.to_owned());
+        let state = peers.entry(name);
+        state.0.lock().address = Some(address.to_owned());
         self.ensure_task(&mut peers, name);
     }
 
-    /// Where to announce a connection of this one; it becomes a peer if it is none yet.
-    pub(crate) fn pair_of(
+    /// Returns the command sender for an inbound peer's task, adding the peer if it is unknown.
+    /// Returns `None` after [`Shared::stop`].
+    pub(crate) fn register_incoming(
         self: &Arc<Self>,
         identity: &Identity,
     ) -> Option<mpsc::UnboundedSender<Command>> {
@@ -194,46 +199,50 @@ impl Shared {
         if peers.stopped {
             return None;
         }
-        let seen = peers.entry(&identity.name);
-        seen.0.lock().advertised = Some(identity.address.clone());
+        let state = peers.entry(&identity.name);
+        state.0.lock().advertised = Some(identity.address.clone());
         Some(self.ensure_task(&mut peers, &identity.name)?.commands.clone())
     }
 
-    fn ensure_task<'a>(self: &Arc<Self>, peers: &'a mut Peers, name: &str) -> Option<&'a Task> {
+    fn ensure_task<'a>(
+        self: &Arc<Self>,
+        peers: &'a mut Peers,
+        name: &str,
+    ) -> Option<&'a TaskHandle> {
         let peer = peers.by_name.get_mut(name)?;
         if peer.task.is_none() && self.handler.get().is_some() {
-            peer.task = Some(self.spawn(&peer.seen, peers.ending.remove(name)));
+            peer.task = Some(self.spawn(&peer.state, peers.stopping.remove(name)));
         }
         peer.task.as_ref()
     }
 
     pub(crate) fn remove(&self, name: &str) {
         let mut peers = self.peers.lock();
-        peers.ending.retain(|_, ended| !ended.is_finished());
+        peers.stopping.retain(|_, join_handle| !join_handle.is_finished());
         let Some((name, peer)) = peers.by_name.remove_entry(name) else { return };
         if let Some(task) = peer.task {
-            // A task that has failed has nothing to remove.
-            let _gone = task.commands.send(Command::Remove).is_err();
-            peers.ending.insert(name, task.ended);
+            // Sending only fails if the task has panicked.
+            let _closed = task.commands.send(Command::Remove).is_err();
+            peers.stopping.insert(name, task.join_handle);
         }
     }
 
     pub(crate) fn peers(&self) -> Vec<PeerState> {
         let peers = self.peers.lock();
-        peers.by_name.values().map(|peer| peer.seen.0.lock().clone()).collect()
+        peers.by_name.values().map(|peer| peer.state.0.lock().clone()).collect()
     }
 
-    /// Ends all tasks of peers, for good. Returns what to wait for.
+    /// Permanently stops all peer tasks and returns their join handles.
     pub(crate) fn stop(&self) -> Vec<JoinHandle<()>> {
         let mut peers = self.peers.lock();
         peers.stopped = true;
-        let mut ended: Vec<_> = std::mem::take(&mut peers.ending).into_values().collect();
+        let mut join_handles: Vec<_> = std::mem::take(&mut peers.stopping).into_values().collect();
         let peers = std::mem::take(&mut peers.by_name);
         for task in peers.into_values().filter_map(|peer| peer.task) {
-            let _gone = task.commands.send(Command::Stop).is_err();
-            ended.push(task.ended);
+            let _closed = task.commands.send(Command::Stop).is_err();
+            join_handles.push(task.join_handle);
         }
-        ended
+        join_handles
     }
 
     pub(crate) fn route(&self, to: NodeId) -> Option<Arc<Outbox>> {
@@ -244,26 +253,25 @@ impl Shared {
         self.routes.write().insert(to, outbox);
     }
 
-    /// Closes the route if it leads into this outbox.
+    /// Removes the route unless it has been replaced by another outbox.
     pub(crate) fn close_route(&self, to: NodeId, outbox: &Arc<Outbox>) {
         let mut routes = self.routes.write();
-        if routes.get(&to).is_some_and(|known| Arc::ptr_eq(known, outbox)) {
+        if routes.get(&to).is_some_and(|existing| Arc::ptr_eq(existing, outbox)) {
             routes.remove(&to);
         }
     }
 
-    /// Takes a node for a name.
+    /// Records that node `id` is connected under `name`.
     ///
     /// # Errors
-    /// The other name under which it is connected.
-    pub(crate) fn take_name(&self, id: NodeId, name: &Arc<str>) -> Result<(), Arc<str>> {
+    /// Returns the existing name if the node is already connected under a different name.
+    pub(crate) fn register_name(&self, id: NodeId, name: &Arc<str>) -> Result<(), Arc<str>> {
         let mut names = self.names.lock();
-        let known = names.entry(id).or_insert_with(|| Arc::clone(name));
-        if known == name { Ok(()) } else { Err(Arc::clone(known)) }
+        let existing = names.entry(id).or_insert_with(|| Arc::clone(name));
+        if existing == name { Ok(()) } else { Err(Arc::clone(existing)) }
     }
 
-    /// It is connected no longer.
-    pub(crate) fn give_name(&self, id: NodeId) {
+    pub(crate) fn unregister_name(&self, id: NodeId) {
         self.names.lock().remove(&id);
     }
 }

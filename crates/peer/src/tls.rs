@@ -1,85 +1,91 @@
-//! TLS between nodes: certificates from PEM files, read again when they have changed.
+//! Inter-node TLS. Certificates are loaded from PEM files and reloaded when the files change.
 //!
-//! Both sides of every connection check the other against the same authorities if `mutual`; else
-//! only the dialler checks the acceptor. The secret must be proven all the same.
+//! The dialer always verifies the acceptor. With `mutual`, the acceptor also verifies the dialer
+//! against the same CAs. The shared-secret handshake is required either way.
 
-use crate::connection::Stream;
-use parking_lot::Mutex;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::connection::Stream;
 
 #[cfg(test)]
 mod tests;
 
-/// How often the files are looked at, at most, while connections come and go.
-const LOOK: Duration = Duration::from_secs(1);
+/// Minimum time between checks for changed files. Checks are triggered by new connections.
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where the certificates are.
+/// Inter-node TLS settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// This node's certificate and those that lead to its authority, in PEM. It must be good for
-    /// the host in the address under which peers dial it, and for both roles if `mutual`.
+    /// The node's PEM certificate chain. It must be valid for the host that peers dial and, with
+    /// `mutual`, for both server and client authentication.
     pub certificate: PathBuf,
-    /// Its key, in PEM (PKCS#8, PKCS#1 or SEC1), not encrypted.
+    /// The unencrypted PEM private key (PKCS#8, PKCS#1 or SEC1).
     pub key: PathBuf,
-    /// The authorities of the nodes' certificates, in PEM.
+    /// The trusted CA certificates in PEM.
     pub authorities: PathBuf,
-    /// Diallers must have a certificate too.
+    /// Whether dialers must present a client certificate.
     pub mutual: bool,
 }
 
 /// The certificate chain of this node, and the authorities that it trusts.
 pub type Certificates = [Vec<CertificateDer<'static>>; 2];
 
-/// What the files make possible.
+/// A TLS acceptor and connector that reload their certificates.
 #[derive(Debug)]
 pub(crate) struct Tls {
     files: TlsFiles,
-    current: Mutex<Current>,
+    current: Mutex<ReloadState>,
 }
 
-struct Current {
-    ends: Ends,
-    stamps: Vec<Option<SystemTime>>,
-    looked: Instant,
+struct ReloadState {
+    endpoints: TlsEndpoints,
+    mtimes: Vec<Option<SystemTime>>,
+    last_checked: Instant,
 }
 
 #[derive(Clone)]
-struct Ends {
+struct TlsEndpoints {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     certificates: Certificates,
 }
 
-impl std::fmt::Debug for Current {
+impl std::fmt::Debug for ReloadState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Current").field("stamps", &self.stamps).finish_non_exhaustive()
+        f.debug_struct("ReloadState").field("mtimes", &self.mtimes).finish_non_exhaustive()
     }
 }
 
 impl Tls {
-    /// Reads the files. Blocks on the disk.
+    /// Loads the files with blocking I/O.
     pub(crate) fn load(files: TlsFiles) -> io::Result<Self> {
-        let stamps = stamps(&files);
-        let current = Current { ends: Ends::load(&files)?, stamps, looked: Instant::now() };
+        let mtimes = read_mtimes(&files);
+        let current = ReloadState {
+            endpoints: TlsEndpoints::load(&files)?,
+            mtimes,
+            last_checked: Instant::now(),
+        };
         Ok(Self { files, current: Mutex::new(current) })
     }
 
-    /// Performs the handshake of the side that was connected to.
+    /// Performs the server handshake.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
-        let stream = self.ends().acceptor.accept(stream).await?;
+        let stream = self.endpoints().acceptor.accept(stream).await?;
         Ok(Box::new(stream))
     }
 
-    /// Performs the handshake of the side that has dialled `address`.
+    /// Performs the client handshake, verifying the host part of `address`.
     pub(crate) async fn connect(
         &self,
         stream: TcpStream,
@@ -88,52 +94,52 @@ impl Tls {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let stream = self.ends().connector.connect(name, stream).await?;
+        let stream = self.endpoints().connector.connect(name, stream).await?;
         Ok(Box::new(stream))
     }
 
     pub(crate) fn certificates(&self) -> Certificates {
-        self.ends().certificates
+        self.endpoints().certificates
     }
 
-    /// What new connections use: what the files held when they were last good.
-    fn ends(&self) -> Ends {
+    /// Returns the last valid configuration, after checking for changed files if a check is due.
+    fn endpoints(&self) -> TlsEndpoints {
         let mut current = self.current.lock();
-        if current.looked.elapsed() >= LOOK {
-            current.look(&self.files);
+        if current.last_checked.elapsed() >= RELOAD_CHECK_INTERVAL {
+            current.reload_if_changed(&self.files);
         }
-        current.ends.clone()
+        current.endpoints.clone()
     }
 }
 
-impl Current {
-    fn look(&mut self, files: &TlsFiles) {
-        self.looked = Instant::now();
-        let now = stamps(files);
-        if now == self.stamps {
+impl ReloadState {
+    fn reload_if_changed(&mut self, files: &TlsFiles) {
+        self.last_checked = Instant::now();
+        let latest = read_mtimes(files);
+        if latest == self.mtimes {
             return;
         }
-        self.stamps = now;
-        match Ends::load(files) {
-            Ok(ends) => {
-                self.ends = ends;
-                tracing::info!("certificate of this node read again");
+        self.mtimes = latest;
+        match TlsEndpoints::load(files) {
+            Ok(endpoints) => {
+                self.endpoints = endpoints;
+                tracing::info!("reloaded inter-node TLS certificates");
             }
             Err(error) => {
-                tracing::error!(%error, "TLS files between nodes cannot be used; the old ones stay");
+                tracing::error!(%error, "failed to reload inter-node TLS files; keeping the previous ones");
             }
         }
     }
 }
 
-impl Ends {
+impl TlsEndpoints {
     fn load(files: &TlsFiles) -> io::Result<Self> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        let authorities = certificates(&files.authorities)?;
-        let chain = certificates(&files.certificate)?;
+        let authorities = load_certificates(&files.authorities)?;
+        let chain = load_certificates(&files.certificate)?;
         for certificate in authorities.clone() {
-            roots.add(certificate).map_err(|error| bad(&files.authorities, &error))?;
+            roots.add(certificate).map_err(|error| file_error(&files.authorities, &error))?;
         }
         let roots = Arc::new(roots);
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -144,21 +150,22 @@ impl Ends {
                 Arc::clone(&roots),
                 Arc::clone(&provider),
             );
-            let verifier = verifier.build().map_err(|error| bad(&files.authorities, &error))?;
+            let verifier =
+                verifier.build().map_err(|error| file_error(&files.authorities, &error))?;
             server.with_client_cert_verifier(verifier)
         } else {
             server.with_no_client_auth()
         };
         let server = server
-            .with_single_cert(chain.clone(), key(&files.key)?)
-            .map_err(|error| bad(&files.key, &error))?;
+            .with_single_cert(chain.clone(), load_private_key(&files.key)?)
+            .map_err(|error| file_error(&files.key, &error))?;
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(io::Error::other)?
             .with_root_certificates(roots)
-            // Shown only to those who ask.
-            .with_client_auth_cert(chain.clone(), key(&files.key)?)
-            .map_err(|error| bad(&files.key, &error))?;
+            // Only sent if the server requests a client certificate.
+            .with_client_auth_cert(chain.clone(), load_private_key(&files.key)?)
+            .map_err(|error| file_error(&files.key, &error))?;
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
             connector: TlsConnector::from(Arc::new(client)),
@@ -167,31 +174,31 @@ impl Ends {
     }
 }
 
-fn stamps(files: &TlsFiles) -> Vec<Option<SystemTime>> {
+fn read_mtimes(files: &TlsFiles) -> Vec<Option<SystemTime>> {
     [&files.certificate, &files.key, &files.authorities]
         .into_iter()
         .map(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok())
         .collect()
 }
 
-fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let mut reader = BufReader::new(File::open(path).map_err(|error| bad(path, &error))?);
+fn load_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let mut reader = BufReader::new(File::open(path).map_err(|error| file_error(path, &error))?);
     let certificates: Vec<_> = rustls_pemfile::certs(&mut reader)
         .collect::<Result<_, _>>()
-        .map_err(|error| bad(path, &error))?;
+        .map_err(|error| file_error(path, &error))?;
     if certificates.is_empty() {
-        return Err(bad(path, &"no certificate in it"));
+        return Err(file_error(path, &"no certificate found"));
     }
     Ok(certificates)
 }
 
-fn key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
-    let mut reader = BufReader::new(File::open(path).map_err(|error| bad(path, &error))?);
+fn load_private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
+    let mut reader = BufReader::new(File::open(path).map_err(|error| file_error(path, &error))?);
     rustls_pemfile::private_key(&mut reader)
-        .map_err(|error| bad(path, &error))?
-        .ok_or_else(|| bad(path, &"no private key in it"))
+        .map_err(|error| file_error(path, &error))?
+        .ok_or_else(|| file_error(path, &"no private key found"))
 }
 
-fn bad(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+fn file_error(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
     io::Error::other(format!("{}: {error}", path.display()))
 }

@@ -1,17 +1,17 @@
-//! What the client itself costs: runs against the broker of the tests, which does next to nothing.
-//! The figures of "client" include that broker.
+//! Measures the load generator's own CPU cost against the minimal mock broker. The "client" results
+//! include that broker.
 
 #[path = "../tests/runs/broker.rs"]
-#[expect(clippy::unwrap_used, reason = "a broker for tests")]
-#[allow(dead_code, reason = "faults are for the tests")]
+#[expect(clippy::unwrap_used, reason = "test code")]
+#[allow(dead_code, reason = "only the tests inject faults")]
 mod broker;
 
-use broker::{Broker, Fault};
+use broker::{Fault, MockBroker};
 use clap::Parser as _;
 use perf::options::CommandLine;
 use perf::report::Report;
 
-#[expect(clippy::print_stdout, reason = "a program for people")]
+#[expect(clippy::print_stdout, reason = "prints benchmark results")]
 fn main() -> anyhow::Result<()> {
     for options in [
         "--messages 2000000",
@@ -19,10 +19,10 @@ fn main() -> anyhow::Result<()> {
         "--messages 2000000 --confirms 1000 --persistent --ack-every 10",
         "--messages 2000000 --verify",
     ] {
-        let broker = Broker::start(Fault::None);
+        let broker = MockBroker::start(Fault::None);
         let line = format!("leveret-perf --quiet --uri {} {options}", broker.uri());
         let options = CommandLine::try_parse_from(line.split_whitespace())?.options;
-        println!("{line}\n{}", Report::of(&perf::run::run(options)?));
+        println!("{line}\n{}", Report::from_outcome(&perf::run::run(options)?));
     }
     Ok(())
 }

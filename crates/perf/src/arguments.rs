@@ -1,21 +1,21 @@
-//! Queue arguments: JSON to a field table.
+//! Converts JSON queue arguments to an AMQP field table.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Map, Value};
 
-/// Reads a JSON object such as `{"x-queue-type":"quorum"}`.
+/// Parses a JSON object such as `{"x-queue-type":"quorum"}`.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// Returns a user-facing message if `text` is not a JSON object.
 pub fn parse(text: &str) -> Result<FieldTable, String> {
     match serde_json::from_str(text) {
-        Ok(Value::Object(map)) => Ok(table(map)),
+        Ok(Value::Object(map)) => Ok(to_field_table(map)),
         Ok(other) => Err(format!("--queue-args must be a JSON object, not {other}")),
         Err(error) => Err(format!("--queue-args is not JSON: {error}")),
     }
 }
 
-fn table(map: Map<String, Value>) -> FieldTable {
+fn to_field_table(map: Map<String, Value>) -> FieldTable {
     let mut table = FieldTable::default();
     for (name, inner) in map {
         table.insert(name.as_str().into(), value(inner));
@@ -31,12 +31,12 @@ fn value(value: Value) -> AMQPValue {
         Value::Array(items) => {
             AMQPValue::FieldArray(items.into_iter().map(self::value).collect::<Vec<_>>().into())
         }
-        Value::Object(map) => AMQPValue::FieldTable(table(map)),
+        Value::Object(map) => AMQPValue::FieldTable(to_field_table(map)),
         Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(whole), _) => {
-                i32::try_from(whole).map_or(AMQPValue::LongLongInt(whole), AMQPValue::LongInt)
+            (Some(integer), _) => {
+                i32::try_from(integer).map_or(AMQPValue::LongLongInt(integer), AMQPValue::LongInt)
             }
-            (None, broken) => AMQPValue::Double(broken.unwrap_or_default()),
+            (None, float) => AMQPValue::Double(float.unwrap_or_default()),
         },
     }
 }
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn other_json_is_refused() {
+    fn non_object_json_is_rejected() {
         assert_eq!(parse("[1]").unwrap_err(), "--queue-args must be a JSON object, not [1]");
         assert!(parse("{").unwrap_err().starts_with("--queue-args is not JSON: "));
     }

@@ -1,45 +1,46 @@
-//! One connection to a broker: handshake, calls, and the turn that moves bytes.
+//! A minimal AMQP client: handshake, synchronous methods and socket I/O.
 //!
-//! A client lives on a thread of its own, in a single-threaded runtime. It fills
-//! [`Client::output`], takes a [`Client::turn`], reads what [`Client::input`] holds, and so on.
+//! Each client has its own thread and single-threaded runtime. The caller repeatedly fills
+//! [`Client::output`], calls [`Client::drive_io`] and parses the input from [`Client::buffers`].
 
-use amq_protocol::protocol::basic::AMQPMethod as Basic;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::channel::{self, AMQPMethod as Channel};
 use amq_protocol::protocol::connection::{self, AMQPMethod as Connection};
-use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amq_protocol::uri::{AMQPScheme, AMQPUri};
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::{Buf, BytesMut};
-use std::pin::Pin;
-use std::task::Poll;
-use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
-use wire::frame::{self, FrameRef, Kind};
+use wire::frame::{self, FrameKind, FrameRef};
 use wire::method;
 
-/// Large enough for several frames of [`FRAME_MAX`], and for what a socket buffer holds.
-const INPUT_LEN: usize = 1 << 20;
-/// The largest frames that we ask for.
+/// Holds several maximum-size frames, or a full socket buffer.
+const READ_BUFFER_BYTES: usize = 1 << 20;
+/// The largest frame size to negotiate.
 const FRAME_MAX: u32 = 131_072;
-/// How often a waiting client looks at the clock and at the flags of its run.
-const TICK: Duration = Duration::from_millis(10);
-/// How long connecting and each call may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How often an idle client wakes up to check heartbeats and stop flags.
+const TICK_INTERVAL: Duration = Duration::from_millis(10);
+/// Timeout for connecting and for each synchronous method.
+const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The channel that every client uses.
 pub const CHANNEL: u16 = 1;
 
-/// A connection.
+/// An AMQP connection with one channel.
 #[derive(Debug)]
 pub struct Client {
     stream: TcpStream,
     input: Vec<u8>,
     start: usize,
     end: usize,
-    /// What the next turn sends.
+    /// Bytes to be written by [`Client::drive_io`].
     pub output: BytesMut,
     /// Negotiated; never 0.
     pub frame_max: u32,
@@ -47,15 +48,15 @@ pub struct Client {
     sent_at: Instant,
     received_at: Instant,
     tick: Pin<Box<Sleep>>,
-    /// Product and version, as the broker gives them.
-    pub server: String,
-    /// The reason, while the broker blocks publishers.
+    /// The broker's product name and version.
+    pub server_version: String,
+    /// The reason from `connection.blocked`, while the connection is blocked.
     pub blocked: Option<String>,
 }
 
-/// A method that the broker sent without being asked.
+/// The result of [`Client::on_method`].
 #[derive(Debug)]
-pub enum Notice {
+pub enum BrokerEvent {
     /// `connection.blocked` or `unblocked`; [`Client::blocked`] has changed.
     Blocked,
     /// `basic.return`; its content follows.
@@ -65,27 +66,27 @@ pub enum Notice {
 }
 
 impl Client {
-    /// Connects, logs in, opens the virtual host and one channel.
+    /// Connects, authenticates and opens [`CHANNEL`]. `heartbeat` is in seconds and defaults to the
+    /// broker's proposal.
     ///
     /// # Errors
-    /// Whatever goes wrong, for people.
+    /// Returns an error if the URI is invalid or uses TLS, or if connecting or the handshake fails.
     pub async fn connect(uri: &str, name: &str, heartbeat: Option<u16>) -> Result<Self> {
         let uri: AMQPUri = uri.parse().map_err(|error| anyhow!("bad URI {uri:?}: {error}"))?;
         if uri.scheme == AMQPScheme::AMQPS {
             bail!("amqps is not supported: measure without TLS");
         }
         let address = (uri.authority.host.as_str(), uri.authority.port);
-        let stream = tokio::time::timeout(PATIENCE, TcpStream::connect(address)).await;
+        let stream = tokio::time::timeout(RPC_TIMEOUT, TcpStream::connect(address)).await;
         let stream = stream
             .map_err(anyhow::Error::from)
             .and_then(|stream| Ok(stream?))
             .with_context(|| format!("cannot connect to {}:{}", address.0, address.1))?;
-        // socket buffers are left to the kernel: on Linux a fixed size ends their growing, and is
-        // limited to less than they grow to
+        // Do not set socket buffer sizes: on Linux that disables autotuning and has a lower limit.
         stream.set_nodelay(true)?;
         let mut client = Self {
             stream,
-            input: vec![0; INPUT_LEN],
+            input: vec![0; READ_BUFFER_BYTES],
             start: 0,
             end: 0,
             output: BytesMut::new(),
@@ -93,28 +94,29 @@ impl Client {
             heartbeat: None,
             sent_at: Instant::now(),
             received_at: Instant::now(),
-            tick: Box::pin(tokio::time::sleep(TICK)),
-            server: String::new(),
+            tick: Box::pin(tokio::time::sleep(TICK_INTERVAL)),
+            server_version: String::new(),
             blocked: None,
         };
         client.output.extend_from_slice(&frame::PROTOCOL_HEADER);
-        client.log_in(&uri, name, heartbeat).await?;
+        client.handshake(&uri, name, heartbeat).await?;
         client.call(CHANNEL, AMQPClass::Channel(Channel::Open(channel::Open {}))).await?;
         Ok(client)
     }
 
-    async fn log_in(&mut self, uri: &AMQPUri, name: &str, heartbeat: Option<u16>) -> Result<()> {
-        let AMQPClass::Connection(Connection::Start(start)) = self.answer(0).await? else {
-            bail!("the broker did not begin with connection.start");
+    async fn handshake(&mut self, uri: &AMQPUri, name: &str, heartbeat: Option<u16>) -> Result<()> {
+        let AMQPClass::Connection(Connection::Start(start)) = self.receive_method(0).await? else {
+            bail!("expected connection.start from the broker");
         };
         let text = |key: &str| match start.server_properties.inner().get(key) {
             Some(AMQPValue::LongString(text)) => text.to_string(),
             _ => "?".to_owned(),
         };
-        // Leveret calls itself RabbitMQ, for clients that choose features by that name.
-        self.server = match text("leveret_version").as_str() {
+        // Leveret reports its product as RabbitMQ, because some clients enable features by that
+        // name.
+        self.server_version = match text("leveret_version").as_str() {
             "?" => format!("{} {}", text("product"), text("version")),
-            own => format!("Leveret {own}"),
+            version => format!("Leveret {version}"),
         };
         let user = &uri.authority.userinfo;
         let start_ok = connection::StartOk {
@@ -123,9 +125,9 @@ impl Client {
             response: format!("\0{}\0{}", user.username, user.password).into_bytes().into(),
             locale: "en_US".into(),
         };
-        let answer = self.call(0, AMQPClass::Connection(Connection::StartOk(start_ok))).await?;
-        let AMQPClass::Connection(Connection::Tune(tune)) = answer else {
-            bail!("the broker did not go on with connection.tune");
+        let reply = self.call(0, AMQPClass::Connection(Connection::StartOk(start_ok))).await?;
+        let AMQPClass::Connection(Connection::Tune(tune)) = reply else {
+            bail!("expected connection.tune from the broker");
         };
         let heartbeat = heartbeat.unwrap_or(tune.heartbeat);
         if tune.frame_max != 0 {
@@ -148,42 +150,43 @@ impl Client {
         method::write_method(&mut self.output, channel, class);
     }
 
-    /// Sends a method and waits for the next one of the same channel.
+    /// Sends a method and waits for the next method on the same channel.
     ///
     /// # Errors
-    /// If the broker closes channel or connection, or does not answer.
+    /// Returns an error on timeout or if the broker closes the channel or connection.
     pub async fn call(&mut self, channel: u16, class: AMQPClass) -> Result<AMQPClass> {
         self.send(channel, &class);
-        self.answer(channel).await
+        self.receive_method(channel).await
     }
 
-    async fn answer(&mut self, channel: u16) -> Result<AMQPClass> {
-        let deadline = Instant::now() + PATIENCE;
+    async fn receive_method(&mut self, channel: u16) -> Result<AMQPClass> {
+        let deadline = Instant::now() + RPC_TIMEOUT;
         loop {
             while let Some(frame) = frame::peek(&self.input[self.start..self.end], self.frame_max)?
             {
-                let (kind, from, length) = (frame.kind, frame.channel, frame.len());
+                let (kind, frame_channel, length) = (frame.kind, frame.channel, frame.len());
                 let payload = frame.payload.to_vec();
                 self.start += length;
-                if kind == Kind::Method
-                    && let Notice::Other(class) = self.on_method(&payload)?
-                    && from == channel
+                if kind == FrameKind::Method
+                    && let BrokerEvent::Other(class) = self.on_method(&payload)?
+                    && frame_channel == channel
                 {
                     return Ok(class);
                 }
             }
             if Instant::now() > deadline {
-                bail!("no answer from the broker within {} s", PATIENCE.as_secs());
+                bail!("no response from the broker within {} s", RPC_TIMEOUT.as_secs());
             }
-            self.turn(None).await?;
+            self.drive_io(None).await?;
         }
     }
 
-    /// Reads a method that is not the caller's own business.
+    /// Parses a method and handles close, cancel and blocked notifications.
     ///
     /// # Errors
-    /// If it closes the channel or the connection, cancels the consumer, or is malformed.
-    pub fn on_method(&mut self, payload: &[u8]) -> Result<Notice> {
+    /// Returns an error if the method is malformed, closes the channel or connection, or cancels
+    /// the consumer.
+    pub fn on_method(&mut self, payload: &[u8]) -> Result<BrokerEvent> {
         match method::parse(payload)? {
             AMQPClass::Connection(Connection::Close(close)) => {
                 bail!("the broker closed the connection: {} {}", close.reply_code, close.reply_text)
@@ -196,27 +199,27 @@ impl Client {
             }
             AMQPClass::Connection(Connection::Blocked(blocked)) => {
                 self.blocked = Some(blocked.reason.to_string());
-                Ok(Notice::Blocked)
+                Ok(BrokerEvent::Blocked)
             }
             AMQPClass::Connection(Connection::Unblocked(_)) => {
                 self.blocked = None;
-                Ok(Notice::Blocked)
+                Ok(BrokerEvent::Blocked)
             }
-            AMQPClass::Basic(Basic::Return(returned)) => Ok(Notice::Returned(returned)),
-            other => Ok(Notice::Other(other)),
+            AMQPClass::Basic(Basic::Return(returned)) => Ok(BrokerEvent::Returned(returned)),
+            other => Ok(BrokerEvent::Other(other)),
         }
     }
 
-    /// What has arrived and not been [consumed](Client::consumed), beside the output.
-    pub fn input(&mut self) -> (&[u8], &mut BytesMut) {
+    /// Borrows the unread input and the output buffer together. See [`Client::advance`].
+    pub fn buffers(&mut self) -> (&[u8], &mut BytesMut) {
         (&self.input[self.start..self.end], &mut self.output)
     }
 
-    /// The first frame that has arrived whole, copied; for frames that are not many.
+    /// Takes the next complete frame. Copies the payload, so avoid it on hot paths.
     ///
     /// # Errors
-    /// If the bytes are no frame.
-    pub fn next_frame(&mut self) -> Result<Option<(Kind, Vec<u8>)>> {
+    /// Returns an error if the frame is malformed.
+    pub fn next_frame(&mut self) -> Result<Option<(FrameKind, Vec<u8>)>> {
         let Some(FrameRef { kind, payload, .. }) =
             frame::peek(&self.input[self.start..self.end], self.frame_max)?
         else {
@@ -228,25 +231,25 @@ impl Client {
     }
 
     /// Removes `count` bytes from the front of the input.
-    pub fn consumed(&mut self, count: usize) {
+    pub fn advance(&mut self, count: usize) {
         self.start += count;
     }
 
-    /// Waits until bytes were sent or received, the time `until` has come, or a tick has passed.
+    /// Waits until bytes are sent or received, `deadline` passes or the next tick is due.
     ///
     /// # Errors
-    /// If the connection is lost, or the broker has been silent for two heartbeats.
-    pub async fn turn(&mut self, until: Option<Instant>) -> Result<()> {
+    /// Returns an error if the connection is lost or the broker misses two heartbeats.
+    pub async fn drive_io(&mut self, deadline: Option<Instant>) -> Result<()> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
         } else if self.end == self.input.len() {
             self.input.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }
-        if let Some(until) = until
-            && self.tick.deadline().into_std() > until
+        if let Some(deadline) = deadline
+            && self.tick.deadline().into_std() > deadline
         {
-            self.tick.as_mut().reset(until.into());
+            self.tick.as_mut().reset(deadline.into());
         }
         let (mut sent, mut received, mut ticked) = (0, None, false);
         std::future::poll_fn(|context| {
@@ -268,13 +271,13 @@ impl Client {
             Poll::Ready(std::io::Result::Ok(()))
         })
         .await
-        .context("the connection is lost")?;
+        .context("connection lost")?;
         if sent > 0 {
             self.output.advance(sent);
             self.sent_at = Instant::now();
         }
         match received {
-            Some(0) => bail!("the broker closed the connection without a word"),
+            Some(0) => bail!("the broker closed the socket without connection.close"),
             Some(count) => {
                 self.end += count;
                 self.received_at = Instant::now();
@@ -282,29 +285,33 @@ impl Client {
             None => {}
         }
         if ticked {
-            self.tick.as_mut().reset(tokio::time::Instant::now() + TICK);
-            self.beat()?;
+            self.tick.as_mut().reset(tokio::time::Instant::now() + TICK_INTERVAL);
+            self.check_heartbeat()?;
         }
         Ok(())
     }
 
-    fn beat(&mut self) -> Result<()> {
+    fn check_heartbeat(&mut self) -> Result<()> {
         let Some(interval) = self.heartbeat else { return Ok(()) };
         if self.output.is_empty() && self.sent_at.elapsed() >= interval / 2 {
             self.output.extend_from_slice(&frame::HEARTBEAT);
         }
         let silence = self.received_at.elapsed();
         if silence > interval * 2 + Duration::from_secs(1) {
-            bail!("the broker has been silent for {} s", silence.as_secs());
+            bail!(
+                "missed heartbeats: nothing received from the broker for {} s",
+                silence.as_secs()
+            );
         }
         Ok(())
     }
 
-    /// Closes the connection properly. What the broker still has to say against what was sent
-    /// comes before its answer.
+    /// Closes the connection cleanly. Errors caused by earlier methods arrive before `close-ok`, so
+    /// they are reported here.
     ///
     /// # Errors
-    /// If the broker closes channel or connection on its own; a lost connection is none.
+    /// Returns an error if the broker closes the channel or connection first. I/O errors are
+    /// ignored.
     pub async fn close(mut self) -> Result<()> {
         let close = connection::Close {
             reply_code: 200,
@@ -317,14 +324,14 @@ impl Client {
         while Instant::now() < deadline {
             while let Some((kind, payload)) = self.next_frame()? {
                 match method::ids(&payload) {
-                    Some((10, 51)) if kind == Kind::Method => return Ok(()),
-                    Some((10, 50) | (20, 40)) if kind == Kind::Method => {
+                    Some((10, 51)) if kind == FrameKind::Method => return Ok(()),
+                    Some((10, 50) | (20, 40)) if kind == FrameKind::Method => {
                         self.on_method(&payload)?;
                     }
                     _ => {}
                 }
             }
-            if self.turn(None).await.is_err() {
+            if self.drive_io(None).await.is_err() {
                 break;
             }
         }

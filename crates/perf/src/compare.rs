@@ -1,26 +1,26 @@
-//! Two brokers, the same workloads, in the same run: the figures of `docs/benchmarks.md` and
+//! Runs the same workloads against two brokers and generates `docs/benchmarks.md` or
 //! `docs/benchmarks-quorum.md`.
 //!
-//! Absolute figures of a machine that does other work as well are worth little; ratios of runs
-//! that took turns are worth more. Each round runs every workload on both brokers, and changes who
-//! comes first.
+//! Absolute results on a shared host are noisy, so the runs are interleaved and reported with
+//! ratios. Each round runs every workload on both brokers, alternating which broker goes first.
 
-use crate::options::{Compare, Options};
-use crate::process;
-use crate::report::{Report, grouped};
-use crate::run;
-use anyhow::{Context as _, Result, bail};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::time::SystemTime;
 
-/// One row of the table.
+use anyhow::{Context as _, Result, bail};
+
+use crate::options::{CompareOptions, Options};
+use crate::report::{Report, format_thousands};
+use crate::{process, run};
+
+/// A benchmark scenario, reported as one table row.
 struct Workload {
     name: &'static str,
     size: u32,
-    /// Publishers, consumers and queues.
-    pairs: u16,
-    /// Persistent, a thousand confirms in flight, an acknowledgement for every ten messages.
+    /// Each queue has one publisher and one consumer.
+    queue_count: u16,
+    /// Persistent messages, up to 1000 unconfirmed, acknowledged in batches of 10.
     durable: bool,
     /// Messages per write.
     batch: Option<u64>,
@@ -28,7 +28,7 @@ struct Workload {
 
 impl Workload {
     const fn new(name: &'static str, size: u32, durable: bool) -> Self {
-        Self { name, size, pairs: 1, durable, batch: None }
+        Self { name, size, queue_count: 1, durable, batch: None }
     }
 }
 
@@ -38,24 +38,24 @@ const WORKLOADS: [Workload; 7] = [
     Workload::new("16 B, persistent, confirms, acks", 16, true),
     Workload::new("1 KiB, persistent, confirms, acks", 1024, true),
     Workload { batch: Some(1), ..Workload::new("16 B, automatic ack, single writes", 16, false) },
-    Workload { pairs: 4, ..Workload::new("four queues, 16 B, automatic ack", 16, false) },
-    Workload { pairs: 4, ..Workload::new("four queues, 16 B, persistent", 16, true) },
+    Workload { queue_count: 4, ..Workload::new("four queues, 16 B, automatic ack", 16, false) },
+    Workload { queue_count: 4, ..Workload::new("four queues, 16 B, persistent", 16, true) },
 ];
 
-/// Of quorum queues, which keep every message on disk: all of them persistent and confirmed.
+/// Quorum queues always write to disk, so all of these workloads are persistent and confirmed.
 const QUORUM_WORKLOADS: [Workload; 4] = [
     Workload::new("16 B", 16, true),
     Workload::new("1 KiB", 1024, true),
-    Workload { pairs: 8, ..Workload::new("eight queues, 16 B", 16, true) },
-    Workload { pairs: 8, ..Workload::new("eight queues, 1 KiB", 1024, true) },
+    Workload { queue_count: 8, ..Workload::new("eight queues, 16 B", 16, true) },
+    Workload { queue_count: 8, ..Workload::new("eight queues, 1 KiB", 1024, true) },
 ];
 
 impl Workload {
-    fn options(&self, compare: &Compare, uri: &str, pids: &[u32]) -> Options {
+    fn options(&self, compare: &CompareOptions, uri: &str, pids: &[u32]) -> Options {
         Options {
             uri: uri.to_owned(),
-            publishers: self.pairs,
-            consumers: self.pairs,
+            publishers: self.queue_count,
+            consumers: self.queue_count,
             size: self.size,
             persistent: self.durable,
             confirms: self.durable.then_some(1000),
@@ -63,7 +63,7 @@ impl Workload {
             auto_ack: false,
             prefetch: self.durable.then_some(1000),
             queue: "leveret-perf-compare".to_owned(),
-            queues: (self.pairs > 1).then_some(self.pairs),
+            queues: (self.queue_count > 1).then_some(self.queue_count),
             queue_args: compare.quorum.then(|| r#"{"x-queue-type":"quorum"}"#.to_owned()),
             transient: false,
             exclusive: false,
@@ -95,54 +95,58 @@ struct Broker<'a> {
     pids: &'a [u32],
 }
 
-/// Runs the comparison and writes the page.
+/// Runs the comparison and writes the Markdown report.
 ///
 /// # Errors
-/// If a run fails, or the page cannot be written.
-pub fn run(compare: &Compare) -> Result<()> {
+/// Returns an error if a run fails or the report cannot be written.
+pub fn run(compare: &CompareOptions) -> Result<()> {
     let mut brokers = vec![Broker { uri: &compare.uri, pids: &compare.pid }];
     if let Some(uri) = &compare.peer_uri {
         brokers.push(Broker { uri, pids: &compare.peer_pid });
     }
-    let machine = process::machine();
+    let host = process::host_info();
     let workloads: &[Workload] = if compare.quorum { &QUORUM_WORKLOADS } else { &WORKLOADS };
-    let chosen: Vec<&Workload> = workloads
+    let selected: Vec<&Workload> = workloads
         .iter()
         .filter(|workload| compare.only.as_deref().is_none_or(|part| workload.name.contains(part)))
         .collect();
-    if chosen.is_empty() {
+    if selected.is_empty() {
         bail!("no workload has {:?} in its name", compare.only.as_deref().unwrap_or_default());
     }
-    // results[workload][broker] is one report per round
-    let mut results: Vec<Vec<Vec<Report>>> = vec![vec![Vec::new(); brokers.len()]; chosen.len()];
+    // `results[workload][broker]` holds one report per round.
+    let mut results: Vec<Vec<Vec<Report>>> = vec![vec![Vec::new(); brokers.len()]; selected.len()];
     for round in 0..compare.rounds {
-        for (workload, results) in chosen.iter().zip(&mut results) {
-            let mut turns: Vec<usize> = (0..brokers.len()).collect();
+        for (workload, results) in selected.iter().zip(&mut results) {
+            let mut order: Vec<usize> = (0..brokers.len()).collect();
             if round % 2 == 1 {
-                turns.reverse();
+                order.reverse();
             }
-            for turn in turns {
-                let Broker { uri, pids } = brokers[turn];
+            for index in order {
+                let Broker { uri, pids } = brokers[index];
                 let outcome = run::run(workload.options(compare, uri, pids))
-                    .with_context(|| format!("{} at broker {}", workload.name, turn + 1))?;
-                let report = Report::of(&outcome);
+                    .with_context(|| format!("{} at broker {}", workload.name, index + 1))?;
+                let report = Report::from_outcome(&outcome);
                 let line = format!(
                     "round {}  {:<36} {:<22} {:>10}/s  {:>7.2} µs",
                     round + 1,
                     workload.name,
                     report.broker_version,
-                    grouped(report.consume_rate),
-                    cpu(&report),
+                    format_thousands(report.consume_rate),
+                    cpu_per_message(&report),
                 );
                 drop(writeln!(std::io::stderr(), "{line}"));
-                if !report.is_good() {
-                    bail!("{} at {}: not everything arrived", workload.name, report.broker_version);
+                if !report.is_success() {
+                    bail!(
+                        "workload {} on {}: not all messages were delivered and confirmed",
+                        workload.name,
+                        report.broker_version
+                    );
                 }
-                results[turn].push(report);
+                results[index].push(report);
             }
         }
     }
-    let page = page(compare, &machine, &chosen, &results);
+    let page = render_markdown(compare, &host, &selected, &results);
     match &compare.out {
         Some(path) => std::fs::write(path, page)
             .with_context(|| format!("cannot write {}", path.display()))?,
@@ -151,12 +155,12 @@ pub fn run(compare: &Compare) -> Result<()> {
     Ok(())
 }
 
-fn cpu(report: &Report) -> f64 {
+fn cpu_per_message(report: &Report) -> f64 {
     report.broker.map_or(f64::NAN, |cost| cost.cpu_us_per_message)
 }
 
-fn median(reports: &[Report], of: impl Fn(&Report) -> f64) -> f64 {
-    let mut values: Vec<f64> = reports.iter().map(of).collect();
+fn median(reports: &[Report], metric: impl Fn(&Report) -> f64) -> f64 {
+    let mut values: Vec<f64> = reports.iter().map(metric).collect();
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
     match values.len() {
@@ -166,23 +170,24 @@ fn median(reports: &[Report], of: impl Fn(&Report) -> f64) -> f64 {
     }
 }
 
-/// What the rows of the tables mean.
-const WORDS: &[&str] = &[
-    "Queues are durable and of the broker's default type, messages of the first kind transient.",
+const LEGEND: &[&str] = &[
+    "Queues are durable and of the broker's default type. Messages are transient unless stated \
+     otherwise.",
     "\"Persistent, confirms, acks\": delivery mode 2, at most 1000 unconfirmed messages, prefetch 1000, one acknowledgement for every ten messages.",
-    "Publishers gather up to 64 KiB for each write; with \"single writes\" every message has its own, as with most client libraries.",
-    "\"Four queues\": four publishers, each with a queue and a consumer of its own.",
+    "Publishers batch up to 64 KiB per write. With \"single writes\" each message is written \
+     separately, as in most client libraries.",
+    "\"Four queues\": each queue has one publisher and one consumer.",
 ];
-const QUORUM_WORDS: &[&str] = &[
+const QUORUM_LEGEND: &[&str] = &[
     "Quorum queues with a member on every node; clients connect to the first one.",
     "Messages are persistent, at most 1000 unconfirmed for each publisher; prefetch 1000, one acknowledgement for every ten messages.",
-    "CPU, memory and disk are those of all nodes together.",
-    "\"Eight queues\": eight publishers, each with a queue and a consumer of its own.",
+    "CPU, memory and disk usage are summed over all nodes.",
+    "\"Eight queues\": each queue has one publisher and one consumer.",
 ];
 
-fn page(
-    compare: &Compare,
-    machine: &[(&str, String)],
+fn render_markdown(
+    compare: &CompareOptions,
+    host: &[(&str, String)],
     workloads: &[&Workload],
     results: &[Vec<Vec<Report>>],
 ) -> String {
@@ -190,7 +195,7 @@ fn page(
         let report = results.first().and_then(|brokers| brokers.get(broker)?.first());
         report.map_or("?", |report| report.broker_version.as_str())
     };
-    let two = compare.peer_uri.is_some();
+    let has_peer = compare.peer_uri.is_some();
     let mut page = String::from("# Benchmarks\n\n");
     let mut line = |text: &str| {
         page.push_str(text);
@@ -201,7 +206,7 @@ fn page(
     line(
         "A round runs every workload on both brokers in turn, and the next round changes the order.",
     );
-    line("The client runs on the same machine, so rates are what both together reach.");
+    line("The client runs on the same machine and competes with the broker for CPU.");
     line(
         "CPU is the broker's own (user and system, all threads), divided by the messages consumed.",
     );
@@ -209,11 +214,11 @@ fn page(
     line("| | |");
     line("|---|---|");
     line(&format!("| date | {} |", today()));
-    for (name, value) in machine {
+    for (name, value) in host {
         line(&format!("| {name} | {value} |"));
     }
     line(&format!("| broker | {} |", version(0)));
-    if two {
+    if has_peer {
         line(&format!("| compared with | {} |", version(1)));
     }
     line(&format!(
@@ -222,13 +227,13 @@ fn page(
     ));
     line(&format!("| nodes | {} |", compare.pid.len()));
     line("");
-    for text in if compare.quorum { QUORUM_WORDS } else { WORDS } {
+    for text in if compare.quorum { QUORUM_LEGEND } else { LEGEND } {
         line(text);
     }
     line("");
     line("## CPU per message and throughput");
     line("");
-    if two {
+    if has_peer {
         let (a, b) = (version(0), version(1));
         line(&format!("| work | {a} | {b} | CPU ratio | throughput ratio |"));
         line("|---|---|---|---|---|");
@@ -239,11 +244,11 @@ fn page(
     for (workload, brokers) in workloads.iter().zip(results) {
         let mut row = format!("| {} |", workload.name);
         let rate = |broker: usize| median(&brokers[broker], |report| report.consume_rate);
-        let cost = |broker: usize| median(&brokers[broker], cpu);
+        let cost = |broker: usize| median(&brokers[broker], cpu_per_message);
         for broker in 0..brokers.len() {
-            let _ = write!(row, " {}/s, {:.2} µs |", grouped(rate(broker)), cost(broker));
+            let _ = write!(row, " {}/s, {:.2} µs |", format_thousands(rate(broker)), cost(broker));
         }
-        if two {
+        if has_peer {
             let _ = write!(row, " {:.1} | {:.1} |", cost(1) / cost(0), rate(0) / rate(1));
         }
         line(&row);
@@ -252,11 +257,13 @@ fn page(
     line("## Latency, memory, waits");
     line("");
     line(
-        "Latency is from publish to delivery at full speed, so without confirms it is mostly the length of the queue.",
+        "Latency is measured from publish to delivery at full speed, so without confirms it \
+         mostly reflects queue depth.",
     );
-    line("Memory is the most that the process ever had resident, since its start.");
+    line("Memory is the peak resident set size since the process started.");
     line(
-        "Waits are voluntary context switches of the broker per thousand messages; disk is what it gave to the disk per message.",
+        "Waits are the broker's voluntary context switches per thousand messages. Disk is bytes \
+         written per message.",
     );
     line("");
     line(
@@ -265,18 +272,18 @@ fn page(
     line("|---|---|---|---|---|---|---|---|");
     for (workload, brokers) in workloads.iter().zip(results) {
         for reports in brokers {
-            let milliseconds = |of: fn(&Report) -> Option<(f64, f64)>| {
-                let fifty = median(reports, |report| of(report).map_or(f64::NAN, |both| both.0));
-                let high = median(reports, |report| of(report).map_or(f64::NAN, |both| both.1));
-                if fifty.is_nan() { "–".to_owned() } else { format!("{fifty:.2}, {high:.2} ms") }
+            let milliseconds = |metric: fn(&Report) -> Option<(f64, f64)>| {
+                let p50 = median(reports, |report| metric(report).map_or(f64::NAN, |pair| pair.0));
+                let p99 = median(reports, |report| metric(report).map_or(f64::NAN, |pair| pair.1));
+                if p50.is_nan() { "–".to_owned() } else { format!("{p50:.2}, {p99:.2} ms") }
             };
             let confirm = milliseconds(|report| {
                 report.confirms.as_ref()?.latency.map(|times| (times.p50, times.p99))
             });
             let latency = milliseconds(|report| report.latency.map(|times| (times.p50, times.p99)));
-            let of = |figure: fn(&process::Sample) -> u64| {
+            let sample_median = |field: fn(&process::ResourceUsage) -> u64| {
                 median(reports, |report| {
-                    report.broker.map_or(f64::NAN, |cost| figure(&cost.sample) as f64)
+                    report.broker.map_or(f64::NAN, |cost| field(&cost.sample) as f64)
                 })
             };
             let messages = median(reports, |report| report.consumed as f64);
@@ -284,9 +291,9 @@ fn page(
                 "| {} | {} | {confirm} | {latency} | {:.0} MiB | {:.1} | {:.0} B | {:.2} µs |",
                 workload.name,
                 reports.first().map_or("?", |report| report.broker_version.as_str()),
-                of(|sample| sample.rss_peak) / 1_048_576.0,
-                of(|sample| sample.voluntary_switches) / messages * 1000.0,
-                of(|sample| sample.disk_bytes) / messages,
+                sample_median(|sample| sample.rss_peak) / 1_048_576.0,
+                sample_median(|sample| sample.voluntary_switches) / messages * 1000.0,
+                sample_median(|sample| sample.disk_bytes) / messages,
                 median(reports, |report| report.client.cpu_us_per_message),
             ));
         }
@@ -297,11 +304,11 @@ fn page(
 /// Today's date (UTC) as `2026-11-29`.
 fn today() -> String {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    date_of(since.as_secs() / 86_400)
+    format_date(since.as_secs() / 86_400)
 }
 
-/// The date of a day, counted from 1970-01-01.
-fn date_of(mut day: u64) -> String {
+/// Formats a number of days since 1970-01-01.
+fn format_date(mut day: u64) -> String {
     let is_leap = |year: u64| {
         year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
     };
@@ -326,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_right() {
+    fn format_date_handles_leap_years() {
         for (day, date) in [
             (0, "1970-01-01"),
             (59, "1970-03-01"),
@@ -334,7 +341,7 @@ mod tests {
             (11_016, "2000-02-29"),
             (20_786, "2026-11-29"),
         ] {
-            assert_eq!(date_of(day), date);
+            assert_eq!(format_date(day), date);
         }
     }
 }

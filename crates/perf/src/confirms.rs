@@ -1,53 +1,56 @@
-//! Publishes that wait for their confirm.
+//! Publisher confirm tracking.
 
 use std::collections::VecDeque;
+
 use wire::ack::Settlement;
 
-/// The unconfirmed publishes of one channel, oldest first.
+/// The send times of one channel's unconfirmed publishes, oldest first.
 ///
 /// ```text
-///  tag    base            base + len
-///         ├ sent ┼ 0 ┼ sent ┼ sent ┤        0: confirmed out of turn
+///  tag    first_tag                first_tag + len
+///         ├ time ┼ 0 ┼ time ┼ time ┤        0: confirmed out of order
 /// ```
 #[derive(Debug)]
-pub struct Confirms {
-    base: u64,
-    sent: VecDeque<u64>,
-    open: usize,
-    /// Confirmed so far.
+pub struct ConfirmTracker {
+    first_tag: u64,
+    sent_at: VecDeque<u64>,
+    outstanding: usize,
+    /// Messages confirmed with `basic.ack`.
     pub acked: u64,
-    /// Refused so far (`basic.nack`).
+    /// Messages rejected with `basic.nack`.
     pub nacked: u64,
 }
 
-impl Default for Confirms {
+impl Default for ConfirmTracker {
     fn default() -> Self {
-        Self { base: 1, sent: VecDeque::new(), open: 0, acked: 0, nacked: 0 }
+        Self { first_tag: 1, sent_at: VecDeque::new(), outstanding: 0, acked: 0, nacked: 0 }
     }
 }
 
-impl Confirms {
-    /// Publishes that wait.
-    pub fn open(&self) -> usize {
-        self.open
+impl ConfirmTracker {
+    /// The number of unconfirmed publishes.
+    pub fn outstanding(&self) -> usize {
+        self.outstanding
     }
 
-    /// The delivery tags that wait.
-    pub fn open_tags(&self) -> impl Iterator<Item = u64> {
-        (self.base..).zip(&self.sent).filter(|(_, sent)| **sent != 0).map(|(tag, _)| tag)
+    pub fn outstanding_tags(&self) -> impl Iterator<Item = u64> {
+        (self.first_tag..)
+            .zip(&self.sent_at)
+            .filter(|(_, sent_at)| **sent_at != 0)
+            .map(|(tag, _)| tag)
     }
 
-    /// Notes a publish, sent at a time that is not 0.
+    /// Records a publish. `now` must not be 0.
     #[inline]
-    pub fn publish(&mut self, now: u64) {
-        self.sent.push_back(now);
-        self.open += 1;
+    pub fn record_publish(&mut self, now: u64) {
+        self.sent_at.push_back(now);
+        self.outstanding += 1;
     }
 
-    /// Notes a confirm; `on_confirmed` gets the time when each message was sent.
+    /// Applies an ack or nack, calling `on_confirmed` with the send time of each message it covers.
     ///
     /// # Errors
-    /// If the tag was never published, or confirmed before: a fault of the broker.
+    /// Returns an error if the broker confirmed an unknown or already confirmed tag.
     pub fn settle(
         &mut self,
         settlement: Settlement,
@@ -58,39 +61,39 @@ impl Confirms {
             Settlement::Nack { delivery_tag, multiple, .. } => (delivery_tag, multiple, false),
             Settlement::Reject { .. } => return Err("the broker sent basic.reject".to_owned()),
         };
-        let end = self.base + self.sent.len() as u64;
-        // 0 with `multiple`: all of them
+        let end = self.first_tag + self.sent_at.len() as u64;
+        // Tag 0 with `multiple` covers all outstanding messages.
         let tag = if tag == 0 && multiple { end - 1 } else { tag };
         if tag >= end {
             return Err(format!("the broker confirmed {tag}, but only {} were sent", end - 1));
         }
         let mut count = 0;
-        let mut confirm = |sent: &mut u64| {
-            if *sent != 0 {
-                on_confirmed(std::mem::take(sent));
+        let mut confirm = |sent_at: &mut u64| {
+            if *sent_at != 0 {
+                on_confirmed(std::mem::take(sent_at));
                 count += 1;
             }
         };
         if multiple {
-            // what was covered before does no harm
-            let covered = (tag + 1).saturating_sub(self.base);
-            let covered = usize::try_from(covered).expect("no more than were sent");
-            self.sent.drain(..covered).for_each(|mut sent| confirm(&mut sent));
-            self.base += covered as u64;
-        } else if let Some(sent) = tag
-            .checked_sub(self.base)
-            .and_then(|at| self.sent.get_mut(usize::try_from(at).ok()?))
-            .filter(|sent| **sent != 0)
+            // The range may include tags that are already confirmed.
+            let covered = (tag + 1).saturating_sub(self.first_tag);
+            let covered = usize::try_from(covered).expect("bounded by the number of publishes");
+            self.sent_at.drain(..covered).for_each(|mut sent_at| confirm(&mut sent_at));
+            self.first_tag += covered as u64;
+        } else if let Some(sent_at) = tag
+            .checked_sub(self.first_tag)
+            .and_then(|index| self.sent_at.get_mut(usize::try_from(index).ok()?))
+            .filter(|sent_at| **sent_at != 0)
         {
-            confirm(sent);
+            confirm(sent_at);
         } else {
             return Err(format!("the broker confirmed {tag} twice"));
         }
-        while self.sent.front() == Some(&0) {
-            self.sent.pop_front();
-            self.base += 1;
+        while self.sent_at.front() == Some(&0) {
+            self.sent_at.pop_front();
+            self.first_tag += 1;
         }
-        self.open -= count;
+        self.outstanding -= count;
         *(if accepted { &mut self.acked } else { &mut self.nacked }) += count as u64;
         Ok(())
     }
@@ -98,18 +101,20 @@ impl Confirms {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
 
     fn ack(delivery_tag: u64, multiple: bool) -> Settlement {
         Settlement::Ack { delivery_tag, multiple }
     }
 
     #[test]
-    fn faults_of_the_broker_are_found() {
-        let mut confirms = Confirms::default();
-        (0..3).for_each(|_| confirms.publish(1));
+    fn invalid_confirms_are_detected() {
+        let mut confirms = ConfirmTracker::default();
+        (0..3).for_each(|_| confirms.record_publish(1));
         let mut settle = |settlement| confirms.settle(settlement, |_| ());
         assert_eq!(
             settle(ack(4, false)).unwrap_err(),
@@ -118,25 +123,25 @@ mod tests {
         assert_eq!(settle(ack(2, false)), Ok(()));
         assert_eq!(settle(ack(2, false)).unwrap_err(), "the broker confirmed 2 twice");
         assert_eq!(settle(ack(0, true)), Ok(()));
-        assert_eq!((confirms.open(), confirms.acked), (0, 3));
+        assert_eq!((confirms.outstanding(), confirms.acked), (0, 3));
     }
 
     proptest! {
         #[test]
-        fn open_is_what_a_set_says(
+        fn outstanding_tags_match_set_model(
             steps in prop::collection::vec((0..3_u8, any::<prop::sample::Index>(), any::<bool>()), 0..200),
         ) {
-            let (mut confirms, mut open, mut next) = (Confirms::default(), BTreeSet::new(), 1_u64);
-            for (what, which, accepted) in steps {
-                if what == 0 || open.is_empty() {
-                    confirms.publish(1000 + next);
-                    open.insert(next);
+            let (mut confirms, mut outstanding, mut next) = (ConfirmTracker::default(), BTreeSet::new(), 1_u64);
+            for (operation, choice, accepted) in steps {
+                if operation == 0 || outstanding.is_empty() {
+                    confirms.record_publish(1000 + next);
+                    outstanding.insert(next);
                     next += 1;
                     continue;
                 }
-                let multiple = what == 1;
-                let tags: Vec<u64> = open.iter().copied().collect();
-                let tag = tags[which.index(tags.len())];
+                let multiple = operation == 1;
+                let tags: Vec<u64> = outstanding.iter().copied().collect();
+                let tag = tags[choice.index(tags.len())];
                 let settlement = if accepted {
                     ack(tag, multiple)
                 } else {
@@ -147,14 +152,14 @@ mod tests {
                     .copied()
                     .filter(|other| if multiple { *other <= tag } else { *other == tag })
                     .collect();
-                let mut found = Vec::new();
-                confirms.settle(settlement, |sent| found.push(sent - 1000)).unwrap();
-                prop_assert_eq!(&found, &expected);
-                open.retain(|other| !expected.contains(other));
-                prop_assert_eq!(confirms.open(), open.len());
-                prop_assert!(confirms.open_tags().eq(open.iter().copied()));
+                let mut actual = Vec::new();
+                confirms.settle(settlement, |sent_at| actual.push(sent_at - 1000)).unwrap();
+                prop_assert_eq!(&actual, &expected);
+                outstanding.retain(|other| !expected.contains(other));
+                prop_assert_eq!(confirms.outstanding(), outstanding.len());
+                prop_assert!(confirms.outstanding_tags().eq(outstanding.iter().copied()));
             }
-            prop_assert_eq!(confirms.acked + confirms.nacked + open.len() as u64, next - 1);
+            prop_assert_eq!(confirms.acked + confirms.nacked + outstanding.len() as u64, next - 1);
         }
     }
 }

@@ -1,50 +1,51 @@
-//! A consumer: reads deliveries where they lie, checks them, acknowledges in batches.
+//! A consumer that parses deliveries in place, verifies them and acknowledges in batches.
 
-use crate::client::{CHANNEL, Client, Notice};
-use crate::ledger::Last;
-use crate::load::{Load, histogram};
-use crate::stamp::{self, Id};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Consume, Qos};
 use amq_protocol::types::FieldTable;
 use anyhow::{Result, bail};
 use hdrhistogram::Histogram;
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
-use std::time::Instant;
 use wire::ack::{self, Settlement};
 use wire::content::ContentHeader;
 use wire::deliver;
-use wire::frame::{self, FrameRef, Kind};
+use wire::frame::{self, FrameKind, FrameRef};
 
-/// What one consumer did.
+use crate::client::{BrokerEvent, CHANNEL, Client};
+use crate::stamp::{self, MessageId};
+use crate::state::{RunState, latency_histogram};
+use crate::tracker::OrderCursor;
+
+/// The results of one consumer.
 #[derive(Debug)]
-pub struct Consumed {
-    /// Deliveries.
+pub struct ConsumerStats {
+    /// The number of deliveries.
     pub count: u64,
-    /// Bytes of body.
+    /// The total body size.
     pub bytes: u64,
     /// Deliveries marked as redelivered.
     pub redelivered: u64,
-    /// Messages that are not of this run; not verified.
+    /// Messages from other runs, which are not verified.
     pub foreign: u64,
-    /// When the last delivery came.
-    pub last: Option<Instant>,
-    /// From sending to here, in nanoseconds.
+    pub last_delivery_at: Option<Instant>,
+    /// Publish-to-delivery latency in nanoseconds.
     pub latency: Histogram<u64>,
 }
 
-/// Runs consumer `index` until the run stops it.
+/// Runs consumer `index` until `stop_consuming` is set.
 ///
 /// # Errors
-/// If the connection fails or the broker closes it.
-pub async fn run(load: &Load, index: u16) -> Result<Consumed> {
-    let options = &load.options;
+/// Returns an error if the connection fails or the broker closes it.
+pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
+    let options = &state.options;
     let name = format!("leveret-perf consumer {}", index + 1);
     let mut client = Client::connect(&options.uri, &name, options.heartbeat).await?;
-    let queue = load.queue_of(index);
+    let queue = state.queue_for(index);
     if options.exclusive {
-        crate::run::declare(&mut client, load, queue).await?;
+        crate::run::declare(&mut client, state, queue).await?;
     }
     if let Some(prefetch) = options.prefetch()
         && prefetch > 0
@@ -62,183 +63,197 @@ pub async fn run(load: &Load, index: u16) -> Result<Consumed> {
         arguments: FieldTable::default(),
     };
     client.call(CHANNEL, AMQPClass::Basic(Basic::Consume(consume))).await?;
-    load.ready.fetch_add(1, Ordering::AcqRel);
+    state.ready.fetch_add(1, Ordering::AcqRel);
     let mut consumer = Consumer {
-        load,
+        state,
         pending: None,
         batch: Vec::new(),
-        lasts: BTreeMap::new(),
-        tag: 0,
-        acked: 0,
-        consumed: Consumed {
+        cursors: BTreeMap::new(),
+        last_tag: 0,
+        last_acked_tag: 0,
+        stats: ConsumerStats {
             count: 0,
             bytes: 0,
             redelivered: 0,
             foreign: 0,
-            last: None,
-            latency: histogram()?,
+            last_delivery_at: None,
+            latency: latency_histogram()?,
         },
     };
-    while !load.stop_consuming.load(Ordering::Acquire) {
-        client.turn(None).await?;
-        consumer.read(&mut client)?;
+    while !state.stop_consuming.load(Ordering::Acquire) {
+        client.drive_io(None).await?;
+        consumer.process_input(&mut client)?;
     }
-    if options.ack_every.is_some() && consumer.tag > consumer.acked {
-        let all = Settlement::Ack { delivery_tag: consumer.tag, multiple: true };
-        ack::write(&mut client.output, CHANNEL, all);
+    if options.ack_every.is_some() && consumer.last_tag > consumer.last_acked_tag {
+        let ack_all = Settlement::Ack { delivery_tag: consumer.last_tag, multiple: true };
+        ack::write(&mut client.output, CHANNEL, ack_all);
     }
-    if load.failure().is_none() {
+    if state.failure().is_none() {
         client.close().await?;
     }
-    Ok(consumer.consumed)
+    Ok(consumer.stats)
 }
 
-/// A delivery of which not everything has come.
+/// A delivery whose content frames are still arriving.
 #[derive(Debug, Clone, Copy)]
-struct Pending {
+struct PartialDelivery {
     redelivered: bool,
-    sent: Option<u64>,
+    sent_at: Option<u64>,
     id: Option<u64>,
-    /// `None` until the header has come.
-    missing: Option<u64>,
+    /// `None` until the content header arrives.
+    remaining_bytes: Option<u64>,
 }
 
 struct Consumer<'a> {
-    load: &'a Load,
-    pending: Option<Pending>,
-    /// Messages of one reading, for the ledgers.
+    state: &'a RunState,
+    pending: Option<PartialDelivery>,
+    /// The packed ID and redelivered flag of each message awaiting verification.
     batch: Vec<(u64, bool)>,
-    lasts: BTreeMap<u16, Last>,
-    tag: u64,
-    acked: u64,
-    consumed: Consumed,
+    cursors: BTreeMap<u16, OrderCursor>,
+    last_tag: u64,
+    last_acked_tag: u64,
+    stats: ConsumerStats,
 }
 
 impl Consumer<'_> {
-    fn read(&mut self, client: &mut Client) -> Result<()> {
-        let before = self.consumed.count;
+    fn process_input(&mut self, client: &mut Client) -> Result<()> {
+        let before = self.stats.count;
         let now = stamp::now();
-        let ack_every = self.load.options.ack_every.map(u64::from);
-        let mut at = 0;
+        let ack_every = self.state.options.ack_every.map(u64::from);
+        let mut offset = 0;
         let mut other = None;
-        let (input, output) = client.input();
-        while let Some(frame) = frame::peek(&input[at..], 0)? {
-            at += frame.len();
+        let (input, output) = client.buffers();
+        while let Some(frame) = frame::peek(&input[offset..], 0)? {
+            offset += frame.len();
             if !self.on_frame(frame, now)? {
                 other = Some(frame.payload.to_vec());
                 break;
             }
             if let Some(ack_every) = ack_every
                 && self.pending.is_none()
-                && self.tag - self.acked >= ack_every
+                && self.last_tag - self.last_acked_tag >= ack_every
             {
-                let settlement = Settlement::Ack { delivery_tag: self.tag, multiple: true };
+                let settlement = Settlement::Ack { delivery_tag: self.last_tag, multiple: true };
                 ack::write(output, CHANNEL, settlement);
-                self.acked = self.tag;
+                self.last_acked_tag = self.last_tag;
             }
         }
-        client.consumed(at);
-        if self.consumed.count > before {
+        client.advance(offset);
+        if self.stats.count > before {
             self.verify();
-            self.consumed.last = Some(Instant::now());
-            self.load.consumed.fetch_add(self.consumed.count - before, Ordering::Relaxed);
+            self.stats.last_delivery_at = Some(Instant::now());
+            self.state.consumed.fetch_add(self.stats.count - before, Ordering::Relaxed);
         }
         if let Some(payload) = other {
             match client.on_method(&payload)? {
-                Notice::Other(other) => bail!("the broker sent {other:?} to a consumer"),
-                Notice::Blocked | Notice::Returned(_) => self.read(client)?,
+                BrokerEvent::Other(other) => bail!("the broker sent {other:?} to a consumer"),
+                BrokerEvent::Blocked | BrokerEvent::Returned(_) => self.process_input(client)?,
             }
         }
         Ok(())
     }
 
-    /// Takes a frame; false if it is a method that has nothing to do with deliveries.
+    /// Handles a frame. Returns `false` for a method other than `basic.deliver`.
     #[inline]
     fn on_frame(&mut self, frame: FrameRef<'_>, now: u64) -> Result<bool> {
         match (frame.kind, &mut self.pending) {
-            (Kind::Method, None) => {
+            (FrameKind::Method, None) => {
                 let Some((deliver, _)) = deliver::parse_deliver(frame.payload) else {
                     return Ok(false);
                 };
-                if deliver.delivery_tag != self.tag + 1 {
-                    bail!("delivery tag {} follows {}", deliver.delivery_tag, self.tag);
+                if deliver.delivery_tag != self.last_tag + 1 {
+                    bail!(
+                        "non-consecutive delivery tag {} after {}",
+                        deliver.delivery_tag,
+                        self.last_tag
+                    );
                 }
-                self.tag = deliver.delivery_tag;
+                self.last_tag = deliver.delivery_tag;
                 let redelivered = deliver.redelivered;
-                self.pending = Some(Pending { redelivered, sent: None, id: None, missing: None });
+                self.pending = Some(PartialDelivery {
+                    redelivered,
+                    sent_at: None,
+                    id: None,
+                    remaining_bytes: None,
+                });
             }
-            (Kind::Header, Some(pending @ Pending { missing: None, .. })) => {
+            (FrameKind::Header, Some(pending @ PartialDelivery { remaining_bytes: None, .. })) => {
                 let Ok(header) = ContentHeader::parse(frame.payload) else {
-                    bail!("a content header of {} bytes", frame.payload.len());
+                    bail!("malformed content header of {} bytes", frame.payload.len());
                 };
-                pending.missing = Some(header.body_size);
-                self.consumed.bytes += header.body_size;
+                pending.remaining_bytes = Some(header.body_size);
+                self.stats.bytes += header.body_size;
                 if header.body_size == 0 {
-                    self.finish(now);
+                    self.finish_delivery(now);
                 }
             }
-            (Kind::Body, Some(pending @ Pending { missing: Some(_), .. })) => {
-                let missing = pending.missing.unwrap_or_default();
-                let Some(missing) = missing.checked_sub(frame.payload.len() as u64) else {
-                    bail!("{} bytes of body where {missing} are missing", frame.payload.len());
+            (FrameKind::Body, Some(pending @ PartialDelivery { remaining_bytes: Some(_), .. })) => {
+                let remaining_bytes = pending.remaining_bytes.unwrap_or_default();
+                let Some(remaining_bytes) = remaining_bytes.checked_sub(frame.payload.len() as u64)
+                else {
+                    bail!(
+                        "body frame of {} bytes exceeds the remaining {remaining_bytes}",
+                        frame.payload.len()
+                    );
                 };
                 if pending.id.is_none() {
-                    (pending.sent, pending.id) = stamp::read(frame.payload);
+                    (pending.sent_at, pending.id) = stamp::read(frame.payload);
                 }
-                pending.missing = Some(missing);
-                if missing == 0 {
-                    self.finish(now);
+                pending.remaining_bytes = Some(remaining_bytes);
+                if remaining_bytes == 0 {
+                    self.finish_delivery(now);
                 }
             }
-            (Kind::Heartbeat, _) => {}
-            (kind, pending) => bail!("a {kind:?} frame after {pending:?}"),
+            (FrameKind::Heartbeat, _) => {}
+            (kind, pending) => bail!("unexpected {kind:?} frame in state {pending:?}"),
         }
         Ok(true)
     }
 
     #[inline]
-    fn finish(&mut self, now: u64) {
+    fn finish_delivery(&mut self, now: u64) {
         let Some(pending) = self.pending.take() else { return };
-        self.consumed.count += 1;
-        self.consumed.redelivered += u64::from(pending.redelivered);
-        if let Some(sent) = pending.sent {
-            self.consumed.latency.saturating_record(now.saturating_sub(sent));
+        self.stats.count += 1;
+        self.stats.redelivered += u64::from(pending.redelivered);
+        if let Some(sent_at) = pending.sent_at {
+            self.stats.latency.saturating_record(now.saturating_sub(sent_at));
         }
-        if self.load.options.verify {
+        if self.state.options.verify {
             match pending.id {
                 Some(id) => self.batch.push((id, pending.redelivered)),
-                None => self.consumed.foreign += 1,
+                None => self.stats.foreign += 1,
             }
         }
     }
 
-    /// Enters a batch into the ledgers, taking each lock once per run of the same publisher.
+    /// Records the batch in the trackers, locking once for consecutive messages from the same
+    /// publisher.
     fn verify(&mut self) {
         let mut distinct = 0;
         let mut rest = &self.batch[..];
         while let Some(&(first, _)) = rest.first() {
-            let Id { run, publisher, .. } = Id::unpack(first);
-            let same = |id: u64| {
-                let id = Id::unpack(id);
-                (id.run, id.publisher) == (run, publisher)
+            let MessageId { run_id, publisher, .. } = MessageId::unpack(first);
+            let same_publisher = |id: u64| {
+                let id = MessageId::unpack(id);
+                (id.run_id, id.publisher) == (run_id, publisher)
             };
-            let count = rest.iter().take_while(|(id, _)| same(*id)).count();
+            let count = rest.iter().take_while(|(id, _)| same_publisher(*id)).count();
             let (group, others) = rest.split_at(count);
             rest = others;
-            let ledger = self.load.ledgers.get(usize::from(publisher));
-            let Some(ledger) = ledger.filter(|_| run == self.load.run) else {
-                self.consumed.foreign += count as u64;
+            let tracker = self.state.trackers.get(usize::from(publisher));
+            let Some(tracker) = tracker.filter(|_| run_id == self.state.run_id) else {
+                self.stats.foreign += count as u64;
                 continue;
             };
-            let mut ledger = ledger.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            let last = self.lasts.entry(publisher).or_default();
-            let before = ledger.distinct;
+            let mut tracker = tracker.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let cursor = self.cursors.entry(publisher).or_default();
+            let before = tracker.distinct;
             for &(id, redelivered) in group {
-                ledger.note(last, Id::unpack(id).number, redelivered);
+                tracker.record(cursor, MessageId::unpack(id).seq, redelivered);
             }
-            distinct += ledger.distinct - before;
+            distinct += tracker.distinct - before;
         }
         self.batch.clear();
-        self.load.distinct.fetch_add(distinct, Ordering::Relaxed);
+        self.state.distinct.fetch_add(distinct, Ordering::Relaxed);
     }
 }

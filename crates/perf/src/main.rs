@@ -1,38 +1,40 @@
-//! The program: runs what the command line says and reports it.
+//! Entry point of `leveret-perf`.
 //!
-//! Exit codes: 0 all well; 1 something was lost, duplicated, reordered or not confirmed, or the run
-//! failed; 2 bad usage.
+//! Exits with 0 on success, 1 if the run failed or messages were lost, duplicated, reordered or
+//! unconfirmed, and 2 on a usage error.
+
+use std::io::Write as _;
+use std::process::ExitCode;
 
 use clap::Parser as _;
 use perf::options::{Command, CommandLine};
 use perf::report::Report;
-use std::io::Write as _;
-use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let line = CommandLine::parse();
-    let done = match line.command {
+    let cli = CommandLine::parse();
+    let result = match cli.command {
         Some(Command::Compare(compare)) => perf::compare::run(&compare).map(|()| true),
         None => {
-            if let Err(error) = line.options.check() {
+            if let Err(error) = cli.options.validate() {
                 drop(writeln!(std::io::stderr(), "leveret-perf: {error}"));
                 return ExitCode::from(2);
             }
-            let json = line.options.json;
-            perf::run::run(line.options).map(|outcome| {
-                let report = Report::of(&outcome);
+            let json = cli.options.json;
+            perf::run::run(cli.options).map(|outcome| {
+                let report = Report::from_outcome(&outcome);
                 let text = if json {
-                    serde_json::to_string_pretty(&report).expect("plain numbers") + "\n"
+                    serde_json::to_string_pretty(&report).expect("the report is serializable")
+                        + "\n"
                 } else {
                     report.to_string()
                 };
-                // a closed pipe is the reader's business
+                // Ignore a closed pipe.
                 drop(std::io::stdout().write_all(text.as_bytes()));
-                report.is_good()
+                report.is_success()
             })
         }
     };
-    match done {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {

@@ -1,41 +1,42 @@
-//! The command line.
+//! Command-line options.
+
+use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use std::path::PathBuf;
 
 /// A load generator for any AMQP 0.9.1 broker.
 #[derive(Debug, Parser)]
 #[command(name = "leveret-perf", version, args_conflicts_with_subcommands = true)]
 pub struct CommandLine {
-    /// Compares instead of a single run.
+    /// A subcommand to execute instead of a single run.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// One run.
+    /// Options for a single run.
     #[command(flatten)]
     pub options: Options,
 }
 
-/// Other things than one run.
+/// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the standard workloads against two brokers in turn and write a page about it
-    Compare(Compare),
+    /// Run the standard workloads against two brokers and write a Markdown report
+    Compare(CompareOptions),
 }
 
-/// What load to make, and what to report.
+/// Workload and reporting options.
 #[derive(Debug, Clone, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a switch of the command line")]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub struct Options {
-    /// The broker
+    /// AMQP URI of the broker
     #[arg(long, default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
     pub uri: String,
-    /// Publishers, each with a connection and a thread of its own
+    /// Number of publishers, each with its own connection and thread
     #[arg(long, default_value_t = 1)]
     pub publishers: u16,
-    /// Consumers, each with a connection and a thread of its own
+    /// Number of consumers, each with its own connection and thread
     #[arg(long, default_value_t = 1)]
     pub consumers: u16,
-    /// Bytes of body; verification needs 8, latency 16
+    /// Body size in bytes; verification needs at least 8, latency measurement 16
     #[arg(long, default_value_t = 16)]
     pub size: u32,
     /// Publish with delivery mode 2
@@ -51,14 +52,14 @@ pub struct Options {
     /// Automatic acknowledgement: the default without --ack-every
     #[arg(long)]
     pub auto_ack: bool,
-    /// Unacknowledged messages that a consumer may hold; 0 is no limit. Default: 1000, or twice
-    /// --ack-every if that is more
+    /// Prefetch count per consumer; 0 is unlimited. Default: the larger of 1000 and twice
+    /// --ack-every
     #[arg(long, value_name = "N")]
     pub prefetch: Option<u16>,
-    /// The queue, or with --queues the beginning of their names
+    /// Queue name, or the name prefix with --queues
     #[arg(long, value_name = "NAME", default_value = "leveret-perf")]
     pub queue: String,
-    /// N queues NAME-1 to NAME-N; publishers and consumers are dealt out to them in turn
+    /// Use N queues, NAME-1 to NAME-N, assigned to publishers and consumers round-robin
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub queues: Option<u16>,
     /// Arguments of the queues, such as {"x-queue-type":"quorum"}
@@ -73,7 +74,7 @@ pub struct Options {
     /// Declare the queues with auto-delete
     #[arg(long)]
     pub auto_delete: bool,
-    /// Use the queues (and bindings) as they are; neither declare nor delete
+    /// Use existing queues and bindings instead of declaring and deleting them
     #[arg(long)]
     pub no_declare: bool,
     /// Do not delete the queues at the end
@@ -88,7 +89,7 @@ pub struct Options {
     /// Publish with the mandatory flag; returned messages are counted
     #[arg(long)]
     pub mandatory: bool,
-    /// Messages per second of each publisher
+    /// Rate limit per publisher, in messages per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub rate: Option<u64>,
     /// At most N messages per write to the socket: 1 is how most client libraries publish.
@@ -98,74 +99,73 @@ pub struct Options {
     /// Publish for S seconds (default 10)
     #[arg(long, value_name = "S", conflicts_with = "messages")]
     pub duration: Option<f64>,
-    /// Publish N messages altogether. Without publishers: consume N messages
+    /// Publish N messages in total, or consume N messages if there are no publishers
     #[arg(long, value_name = "N")]
     pub messages: Option<u64>,
     /// Number each message and report lost, duplicated and reordered ones; implies --drain
     #[arg(long)]
     pub verify: bool,
-    /// After --duration, wait until the consumers have everything
+    /// After --duration, wait until all messages are consumed
     #[arg(long)]
     pub drain: bool,
-    /// Give up when nothing moves for S seconds after everything was published; publishers that
-    /// are held back wait
+    /// Fail after S seconds without progress once publishing has ended. Does not apply while
+    /// publishers are throttled
     #[arg(long, value_name = "S", default_value_t = 15.0)]
     pub stall: f64,
-    /// Insist on latency figures (they are shown whenever the size allows)
+    /// Fail if --size is too small to measure latency (latency is always reported when possible)
     #[arg(long)]
     pub latency: bool,
-    /// Marks the messages of this run, 0 to 4095, so that another run can verify them. Default:
-    /// from the clock
+    /// Run ID (0 to 4095) embedded in messages so that another run can verify them. Default:
+    /// derived from the clock
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..4096))]
     pub run_id: Option<u16>,
-    /// Process ids of the broker, whose CPU and memory are reported
+    /// Broker process IDs, for reporting CPU and memory usage
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub broker_pid: Vec<u32>,
-    /// Heartbeat interval to ask for, in seconds; default: what the broker suggests
+    /// Heartbeat interval in seconds. Default: the broker's proposal
     #[arg(long, value_name = "S")]
     pub heartbeat: Option<u16>,
     /// Report as JSON
     #[arg(long)]
     pub json: bool,
-    /// No progress lines
+    /// Suppress progress output
     #[arg(long)]
     pub quiet: bool,
 }
 
-/// Two brokers, the same workloads.
+/// Options of the `compare` subcommand.
 #[derive(Debug, Clone, Args)]
-pub struct Compare {
-    /// The broker to look at
+pub struct CompareOptions {
+    /// AMQP URI of the broker under test
     #[arg(long)]
     pub uri: String,
-    /// Its process ids
+    /// Process IDs of the broker under test
     #[arg(long, value_delimiter = ',', required = true)]
     pub pid: Vec<u32>,
-    /// The broker to compare with
+    /// AMQP URI of the baseline broker
     #[arg(long)]
     pub peer_uri: Option<String>,
-    /// Its process ids
+    /// Process IDs of the baseline broker
     #[arg(long, value_delimiter = ',', requires = "peer_uri")]
     pub peer_pid: Vec<u32>,
-    /// How often each workload runs on each broker; figures are medians
+    /// Runs per workload and broker; the median is reported
     #[arg(long, default_value_t = 3)]
     pub rounds: u32,
     /// Seconds of publishing per run
     #[arg(long, default_value_t = 5.0)]
     pub seconds: f64,
-    /// Quorum queues instead of the broker's default type: other workloads, and the process ids are those of all nodes
+    /// Run the quorum queue workloads; pass the process IDs of all nodes
     #[arg(long)]
     pub quorum: bool,
-    /// Only workloads whose name contains this
+    /// Run only workloads whose name contains this text
     #[arg(long)]
     pub only: Option<String>,
-    /// Where to write the page; without it, it goes to the standard output
+    /// Report file. Default: standard output
     #[arg(long)]
     pub out: Option<PathBuf>,
 }
 
 impl Options {
-    /// The queues' names.
     pub fn queue_names(&self) -> Vec<String> {
         match self.queues {
             None => vec![self.queue.clone()],
@@ -173,7 +173,7 @@ impl Options {
         }
     }
 
-    /// The limit that consumers ask for; `None` with automatic acknowledgement.
+    /// The effective prefetch count, or `None` with automatic acknowledgement.
     pub fn prefetch(&self) -> Option<u16> {
         let ack_every = self.ack_every?;
         let twice = u16::try_from(ack_every.saturating_mul(2)).unwrap_or(0);
@@ -181,17 +181,17 @@ impl Options {
     }
 
     /// Whether the run ends only when everything has been consumed.
-    pub fn drains(&self) -> bool {
+    pub fn should_drain(&self) -> bool {
         self.consumers > 0 && (self.messages.is_some() || self.verify || self.drain)
     }
 
-    /// Checks what clap cannot.
+    /// Checks constraints that clap cannot express.
     ///
     /// # Errors
-    /// What is wrong, for people.
-    pub fn check(&self) -> Result<(), String> {
+    /// Returns a user-facing message for the first invalid option.
+    pub fn validate(&self) -> Result<(), String> {
         if self.publishers == 0 && self.consumers == 0 {
-            return Err("neither publishers nor consumers".to_owned());
+            return Err("at least one publisher or consumer is required".to_owned());
         }
         if self.publishers > 4096 {
             return Err(format!("--publishers {} is more than 4096", self.publishers));
@@ -207,7 +207,8 @@ impl Options {
             && u32::from(prefetch) < ack_every
         {
             return Err(format!(
-                "--prefetch {prefetch} is less than --ack-every {ack_every}: nothing would move"
+                "--prefetch {prefetch} is less than --ack-every {ack_every}: consumers would \
+                 stall"
             ));
         }
         if self.exclusive && usize::from(self.consumers) != self.queue_names().len() {
@@ -215,7 +216,7 @@ impl Options {
         }
         for (name, seconds) in [("duration", self.duration), ("stall", Some(self.stall))] {
             if seconds.is_some_and(|seconds| !(seconds > 0.0 && seconds < 1e9)) {
-                return Err(format!("--{name} is not a number of seconds"));
+                return Err(format!("--{name} must be a positive number of seconds"));
             }
         }
         match &self.queue_args {
@@ -231,7 +232,7 @@ mod tests {
 
     fn check(line: &str, expected: Result<(), &str>) {
         let line = CommandLine::try_parse_from(line.split(' ')).unwrap();
-        assert_eq!(line.options.check(), expected.map_err(str::to_owned));
+        assert_eq!(line.options.validate(), expected.map_err(str::to_owned));
     }
 
     #[test]
@@ -243,18 +244,24 @@ mod tests {
              --queue-args {} --rate 5 --messages 10 --broker-pid 1,2 --json",
             Ok(()),
         );
-        check("leveret-perf --publishers 0 --consumers 0", Err("neither publishers nor consumers"));
+        check(
+            "leveret-perf --publishers 0 --consumers 0",
+            Err("at least one publisher or consumer is required"),
+        );
         check("leveret-perf --verify --size 7", Err("--verify needs --size 8 or more, not 7"));
         check(
             "leveret-perf --ack-every 10 --prefetch 9",
-            Err("--prefetch 9 is less than --ack-every 10: nothing would move"),
+            Err("--prefetch 9 is less than --ack-every 10: consumers would stall"),
         );
         check(
             "leveret-perf --exclusive --queues 2",
             Err("--exclusive needs exactly one consumer per queue"),
         );
-        check("leveret-perf --stall 0", Err("--stall is not a number of seconds"));
-        check("leveret-perf --duration nan", Err("--duration is not a number of seconds"));
+        check("leveret-perf --stall 0", Err("--stall must be a positive number of seconds"));
+        check(
+            "leveret-perf --duration nan",
+            Err("--duration must be a positive number of seconds"),
+        );
         check("leveret-perf --queue-args 5", Err("--queue-args must be a JSON object, not 5"));
     }
 

@@ -1,35 +1,36 @@
-//! What /proc says about processes: CPU, memory, waits, disk.
+//! Reads process resource usage from `/proc`.
 
-use serde::Serialize;
 use std::ops::Sub;
 
-/// Figures of one or more processes, summed.
+use serde::Serialize;
+
+/// Resource usage summed over one or more processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Sample {
-    /// User and system time of all threads, in microseconds; counted in steps of 10,000.
+pub struct ResourceUsage {
+    /// User and system time of all threads in microseconds, with 10 ms resolution.
     pub cpu_us: u64,
     /// Resident memory in bytes.
     pub rss: u64,
-    /// The most that was ever resident, in bytes.
+    /// Peak resident memory in bytes.
     pub rss_peak: u64,
-    /// How often threads gave up the processor to wait.
+    /// Voluntary context switches of all live threads.
     pub voluntary_switches: u64,
-    /// Bytes given to the disk; 0 if we may not know.
+    /// Bytes written to storage, or 0 if `/proc/PID/io` is unreadable.
     pub disk_bytes: u64,
 }
 
-/// The kernel shows times in these units to user space, whatever its own clock does.
+/// `/proc` reports times in `USER_HZ` ticks, regardless of the kernel's timer frequency.
 const TICK_US: u64 = 10_000;
 
-impl Sample {
-    /// Looks at the processes now.
+impl ResourceUsage {
+    /// Reads the current usage of `pids`.
     ///
     /// # Errors
-    /// If one of them does not exist.
-    pub fn take(pids: &[u32]) -> Result<Self, String> {
+    /// Returns an error if a process does not exist.
+    pub fn sample(pids: &[u32]) -> Result<Self, String> {
         let mut sum = Self::default();
         for pid in pids {
-            let sample = Self::of(&pid.to_string())
+            let sample = Self::from_proc(&pid.to_string())
                 .ok_or_else(|| format!("cannot read /proc/{pid}: no such process?"))?;
             sum.cpu_us += sample.cpu_us;
             sum.rss += sample.rss;
@@ -40,30 +41,29 @@ impl Sample {
         Ok(sum)
     }
 
-    /// This process.
-    pub fn own() -> Self {
-        Self::of("self").unwrap_or_default()
+    pub fn current_process() -> Self {
+        Self::from_proc("self").unwrap_or_default()
     }
 
-    fn of(pid: &str) -> Option<Self> {
+    fn from_proc(pid: &str) -> Option<Self> {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
-        let cpu_us = cpu_us(&read("stat")?)?;
+        let cpu_us = parse_cpu_us(&read("stat")?)?;
         let status = read("status")?;
-        let kib = |key| field(&status, key).map_or(0, |kib| kib * 1024);
+        let kib = |key| parse_field(&status, key).map_or(0, |kib| kib * 1024);
         let io = read("io").unwrap_or_default();
-        let count = |key| field(&io, key).unwrap_or_default();
+        let count = |key| parse_field(&io, key).unwrap_or_default();
         Some(Self {
             cpu_us,
             rss: kib("VmRSS:"),
             rss_peak: kib("VmHWM:"),
-            voluntary_switches: switches(pid),
+            voluntary_switches: count_voluntary_switches(pid),
             disk_bytes: count("write_bytes:"),
         })
     }
 }
 
-/// The counters count on; memory is the later one's.
-impl Sub for Sample {
+/// Subtracts the counters and keeps the memory values of the later sample.
+impl Sub for ResourceUsage {
     type Output = Self;
 
     fn sub(self, before: Self) -> Self {
@@ -76,8 +76,9 @@ impl Sub for Sample {
     }
 }
 
-/// Fields 14 and 15 of /proc/PID/stat; the name in field 2 may hold anything, even parentheses.
-fn cpu_us(stat: &str) -> Option<u64> {
+/// Sums fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain spaces and
+/// parentheses.
+fn parse_cpu_us(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
@@ -85,28 +86,28 @@ fn cpu_us(stat: &str) -> Option<u64> {
     Some((user + system) * TICK_US)
 }
 
-fn field(text: &str, key: &str) -> Option<u64> {
+fn parse_field(text: &str, key: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(key))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-fn switches(pid: &str) -> u64 {
+fn count_voluntary_switches(pid: &str) -> u64 {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return 0 };
     threads
         .flatten()
         .filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok())
-        .filter_map(|status| field(&status, "voluntary_ctxt_switches:"))
+        .filter_map(|status| parse_field(&status, "voluntary_ctxt_switches:"))
         .sum()
 }
 
-/// Processor, memory and kernel of this machine, and how busy it is, as one line each.
-pub fn machine() -> Vec<(&'static str, String)> {
+/// Describes the host's CPU, memory, kernel and load as label-value pairs.
+pub fn host_info() -> Vec<(&'static str, String)> {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpu = read("/proc/cpuinfo");
     let model = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown");
     let model = model.trim_start_matches(['\t', ' ', ':']).to_owned();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
-    let memory = field(&read("/proc/meminfo"), "MemTotal:").unwrap_or_default();
+    let memory = parse_field(&read("/proc/meminfo"), "MemTotal:").unwrap_or_default();
     let load = read("/proc/loadavg");
     let load: Vec<&str> = load.split_whitespace().take(3).collect();
     vec![
@@ -122,23 +123,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_with_an_odd_name_is_read() {
+    fn parses_stat_with_parenthesis_in_name() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 1 2 3 4 150 50 0 0 20 0 9 0 100 1 2";
-        assert_eq!(cpu_us(stat), Some(2_000_000));
-        assert_eq!(cpu_us(""), None);
+        assert_eq!(parse_cpu_us(stat), Some(2_000_000));
+        assert_eq!(parse_cpu_us(""), None);
     }
 
     #[test]
-    fn fields_are_found() {
+    fn parses_status_fields() {
         let status = "Name:\tx\nVmHWM:\t   2048 kB\nvoluntary_ctxt_switches:\t5\n";
-        assert_eq!(field(status, "VmHWM:"), Some(2048));
-        assert_eq!(field(status, "voluntary_ctxt_switches:"), Some(5));
-        assert_eq!(field(status, "VmRSS:"), None);
+        assert_eq!(parse_field(status, "VmHWM:"), Some(2048));
+        assert_eq!(parse_field(status, "voluntary_ctxt_switches:"), Some(5));
+        assert_eq!(parse_field(status, "VmRSS:"), None);
     }
 
     #[test]
     fn a_missing_process_is_an_error() {
-        let error = Sample::take(&[u32::MAX]).unwrap_err();
+        let error = ResourceUsage::sample(&[u32::MAX]).unwrap_err();
         assert_eq!(error, "cannot read /proc/4294967295: no such process?");
     }
 }

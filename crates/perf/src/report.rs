@@ -1,81 +1,81 @@
-//! What a run is reported as: numbers for programs, lines for people.
+//! The report of a run, as JSON or text.
 
-use crate::process::Sample;
-use crate::run::Outcome;
-use hdrhistogram::Histogram;
-use serde::Serialize;
 use std::fmt;
 use std::time::Duration;
 
-/// A run in numbers. Rates are per second, times in milliseconds, memory in bytes.
+use hdrhistogram::Histogram;
+use serde::Serialize;
+
+use crate::process::ResourceUsage;
+use crate::run::Outcome;
+
+/// The results of a run. Rates are per second, latencies in milliseconds and memory in bytes.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
     /// Product and version of the broker, if this run had publishers.
     pub broker_version: String,
-    /// Bytes of body.
+    /// Body size in bytes.
     pub size: u32,
-    /// From the first publish until the last thing happened, in seconds.
+    /// The time from the first publish to the end of the run.
     pub seconds: f64,
     /// Messages written.
     pub published: u64,
-    /// Per second, while there was something to publish.
+    /// Averaged over the publishing period.
     pub publish_rate: f64,
-    /// Confirms, if they were asked for.
-    pub confirms: Option<Confirms>,
-    /// Messages that came back as unroutable.
+    /// Present with `--confirms`.
+    pub confirms: Option<ConfirmReport>,
+    /// Messages returned as unroutable.
     pub returned: u64,
-    /// For how long publishers were blocked, in seconds, summed.
+    /// Time spent blocked, summed over all publishers.
     pub blocked_seconds: f64,
-    /// Deliveries.
+    /// Deliveries, including duplicates.
     pub consumed: u64,
-    /// Per second, until the last delivery.
+    /// Averaged up to the last delivery.
     pub consume_rate: f64,
     /// Deliveries marked as redelivered.
     pub redelivered: u64,
     /// From publish to delivery.
     pub latency: Option<Percentiles>,
-    /// With `--verify`.
-    pub verify: Option<Verify>,
-    /// The consumers gave up waiting, or the publishers could not write all of `--messages`.
+    /// Present with `--verify`.
+    pub verify: Option<VerifyReport>,
+    /// Whether consumers timed out or publishers could not write all of `--messages`.
     pub stalled: bool,
-    /// With `--broker-pid`.
-    pub broker: Option<Cost>,
-    /// This process.
-    pub client: Cost,
+    /// Present with `--broker-pid`.
+    pub broker: Option<CostReport>,
+    /// The load generator's own usage.
+    pub client: CostReport,
 }
 
-/// What became of the publishes.
+/// Publisher confirm results.
 #[derive(Debug, Clone, Serialize)]
-pub struct Confirms {
-    /// `basic.ack`.
+pub struct ConfirmReport {
     pub acked: u64,
-    /// `basic.nack`.
     pub nacked: u64,
-    /// Neither, at the end.
+    /// Messages neither acked nor nacked by the end of the run.
     pub unconfirmed: u64,
     /// From publish to confirm.
     pub latency: Option<Percentiles>,
 }
 
-/// Whether what was published has arrived.
+/// Delivery verification results.
 #[derive(Debug, Clone, Serialize)]
-pub struct Verify {
-    /// Published (and, with `--confirms`, confirmed), neither refused nor returned, and never
-    /// arrived.
+pub struct VerifyReport {
+    /// Published messages that were never delivered, excluding nacked, returned and unconfirmed
+    /// messages.
     pub lost: u64,
-    /// Arrived again without being marked as redelivered.
+    /// Duplicates without the redelivered flag.
     pub duplicated: u64,
-    /// Arrived again, marked as redelivered.
+    /// Duplicates with the redelivered flag.
     pub repeated: u64,
-    /// Arrived after a later message of the same publisher at the same consumer.
+    /// Messages that reached a consumer after a later message from the same publisher.
     pub reordered: u64,
-    /// Not of this run.
+    /// Messages from other runs.
     pub foreign: u64,
 }
 
-/// Milliseconds.
+/// Latency percentiles in milliseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Percentiles {
     pub p50: f64,
     pub p95: f64,
@@ -84,65 +84,67 @@ pub struct Percentiles {
     pub max: f64,
 }
 
-/// What processes used.
+/// Resource usage during the run.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Cost {
+pub struct CostReport {
     /// Microseconds of CPU per consumed message (published, without consumers).
     pub cpu_us_per_message: f64,
     /// Cores that were busy, on average.
     pub cores: f64,
-    /// The figures behind it.
     #[serde(flatten)]
-    pub sample: Sample,
+    pub sample: ResourceUsage,
 }
 
 impl Report {
-    /// Sums up a run.
-    pub fn of(outcome: &Outcome) -> Self {
-        let options = &outcome.load.options;
+    pub fn from_outcome(outcome: &Outcome) -> Self {
+        let options = &outcome.state.options;
         let seconds = |time: Duration| time.as_secs_f64().max(1e-9);
-        let whole = seconds(outcome.end.saturating_duration_since(outcome.start));
-        let sum = |of: fn(&crate::publisher::Published) -> u64| -> u64 {
-            outcome.published.iter().map(of).sum()
+        let total_secs = seconds(outcome.end.saturating_duration_since(outcome.start));
+        let sum = |field: fn(&crate::publisher::PublisherStats) -> u64| -> u64 {
+            outcome.publishers.iter().map(field).sum()
         };
-        let published = sum(|one| one.sent);
-        let returned = sum(|one| one.returned);
-        let nacked = sum(|one| one.nacked);
-        let publish_end = outcome.published.iter().map(|one| one.end).max();
-        let publishing = publish_end.map_or(whole, |end| seconds(end - outcome.start));
-        let consumed: u64 = outcome.consumed.iter().map(|one| one.count).sum();
-        let last = outcome.consumed.iter().filter_map(|one| one.last).max();
-        let consuming =
-            last.map_or(whole, |last| seconds(last.saturating_duration_since(outcome.start)));
-        let confirms = options.confirms.map(|_| Confirms {
-            acked: sum(|one| one.acked),
+        let published = sum(|stats| stats.sent);
+        let returned = sum(|stats| stats.returned);
+        let nacked = sum(|stats| stats.nacked);
+        let publish_end = outcome.publishers.iter().map(|stats| stats.finished_at).max();
+        let publish_secs = publish_end.map_or(total_secs, |end| seconds(end - outcome.start));
+        let consumed: u64 = outcome.consumers.iter().map(|stats| stats.count).sum();
+        let last = outcome.consumers.iter().filter_map(|stats| stats.last_delivery_at).max();
+        let consume_secs =
+            last.map_or(total_secs, |last| seconds(last.saturating_duration_since(outcome.start)));
+        let confirms = options.confirms.map(|_| ConfirmReport {
+            acked: sum(|stats| stats.acked),
             nacked,
-            unconfirmed: sum(|one| one.unconfirmed.len() as u64),
-            latency: percentiles(outcome.published.iter().map(|one| &one.confirm)),
+            unconfirmed: sum(|stats| stats.unconfirmed.len() as u64),
+            latency: percentiles(outcome.publishers.iter().map(|stats| &stats.confirm_latency)),
         });
         let verify = options.verify.then(|| verify(outcome, nacked + returned));
         let messages = if options.consumers > 0 { consumed } else { published };
-        let cost = |sample: Sample| Cost {
+        let cost = |sample: ResourceUsage| CostReport {
             cpu_us_per_message: sample.cpu_us as f64 / messages.max(1) as f64,
-            cores: sample.cpu_us as f64 / 1e6 / whole,
+            cores: sample.cpu_us as f64 / 1e6 / total_secs,
             sample,
         };
         Self {
             broker_version: outcome
-                .published
+                .publishers
                 .first()
-                .map_or_else(String::new, |one| one.server.clone()),
+                .map_or_else(String::new, |stats| stats.server_version.clone()),
             size: options.size,
-            seconds: whole,
+            seconds: total_secs,
             published,
-            publish_rate: published as f64 / publishing,
+            publish_rate: published as f64 / publish_secs,
             confirms,
             returned,
-            blocked_seconds: outcome.published.iter().map(|one| one.blocked.as_secs_f64()).sum(),
+            blocked_seconds: outcome
+                .publishers
+                .iter()
+                .map(|stats| stats.blocked.as_secs_f64())
+                .sum(),
             consumed,
-            consume_rate: consumed as f64 / consuming,
-            redelivered: outcome.consumed.iter().map(|one| one.redelivered).sum(),
-            latency: percentiles(outcome.consumed.iter().map(|one| &one.latency)),
+            consume_rate: consumed as f64 / consume_secs,
+            redelivered: outcome.consumers.iter().map(|stats| stats.redelivered).sum(),
+            latency: percentiles(outcome.consumers.iter().map(|stats| &stats.latency)),
             verify,
             stalled: outcome.stalled
                 || options.publishers > 0
@@ -152,69 +154,71 @@ impl Report {
         }
     }
 
-    /// Whether the broker kept its promises as far as this run looked.
-    pub fn is_good(&self) -> bool {
+    /// Whether the run finished without stalls, missing confirms or verification failures.
+    pub fn is_success(&self) -> bool {
         let unconfirmed = self.confirms.as_ref().map_or(0, |confirms| confirms.unconfirmed);
         let verified = self
             .verify
             .as_ref()
-            .is_none_or(|found| found.lost + found.duplicated + found.reordered == 0);
+            .is_none_or(|result| result.lost + result.duplicated + result.reordered == 0);
         !self.stalled && unconfirmed == 0 && verified
     }
 }
 
-fn verify(outcome: &Outcome, refused: u64) -> Verify {
-    let mut found = Verify {
+fn verify(outcome: &Outcome, refused: u64) -> VerifyReport {
+    let mut result = VerifyReport {
         lost: 0,
         duplicated: 0,
         repeated: 0,
         reordered: 0,
-        foreign: outcome.consumed.iter().map(|one| one.foreign).sum(),
+        foreign: outcome.consumers.iter().map(|stats| stats.foreign).sum(),
     };
-    for (index, ledger) in outcome.load.ledgers.iter().enumerate() {
-        let ledger = ledger.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        // without publishers of our own, gaps in what arrived are what can be seen
-        let published = outcome.published.get(index).map_or(ledger.end(), |one| one.sent);
-        // nobody promised what was not confirmed
-        let unconfirmed = outcome.published.get(index).map_or(0, |one| {
-            let missing = one.unconfirmed.iter().filter(|number| !ledger.has(**number)).count();
+    for (index, tracker) in outcome.state.trackers.iter().enumerate() {
+        let tracker = tracker.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        // A consume-only run can only detect gaps below the highest sequence number received.
+        let published =
+            outcome.publishers.get(index).map_or(tracker.next_seq(), |stats| stats.sent);
+        // The broker is allowed to lose unconfirmed messages.
+        let unconfirmed = outcome.publishers.get(index).map_or(0, |stats| {
+            let missing =
+                stats.unconfirmed.iter().filter(|number| !tracker.contains(**number)).count();
             missing as u64
         });
-        found.lost += ledger.lost(published).saturating_sub(unconfirmed);
-        found.duplicated += ledger.duplicated;
-        found.repeated += ledger.repeated;
-        found.reordered += ledger.reordered;
+        result.lost += tracker.lost(published).saturating_sub(unconfirmed);
+        result.duplicated += tracker.duplicated;
+        result.repeated += tracker.repeated;
+        result.reordered += tracker.reordered;
     }
-    // refused messages have numbers too, but nobody promised them
-    found.lost = found.lost.saturating_sub(refused);
-    found
+    // Nacked and returned messages leave gaps but are not lost.
+    result.lost = result.lost.saturating_sub(refused);
+    result
 }
 
-fn percentiles<'a>(parts: impl Iterator<Item = &'a Histogram<u64>>) -> Option<Percentiles> {
+fn percentiles<'a>(histograms: impl Iterator<Item = &'a Histogram<u64>>) -> Option<Percentiles> {
     let mut sum: Option<Histogram<u64>> = None;
-    for part in parts {
+    for histogram in histograms {
         match &mut sum {
-            None => sum = Some(part.clone()),
-            Some(sum) => sum.add(part).ok()?,
+            None => sum = Some(histogram.clone()),
+            Some(sum) => sum.add(histogram).ok()?,
         }
     }
     let sum = sum.filter(|sum| !sum.is_empty())?;
-    let at = |quantile| sum.value_at_quantile(quantile) as f64 / 1e6;
+    let quantile_ms = |quantile| sum.value_at_quantile(quantile) as f64 / 1e6;
     Some(Percentiles {
-        p50: at(0.5),
-        p95: at(0.95),
-        p99: at(0.99),
-        p999: at(0.999),
+        p50: quantile_ms(0.5),
+        p95: quantile_ms(0.95),
+        p99: quantile_ms(0.99),
+        p999: quantile_ms(0.999),
         max: sum.max() as f64 / 1e6,
     })
 }
 
-/// A number with commas.
-pub fn grouped(number: f64) -> String {
+/// Rounds to an integer and inserts thousands separators.
+pub fn format_thousands(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -231,8 +235,8 @@ impl fmt::Display for Percentiles {
 
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = |number: u64| grouped(number as f64);
-        let rate = |rate: f64| format!("{}/s", grouped(rate));
+        let count = |number: u64| format_thousands(number as f64);
+        let rate = |rate: f64| format!("{}/s", format_thousands(rate));
         if self.published > 0 {
             let (published, rate) = (count(self.published), rate(self.publish_rate));
             writeln!(out, "published    {published:>14}   {rate:>12}")?;
@@ -266,8 +270,8 @@ impl fmt::Display for Report {
         if let Some(latency) = self.latency {
             writeln!(out, "latency      {latency}")?;
         }
-        if let Some(found) = &self.verify {
-            let Verify { lost, duplicated, repeated, reordered, foreign } = found;
+        if let Some(result) = &self.verify {
+            let VerifyReport { lost, duplicated, repeated, reordered, foreign } = result;
             write!(
                 out,
                 "verify       {lost} lost, {duplicated} duplicated, {reordered} reordered"
@@ -281,10 +285,10 @@ impl fmt::Display for Report {
             writeln!(out)?;
         }
         if self.stalled {
-            writeln!(out, "STALLED      nothing moved any more")?;
+            writeln!(out, "STALLED      no progress within the --stall timeout")?;
         }
         for (name, cost) in [("broker", self.broker.as_ref()), ("client", Some(&self.client))] {
-            let Some(Cost { cpu_us_per_message, cores, sample }) = cost else { continue };
+            let Some(CostReport { cpu_us_per_message, cores, sample }) = cost else { continue };
             let mib = |bytes: u64| bytes as f64 / 1_048_576.0;
             writeln!(
                 out,
@@ -305,11 +309,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_grouped() {
+    fn formats_thousands_separators() {
         for (number, text) in
             [(0.0, "0"), (999.4, "999"), (1000.0, "1,000"), (1_234_567.0, "1,234,567")]
         {
-            assert_eq!(grouped(number), text);
+            assert_eq!(format_thousands(number), text);
         }
     }
 }

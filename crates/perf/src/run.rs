@@ -1,100 +1,103 @@
-//! One run, from declaring the queues to the outcome.
+//! Runs a workload: queue setup, worker threads, monitoring and teardown.
 
-use crate::client::{CHANNEL, Client};
-use crate::consumer::{self, Consumed};
-use crate::load::Load;
-use crate::options::Options;
-use crate::process::Sample;
-use crate::publisher::{self, Published};
-use crate::{arguments, stamp};
-use amq_protocol::protocol::AMQPClass;
-use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, Delete, Purge};
-use amq_protocol::types::FieldTable;
-use anyhow::{Context as _, Result, anyhow};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// What came of a run.
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, Delete, Purge};
+use amq_protocol::types::FieldTable;
+use anyhow::{Context as _, Result, anyhow};
+
+use crate::client::{CHANNEL, Client};
+use crate::consumer::{self, ConsumerStats};
+use crate::options::Options;
+use crate::process::ResourceUsage;
+use crate::publisher::{self, PublisherStats};
+use crate::state::RunState;
+use crate::{arguments, stamp};
+
+/// The raw results of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Everything that the threads shared, and the options.
-    pub load: Load,
-    /// One for each publisher.
-    pub published: Vec<Published>,
-    /// One for each consumer.
-    pub consumed: Vec<Consumed>,
+    pub state: RunState,
+    pub publishers: Vec<PublisherStats>,
+    pub consumers: Vec<ConsumerStats>,
     /// When publishing began.
     pub start: Instant,
-    /// When the last thing happened.
+    /// When the run completed.
     pub end: Instant,
-    /// The consumers did not get everything before patience ended.
+    /// Whether the stall timeout expired before all messages were consumed.
     pub stalled: bool,
-    /// The broker's processes, if they were given; counters are those of the run.
-    pub broker: Option<Sample>,
-    /// This process; counters are those of the run.
-    pub client: Sample,
+    /// The broker's usage during the run, if `--broker-pid` was given.
+    pub broker: Option<ResourceUsage>,
+    /// This process's usage during the run.
+    pub client: ResourceUsage,
 }
 
-/// Runs the load that the options describe; blocks until it is over.
+/// Runs the workload, blocking until it finishes.
 ///
 /// # Errors
-/// If the options are wrong, a connection fails, or the broker refuses something.
+/// Returns an error if the options are invalid, a connection fails or the broker refuses an
+/// operation.
 pub fn run(options: Options) -> Result<Outcome> {
-    options.check().map_err(anyhow::Error::msg)?;
+    options.validate().map_err(anyhow::Error::msg)?;
     let arguments = match &options.queue_args {
         Some(text) => arguments::parse(text).map_err(anyhow::Error::msg)?,
         None => FieldTable::default(),
     };
-    // another run id for every millisecond
-    let clock = u16::try_from(stamp::now() / 1_000_000 % 4096).unwrap_or_default();
-    let run = options.run_id.unwrap_or(clock);
-    let load = Load::new(options, arguments, run);
-    Sample::take(&load.options.broker_pid).map_err(anyhow::Error::msg)?;
-    block_on(set_up(&load))??;
+    // The default run ID changes every millisecond.
+    let default_run_id = u16::try_from(stamp::now() / 1_000_000 % 4096).unwrap_or_default();
+    let run_id = options.run_id.unwrap_or(default_run_id);
+    let state = RunState::new(options, arguments, run_id);
+    ResourceUsage::sample(&state.options.broker_pid).map_err(anyhow::Error::msg)?;
+    block_on(set_up(&state))??;
     let outcome = std::thread::scope(|scope| {
-        let consumers: Vec<_> = (0..load.options.consumers)
+        let consumers: Vec<_> = (0..state.options.consumers)
             .map(|index| {
-                let load = &load;
-                scope.spawn(move || guarded(load, "consumer", index, consumer::run(load, index)))
-            })
-            .collect();
-        wait_ready(&load, consumers.len());
-        let publishers: Vec<_> = (0..load.options.publishers)
-            .map(|index| {
-                let load = &load;
+                let state = &state;
                 scope.spawn(move || {
-                    let done = guarded(load, "publisher", index, publisher::run(load, index));
-                    load.publishers_done.fetch_add(1, Ordering::AcqRel);
-                    done
+                    run_worker(state, "consumer", index, consumer::run(state, index))
                 })
             })
             .collect();
-        wait_ready(&load, consumers.len() + publishers.len());
-        let watched = watch(&load);
-        load.stop();
-        let join = |failed| anyhow!("a thread failed: {failed:?}");
-        let published: Vec<Option<Published>> = publishers
+        wait_ready(&state, consumers.len());
+        let publishers: Vec<_> = (0..state.options.publishers)
+            .map(|index| {
+                let state = &state;
+                scope.spawn(move || {
+                    let result =
+                        run_worker(state, "publisher", index, publisher::run(state, index));
+                    state.publishers_done.fetch_add(1, Ordering::AcqRel);
+                    result
+                })
+            })
+            .collect();
+        wait_ready(&state, consumers.len() + publishers.len());
+        let summary = monitor(&state);
+        state.stop();
+        let join_error = |panic| anyhow!("a thread failed: {panic:?}");
+        let published: Vec<Option<PublisherStats>> = publishers
             .into_iter()
-            .map(|thread| thread.join().map_err(join))
+            .map(|thread| thread.join().map_err(join_error))
             .collect::<Result<_>>()?;
-        let consumed: Vec<Option<Consumed>> = consumers
+        let consumed: Vec<Option<ConsumerStats>> = consumers
             .into_iter()
-            .map(|thread| thread.join().map_err(join))
+            .map(|thread| thread.join().map_err(join_error))
             .collect::<Result<_>>()?;
-        Ok::<_, anyhow::Error>((watched, published, consumed))
+        Ok::<_, anyhow::Error>((summary, published, consumed))
     });
-    let (watched, published, consumed) = outcome?;
-    if let Some(failure) = load.failure() {
+    let (summary, published, consumed) = outcome?;
+    if let Some(failure) = state.failure() {
         return Err(anyhow!(failure));
     }
-    block_on(tear_down(&load))??;
-    let Watched { start, end, stalled, broker, client } = watched?;
+    block_on(tear_down(&state))??;
+    let MonitorSummary { start, end, stalled, broker, client } = summary?;
     Ok(Outcome {
-        published: published.into_iter().flatten().collect(),
-        consumed: consumed.into_iter().flatten().collect(),
-        load,
+        publishers: published.into_iter().flatten().collect(),
+        consumers: consumed.into_iter().flatten().collect(),
+        state,
         start,
         end,
         stalled,
@@ -111,10 +114,10 @@ fn block_on<F: Future>(future: F) -> Result<F::Output> {
     Ok(runtime.block_on(future))
 }
 
-/// Ends the run if its thread panics: the others would wait for it for ever.
-struct Guard<'a>(&'a Load);
+/// Fails the run if its thread panics, so that other threads do not wait forever.
+struct PanicGuard<'a>(&'a RunState);
 
-impl Drop for Guard<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.fail("a thread panicked".to_owned());
@@ -122,145 +125,156 @@ impl Drop for Guard<'_> {
     }
 }
 
-/// Runs a thread's work; a failure ends the whole run.
-fn guarded<T>(
-    load: &Load,
-    what: &str,
+/// Runs a publisher or consumer on the current thread. An error fails the whole run.
+fn run_worker<T>(
+    state: &RunState,
+    role: &str,
     index: u16,
     work: impl Future<Output = Result<T>>,
 ) -> Option<T> {
-    let _guard = Guard(load);
+    let _guard = PanicGuard(state);
     match block_on(work).and_then(|result| result) {
-        Ok(done) => Some(done),
+        Ok(result) => Some(result),
         Err(error) => {
-            load.fail(format!("{what} {}: {error:#}", index + 1));
+            state.fail(format!("{role} {}: {error:#}", index + 1));
             None
         }
     }
 }
 
-fn wait_ready(load: &Load, count: usize) {
-    while load.ready.load(Ordering::Acquire) < count && load.failure().is_none() {
+fn wait_ready(state: &RunState, count: usize) {
+    while state.ready.load(Ordering::Acquire) < count && state.failure().is_none() {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-struct Watched {
+struct MonitorSummary {
     start: Instant,
     end: Instant,
     stalled: bool,
-    broker: Option<Sample>,
-    client: Sample,
+    broker: Option<ResourceUsage>,
+    client: ResourceUsage,
 }
 
-/// Lets the publishers go, shows progress, and returns when the run is over.
-fn watch(load: &Load) -> Result<Watched> {
-    let options = &load.options;
-    let sample = || -> Result<Option<Sample>> {
+/// Starts the publishers and prints progress until the run ends.
+fn monitor(state: &RunState) -> Result<MonitorSummary> {
+    let options = &state.options;
+    let sample = || -> Result<Option<ResourceUsage>> {
         let pids = &options.broker_pid;
-        (!pids.is_empty()).then(|| Sample::take(pids)).transpose().map_err(anyhow::Error::msg)
+        (!pids.is_empty())
+            .then(|| ResourceUsage::sample(pids))
+            .transpose()
+            .map_err(anyhow::Error::msg)
     };
-    let (broker, client) = (sample()?, Sample::own());
+    let (broker, client) = (sample()?, ResourceUsage::current_process());
     let start = Instant::now();
-    load.go.store(true, Ordering::Release);
-    let seconds = match (options.duration, options.messages) {
+    state.started.store(true, Ordering::Release);
+    let duration = match (options.duration, options.messages) {
         (None, Some(_)) => None,
-        (given, _) => Some(Duration::try_from_secs_f64(given.unwrap_or(10.0))?),
+        (configured, _) => Some(Duration::try_from_secs_f64(configured.unwrap_or(10.0))?),
     };
-    let stall = Duration::try_from_secs_f64(options.stall)?;
-    let mut progress = Progress::new(load);
-    let (mut moved, mut last, mut complete, mut stalled) = (Instant::now(), 0, None, false);
+    let stall_timeout = Duration::try_from_secs_f64(options.stall)?;
+    let mut progress = Progress::new(state);
+    let (mut last_progress, mut last_total, mut completed_at, mut stalled) =
+        (Instant::now(), 0, None, false);
     let mut pause = Duration::from_millis(1);
-    while load.failure().is_none() {
+    while state.failure().is_none() {
         std::thread::sleep(pause);
         pause = Duration::from_millis(5);
-        progress.show(start);
+        progress.print_if_due(start);
         let now = Instant::now();
-        if seconds.is_some_and(|seconds| now >= start + seconds) {
-            load.stop_publishing.store(true, Ordering::Release);
+        if duration.is_some_and(|duration| now >= start + duration) {
+            state.stop_publishing.store(true, Ordering::Release);
             if options.publishers == 0 {
                 break;
             }
         }
-        let arrived = if options.verify { &load.distinct } else { &load.consumed };
-        let arrived = arrived.load(Ordering::Relaxed);
-        let all = load.consumed.load(Ordering::Relaxed) + load.confirmed.load(Ordering::Relaxed);
-        if all != last {
-            (last, moved) = (all, now);
+        let received = if options.verify { &state.distinct } else { &state.consumed };
+        let received = received.load(Ordering::Relaxed);
+        let total =
+            state.consumed.load(Ordering::Relaxed) + state.confirmed.load(Ordering::Relaxed);
+        if total != last_total {
+            (last_total, last_progress) = (total, now);
         }
-        if load.publishers_done.load(Ordering::Acquire) < usize::from(options.publishers) {
-            moved = now;
+        if state.publishers_done.load(Ordering::Acquire) < usize::from(options.publishers) {
+            last_progress = now;
             continue;
         }
-        let published = load.published.load(Ordering::Relaxed);
+        let published = state.published.load(Ordering::Relaxed);
         let expected = match options.publishers {
             0 => options.messages.unwrap_or(u64::MAX),
-            _ => published.saturating_sub(load.refused.load(Ordering::Relaxed)),
+            _ => published.saturating_sub(state.refused.load(Ordering::Relaxed)),
         };
-        if !options.drains() {
+        if !options.should_drain() {
             break;
         }
-        if arrived >= expected {
-            // duplicates would come late
+        if received >= expected {
+            // Wait for late duplicates.
             let grace = Duration::from_millis(if options.verify { 200 } else { 0 });
-            if now >= *complete.get_or_insert(now) + grace {
+            if now >= *completed_at.get_or_insert(now) + grace {
                 break;
             }
-        } else if now > moved + stall {
+        } else if now > last_progress + stall_timeout {
             stalled = true;
             break;
         }
     }
-    let end = complete.unwrap_or_else(Instant::now);
+    let end = completed_at.unwrap_or_else(Instant::now);
     let broker = match (broker, sample()) {
         (Some(before), Ok(Some(after))) => Some(after - before),
         _ => None,
     };
-    Ok(Watched { start, end, stalled, broker, client: Sample::own() - client })
+    Ok(MonitorSummary {
+        start,
+        end,
+        stalled,
+        broker,
+        client: ResourceUsage::current_process() - client,
+    })
 }
 
 struct Progress<'a> {
-    load: &'a Load,
+    state: &'a RunState,
     seconds: u64,
-    at: Instant,
+    last_printed: Instant,
     before: [u64; 3],
 }
 
 impl<'a> Progress<'a> {
-    fn new(load: &'a Load) -> Self {
-        Self { load, seconds: 0, at: Instant::now(), before: [0; 3] }
+    fn new(state: &'a RunState) -> Self {
+        Self { state, seconds: 0, last_printed: Instant::now(), before: [0; 3] }
     }
 
     /// Prints a line if a second has passed.
-    fn show(&mut self, start: Instant) {
+    fn print_if_due(&mut self, start: Instant) {
         let seconds = start.elapsed().as_secs();
         if seconds == self.seconds {
             return;
         }
         self.seconds = seconds;
-        let load = self.load;
-        let after = [&load.published, &load.confirmed, &load.consumed]
+        let state = self.state;
+        let after = [&state.published, &state.confirmed, &state.consumed]
             .map(|counter| counter.load(Ordering::Relaxed));
-        let passed = self.at.elapsed().as_secs_f64();
-        let rate = |at: usize| after[at].saturating_sub(self.before[at]) as f64 / passed;
+        let elapsed = self.last_printed.elapsed().as_secs_f64();
+        let rate = |index: usize| after[index].saturating_sub(self.before[index]) as f64 / elapsed;
         let mut line = format!("{seconds:>4} s  published {:>8.0}/s", rate(0));
-        if load.options.confirms.is_some() {
+        if state.options.confirms.is_some() {
             let _ = write!(line, "  confirmed {:>8.0}/s", rate(1));
         }
-        if load.options.consumers > 0 {
+        if state.options.consumers > 0 {
             let waiting = after[0].saturating_sub(after[2]);
             let _ = write!(line, "  consumed {:>8.0}/s  waiting {waiting:>8}", rate(2));
         }
-        load.say(&line);
-        (self.before, self.at) = (after, Instant::now());
+        state.print_progress(&line);
+        (self.before, self.last_printed) = (after, Instant::now());
     }
 }
 
-impl Load {
-    /// Tells the user something while the run goes on.
-    pub fn say(&self, line: &str) {
+impl RunState {
+    /// Prints to standard error unless `--quiet` is set.
+    pub fn print_progress(&self, line: &str) {
         if !self.options.quiet {
-            // nobody to tell it to is no reason to stop
+            // A closed stderr must not stop the run.
             drop(writeln!(std::io::stderr(), "{line}"));
         }
     }
@@ -268,8 +282,8 @@ impl Load {
 
 /// Declares one queue, binds it to the exchange if there is one, and empties it if this run both
 /// publishes and consumes.
-pub(crate) async fn declare(client: &mut Client, load: &Load, queue: &str) -> Result<()> {
-    let options = &load.options;
+pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) -> Result<()> {
+    let options = &state.options;
     let declare = Declare {
         queue: queue.into(),
         passive: false,
@@ -277,7 +291,7 @@ pub(crate) async fn declare(client: &mut Client, load: &Load, queue: &str) -> Re
         exclusive: options.exclusive,
         auto_delete: options.auto_delete,
         nowait: false,
-        arguments: load.arguments.clone(),
+        arguments: state.arguments.clone(),
     };
     client.call(CHANNEL, AMQPClass::Queue(Queue::Declare(declare))).await?;
     if !options.exchange.is_empty() {
@@ -297,29 +311,29 @@ pub(crate) async fn declare(client: &mut Client, load: &Load, queue: &str) -> Re
     Ok(())
 }
 
-async fn set_up(load: &Load) -> Result<()> {
-    let options = &load.options;
+async fn set_up(state: &RunState) -> Result<()> {
+    let options = &state.options;
     if options.no_declare || options.exclusive {
         return Ok(());
     }
     let name = "leveret-perf control";
     let mut client = Client::connect(&options.uri, name, options.heartbeat).await?;
-    for queue in &load.queues {
-        declare(&mut client, load, queue).await?;
+    for queue in &state.queues {
+        declare(&mut client, state, queue).await?;
     }
     client.close().await
 }
 
 /// Deletes the queues, unless another run may want to consume what this one published.
-async fn tear_down(load: &Load) -> Result<()> {
-    let options = &load.options;
+async fn tear_down(state: &RunState) -> Result<()> {
+    let options = &state.options;
     let both = options.publishers > 0 && options.consumers > 0;
     if options.no_declare || options.exclusive || options.keep || !both {
         return Ok(());
     }
     let name = "leveret-perf control";
     let mut client = Client::connect(&options.uri, name, options.heartbeat).await?;
-    for queue in &load.queues {
+    for queue in &state.queues {
         let delete = Delete {
             queue: queue.as_str().into(),
             if_unused: false,

@@ -9,25 +9,25 @@ use std::collections::VecDeque;
 use model::id::Seq;
 use model::time::Timestamp;
 
-use crate::malformed::Malformed;
-use crate::reader::{self, Reader};
+use crate::error::DecodeError;
+use crate::varint::{self, Reader};
 
 /// Minimum distance between two marks, in milliseconds.
-const RESOLUTION: u64 = 1000;
+const RESOLUTION_MS: u64 = 1000;
 /// Old marks are merged at this length. Merging leaves fewer than 700 for a century of arrivals.
-const MARKS_MAX: usize = 1024;
+const MAX_MARKS: usize = 1024;
 /// A merged mark spans at most its age divided by this.
 const PRECISION: u64 = 16;
 
 /// Marks in ascending order. Each one covers the messages up to the next mark.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Arrivals(VecDeque<(Seq, Timestamp)>);
+pub(crate) struct ArrivalIndex(VecDeque<(Seq, Timestamp)>);
 
-impl Arrivals {
+impl ArrivalIndex {
     /// Whether a message that arrives at `now` needs a new mark.
     #[inline]
     pub(crate) fn needs_mark(&self, now: Timestamp) -> bool {
-        self.0.back().is_none_or(|(_, at)| now.0.saturating_sub(at.0) >= RESOLUTION)
+        self.0.back().is_none_or(|(_, at)| now.0.saturating_sub(at.0) >= RESOLUTION_MS)
     }
 
     /// Adds a mark and drops those that only cover messages before `oldest`.
@@ -36,7 +36,7 @@ impl Arrivals {
         while self.0.get(1).is_some_and(|(next, _)| *next <= oldest) {
             self.0.pop_front();
         }
-        if self.0.len() >= MARKS_MAX {
+        if self.0.len() >= MAX_MARKS {
             self.merge(now);
         }
     }
@@ -60,14 +60,14 @@ impl Arrivals {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        reader::put_len(out, self.0.len());
+        varint::put_len(out, self.0.len());
         for (seq, at) in &self.0 {
-            reader::put(out, seq.0);
-            reader::put(out, at.0);
+            varint::put(out, seq.0);
+            varint::put(out, at.0);
         }
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let marks = (0..reader.take()?).map(|_| Ok((Seq(reader.take()?), reader.timestamp()?)));
         marks.collect::<Result<_, _>>().map(Self)
     }
@@ -78,12 +78,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stuck_message_keeps_the_index_bounded_and_precise() {
+    fn index_stays_bounded_and_precise_with_stuck_message() {
         const SECONDS: u64 = 100_000;
-        let mut arrivals = Arrivals::default();
+        let mut arrivals = ArrivalIndex::default();
         for second in 0..SECONDS {
             arrivals.mark(Seq(second), Timestamp(second * 1000), Seq(0));
-            assert!(arrivals.0.len() < MARKS_MAX);
+            assert!(arrivals.0.len() < MAX_MARKS);
         }
         for second in 0..SECONDS {
             let error = second - arrivals.get(Seq(second)).unwrap().0 / 1000;

@@ -1,4 +1,4 @@
-//! What can happen to a queue, and the answer.
+//! Commands of the queue state machine and their replies.
 
 use std::collections::BTreeSet;
 
@@ -7,160 +7,141 @@ use model::time::Millis;
 
 use crate::settings::Settings;
 
-/// One input of the machine.
+/// An input to the state machine. The reply is [`Reply::Done`] unless stated otherwise.
 ///
-/// Every command may also expire messages, deliver to consumers and so on: whatever becomes due or
-/// possible by it is in its effects.
+/// The effects of any command also include expiries and deliveries that have become due or
+/// possible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// A message arrives. Answered by [`Reply::Enqueued`], [`Reply::Rejected`] or
-    /// [`Reply::Repeated`].
+    /// Adds a message. Replies [`Reply::Enqueued`], [`Reply::Rejected`] or [`Reply::Duplicate`].
     ///
-    /// `Enqueued` does not mean that it is still here: the same effects may deliver, expire or
-    /// drop it.
-    Enqueue(Arrival),
-    /// A consumer subscribes. Answered by [`Reply::Done`] or [`Reply::ExclusiveUse`]. An id that
-    /// is already known changes nothing.
+    /// The effects of the same command may already deliver, expire or drop an enqueued message.
+    Enqueue(NewMessage),
+    /// Adds a consumer, or replies [`Reply::ExclusiveUse`]. No-op if the consumer ID exists.
     Consume(Subscription),
-    /// A consumer ends. What it holds stays unsettled and can still be settled in its name.
-    /// Answered by [`Reply::Done`], also if it is unknown.
-    Cancel {
-        /// The consumer.
-        consumer: ConsumerId,
-    },
-    /// A channel, connection or node went away. Its consumers are removed and all its messages are
-    /// requeued before anything is delivered again. Answered by [`Reply::Done`].
+    /// Cancels a consumer. Its messages stay unsettled and can still be settled under its ID. No-op
+    /// if the consumer is unknown.
+    Cancel { consumer: ConsumerId },
+    /// Handles the loss of a channel, connection or node. All its consumers are removed and all its
+    /// messages requeued before anything is redelivered.
     Detach(Box<Detach>),
-    /// From now on a consumer gets only what [`Command::Grant`] allows, whatever its terms were;
-    /// what it holds stays with it. Answered by [`Reply::Done`], also if it is unknown.
-    Limit {
-        /// The consumer.
-        consumer: ConsumerId,
-    },
-    /// A granted consumer may take `count` messages, now. What it cannot use now comes back by
-    /// `Effect::GrantUnused`. Answered by [`Reply::Done`].
-    Grant {
-        /// The consumer.
-        consumer: ConsumerId,
-        /// How many.
-        count: u32,
-    },
-    /// Deliveries of this consumer have left for the client's socket, so that their room in its
-    /// window is free again. Answered by [`Reply::Done`], also if it is unknown.
+    /// Restricts a consumer to the deliveries that [`Command::Grant`] allows, overriding its
+    /// prefetch. It keeps its unsettled messages. No-op if the consumer is unknown.
+    RequireGrants { consumer: ConsumerId },
+    /// Allows a consumer that requires grants to take `count` messages. Slots that cannot be used
+    /// immediately are returned by `Effect::GrantUnused`.
+    Grant { consumer: ConsumerId, count: u32 },
+    /// Reports deliveries that were passed to the client's socket, freeing their share of the
+    /// consumer's window. No-op if the consumer is unknown.
     Sent {
-        /// The consumer.
         consumer: ConsumerId,
-        /// How many deliveries.
         messages: u32,
-        /// The bytes of their bodies.
+        /// Total body size.
         bytes: u64,
     },
-    /// Grants an `Effect::CreditRequest`. Answered by [`Reply::Done`], also if it is not open.
+    /// Grants an `Effect::CreditRequest`. No-op if the request is no longer open.
     Credit {
-        /// The consumer.
         consumer: ConsumerId,
         /// Identifies the request.
         last: Seq,
     },
-    /// `basic.get`. Answered by [`Reply::Got`], [`Reply::Empty`] or [`Reply::SingleActive`].
-    /// Unless `no_ack`, the message is then held by nobody: it is settled with `consumer: None`.
+    /// `basic.get`. Replies [`Reply::GetOk`], [`Reply::Empty`] or [`Reply::SingleActiveConsumer`].
+    /// Unless `no_ack` is set, the message must be settled with `consumer: None`.
     Get {
-        /// The message is gone when it is sent: its `Effect::Release` comes along, so read the
-        /// body before performing the effects.
+        /// Settles the message on delivery. The same command emits its `Effect::Release`, so read
+        /// the body before performing the effects.
         no_ack: bool,
     },
-    /// Messages are settled. Answered by [`Reply::Done`]; messages that this holder does not hold
-    /// are passed over, since sessions check delivery tags themselves.
+    /// Settles a range of messages. Messages that the holder does not hold are skipped, since
+    /// sessions validate delivery tags themselves.
     Settle {
-        /// Who holds them; `None`: they came from [`Command::Get`].
+        /// The holder, or `None` for messages fetched by [`Command::Get`].
         consumer: Option<ConsumerId>,
-        /// The first message of the run.
         first: Seq,
-        /// The last message of the run, `first` for a single one. Everything that the holder holds
-        /// from `first` to `last` is settled, in this order: join only what is consecutive.
+        /// Inclusive end of the range. All of the holder's messages in the range are settled in
+        /// ascending order, so callers may only merge consecutive sequence numbers.
         last: Seq,
-        /// What becomes of them.
         outcome: Outcome,
-        /// Another settlement of the same client action follows directly. Deliveries, expiry and
-        /// limits wait for the last one, so that what is returned in several runs goes out again
-        /// in order.
+        /// Another settlement for the same client action follows immediately. Dispatch, expiry and
+        /// length limits are deferred until the last settlement, so that messages requeued in
+        /// several ranges are redelivered in order.
         more: bool,
     },
-    /// Releases a pending dead letter that was forwarded or dropped. Answered by
-    /// [`Reply::Done`], also if it is unknown.
-    Bury {
-        /// Which message.
-        seq: Seq,
-    },
-    /// Removes ready and delayed messages and pending dead letters. Answered by [`Reply::Count`],
-    /// without the dead letters: only the driver knows which of them have been sent already.
+    /// Releases a pending dead letter that was forwarded or dropped. No-op if it is unknown.
+    AckDeadLetter { seq: Seq },
+    /// Removes ready and delayed messages and pending dead letters. Replies [`Reply::Count`], which
+    /// excludes the dead letters: only the driver knows which of them were already forwarded.
     Purge,
-    /// Ends the queue. Answered by [`Reply::Count`] (ready messages), [`Reply::NotEmpty`] or
-    /// [`Reply::InUse`], checked in this order. When it is done the machine is empty and without
-    /// consumers, and the driver forgets both it and its stream: nothing is released one by one.
-    /// Only pending dead letters remain, so that the driver can finish forwarding them.
+    /// Deletes the queue. Replies [`Reply::NotEmpty`] or [`Reply::InUse`] (checked in this order),
+    /// or [`Reply::Count`] on success.
+    ///
+    /// Removes all messages and consumers without emitting releases, because the driver drops the
+    /// whole stream. Pending dead letters remain so that the driver can finish forwarding them.
     Delete {
         /// Refuse if there are consumers.
         if_unused: bool,
         /// Refuse if there are ready or delayed messages.
         if_empty: bool,
     },
-    /// The effective arguments have changed. Answered by [`Reply::Done`].
+    /// Replaces the effective arguments.
     Configure(Settings),
-    /// The queue was declared again, which counts as use. Answered by [`Reply::Done`].
+    /// Restarts the `x-expires` idle period after a redeclaration.
     Touch,
-    /// `Queue::next_deadline` has come. Answered by [`Reply::Done`].
+    /// Runs the timers. Due at `Queue::next_deadline`.
     Tick,
 }
 
-/// Consumers and `basic.get` deliveries that go away together. Unknown ones are ignored.
+/// Consumers and `basic.get` deliveries to remove in one step. Unknown entries are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Detach {
     /// The consumers, including cancelled ones that still hold messages.
     pub consumers: BTreeSet<ConsumerId>,
     /// Unsettled messages that were fetched by [`Command::Get`].
     pub gets: BTreeSet<Seq>,
-    /// Whether the deliveries count as failed: true if the client went away, false if its node did
-    /// or the broker ended the consumer. In that case the next consumer may be about to go as
-    /// well, so a quorum queue also sorts its requeued messages back into queue order.
+    /// Whether the deliveries count as failed: true if the client went away, false if its node was
+    /// lost or the broker cancelled the consumer. If false, the next consumer may be about to
+    /// detach as well, so a quorum queue also sorts its requeued messages back into queue order.
     pub failed: bool,
 }
 
-/// A message that arrives.
+/// A message to enqueue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Arrival {
-    /// Its name: above every one before it in this queue.
+pub struct NewMessage {
+    /// Must be higher than every earlier sequence number of this queue.
     pub seq: Seq,
-    /// The length of its body.
+    /// Body size.
     pub bytes: u32,
-    /// The length of its encoded properties.
+    /// Size of the encoded properties.
     pub properties_bytes: usize,
-    /// Its `priority` property.
+    /// The `priority` property.
     pub priority: Option<u8>,
-    /// Its `expiration` property.
+    /// The `expiration` property.
     pub ttl: Option<Millis>,
 }
 
-/// A consumer and its terms.
+/// A consumer's ID and options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subscription {
-    /// Its name, never used again.
+    /// IDs must not be reused.
     pub consumer: ConsumerId,
-    /// Most messages that it may hold unsettled; 0: no limit. Ignored with `no_ack` or `granted`.
+    /// Maximum number of unsettled messages, or 0 for no limit. Ignored with `no_ack` or
+    /// `requires_grants`.
     pub prefetch: u16,
-    /// It gets only what [`Command::Grant`] allows (see also [`Command::Limit`]). Ignored with
-    /// `no_ack`.
-    pub granted: bool,
-    /// Its messages are settled when they are delivered.
+    /// Deliver only as [`Command::Grant`] allows (see also [`Command::RequireGrants`]). Ignored
+    /// with `no_ack`.
+    pub requires_grants: bool,
+    /// Settle messages on delivery.
     pub no_ack: bool,
-    /// It must be, and stay, the only consumer.
+    /// No other consumer may use the queue.
     pub exclusive: bool,
     /// Consumers of a higher priority are served first while they can take messages.
     pub priority: i32,
-    /// How long it may hold a message (`x-consumer-timeout`). `None`: what the queue says.
+    /// Maximum time a message may stay unsettled (`x-consumer-timeout`). `None` uses the queue's
+    /// setting.
     pub timeout: Option<Millis>,
-    /// While deliveries that have not been [`Command::Sent`] weigh this many bytes or more it gets
-    /// nothing. A delivery weighs its body and [`Subscription::DELIVERY_OVERHEAD`]. 0: no limit.
+    /// The consumer is paused while deliveries not yet reported by [`Command::Sent`] total at least
+    /// this size. Each counts as its body plus [`Subscription::DELIVERY_OVERHEAD`]. 0 means no
+    /// limit.
     pub window_bytes: u32,
     /// Standing credit: the bytes that may be delivered and not yet [`Command::Sent`] without a
     /// [`Command::Credit`]. Needs a window. 0: no limit, and no assignment beyond the window.
@@ -168,16 +149,16 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// What a delivery weighs in the window beyond its body, so that empty bodies are limited too.
+    /// Bytes charged to the window per delivery, so that empty bodies are limited too.
     pub const DELIVERY_OVERHEAD: u32 = 64;
 
-    /// A plain consumer of priority 0 with manual settlement and no limits.
+    /// Creates a subscription with priority 0, manual settlement and no limits.
     #[must_use]
     pub fn new(consumer: ConsumerId) -> Self {
         Self {
             consumer,
             prefetch: 0,
-            granted: false,
+            requires_grants: false,
             no_ack: false,
             exclusive: false,
             priority: 0,
@@ -188,55 +169,50 @@ impl Subscription {
     }
 }
 
-/// What becomes of a settled message.
+/// The outcome of a settlement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Done with.
+    /// Acknowledge and remove the message.
     Accept,
-    /// Back to the queue, not counted as a failure.
+    /// Requeue without counting a failed delivery.
     Return,
-    /// Back to the queue, counted as a failure.
+    /// Requeue and count a failed delivery.
     Retry,
-    /// Dropped or dead-lettered as rejected.
+    /// Drop the message, or dead-letter it as rejected.
     Discard,
-    /// Back to the queue because channel or connection was lost; counted as a failure.
+    /// Requeue after the loss of a channel or connection. Counts as a failed delivery.
     Lost,
 }
 
-/// The answer to a command.
+/// The result of a [`Command`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
-    /// It is done.
     Done,
-    /// The message was taken.
     Enqueued,
-    /// There is no room: the publisher is nacked. With `reject-publish-dlx` the message becomes a
-    /// pending dead letter; otherwise the queue never had it, and no `Effect::Release` follows.
+    /// The queue is full and the publisher must be nacked. With `reject-publish-dlx` the message
+    /// becomes a pending dead letter; otherwise it is not stored and no `Effect::Release` follows.
     Rejected,
-    /// The arrival's name is not above all before it: the queue has, or had, it or one that came
-    /// after it. Nothing changed.
-    Repeated,
-    /// The subscription is refused: someone has, or asks for, exclusive use.
+    /// The sequence number is not higher than the last one enqueued. Nothing changed.
+    Duplicate,
+    /// The subscription is refused because exclusive use is in effect or cannot be granted.
     ExclusiveUse,
-    /// A message for `basic.get`.
-    Got {
-        /// Which.
+    /// The message fetched by `basic.get`.
+    GetOk {
         seq: Seq,
-        /// It was handed out before.
         redelivered: bool,
-        /// How often it failed before.
+        /// Number of earlier failed deliveries.
         delivery_count: u32,
-        /// How many messages are ready now, without it.
+        /// Number of messages that are still ready.
         remaining: u64,
     },
-    /// Nothing is ready.
+    /// No message is ready for `basic.get`.
     Empty,
-    /// `basic.get` is refused because the queue, a quorum queue, has a single active consumer.
-    SingleActive,
-    /// How many messages were purged, or were ready or delayed when the queue was deleted.
+    /// `basic.get` is refused on a quorum queue with `x-single-active-consumer`.
+    SingleActiveConsumer,
+    /// Number of ready and delayed messages that were purged or deleted.
     Count(u64),
-    /// Not deleted: it has consumers.
+    /// The queue was not deleted because it has consumers.
     InUse,
-    /// Not deleted: it has ready messages.
+    /// The queue was not deleted because it has ready or delayed messages.
     NotEmpty,
 }

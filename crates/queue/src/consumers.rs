@@ -1,18 +1,18 @@
-//! The consumers of a queue, and whose turn it is.
+//! The consumers of a queue and their round-robin rotation.
 //!
 //! ```text
-//!              ┌─────────────── served, still able ──────────────┐
+//!              ┌──────── served, can receive more ───────────────┐
 //!              ▼                                                 │
 //!  consume ► in the rotation ──── served, or paused ──► out of the rotation
 //!              ▲                  (prefetch full, window full,   │
 //!              │                   no grant, not active,         │
-//!              └── able again ──── timed out) ◄──────────────────┘
+//!              └── unblocked ───── timed out) ◄──────────────────┘
 //!
-//!  cancel  ► out of the rotation for good; kept while it holds messages
+//!  cancel  ► leaves the rotation permanently; kept while it has unsettled messages
 //! ```
 //!
-//! Invariant: a consumer is in the rotation exactly when it is able to take a message, so the one
-//! whose turn it is is found without looking at any other.
+//! Invariant: a consumer is in the rotation if and only if it can receive a message, so dispatch
+//! never scans blocked consumers.
 
 mod snapshot;
 
@@ -26,89 +26,90 @@ use crate::credit::Credit;
 use crate::message::{Message, NEVER};
 use crate::unsettled::Unsettled;
 
-/// Bounds of a burst that waits for one consumer: [`BURST_BYTES`], within this range of messages.
+/// A burst assigned to one consumer is limited to [`BURST_BYTES`], clamped to this range of message
+/// counts.
 const BURST_MESSAGES: std::ops::Range<usize> = 200..65_536;
 const BURST_BYTES: u64 = 64 << 20;
 /// A consumer whose socket has accepted nothing for this long takes no burst.
-const BURST_STALL: Millis = Millis(2_000);
+const BURST_STALL_TIMEOUT: Millis = Millis(2_000);
 
-/// The place of a consumer in [`Consumers`]; used again after it is gone.
-pub(crate) type Slot = u32;
+/// Index of a consumer in [`Consumers`]. Reused after the consumer is removed.
+pub(crate) type ConsumerSlot = u32;
 
-/// One consumer.
+/// The state of one subscription.
 #[derive(Debug, Clone)]
 pub(crate) struct Consumer {
-    pub(crate) terms: Subscription,
-    /// Counts subscriptions: who came first.
-    joined: u64,
-    pub(crate) held: Unsettled,
-    /// What it may still take by its grant; 0 between commands.
+    pub(crate) subscription: Subscription,
+    /// Position in subscription order; breaks ties when electing the single active consumer.
+    join_order: u64,
+    pub(crate) unsettled: Unsettled,
+    /// Remaining granted slots. Always 0 between commands.
     pub(crate) grant: u32,
-    /// It was told that there are messages, and has granted nothing since.
-    demanded: bool,
-    /// The weight of deliveries that have not left yet.
-    pub(crate) unsent: u64,
+    /// `Effect::Demand` was emitted and no grant has arrived since.
+    demand_sent: bool,
+    /// Body size and overhead of deliveries not yet reported as sent.
+    pub(crate) unsent_bytes: u64,
     pub(crate) credit: Credit,
-    /// It ended; it is here because it holds messages.
+    /// Cancelled, and kept only until its messages are settled.
     pub(crate) cancelled: bool,
-    /// What was taken away from it because it held it for too long, and it has not settled.
+    /// Messages requeued by a consumer timeout that the client has not settled yet.
     pub(crate) overdue: BTreeSet<Seq>,
-    /// None that it holds was delivered before this; [`NEVER`] if it holds nothing.
-    pub(crate) holds_since: Timestamp,
+    /// Lower bound on the delivery times of the unsettled messages; [`NEVER`] if there are none.
+    pub(crate) unsettled_since: Timestamp,
     in_rotation: bool,
 }
 
 impl Consumer {
-    /// Whether it could take a message if it were granted one.
-    fn is_open(&self) -> bool {
+    /// Whether the consumer could receive a message, ignoring prefetch and grants.
+    fn is_unblocked(&self) -> bool {
         !self.cancelled && self.overdue.is_empty() && !self.is_window_full()
     }
 
-    fn is_able(&self) -> bool {
-        self.is_open() && self.is_below_prefetch()
+    fn can_receive(&self) -> bool {
+        self.is_unblocked() && self.is_below_prefetch()
     }
 
     fn is_below_prefetch(&self) -> bool {
-        if self.terms.no_ack {
+        if self.subscription.no_ack {
             true
-        } else if self.terms.granted {
+        } else if self.subscription.requires_grants {
             self.grant > 0
         } else {
-            let prefetch = usize::from(self.terms.prefetch);
-            prefetch == 0 || self.assigned() < prefetch
+            let prefetch = usize::from(self.subscription.prefetch);
+            prefetch == 0 || self.assigned_count() < prefetch
         }
     }
 
-    /// Messages that it holds or that wait for its credit.
-    pub(crate) fn assigned(&self) -> usize {
-        self.held.len() + self.credit.waiting().len()
+    /// Number of messages that are unsettled or waiting for credit.
+    pub(crate) fn assigned_count(&self) -> usize {
+        self.unsettled.len() + self.credit.waiting().len()
     }
 
     fn in_flight_bytes(&self) -> u64 {
-        self.unsent + self.credit.unsent_properties()
+        self.unsent_bytes + self.credit.unsent_properties()
     }
 
     fn is_window_full(&self) -> bool {
-        let window = u64::from(self.terms.window_bytes);
+        let window = u64::from(self.subscription.window_bytes);
         window > 0 && self.in_flight_bytes() + self.credit.waiting_bytes() >= window
     }
 
     pub(crate) fn has_credit_for(&self, message: &Message) -> bool {
-        let credit = u64::from(self.terms.credit_bytes);
+        let credit = u64::from(self.subscription.credit_bytes);
         credit == 0 || self.in_flight_bytes() + message.size() <= credit
     }
 
-    /// Whether only its window keeps it from taking a message, and its client is reading.
-    fn takes_burst(&self, now: Timestamp) -> bool {
+    /// Whether the consumer is blocked only by its window and its client is still reading.
+    fn accepts_burst(&self, now: Timestamp) -> bool {
         let (count, bytes) = (self.credit.waiting().len(), self.credit.waiting_bytes());
-        self.terms.credit_bytes > 0
+        self.subscription.credit_bytes > 0
             && self.is_window_full()
             && self.is_below_prefetch()
-            && now <= self.credit.progress_at + BURST_STALL
+            && now <= self.credit.progress_at + BURST_STALL_TIMEOUT
             && (count < BURST_MESSAGES.start || (count < BURST_MESSAGES.end && bytes < BURST_BYTES))
     }
 
-    /// Crosses off what it has settled too late.
+    /// Records the late settlement of timed-out messages in `first..=last`.
     pub(crate) fn settle_overdue(&mut self, first: Seq, last: Seq) {
         if first > last {
             return;
@@ -118,65 +119,62 @@ impl Consumer {
         }
     }
 
-    /// Whether it was told that there are messages, and has granted nothing since.
-    pub(crate) fn is_demanded(&self) -> bool {
-        self.demanded
+    pub(crate) fn has_pending_demand(&self) -> bool {
+        self.demand_sent
     }
 
     fn needs_grants(&self) -> bool {
-        self.terms.granted && !self.terms.no_ack
+        self.subscription.requires_grants && !self.subscription.no_ack
     }
 }
 
-/// Consumers of one priority that take turns.
+/// Consumers of equal priority, served round-robin.
 #[derive(Debug, Clone)]
-struct Group {
+struct PriorityGroup {
     priority: i32,
-    /// How many consumers have this priority, able or not.
+    /// Number of live consumers with this priority, including blocked ones.
     members: usize,
-    ring: VecDeque<Slot>,
+    ring: VecDeque<ConsumerSlot>,
 }
 
-/// Who is the single active consumer.
+/// Election rule for the single active consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Single {
+pub(crate) struct SingleActivePolicy {
     /// Whether a new consumer of higher priority takes over from the active one.
     pub(crate) preempts: bool,
 }
 
-/// All consumers of a queue.
+/// All consumers of a queue, including cancelled consumers with unsettled messages.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Consumers {
     slots: Vec<Option<Consumer>>,
-    free: Vec<Slot>,
-    by_id: BTreeMap<ConsumerId, Slot>,
-    /// Where the last one was found; most queues are settled by one consumer for a while.
-    recent: Slot,
+    free_slots: Vec<ConsumerSlot>,
+    by_id: BTreeMap<ConsumerId, ConsumerSlot>,
+    /// Result of the last lookup. Consecutive settlements usually come from the same consumer.
+    cached_slot: ConsumerSlot,
     /// Highest priority first.
-    groups: Vec<Group>,
-    /// How many are not cancelled.
-    live: usize,
-    /// How many subscriptions there ever were.
-    joined: u64,
-    exclusive: Option<Slot>,
-    single: Option<Single>,
-    active: Option<Slot>,
-    /// The active one gets nothing more, so that a better one can take over when it holds nothing.
+    groups: Vec<PriorityGroup>,
+    /// Number of consumers that are not cancelled.
+    live_count: usize,
+    next_join_order: u64,
+    exclusive: Option<ConsumerSlot>,
+    single_active: Option<SingleActivePolicy>,
+    active: Option<ConsumerSlot>,
+    /// The active consumer receives nothing more, so that a consumer of higher priority can take
+    /// over once its messages are settled.
     draining: bool,
-    /// Live consumers that need grants and were not told that there are messages.
-    undemanded: usize,
-    /// No window is full. Only a cache that saves [`Consumers::next_for_burst`] its search.
+    /// Number of live consumers that require grants and do not have `demand_sent` set.
+    awaiting_demand: usize,
+    /// Caches that no window is full, so that [`Consumers::next_for_burst`] can skip its scan.
     no_full_window: bool,
 }
 
 impl Consumers {
-    /// How many consumers are subscribed.
-    pub(crate) fn live(&self) -> usize {
-        self.live
+    pub(crate) fn live_count(&self) -> usize {
+        self.live_count
     }
 
-    /// Whether one of them wants to be the only one.
-    pub(crate) fn in_exclusive_use(&self) -> bool {
+    pub(crate) fn has_exclusive(&self) -> bool {
         self.exclusive.is_some()
     }
 
@@ -184,29 +182,29 @@ impl Consumers {
         self.by_id.contains_key(&id)
     }
 
-    pub(crate) fn find(&mut self, id: ConsumerId) -> Option<Slot> {
-        let recent = self.slots.get(self.recent as usize).and_then(Option::as_ref);
-        if recent.is_some_and(|consumer| consumer.terms.consumer == id) {
-            return Some(self.recent);
+    pub(crate) fn find(&mut self, id: ConsumerId) -> Option<ConsumerSlot> {
+        let cached_slot = self.slots.get(self.cached_slot as usize).and_then(Option::as_ref);
+        if cached_slot.is_some_and(|consumer| consumer.subscription.consumer == id) {
+            return Some(self.cached_slot);
         }
-        self.recent = *self.by_id.get(&id)?;
-        Some(self.recent)
+        self.cached_slot = *self.by_id.get(&id)?;
+        Some(self.cached_slot)
     }
 
     pub(crate) fn get(&self, id: ConsumerId) -> Option<&Consumer> {
         self.by_id.get(&id).map(|slot| self.at(*slot))
     }
 
-    pub(crate) fn at(&self, slot: Slot) -> &Consumer {
-        self.slots[slot as usize].as_ref().expect("slots in use are found by id or rotation")
+    pub(crate) fn at(&self, slot: ConsumerSlot) -> &Consumer {
+        self.slots[slot as usize].as_ref().expect("consumer slot is occupied")
     }
 
-    pub(crate) fn at_mut(&mut self, slot: Slot) -> &mut Consumer {
-        self.slots[slot as usize].as_mut().expect("slots in use are found by id or rotation")
+    pub(crate) fn at_mut(&mut self, slot: ConsumerSlot) -> &mut Consumer {
+        self.slots[slot as usize].as_mut().expect("consumer slot is occupied")
     }
 
-    /// All, in the order of their ids.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> {
+    /// Iterates over the occupied slots in consumer ID order.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = ConsumerSlot> {
         self.by_id.values().copied()
     }
 
@@ -215,113 +213,118 @@ impl Consumers {
     }
 
     pub(crate) fn active(&self) -> Option<ConsumerId> {
-        self.active.map(|slot| self.at(slot).terms.consumer)
+        self.active.map(|slot| self.at(slot).subscription.consumer)
     }
 
-    /// Adds a consumer; the caller has checked that it may join and lets it have its turns by
-    /// [`Consumers::elect`] and [`Consumers::refresh`].
-    pub(crate) fn insert(&mut self, terms: Subscription) -> Slot {
+    /// Adds a consumer. The caller must check exclusivity first, and call
+    /// [`Consumers::elect_active`] and [`Consumers::update_rotation`] afterwards.
+    pub(crate) fn insert(&mut self, subscription: Subscription) -> ConsumerSlot {
         let consumer = Consumer {
-            terms,
-            joined: self.joined,
-            held: Unsettled::default(),
+            subscription,
+            join_order: self.next_join_order,
+            unsettled: Unsettled::default(),
             grant: 0,
-            demanded: false,
-            unsent: 0,
+            demand_sent: false,
+            unsent_bytes: 0,
             credit: Credit::default(),
             cancelled: false,
             overdue: BTreeSet::new(),
-            holds_since: NEVER,
+            unsettled_since: NEVER,
             in_rotation: false,
         };
-        self.joined += 1;
-        self.live += 1;
-        self.undemanded += usize::from(consumer.needs_grants());
-        let slot = self.free.pop().unwrap_or_else(|| {
+        self.next_join_order += 1;
+        self.live_count += 1;
+        self.awaiting_demand += usize::from(consumer.needs_grants());
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(None);
-            Slot::try_from(self.slots.len() - 1).expect("fewer than 2^32 consumers")
+            ConsumerSlot::try_from(self.slots.len() - 1).expect("fewer than 2^32 consumers")
         });
         self.slots[slot as usize] = Some(consumer);
-        self.by_id.insert(terms.consumer, slot);
-        if terms.exclusive {
+        self.by_id.insert(subscription.consumer, slot);
+        if subscription.exclusive {
             self.exclusive = Some(slot);
         }
-        match self.groups.binary_search_by(|group| terms.priority.cmp(&group.priority)) {
-            Ok(place) => self.groups[place].members += 1,
-            Err(place) => {
-                let group = Group { priority: terms.priority, members: 1, ring: VecDeque::new() };
-                self.groups.insert(place, group);
+        match self.groups.binary_search_by(|group| subscription.priority.cmp(&group.priority)) {
+            Ok(index) => self.groups[index].members += 1,
+            Err(index) => {
+                let group = PriorityGroup {
+                    priority: subscription.priority,
+                    members: 1,
+                    ring: VecDeque::new(),
+                };
+                self.groups.insert(index, group);
             }
         }
         slot
     }
 
-    /// Ends a consumer. It stays here while it holds messages: see [`Consumers::forget_idle`].
-    pub(crate) fn cancel(&mut self, slot: Slot) {
+    /// Marks a consumer as cancelled. [`Consumers::remove_if_drained`] removes it.
+    pub(crate) fn cancel(&mut self, slot: ConsumerSlot) {
         let consumer = self.at_mut(slot);
-        debug_assert!(!consumer.cancelled, "a consumer ends once");
+        debug_assert!(!consumer.cancelled, "consumer cancelled twice");
         consumer.cancelled = true;
         consumer.overdue.clear();
-        let undemanded = consumer.needs_grants() && !consumer.demanded;
-        let priority = consumer.terms.priority;
-        self.live -= 1;
-        self.undemanded -= usize::from(undemanded);
+        let awaiting_demand = consumer.needs_grants() && !consumer.demand_sent;
+        let priority = consumer.subscription.priority;
+        self.live_count -= 1;
+        self.awaiting_demand -= usize::from(awaiting_demand);
         if self.exclusive == Some(slot) {
             self.exclusive = None;
         }
-        self.refresh(slot);
-        let place = self.group(priority);
-        self.groups[place].members -= 1;
-        if self.groups[place].members == 0 {
-            self.groups.remove(place);
+        self.update_rotation(slot);
+        let index = self.group_index(priority);
+        self.groups[index].members -= 1;
+        if self.groups[index].members == 0 {
+            self.groups.remove(index);
         }
     }
 
-    /// Whether there is none, not even a cancelled one that holds something.
+    /// Whether there are no consumers, live or cancelled.
     pub(crate) fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// Forgets a cancelled consumer that holds nothing more; tells whether it did.
-    pub(crate) fn forget_idle(&mut self, slot: Slot) -> bool {
+    /// Removes the consumer if it is cancelled and has no unsettled messages. Returns whether it
+    /// was removed.
+    pub(crate) fn remove_if_drained(&mut self, slot: ConsumerSlot) -> bool {
         let consumer = self.at(slot);
-        let is_idle = consumer.cancelled && consumer.held.is_empty();
-        if is_idle {
-            let id = consumer.terms.consumer;
+        let is_drained = consumer.cancelled && consumer.unsettled.is_empty();
+        if is_drained {
+            let id = consumer.subscription.consumer;
             self.by_id.remove(&id);
             self.slots[slot as usize] = None;
-            self.free.push(slot);
+            self.free_slots.push(slot);
         }
-        is_idle
+        is_drained
     }
 
-    /// Whose turn it is.
-    pub(crate) fn next(&self) -> Option<Slot> {
+    /// The consumer that receives the next message.
+    pub(crate) fn next(&self) -> Option<ConsumerSlot> {
         self.groups.iter().find_map(|group| group.ring.front().copied())
     }
 
     /// The consumer to assign a message to beyond its window: by priority, then least loaded.
-    pub(crate) fn next_for_burst(&mut self, now: Timestamp) -> Option<Slot> {
+    pub(crate) fn next_for_burst(&mut self, now: Timestamp) -> Option<ConsumerSlot> {
         self.no_full_window = self.no_full_window || !self.iter().any(Consumer::is_window_full);
         if self.no_full_window {
             return None;
         }
         self.slots()
-            .filter(|slot| self.is_eligible(*slot) && self.has_turn(*slot))
-            .filter(|slot| self.at(*slot).takes_burst(now))
+            .filter(|slot| self.is_eligible(*slot) && self.is_active(*slot))
+            .filter(|slot| self.at(*slot).accepts_burst(now))
             .min_by_key(|slot| {
                 let consumer = self.at(*slot);
-                (std::cmp::Reverse(consumer.terms.priority), consumer.credit.waiting_bytes())
+                (std::cmp::Reverse(consumer.subscription.priority), consumer.credit.waiting_bytes())
             })
     }
 
-    /// The one whose turn it was, as [`Consumers::next`] said, has been served.
-    pub(crate) fn served(&mut self, slot: Slot) {
-        let able = self.is_able(slot);
+    /// Advances the rotation after a message was assigned to [`Consumers::next`].
+    pub(crate) fn on_served(&mut self, slot: ConsumerSlot) {
+        let can_receive = self.can_receive(slot);
         let group = self.groups.iter_mut().find(|group| !group.ring.is_empty());
-        let ring = &mut group.expect("someone was served").ring;
+        let ring = &mut group.expect("the served consumer is in the rotation").ring;
         debug_assert_eq!(ring.front(), Some(&slot));
-        if !able {
+        if !can_receive {
             ring.pop_front();
             self.at_mut(slot).in_rotation = false;
             self.no_full_window &= !self.at(slot).is_window_full();
@@ -330,148 +333,161 @@ impl Consumers {
         }
     }
 
-    /// Lets a consumer enter or leave the rotation after something about it changed.
-    pub(crate) fn refresh(&mut self, slot: Slot) {
-        let able = self.is_able(slot);
+    /// Adds a consumer to the rotation or removes it, according to its current state.
+    pub(crate) fn update_rotation(&mut self, slot: ConsumerSlot) {
+        let can_receive = self.can_receive(slot);
         let consumer = self.at_mut(slot);
-        if consumer.in_rotation == able {
+        if consumer.in_rotation == can_receive {
             return;
         }
-        consumer.in_rotation = able;
-        let priority = consumer.terms.priority;
-        let place = self.group(priority);
-        let ring = &mut self.groups[place].ring;
-        if able {
+        consumer.in_rotation = can_receive;
+        let priority = consumer.subscription.priority;
+        let index = self.group_index(priority);
+        let ring = &mut self.groups[index].ring;
+        if can_receive {
             ring.push_back(slot);
         } else {
             ring.retain(|other| *other != slot);
         }
     }
 
-    /// Turns the rule of the single active consumer on or off. Follow with [`Consumers::elect`].
-    pub(crate) fn set_single(&mut self, single: Option<Single>) {
-        self.single = single;
-        if single.is_none() {
+    /// Enables or disables single active consumer mode. Call [`Consumers::elect_active`]
+    /// afterwards.
+    pub(crate) fn set_single_active(&mut self, single_active: Option<SingleActivePolicy>) {
+        self.single_active = single_active;
+        if single_active.is_none() {
             self.active = None;
             self.draining = false;
         }
         for slot in self.slots().collect::<Vec<_>>() {
-            self.refresh(slot);
+            self.update_rotation(slot);
         }
     }
 
-    /// Whether [`Consumers::elect`] may change something after a settlement.
-    pub(crate) fn awaits_election(&self) -> bool {
-        self.single.is_some() && (self.draining || self.active.is_none())
+    /// Whether a settlement could change the result of [`Consumers::elect_active`].
+    pub(crate) fn needs_election(&self) -> bool {
+        self.single_active.is_some() && (self.draining || self.active.is_none())
     }
 
-    /// Chooses the single active consumer anew after consumers came, went, timed out or settled;
-    /// tells whether it is another one than before.
-    pub(crate) fn elect(&mut self) -> bool {
-        let Some(single) = self.single else { return false };
-        let eligible = |slot: Slot| self.is_eligible(slot);
-        let rank = |slot: Slot| {
+    /// Elects the single active consumer after a subscription, cancellation, timeout or settlement.
+    /// Returns whether it changed.
+    pub(crate) fn elect_active(&mut self) -> bool {
+        let Some(single_active) = self.single_active else { return false };
+        let eligible = |slot: ConsumerSlot| self.is_eligible(slot);
+        let rank = |slot: ConsumerSlot| {
             let consumer = self.at(slot);
-            (std::cmp::Reverse(consumer.terms.priority), consumer.joined)
+            (std::cmp::Reverse(consumer.subscription.priority), consumer.join_order)
         };
         let incumbent = self.active.filter(|slot| eligible(*slot));
         let best = match incumbent {
-            Some(slot) if !single.preempts => Some(slot),
+            Some(slot) if !single_active.preempts => Some(slot),
             _ => self.slots().filter(|slot| eligible(*slot)).min_by_key(|slot| rank(*slot)),
         };
         let (next, draining) = match (incumbent, best) {
             (Some(slot), Some(best))
-                if self.at(slot).terms.priority < self.at(best).terms.priority =>
+                if self.at(slot).subscription.priority < self.at(best).subscription.priority =>
             {
-                if self.at(slot).assigned() == 0 { (Some(best), false) } else { (Some(slot), true) }
+                if self.at(slot).assigned_count() == 0 {
+                    (Some(best), false)
+                } else {
+                    (Some(slot), true)
+                }
             }
             (Some(slot), _) => (Some(slot), false),
             (None, best) => (best, false),
         };
-        let before = self.active;
+        let previous = self.active;
         self.active = next;
         self.draining = draining;
-        for slot in [before, next].into_iter().flatten() {
-            self.refresh(slot);
+        for slot in [previous, next].into_iter().flatten() {
+            self.update_rotation(slot);
         }
-        before != next
+        previous != next
     }
 
-    /// Makes a consumer one that needs grants; tells whether it was not one before.
-    pub(crate) fn limit(&mut self, slot: Slot) -> bool {
+    /// Switches a consumer to grant-based flow control. Returns whether anything changed.
+    pub(crate) fn require_grants(&mut self, slot: ConsumerSlot) -> bool {
         let consumer = self.at_mut(slot);
-        if consumer.cancelled || consumer.terms.no_ack || consumer.terms.granted {
+        if consumer.cancelled
+            || consumer.subscription.no_ack
+            || consumer.subscription.requires_grants
+        {
             return false;
         }
-        consumer.terms.granted = true;
-        self.undemanded += 1;
-        self.refresh(slot);
+        consumer.subscription.requires_grants = true;
+        self.awaiting_demand += 1;
+        self.update_rotation(slot);
         true
     }
 
-    /// Adds to a consumer's grant and lets it ask again.
-    pub(crate) fn grant(&mut self, slot: Slot, count: u32) {
+    /// Adds granted slots and re-arms the consumer's demand signal.
+    pub(crate) fn grant(&mut self, slot: ConsumerSlot, count: u32) {
         let consumer = self.at_mut(slot);
         consumer.grant = consumer.grant.saturating_add(count);
-        if consumer.demanded {
-            consumer.demanded = false;
-            self.undemanded += 1;
+        if consumer.demand_sent {
+            consumer.demand_sent = false;
+            self.awaiting_demand += 1;
         }
-        self.refresh(slot);
+        self.update_rotation(slot);
     }
 
-    /// Takes back what is left of a consumer's grant.
-    pub(crate) fn take_grant(&mut self, slot: Slot) -> u32 {
+    /// Takes the unused part of a consumer's grant.
+    pub(crate) fn take_grant(&mut self, slot: ConsumerSlot) -> u32 {
         let unused = std::mem::take(&mut self.at_mut(slot).grant);
-        self.refresh(slot);
+        self.update_rotation(slot);
         unused
     }
 
-    /// Names each consumer that needs a grant to get what is ready, once until its next grant.
-    pub(crate) fn demand(&mut self, mut tell: impl FnMut(ConsumerId)) {
-        if self.undemanded == 0 {
+    /// Calls `notify` for each consumer that is blocked only by the lack of a grant, at most once
+    /// per grant.
+    pub(crate) fn signal_demand(&mut self, mut notify: impl FnMut(ConsumerId)) {
+        if self.awaiting_demand == 0 {
             return;
         }
         let active = self.active.filter(|_| !self.draining);
         for slot in self.by_id.values() {
-            let turn = self.single.is_none() || active == Some(*slot);
-            let consumer = self.slots[*slot as usize].as_mut().expect("ids name slots in use");
-            if turn && consumer.needs_grants() && !consumer.demanded && consumer.is_open() {
-                consumer.demanded = true;
-                self.undemanded -= 1;
-                tell(consumer.terms.consumer);
+            let is_active = self.single_active.is_none() || active == Some(*slot);
+            let consumer = self.slots[*slot as usize].as_mut().expect("consumer slot is occupied");
+            if is_active
+                && consumer.needs_grants()
+                && !consumer.demand_sent
+                && consumer.is_unblocked()
+            {
+                consumer.demand_sent = true;
+                self.awaiting_demand -= 1;
+                notify(consumer.subscription.consumer);
             }
         }
     }
 
-    /// Gives back spare memory.
     pub(crate) fn shrink(&mut self) {
         for consumer in self.slots.iter_mut().flatten() {
-            consumer.held.shrink();
+            consumer.unsettled.shrink();
             consumer.credit.shrink();
         }
         if self.by_id.is_empty() {
             self.slots = Vec::new();
-            self.free = Vec::new();
+            self.free_slots = Vec::new();
         }
     }
 
-    /// Whether it may be the single active consumer.
-    fn is_eligible(&self, slot: Slot) -> bool {
+    /// Whether the consumer may become the single active consumer.
+    fn is_eligible(&self, slot: ConsumerSlot) -> bool {
         let consumer = self.at(slot);
         !consumer.cancelled && consumer.overdue.is_empty()
     }
 
-    /// Whether the rule of the single active consumer lets it take messages.
-    fn has_turn(&self, slot: Slot) -> bool {
-        self.single.is_none() || (self.active == Some(slot) && !self.draining)
+    /// Whether single active consumer mode allows deliveries to this consumer. Always true if the
+    /// mode is off.
+    fn is_active(&self, slot: ConsumerSlot) -> bool {
+        self.single_active.is_none() || (self.active == Some(slot) && !self.draining)
     }
 
-    fn is_able(&self, slot: Slot) -> bool {
-        self.at(slot).is_able() && self.has_turn(slot)
+    fn can_receive(&self, slot: ConsumerSlot) -> bool {
+        self.at(slot).can_receive() && self.is_active(slot)
     }
 
-    fn group(&self, priority: i32) -> usize {
+    fn group_index(&self, priority: i32) -> usize {
         self.groups
             .iter()
             .position(|group| group.priority == priority)

@@ -7,19 +7,19 @@
 use model::id::Seq;
 use model::time::Timestamp;
 
-use crate::malformed::Malformed;
+use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
-use crate::reader::{self, Reader};
-use crate::runs;
-use crate::store::returned::Returned;
+use crate::ready::indexed_fifo::IndexedFifo;
+use crate::run_length;
+use crate::varint::{self, Reader};
 
 /// Counters in a snapshot are below this, so that sums cannot overflow.
-const COUNTER_MAX: u64 = 1 << 48;
+const MAX_COUNTER: u64 = 1 << 48;
 
 /// Assigned messages that wait for credit, and the state of the request for it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Credit {
-    waiting: Returned,
+    waiting: IndexedFifo,
     waiting_bytes: u64,
     /// The open request: the last message that it covers, and its size in bytes.
     pub(crate) request: Option<(Seq, u64)>,
@@ -31,7 +31,7 @@ pub(crate) struct Credit {
 }
 
 impl Credit {
-    pub(crate) fn waiting(&self) -> &Returned {
+    pub(crate) fn waiting(&self) -> &IndexedFifo {
         &self.waiting
     }
 
@@ -92,15 +92,15 @@ impl Credit {
         let (last, bytes) = self.request.unwrap_or((Seq(0), 0));
         for number in [last.0, bytes, self.unsent_count, self.unsent_properties, self.progress_at.0]
         {
-            reader::put(out, number);
+            varint::put(out, number);
         }
-        reader::put_len(out, self.waiting.len());
-        runs::put(out, 0, self.waiting.iter().map(|message| (*message, NEVER)));
+        varint::put_len(out, self.waiting.len());
+        run_length::encode(out, 0, self.waiting.iter().map(|message| (*message, NEVER)));
     }
 
-    /// Reads what [`Credit::encode`] wrote, with at most `most` waiting messages.
-    pub(crate) fn decode(most: u64, reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        const INVALID: Malformed = Malformed::Value("the credit of a consumer is inconsistent");
+    /// Decodes credit state with at most `max_count` waiting messages.
+    pub(crate) fn decode(max_count: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        const INVALID: DecodeError = DecodeError::Value("the credit of a consumer is inconsistent");
         let (last, bytes) = (Seq(reader.take()?), reader.take()?);
         let mut credit = Self {
             request: (bytes > 0).then_some((last, bytes)),
@@ -110,10 +110,10 @@ impl Credit {
             ..Self::default()
         };
         let count = reader.take()?;
-        if count > most || credit.unsent_count.max(credit.unsent_properties) > COUNTER_MAX {
+        if count > max_count || credit.unsent_count.max(credit.unsent_properties) > MAX_COUNTER {
             return Err(INVALID);
         }
-        runs::take(reader, 0, count, |(message, _)| {
+        run_length::decode(reader, 0, count, |(message, _)| {
             if credit.waiting.find(message.seq).is_some() {
                 return Err(INVALID);
             }

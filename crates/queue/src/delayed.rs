@@ -1,32 +1,32 @@
-//! Messages that came back and wait for their next attempt.
+//! Requeued messages that wait for a delayed retry.
 
 use std::collections::BTreeMap;
 
 use model::id::Seq;
 use model::time::Timestamp;
 
-use crate::malformed::Malformed;
+use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
-use crate::reader::{self, Reader};
-use crate::runs;
+use crate::run_length;
+use crate::varint::{self, Reader};
 
-/// They are due in the order of their times, those of one time in the order of their names.
+/// Delayed messages, ordered by due time and then sequence number.
 #[derive(Debug, Clone)]
-pub(crate) struct Delayed {
-    /// When the next one is due, or [`NEVER`]; every command asks.
-    next: Timestamp,
+pub(crate) struct DelayedMessages {
+    /// Earliest due time, or [`NEVER`]. Cached because every command checks it.
+    next_due: Timestamp,
     waiting: BTreeMap<(Timestamp, Seq), Message>,
-    times: BTreeMap<Seq, Timestamp>,
+    due_by_seq: BTreeMap<Seq, Timestamp>,
     bytes: u64,
 }
 
-impl Default for Delayed {
+impl Default for DelayedMessages {
     fn default() -> Self {
-        Self { next: NEVER, waiting: BTreeMap::new(), times: BTreeMap::new(), bytes: 0 }
+        Self { next_due: NEVER, waiting: BTreeMap::new(), due_by_seq: BTreeMap::new(), bytes: 0 }
     }
 }
 
-impl Delayed {
+impl DelayedMessages {
     pub(crate) fn len(&self) -> u64 {
         self.waiting.len() as u64
     }
@@ -40,58 +40,55 @@ impl Delayed {
     }
 
     pub(crate) fn push(&mut self, message: Message, due: Timestamp) {
-        let before = self.times.insert(message.seq, due);
-        debug_assert!(before.is_none(), "a message waits once");
+        let previous = self.due_by_seq.insert(message.seq, due);
+        debug_assert!(previous.is_none(), "message delayed twice");
         self.waiting.insert((due, message.seq), message);
-        self.next = self.next.min(due);
+        self.next_due = self.next_due.min(due);
         self.bytes += u64::from(message.bytes);
     }
 
-    /// When the next one is due, or [`NEVER`].
+    /// The earliest due time, or [`NEVER`].
     pub(crate) fn deadline(&self) -> Timestamp {
-        self.next
+        self.next_due
     }
 
-    /// Takes the next one if it is due.
     pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<Message> {
-        if self.next > now {
+        if self.next_due > now {
             return None;
         }
         let (_, message) = self.waiting.pop_first()?;
-        self.next = self.waiting.first_key_value().map_or(NEVER, |((due, _), _)| *due);
-        self.times.remove(&message.seq);
+        self.next_due = self.waiting.first_key_value().map_or(NEVER, |((due, _), _)| *due);
+        self.due_by_seq.remove(&message.seq);
         self.bytes -= u64::from(message.bytes);
         Some(message)
     }
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
-        let due = *self.times.get(&seq)?;
+        let due = *self.due_by_seq.get(&seq)?;
         self.waiting.get(&(due, seq)).copied()
     }
 
-    /// The names of all, ascending.
+    /// Sequence numbers in ascending order.
     pub(crate) fn seqs(&self) -> impl Iterator<Item = Seq> {
-        self.times.keys().copied()
+        self.due_by_seq.keys().copied()
     }
 
-    /// All, in the order in which they are due.
+    /// Iterates in order of due time.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Message> {
         self.waiting.values()
     }
 
-    /// Writes all.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        reader::put(out, self.len());
-        runs::put(out, 0, self.waiting.iter().map(|((due, _), message)| (*message, *due)));
+        varint::put(out, self.len());
+        run_length::encode(out, 0, self.waiting.iter().map(|((due, _), message)| (*message, *due)));
     }
 
-    /// Reads what [`Delayed::encode`] wrote.
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut delayed = Self::default();
         let count = reader.take()?;
-        runs::take(reader, 0, count, |(message, due)| {
-            if delayed.times.contains_key(&message.seq) {
-                return Err(Malformed::Value("a message waits twice"));
+        run_length::decode(reader, 0, count, |(message, due)| {
+            if delayed.due_by_seq.contains_key(&message.seq) {
+                return Err(DecodeError::Value("duplicate delayed message"));
             }
             delayed.push(message, due);
             Ok(())

@@ -1,12 +1,13 @@
-//! The queue machine, pure: what a queue holds, who gets it next, and when it is gone.
+//! The queue state machine: message order, dispatch to consumers, expiry and limits, without I/O.
 //!
-//! Classic and quorum queues run the same machine; they differ in [`settings::Style`] and in what
-//! makes a command durable, which is the driver's business. The machine holds *names* of messages
-//! ([`model::id::Seq`]) and small headers, never bodies. It is a deterministic function of its
-//! state, the stamped time and the command: no clock, no entropy, no unordered map.
+//! Classic and quorum queues run the same state machine. They differ in [`settings::QueueType`] and
+//! in how their drivers make commands durable. The state holds sequence numbers
+//! ([`model::id::Seq`]) and a little metadata per message, never bodies. Each transition depends
+//! only on the state, the command and its timestamp: there are no clocks, random numbers or
+//! unordered maps.
 //!
 //! ```text
-//!  Command ──► Queue::apply(now, ·) ──► Reply            one, at once
+//!  Command ──► Queue::apply(now, ·) ──► Reply            exactly one, synchronous
 //!                     │
 //!                     └──────────────► Vec<Effect>       performed by the driver, in order
 //! ```
@@ -17,9 +18,9 @@ pub mod command;
 
 pub mod effect;
 
-pub mod head;
+pub mod meta;
 
-pub mod malformed;
+pub mod error;
 
 pub mod queue;
 
@@ -27,15 +28,15 @@ mod arrivals;
 
 mod message;
 
-mod dead;
+mod dead_letters;
 
 mod delayed;
 
-mod reader;
+mod varint;
 
-mod runs;
+mod run_length;
 
-mod store;
+mod ready;
 
 mod unsettled;
 

@@ -1,26 +1,26 @@
-//! A message as the machine moves it about.
+//! The state machine's internal representation of a message.
 
 use model::id::Seq;
 use model::time::Timestamp;
 
-use crate::head::{Head, SizeClass};
+use crate::meta::{MessageMeta, SizeClass};
 
-/// A moment that never comes.
+/// Sentinel for an absent deadline. Compares later than any real time.
 pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// One message: its name and everything that the rules need to know. Cheap to copy.
+/// A message's sequence number and metadata. Cheap to copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Message {
     pub(crate) seq: Seq,
-    /// [`NEVER`] if it has no limit.
+    /// [`NEVER`] if the message has no TTL.
     pub(crate) expires_at: Timestamp,
     pub(crate) bytes: u32,
     pub(crate) properties: SizeClass,
     pub(crate) delivery_count: u32,
-    /// How often it was requeued, failed or not. Stored in snapshots, but not in its [`Head`].
+    /// Number of requeues, failed or not. Stored in snapshots, but not in [`MessageMeta`].
     pub(crate) acquired_count: u32,
     pub(crate) priority: u8,
-    /// It was handed out before; if it is handed out now, before that.
+    /// Whether the message was delivered before, not counting a current unsettled delivery.
     pub(crate) delivered: bool,
 }
 
@@ -28,33 +28,33 @@ pub(crate) struct Message {
 const _: () = assert!(size_of::<Message>() == 32);
 
 impl Message {
-    pub(crate) fn from_head(seq: Seq, head: &Head) -> Self {
+    pub(crate) fn from_meta(seq: Seq, meta: &MessageMeta) -> Self {
         Self {
             seq,
-            expires_at: head.expires_at.unwrap_or(NEVER),
-            bytes: head.bytes,
-            properties: head.properties,
-            delivery_count: head.delivery_count,
+            expires_at: meta.expires_at.unwrap_or(NEVER),
+            bytes: meta.bytes,
+            properties: meta.properties,
+            delivery_count: meta.delivery_count,
             acquired_count: 0,
-            priority: head.priority,
-            delivered: head.delivered,
+            priority: meta.priority,
+            delivered: meta.delivered,
         }
     }
 
-    /// See [`Head::size`].
+    /// See [`MessageMeta::size`].
     pub(crate) fn size(&self) -> u64 {
-        self.head().size()
+        self.meta().size()
     }
 
-    pub(crate) fn head(&self) -> Head {
-        Head {
+    pub(crate) fn meta(&self) -> MessageMeta {
+        MessageMeta {
             bytes: self.bytes,
             properties: self.properties,
             priority: self.priority,
             expires_at: (self.expires_at != NEVER).then_some(self.expires_at),
             delivery_count: self.delivery_count,
             delivered: self.delivered,
-            dead: None,
+            dead_letter_reason: None,
         }
     }
 }

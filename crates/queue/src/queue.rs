@@ -1,29 +1,29 @@
-//! The machine: one queue's state and the rules that change it.
+//! The state of one queue and its transitions.
 //!
-//! A message is in one of two states (or delayed in between), and leaves for good by one of two effects:
+//! Life cycle of a message:
 //!
 //! ```text
-//!            Enqueue                       Deliver, Got
-//!  ┄ arrival ───────► ready ──────────────────────────────────► unsettled
+//!            Enqueue                      Deliver, GetOk
+//!  ┄ publish ───────► ready ──────────────────────────────────► unsettled
 //!        │             │ ▲                                       │  │  │
 //!        │             │ └── Return, Retry, Lost, TimedOut ──────┘  │  │
-//!        │             │     (unless it failed too often; may be    │  │
-//!        │             │      delayed for some time)                │  │
+//!        │             │     (within the delivery limit;            │  │
+//!        │             │      possibly after a retry delay)         │  │
 //!        ▼             ▼                                            │  │
-//!    Rejected     expired, dropped, purged        failed too often, │  │ Accept
-//!    (no room)         │                          discarded         │  │
+//!    Rejected     expired, dropped, purged          delivery limit, │  │ Accept
+//!   (queue full)       │                            Discard         │  │
 //!                      ▼                                            ▼  ▼
-//!                  Release, or DeadLetter if there is an exchange for it
+//!                  Release, or DeadLetter with a dead letter exchange
 //! ```
 //!
-//! With `no_ack` a message goes from ready to `Release` at once. A message that arrives while
-//! nothing is ready and a consumer is able to take it is never stored as ready at all.
+//! With `no_ack`, a message goes directly from ready to `Release`. A new message bypasses the ready
+//! state if no other message is ready and a consumer can receive it.
 //!
-//! Invariants, outside of [`Queue::apply`]:
-//! - Not both: a message is ready and a consumer is able to take one (but for `more`).
-//! - No message at the head of its level has expired.
-//! - `DropHead`: what is ready is within the limits, or nothing is ready.
-//! - Everything unsettled is held by a consumer that is known here, or by `basic.get`.
+//! Invariants between calls to [`Queue::apply`]:
+//! - If a message is ready, no consumer can receive one (except after a settlement with `more`).
+//! - No message at the head of its priority level has expired.
+//! - With `DropHead`, the queue is within its length limits or no message is ready.
+//! - Every unsettled message is held by a known consumer or was fetched by `basic.get`.
 
 mod ages;
 
@@ -31,154 +31,152 @@ mod flow;
 
 mod settle;
 
-mod housekeeping;
+mod lifecycle;
 
 mod snapshot;
 
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
-use crate::arrivals::Arrivals;
-use crate::command::{Arrival, Command, Detach, Reply, Subscription};
-use crate::consumers::{Consumer, Consumers, Single, Slot};
-use crate::dead::Dead;
-use crate::delayed::Delayed;
-use crate::effect::{Effect, Reason, Removals};
-use crate::head::{Head, SizeClass};
-use crate::malformed::Malformed;
+use crate::arrivals::ArrivalIndex;
+use crate::command::{Command, Detach, NewMessage, Reply, Subscription};
+use crate::consumers::{Consumer, ConsumerSlot, Consumers, SingleActivePolicy};
+use crate::dead_letters::PendingDeadLetters;
+use crate::delayed::DelayedMessages;
+use crate::effect::{DeadLetterReason, Effect, Removals};
+use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
-use crate::settings::{Overflow, Settings, Style};
-use crate::store::Ready;
+use crate::meta::{MessageMeta, SizeClass};
+use crate::ready::ReadyMessages;
+use crate::settings::{Overflow, QueueType, Settings};
 use crate::unsettled::Unsettled;
 
-/// A message that a consumer holds.
+/// A message that was delivered to a consumer and is not settled yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Held {
-    /// Which.
+pub struct UnsettledDelivery {
     pub seq: Seq,
-    /// It was handed out before it was to this consumer.
+    /// Whether another delivery preceded this one.
     pub redelivered: bool,
-    /// How often it failed before.
+    /// Number of earlier failed deliveries.
     pub delivery_count: u32,
 }
 
-/// One queue.
+/// The state machine of a classic or quorum queue, driven by [`Queue::apply`].
 #[derive(Debug, Clone)]
 pub struct Queue {
     settings: Settings,
-    ready: Ready,
-    arrivals: Arrivals,
-    /// What came back and is not ready yet.
-    delayed: Delayed,
-    /// What is dead and stays until its targets have it.
-    dead: Dead,
+    ready: ReadyMessages,
+    arrivals: ArrivalIndex,
+    delayed: DelayedMessages,
+    dead_letters: PendingDeadLetters,
     consumers: Consumers,
-    /// What was taken by `basic.get`.
-    got: Unsettled,
-    unsettled: u64,
+    /// Unsettled messages fetched by `basic.get`.
+    unsettled_gets: Unsettled,
+    unsettled_count: u64,
     unsettled_bytes: u64,
-    /// The last arrival, to check that names ascend.
-    newest: Option<Seq>,
+    /// The highest sequence number enqueued so far.
+    last_seq: Option<Seq>,
     highest_delivered: Option<Seq>,
-    /// A settlement announced another one: what it made possible has not been done yet.
-    held_back: bool,
-    /// When the queue was last used, in the sense of `x-expires`.
-    used_at: Timestamp,
-    /// The driver was told that the queue has been idle for too long.
+    /// A settlement had `more` set, so `catch_up` has yet to run.
+    dispatch_deferred: bool,
+    /// Start of the `x-expires` idle period.
+    last_used_at: Timestamp,
+    /// `Effect::Expired` was emitted for the current idle period.
     expired: bool,
-    /// No consumer times out before this.
+    /// Lower bound on the next consumer timeout.
     next_timeout: Timestamp,
-    /// Spare room for messages on their way back.
-    returning: Vec<Message>,
+    /// Scratch buffer, reused to avoid an allocation per requeue.
+    requeue_buffer: Vec<Message>,
     /// For metrics only; not part of the snapshot.
     removals: Option<Box<Removals>>,
 }
 
 impl Queue {
-    /// An empty queue, first used `now`.
+    /// Creates an empty queue whose idle period starts at `now`.
     pub fn new(settings: Settings, now: Timestamp) -> Self {
-        let settings = settings.understood();
+        let settings = settings.normalize();
         let mut consumers = Consumers::default();
-        consumers.set_single(Self::single(&settings));
+        consumers.set_single_active(Self::single_active_policy(&settings));
         Self {
-            ready: Ready::new(settings.style),
-            arrivals: Arrivals::default(),
-            delayed: Delayed::default(),
-            dead: Dead::default(),
+            ready: ReadyMessages::new(settings.queue_type),
+            arrivals: ArrivalIndex::default(),
+            delayed: DelayedMessages::default(),
+            dead_letters: PendingDeadLetters::default(),
             settings,
             consumers,
-            got: Unsettled::default(),
-            unsettled: 0,
+            unsettled_gets: Unsettled::default(),
+            unsettled_count: 0,
             unsettled_bytes: 0,
-            newest: None,
+            last_seq: None,
             highest_delivered: None,
-            held_back: false,
-            used_at: now,
+            dispatch_deferred: false,
+            last_used_at: now,
             expired: false,
             next_timeout: NEVER,
-            returning: Vec::new(),
+            requeue_buffer: Vec::new(),
             removals: None,
         }
     }
 
-    /// A queue that is about to be filled by [`Queue::restore_message`].
+    /// Creates a queue to be filled by [`Queue::restore_message`].
     pub fn restore(settings: Settings, now: Timestamp) -> Self {
         Self::new(settings, now)
     }
 
-    /// Puts back a message as ready or as a pending dead letter, in ascending order of `seq`.
-    /// `redelivered`: it may have been
-    /// handed out, whatever the head says. Nothing expires or is dropped before the first command.
+    /// Restores a ready message or pending dead letter. Call in ascending order of `seq`.
+    ///
+    /// `redelivered` marks the message as delivered regardless of `meta`. No message expires or is
+    /// dropped before the first command.
     ///
     /// # Errors
-    /// If `head` is not the stored form of a [`Head`], or `seq` is not above all that were restored
-    /// before.
+    /// Returns an error if `meta` is not an encoded [`MessageMeta`] or `seq` is out of order.
     pub fn restore_message(
         &mut self,
         seq: Seq,
-        head: &[u8],
+        meta: &[u8],
         redelivered: bool,
-    ) -> Result<(), Malformed> {
-        let head = Head::decode(head)?;
-        if !self.accepts_name(seq) {
-            return Err(Malformed::Value("messages are not in ascending order"));
+    ) -> Result<(), DecodeError> {
+        let meta = MessageMeta::decode(meta)?;
+        if !self.is_new_seq(seq) {
+            return Err(DecodeError::Value("messages are not in ascending order"));
         }
-        self.newest = Some(seq);
-        let mut message = Message::from_head(seq, &head);
+        self.last_seq = Some(seq);
+        let mut message = Message::from_meta(seq, &meta);
         message.delivered |= redelivered;
-        match head.dead {
-            Some(reason) => self.dead.push(message, reason),
+        match meta.dead_letter_reason {
+            Some(reason) => self.dead_letters.push(message, reason),
             None => self.ready.push(message),
         }
         Ok(())
     }
 
-    /// Applies one command: answers it and appends to `effects` what the driver owes, in order.
-    /// Perform the reply first.
+    /// Applies a command and appends its effects to `effects`. The driver must handle the reply
+    /// first, then the effects in order.
     ///
-    /// `effects` is this queue's alone until it is drained, since releases are merged with earlier
-    /// ones. `now` may be any time; if it runs backwards, deadlines are late, nothing else.
+    /// `effects` must be drained before it is used for another queue, since releases are merged
+    /// with earlier ones. If `now` runs backwards, the only consequence is that deadlines fire
+    /// late.
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
-        let is_behind = self.held_back || self.delayed.deadline() <= now;
-        if is_behind && !matches!(command, Command::Settle { .. }) {
+        let needs_catch_up = self.dispatch_deferred || self.delayed.deadline() <= now;
+        if needs_catch_up && !matches!(command, Command::Settle { .. }) {
             self.catch_up(now, effects);
         }
         match command {
-            Command::Enqueue(arrival) => self.enqueue(now, &arrival, effects),
+            Command::Enqueue(incoming) => self.enqueue(now, &incoming, effects),
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(now, consumer, first, last, outcome, more, effects);
                 Reply::Done
             }
             Command::Sent { consumer, messages, bytes } => {
-                self.sent(now, consumer, messages, bytes, effects);
+                self.on_sent(now, consumer, messages, bytes, effects);
                 Reply::Done
             }
             Command::Credit { consumer, last } => {
-                self.credit(now, consumer, last, effects);
+                self.grant_credit(now, consumer, last, effects);
                 Reply::Done
             }
-            Command::Limit { consumer } => {
-                self.limit(now, consumer, effects);
+            Command::RequireGrants { consumer } => {
+                self.require_grants(now, consumer, effects);
                 Reply::Done
             }
             Command::Grant { consumer, count } => {
@@ -195,8 +193,8 @@ impl Queue {
                 self.detach(now, &detach, effects);
                 Reply::Done
             }
-            Command::Bury { seq } => {
-                if self.dead.remove(seq) {
+            Command::AckDeadLetter { seq } => {
+                if self.dead_letters.remove(seq) {
                     release(effects, seq);
                 }
                 Reply::Done
@@ -208,7 +206,7 @@ impl Queue {
                 Reply::Done
             }
             Command::Touch => {
-                self.used(now);
+                self.mark_used(now);
                 Reply::Done
             }
             Command::Tick => {
@@ -218,141 +216,146 @@ impl Queue {
         }
     }
 
-    /// The head of an arrival, without looking it up: what to store along with it.
-    pub fn arrival_head(&self, now: Timestamp, arrival: &Arrival) -> Head {
-        self.arrival_message(now, arrival).head()
+    /// Computes the metadata to store with a message enqueued at `now`, without a lookup.
+    pub fn initial_meta(&self, now: Timestamp, incoming: &NewMessage) -> MessageMeta {
+        self.build_message(now, incoming).meta()
     }
 
-    /// The head of a message that is here, ready, unsettled or kept though it is dead. Looks through all consumers.
-    pub fn head(&self, seq: Seq) -> Option<Head> {
-        let held = || {
-            let by_consumer = || self.consumers.iter().find_map(|one| one.held.find(seq));
-            let message = self.got.find(seq).or_else(by_consumer)?;
+    /// Looks up a message in any state, including pending dead letters. May scan all consumers.
+    pub fn message_meta(&self, seq: Seq) -> Option<MessageMeta> {
+        let unsettled = || {
+            let by_consumer =
+                || self.consumers.iter().find_map(|consumer| consumer.unsettled.find(seq));
+            let message = self.unsettled_gets.find(seq).or_else(by_consumer)?;
             Some(Message { delivered: true, ..message })
         };
-        let assigned = || self.consumers.iter().find_map(|one| one.credit.waiting().find(seq));
+        let assigned =
+            || self.consumers.iter().find_map(|consumer| consumer.credit.waiting().find(seq));
         let live = self.ready.find(seq).or_else(|| self.delayed.find(seq));
-        let head = |message: Message| message.head();
-        live.map(head)
-            .or_else(|| self.dead.head(seq))
-            .or_else(|| held().or_else(assigned).map(head))
+        let to_meta = |message: Message| message.meta();
+        live.map(to_meta)
+            .or_else(|| self.dead_letters.meta(seq))
+            .or_else(|| unsettled().or_else(assigned).map(to_meta))
     }
 
-    /// Messages that wait.
-    pub fn ready(&self) -> u64 {
+    pub fn ready_count(&self) -> u64 {
         self.ready.len()
     }
 
-    /// Bytes of the bodies of messages that wait.
+    /// Total body size of the ready messages.
     pub fn ready_bytes(&self) -> u64 {
         self.ready.bytes()
     }
 
-    /// Messages that came back and wait for their next attempt.
-    pub fn delayed(&self) -> u64 {
+    /// Number of messages waiting for a delayed retry.
+    pub fn delayed_count(&self) -> u64 {
         self.delayed.len()
     }
 
-    /// Bytes of the bodies of messages that came back and wait for their next attempt.
+    /// Total body size of the delayed messages.
     pub fn delayed_bytes(&self) -> u64 {
         self.delayed.bytes()
     }
 
-    /// Messages that are dead and stay until their targets have them.
-    pub fn dead(&self) -> u64 {
-        self.dead.len()
+    /// Number of dead letters waiting to be forwarded.
+    pub fn dead_letter_count(&self) -> u64 {
+        self.dead_letters.len()
     }
 
-    /// Bytes of their bodies.
-    pub fn dead_bytes(&self) -> u64 {
-        self.dead.bytes()
+    /// Total body size of the pending dead letters.
+    pub fn dead_letter_bytes(&self) -> u64 {
+        self.dead_letters.bytes()
     }
 
-    /// Their names and why they died, ascending.
-    pub fn deaths(&self) -> impl Iterator<Item = (Seq, Reason)> + '_ {
-        self.dead.iter().map(|(message, reason)| (message.seq, reason))
+    /// Iterates over the pending dead letters in sequence number order.
+    pub fn dead_letters(&self) -> impl Iterator<Item = (Seq, DeadLetterReason)> + '_ {
+        self.dead_letters.iter().map(|(message, reason)| (message.seq, reason))
     }
 
-    /// Why a message died, if it is one of them.
-    pub fn death(&self, seq: Seq) -> Option<Reason> {
-        self.dead.death(seq)
+    /// Returns `None` unless `seq` is a pending dead letter.
+    pub fn dead_letter_reason(&self, seq: Seq) -> Option<DeadLetterReason> {
+        self.dead_letters.reason(seq)
     }
 
-    /// Messages that are handed out and not settled.
-    pub fn unsettled(&self) -> u64 {
-        self.unsettled
+    /// Number of unsettled messages, including assigned messages that wait for credit.
+    pub fn unsettled_count(&self) -> u64 {
+        self.unsettled_count
     }
 
-    /// Bytes of the bodies of messages that are handed out and not settled.
+    /// Total body size of the unsettled messages.
     pub fn unsettled_bytes(&self) -> u64 {
         self.unsettled_bytes
     }
 
-    /// Bytes of the bodies of all messages, whatever becomes of them.
+    /// Total body size of the messages in all states.
     pub fn body_bytes(&self) -> u64 {
-        self.ready_bytes() + self.delayed_bytes() + self.dead_bytes() + self.unsettled_bytes()
+        self.ready_bytes()
+            + self.delayed_bytes()
+            + self.dead_letter_bytes()
+            + self.unsettled_bytes()
     }
 
-    /// Subscriptions, without those that ended and still hold messages.
-    pub fn consumers(&self) -> usize {
-        self.consumers.live()
+    /// Number of consumers, excluding cancelled ones.
+    pub fn consumer_count(&self) -> usize {
+        self.consumers.live_count()
     }
 
-    /// How many messages this consumer holds; it may have been cancelled.
-    pub fn held_by(&self, consumer: ConsumerId) -> usize {
-        self.consumers.get(consumer).map_or(0, |consumer| consumer.held.len())
+    /// Number of unsettled deliveries of a live or cancelled consumer.
+    pub fn unsettled_count_for(&self, consumer: ConsumerId) -> usize {
+        self.consumers.get(consumer).map_or(0, |consumer| consumer.unsettled.len())
     }
 
-    /// What this consumer holds, in the order of delivery; it may have been cancelled.
-    pub fn holdings(&self, consumer: ConsumerId) -> impl Iterator<Item = Held> {
+    /// The unsettled deliveries of a live or cancelled consumer, in delivery order.
+    pub fn unsettled_deliveries(
+        &self,
+        consumer: ConsumerId,
+    ) -> impl Iterator<Item = UnsettledDelivery> {
         let consumer = self.consumers.get(consumer);
-        let held = consumer.into_iter().flat_map(|consumer| consumer.held.deliveries());
-        held.map(|(message, _)| Held {
+        let unsettled = consumer.into_iter().flat_map(|consumer| consumer.unsettled.deliveries());
+        unsettled.map(|(message, _)| UnsettledDelivery {
             seq: message.seq,
             redelivered: message.delivered,
             delivery_count: message.delivery_count,
         })
     }
 
-    /// How often an unsettled message was delivered before its current delivery
-    /// (`x-acquired-count`). `holder` is `None` for `basic.get`. Returns 0 if it does not hold `seq`.
+    /// Number of deliveries of an unsettled message before the current one (`x-acquired-count`).
+    /// `holder` is `None` for `basic.get`. Returns 0 if the holder does not hold `seq`.
     pub fn acquired_count(&self, holder: Option<ConsumerId>, seq: Seq) -> u32 {
         let message = match holder {
-            Some(id) => self.consumers.get(id).and_then(|consumer| consumer.held.find(seq)),
-            None => self.got.find(seq),
+            Some(id) => self.consumers.get(id).and_then(|consumer| consumer.unsettled.find(seq)),
+            None => self.unsettled_gets.find(seq),
         };
         message.map_or(0, |message| message.acquired_count)
     }
 
-    /// Whether this consumer was told by `Effect::Demand` that messages wait, and was granted nothing
-    /// since.
-    pub fn is_demanded(&self, consumer: ConsumerId) -> bool {
-        self.consumers.get(consumer).is_some_and(Consumer::is_demanded)
+    /// Whether `Effect::Demand` was emitted for this consumer and no grant has arrived since.
+    pub fn has_pending_demand(&self, consumer: ConsumerId) -> bool {
+        self.consumers.get(consumer).is_some_and(Consumer::has_pending_demand)
     }
 
-    /// How many messages were taken from this consumer by `Effect::TimedOut`, which it has not settled
-    /// since.
-    pub fn overdue(&self, consumer: ConsumerId) -> usize {
+    /// Number of messages requeued by `Effect::TimedOut` that the consumer has not settled yet.
+    pub fn overdue_count(&self, consumer: ConsumerId) -> usize {
         self.consumers.get(consumer).map_or(0, |consumer| consumer.overdue.len())
     }
 
-    /// The single active consumer, if there is such a rule and such a consumer.
-    pub fn active(&self) -> Option<ConsumerId> {
+    /// The single active consumer, if that mode is enabled and a consumer is active.
+    pub fn active_consumer(&self) -> Option<ConsumerId> {
         self.consumers.active()
     }
 
-    /// The oldest message that waits.
+    /// The lowest sequence number among the ready messages.
     pub fn oldest_ready(&self) -> Option<Seq> {
         self.ready.oldest()
     }
 
-    /// The message that is delivered after `before` others, as things are now: its name and head.
-    pub fn waiting(&self, before: u64) -> Option<(Seq, Head)> {
-        self.ready.nth(before).map(|message| (message.seq, message.head()))
+    /// Returns the ready message at the zero-based `position` in delivery order.
+    pub fn peek(&self, position: u64) -> Option<(Seq, MessageMeta)> {
+        self.ready.nth(position).map(|message| (message.seq, message.meta()))
     }
 
-    /// No message above this one was handed out since the machine was made: a mark to store at a
-    /// stop, so that after a restart messages up to it are flagged as redelivered.
+    /// The highest sequence number delivered since this state machine was created. The driver
+    /// stores it at shutdown and flags messages up to it as redelivered after a restart.
     pub fn highest_delivered(&self) -> Option<Seq> {
         self.highest_delivered
     }
@@ -362,35 +365,39 @@ impl Queue {
         self.removals.take()
     }
 
-    /// The effective arguments.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Gives back spare memory; worth calling when the queue has been quiet for a while.
+    /// Frees spare capacity. Intended for queues that have been idle for a while.
     pub fn shrink(&mut self) {
         self.ready.shrink();
         self.consumers.shrink();
-        self.got.shrink();
-        self.returning = Vec::new();
+        self.unsettled_gets.shrink();
+        self.requeue_buffer = Vec::new();
     }
 
-    fn enqueue(&mut self, now: Timestamp, arrival: &Arrival, effects: &mut Vec<Effect>) -> Reply {
-        if !self.accepts_name(arrival.seq) {
-            return Reply::Repeated;
+    fn enqueue(
+        &mut self,
+        now: Timestamp,
+        incoming: &NewMessage,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
+        if !self.is_new_seq(incoming.seq) {
+            return Reply::Duplicate;
         }
-        let message = self.arrival_message(now, arrival);
+        let message = self.build_message(now, incoming);
         self.expire(now, effects);
         let burst_consumer = self.absorb_burst(now, &message, effects);
-        if self.settings.overflow != Overflow::DropHead && self.is_over(Some(&message)) {
+        if self.settings.overflow != Overflow::DropHead && self.exceeds_limits(Some(&message)) {
             if self.settings.dead_letters_refusals() {
-                self.newest = Some(arrival.seq);
-                self.drop(message, Reason::MaxLen, effects);
+                self.last_seq = Some(incoming.seq);
+                self.discard(message, DeadLetterReason::MaxLen, effects);
             }
             return Reply::Rejected;
         }
-        self.newest = Some(arrival.seq);
-        self.record_arrival(arrival.seq, now);
+        self.last_seq = Some(incoming.seq);
+        self.record_arrival(incoming.seq, now);
         if let Some(slot) = burst_consumer {
             self.assign(now, slot, message, effects);
             return Reply::Enqueued;
@@ -399,22 +406,22 @@ impl Queue {
             && let Some(slot) = self.consumers.next()
         {
             self.assign(now, slot, message, effects);
-            self.consumers.served(slot);
+            self.consumers.on_served(slot);
             return Reply::Enqueued;
         }
         self.ready.push(message);
         self.drop_excess(effects);
         self.expire(now, effects);
-        self.demand(effects);
+        self.signal_demand(effects);
         Reply::Enqueued
     }
 
     fn get(&mut self, now: Timestamp, no_ack: bool, effects: &mut Vec<Effect>) -> Reply {
-        // RabbitMQ's classic queues serve it all the same.
-        if self.settings.single_active_consumer && self.settings.style == Style::Quorum {
-            return Reply::SingleActive;
+        // RabbitMQ's classic queues allow `basic.get` despite a single active consumer.
+        if self.settings.single_active_consumer && self.settings.queue_type == QueueType::Quorum {
+            return Reply::SingleActiveConsumer;
         }
-        self.used(now);
+        self.mark_used(now);
         self.expire(now, effects);
         let Some(message) = self.ready.pop() else { return Reply::Empty };
         let (seq, redelivered) = (message.seq, message.delivered);
@@ -422,13 +429,13 @@ impl Queue {
         if no_ack {
             release(effects, seq);
         } else {
-            self.unsettled += 1;
+            self.unsettled_count += 1;
             self.unsettled_bytes += u64::from(message.bytes);
-            self.got.insert(message, now);
+            self.unsettled_gets.insert(message, now);
         }
         self.expire(now, effects);
         let remaining = self.ready.len();
-        Reply::Got { seq, redelivered, delivery_count: message.delivery_count, remaining }
+        Reply::GetOk { seq, redelivered, delivery_count: message.delivery_count, remaining }
     }
 
     fn consume(
@@ -440,16 +447,16 @@ impl Queue {
         if self.consumers.contains(subscription.consumer) {
             return Reply::Done;
         }
-        let single = self.settings.single_active_consumer;
-        if self.consumers.in_exclusive_use()
-            || (subscription.exclusive && (single || self.consumers.live() > 0))
+        let single_active = self.settings.single_active_consumer;
+        if self.consumers.has_exclusive()
+            || (subscription.exclusive && (single_active || self.consumers.live_count() > 0))
         {
             return Reply::ExclusiveUse;
         }
-        self.used(now);
+        self.mark_used(now);
         let slot = self.consumers.insert(subscription);
-        self.elect(effects);
-        self.consumers.refresh(slot);
+        self.elect_active(effects);
+        self.consumers.update_rotation(slot);
         self.catch_up(now, effects);
         Reply::Done
     }
@@ -461,30 +468,30 @@ impl Queue {
     }
 
     fn detach(&mut self, now: Timestamp, detach: &Detach, effects: &mut Vec<Effect>) {
-        let slots: Vec<Slot> =
+        let slots: Vec<ConsumerSlot> =
             detach.consumers.iter().filter_map(|id| self.consumers.find(*id)).collect();
-        self.take_back_all(now, &slots, detach, effects);
+        self.requeue_detached(now, &slots, detach, effects);
         self.unsubscribe(now, &slots, effects);
     }
 
-    /// Ends all these subscriptions, and only then serves the remaining consumers.
-    fn unsubscribe(&mut self, now: Timestamp, slots: &[Slot], effects: &mut Vec<Effect>) {
-        let mut ends = false;
+    /// Cancels all consumers in `slots` before dispatching to the remaining ones.
+    fn unsubscribe(&mut self, now: Timestamp, slots: &[ConsumerSlot], effects: &mut Vec<Effect>) {
+        let mut any_cancelled = false;
         for &slot in slots {
             if !self.consumers.at(slot).cancelled {
                 self.consumers.cancel(slot);
                 self.unassign(slot);
-                ends = true;
+                any_cancelled = true;
             }
         }
-        if ends {
-            self.elect(effects);
+        if any_cancelled {
+            self.elect_active(effects);
         }
         for &slot in slots {
-            self.forget_idle(now, slot);
+            self.remove_if_drained(now, slot);
         }
-        if ends && self.consumers.live() == 0 {
-            self.used(now);
+        if any_cancelled && self.consumers.live_count() == 0 {
+            self.mark_used(now);
             if self.settings.auto_delete {
                 effects.push(Effect::LastConsumerGone);
             }
@@ -492,9 +499,9 @@ impl Queue {
         self.catch_up(now, effects);
     }
 
-    fn limit(&mut self, now: Timestamp, consumer: ConsumerId, effects: &mut Vec<Effect>) {
+    fn require_grants(&mut self, now: Timestamp, consumer: ConsumerId, effects: &mut Vec<Effect>) {
         if let Some(slot) = self.consumers.find(consumer)
-            && self.consumers.limit(slot)
+            && self.consumers.require_grants(slot)
         {
             self.catch_up(now, effects);
         }
@@ -523,7 +530,7 @@ impl Queue {
         self.catch_up(now, effects);
     }
 
-    fn sent(
+    fn on_sent(
         &mut self,
         now: Timestamp,
         consumer: ConsumerId,
@@ -534,84 +541,94 @@ impl Queue {
         let Some(slot) = self.consumers.find(consumer) else { return };
         let overhead = u64::from(messages) * u64::from(Subscription::DELIVERY_OVERHEAD);
         let consumer = self.consumers.at_mut(slot);
-        consumer.unsent = consumer.unsent.saturating_sub(bytes.saturating_add(overhead));
+        consumer.unsent_bytes =
+            consumer.unsent_bytes.saturating_sub(bytes.saturating_add(overhead));
         consumer.credit.on_sent(now, messages.into());
         self.deliver_waiting(now, slot, None, effects);
-        if self.consumers.at(slot).terms.no_ack && self.consumers.awaits_election() {
-            self.elect(effects);
+        if self.consumers.at(slot).subscription.no_ack && self.consumers.needs_election() {
+            self.elect_active(effects);
         }
-        self.consumers.refresh(slot);
+        self.consumers.update_rotation(slot);
         if !self.ready.is_empty() {
             self.catch_up(now, effects);
         }
     }
 
-    /// Hands out what is ready while somebody is able to take it.
+    /// Assigns ready messages for as long as a consumer can receive them.
     fn dispatch(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         while !self.ready.is_empty() {
             let Some(slot) = self.consumers.next() else { return };
             self.expire(now, effects);
             let Some(message) = self.ready.pop() else { return };
             self.assign(now, slot, message, effects);
-            self.consumers.served(slot);
+            self.consumers.on_served(slot);
         }
     }
 
     /// Delivers a message that is assigned to this consumer.
     #[inline]
-    fn deliver(&mut self, now: Timestamp, slot: Slot, message: Message, effects: &mut Vec<Effect>) {
+    fn deliver(
+        &mut self,
+        now: Timestamp,
+        slot: ConsumerSlot,
+        message: Message,
+        effects: &mut Vec<Effect>,
+    ) {
         self.highest_delivered = self.highest_delivered.max(Some(message.seq));
         let consumer = self.consumers.at_mut(slot);
         let delivery = Effect::Deliver {
-            consumer: consumer.terms.consumer,
+            consumer: consumer.subscription.consumer,
             seq: message.seq,
             redelivered: message.delivered,
             delivery_count: message.delivery_count,
         };
-        if consumer.terms.credit_bytes > 0 {
+        if consumer.subscription.credit_bytes > 0 {
             consumer.credit.on_delivered(&message);
         }
-        if consumer.terms.window_bytes > 0 {
-            consumer.unsent +=
+        if consumer.subscription.window_bytes > 0 {
+            consumer.unsent_bytes +=
                 u64::from(message.bytes) + u64::from(Subscription::DELIVERY_OVERHEAD);
         }
-        if consumer.terms.no_ack {
+        if consumer.subscription.no_ack {
             deliver_and_release(effects, delivery, message.seq);
         } else {
             effects.push(delivery);
-            self.unsettled += 1;
+            self.unsettled_count += 1;
             self.unsettled_bytes += u64::from(message.bytes);
-            if consumer.held.is_empty() {
-                consumer.holds_since = now;
-                if let Some(timeout) = consumer.terms.timeout.or(self.settings.consumer_timeout) {
+            if consumer.unsettled.is_empty() {
+                consumer.unsettled_since = now;
+                if let Some(timeout) =
+                    consumer.subscription.timeout.or(self.settings.consumer_timeout)
+                {
                     self.next_timeout = self.next_timeout.min(now + timeout);
                 }
             }
-            consumer.held.insert(message, now);
+            consumer.unsettled.insert(message, now);
         }
     }
 
-    /// Does everything that has become due or possible.
+    /// Restores the invariants: requeues due retries, expires messages, enforces length limits and
+    /// dispatches.
     fn catch_up(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
-        self.held_back = false;
+        self.dispatch_deferred = false;
         while let Some(message) = self.delayed.pop_due(now) {
-            self.ready.put_back(message);
+            self.ready.requeue(message);
         }
         self.expire(now, effects);
-        // A classic queue that is over its limit because messages came back drops the oldest of
-        // them rather than deliver them again; a quorum queue delivers first.
-        if self.settings.style == Style::Classic {
+        // If requeues exceed the length limit, a classic queue drops before it redelivers; a quorum
+        // queue redelivers first.
+        if self.settings.queue_type == QueueType::Classic {
             self.drop_excess(effects);
         }
         self.dispatch(now, effects);
-        if self.settings.style == Style::Quorum {
+        if self.settings.queue_type == QueueType::Quorum {
             self.drop_excess(effects);
         }
         self.expire(now, effects);
-        self.demand(effects);
+        self.signal_demand(effects);
     }
 
-    /// Takes away what stands at the head of its level and has expired.
+    /// Discards expired messages at the head of each priority level.
     #[inline]
     fn expire(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         if self.ready.has_deadlines() {
@@ -621,41 +638,42 @@ impl Queue {
 
     fn expire_heads(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         while let Some(message) = self.ready.pop_expired(now) {
-            self.drop(message, Reason::Expired, effects);
+            self.discard(message, DeadLetterReason::Expired, effects);
         }
     }
 
-    /// Takes away what is over the limits.
+    /// Enforces the length limits of a `drop-head` queue.
     #[inline]
     fn drop_excess(&mut self, effects: &mut Vec<Effect>) {
         if self.settings.overflow == Overflow::DropHead {
-            while self.is_over(None) {
+            while self.exceeds_limits(None) {
                 let Some(message) = self.ready.drop_head() else { return };
-                self.drop(message, Reason::MaxLen, effects);
+                self.discard(message, DeadLetterReason::MaxLen, effects);
             }
         }
     }
 
-    /// Whether what is ready or will be, and `arrival`, is more than the limits allow.
-    fn is_over(&self, arrival: Option<&Message>) -> bool {
-        let (more, more_bytes) = arrival.map_or((0, 0), |message| (1, u64::from(message.bytes)));
-        let mut len = self.ready.len() + self.delayed.len() + more;
-        let mut bytes = self.ready.bytes() + self.delayed.bytes() + more_bytes;
+    /// Whether the queue exceeds a length limit, counting `incoming` if given.
+    fn exceeds_limits(&self, incoming: Option<&Message>) -> bool {
+        let (extra_count, extra_bytes) =
+            incoming.map_or((0, 0), |message| (1, u64::from(message.bytes)));
+        let mut len = self.ready.len() + self.delayed.len() + extra_count;
+        let mut bytes = self.ready.bytes() + self.delayed.bytes() + extra_bytes;
         if self.settings.at_least_once {
-            len += self.dead.len();
-            bytes += self.dead.bytes();
+            len += self.dead_letters.len();
+            bytes += self.dead_letters.bytes();
         }
         self.settings.max_length.is_some_and(|max| len > max)
             || self.settings.max_length_bytes.is_some_and(|max| bytes > max)
     }
 
-    /// A message that left the queue goes to the dead letter exchange, or for good.
-    fn drop(&mut self, message: Message, reason: Reason, effects: &mut Vec<Effect>) {
+    /// Dead-letters a removed message, or releases it if there is no dead letter exchange.
+    fn discard(&mut self, message: Message, reason: DeadLetterReason, effects: &mut Vec<Effect>) {
         let seq = message.seq;
         let removals = self.removals.get_or_insert_default();
         if self.settings.dead_letter {
             removals.dead_lettered[reason as usize] += 1;
-            self.dead.push(message, reason);
+            self.dead_letters.push(message, reason);
             // A deletion that is already requested must wait for this dead letter too.
             self.expired = false;
             effects.push(Effect::DeadLetter { seq, reason });
@@ -666,62 +684,62 @@ impl Queue {
     }
 
     #[inline]
-    fn demand(&mut self, effects: &mut Vec<Effect>) {
+    fn signal_demand(&mut self, effects: &mut Vec<Effect>) {
         if !self.ready.is_empty() {
-            self.consumers.demand(|consumer| effects.push(Effect::Demand { consumer }));
+            self.consumers.signal_demand(|consumer| effects.push(Effect::Demand { consumer }));
         }
     }
 
-    fn elect(&mut self, effects: &mut Vec<Effect>) {
-        if self.consumers.elect() {
+    fn elect_active(&mut self, effects: &mut Vec<Effect>) {
+        if self.consumers.elect_active() {
             effects.push(Effect::ActiveChanged { consumer: self.consumers.active() });
         }
     }
 
-    /// Forgets a cancelled consumer that holds nothing more.
-    fn forget_idle(&mut self, now: Timestamp, slot: Slot) {
-        if self.consumers.forget_idle(slot) && self.settings.style == Style::Quorum {
-            self.used(now);
+    /// Removes the consumer if it is cancelled and has no unsettled messages.
+    fn remove_if_drained(&mut self, now: Timestamp, slot: ConsumerSlot) {
+        if self.consumers.remove_if_drained(slot) && self.settings.queue_type == QueueType::Quorum {
+            self.mark_used(now);
         }
     }
 
-    /// Whether it was idle for too long and has not been used since it said so.
+    /// Whether `Effect::Expired` was emitted and the queue has not been used since.
     pub fn has_expired(&self) -> bool {
         self.expired
     }
 
-    fn used(&mut self, now: Timestamp) {
-        self.used_at = now;
+    fn mark_used(&mut self, now: Timestamp) {
+        self.last_used_at = now;
         self.expired = false;
     }
 
     #[inline]
-    fn arrival_message(&self, now: Timestamp, arrival: &Arrival) -> Message {
+    fn build_message(&self, now: Timestamp, incoming: &NewMessage) -> Message {
         Message {
-            seq: arrival.seq,
-            expires_at: self.settings.ttl(arrival.ttl).map_or(NEVER, |ttl| now + ttl),
-            bytes: arrival.bytes,
-            properties: SizeClass::of(arrival.properties_bytes),
+            seq: incoming.seq,
+            expires_at: self.settings.effective_ttl(incoming.ttl).map_or(NEVER, |ttl| now + ttl),
+            bytes: incoming.bytes,
+            properties: SizeClass::from_len(incoming.properties_bytes),
             delivery_count: 0,
             acquired_count: 0,
-            priority: self.settings.level(arrival.priority),
+            priority: self.settings.priority_level(incoming.priority),
             delivered: false,
         }
     }
 
-    /// Whether a message may be called so: names ascend.
-    fn accepts_name(&self, seq: Seq) -> bool {
-        self.newest.is_none_or(|newest| newest < seq)
+    /// Whether `seq` is higher than every sequence number enqueued so far.
+    fn is_new_seq(&self, seq: Seq) -> bool {
+        self.last_seq.is_none_or(|last_seq| last_seq < seq)
     }
 
-    fn single(settings: &Settings) -> Option<Single> {
+    fn single_active_policy(settings: &Settings) -> Option<SingleActivePolicy> {
         settings
             .single_active_consumer
-            .then_some(Single { preempts: settings.style == Style::Quorum })
+            .then_some(SingleActivePolicy { preempts: settings.queue_type == QueueType::Quorum })
     }
 }
 
-/// Says that a message is gone for good, together with the one before it if possible.
+/// Emits a release of `seq`, extending the preceding release if they are contiguous.
 #[inline]
 fn release(effects: &mut Vec<Effect>, seq: Seq) {
     if let Some(Effect::Release { last, .. }) = effects.last_mut()
@@ -733,14 +751,14 @@ fn release(effects: &mut Vec<Effect>, seq: Seq) {
     }
 }
 
-/// Delivers a message that is gone with that. If it continues the release that stands last, the
-/// delivery goes before the release, so that a stream of such deliveries ends in one release.
+/// Emits a `no_ack` delivery and its release. If `seq` extends a trailing release, the delivery is
+/// inserted before it, so that consecutive deliveries share one release.
 #[inline]
 fn deliver_and_release(effects: &mut Vec<Effect>, delivery: Effect, seq: Seq) {
     if let Some(Effect::Release { first, last }) = effects.last().copied()
         && last.next() == seq
     {
-        *effects.last_mut().expect("it was just read") = delivery;
+        *effects.last_mut().expect("effects is not empty") = delivery;
         effects.push(Effect::Release { first, last: seq });
     } else {
         effects.push(delivery);

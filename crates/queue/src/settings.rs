@@ -1,132 +1,132 @@
-//! What a queue was declared with, after policies have been merged in.
+//! Effective queue settings: declaration arguments merged with policies.
 
 use model::time::Millis;
 
-use crate::malformed::Malformed;
-use crate::reader::{self, Reader};
+use crate::error::DecodeError;
+use crate::varint::{self, Reader};
 
-/// The effective arguments of one queue.
+/// The effective arguments of a queue.
 ///
-/// The driver merges declaration arguments, policies and operator policies; the machine only sees
-/// the result, and a new one by `Command::Configure`.
+/// The driver merges declaration arguments, policies and operator policies, and passes changes to
+/// the state machine with `Command::Configure`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each is an argument of its own")]
+#[expect(clippy::struct_excessive_bools, reason = "independent queue arguments")]
 pub struct Settings {
-    /// Most ready messages (`x-max-length`); those that wait for their next attempt count too.
-    /// `None`: no limit.
+    /// Maximum number of ready and delayed messages (`x-max-length`). `None` means no limit.
     pub max_length: Option<u64>,
-    /// Most bytes of their bodies (`x-max-length-bytes`). `None`: no limit.
+    /// Maximum total body size of ready and delayed messages (`x-max-length-bytes`). `None` means
+    /// no limit.
     pub max_length_bytes: Option<u64>,
-    /// What happens when a limit is reached (`x-overflow`).
+    /// Behaviour at a length limit (`x-overflow`).
     pub overflow: Overflow,
-    /// How long a message may wait, from its arrival here (`x-message-ttl`). Zero: a message is
-    /// delivered at once or expires. A change does not touch messages that are already here.
+    /// Message TTL, measured from enqueue (`x-message-ttl`). With 0, a message expires unless it is
+    /// delivered immediately. Changes do not affect messages that are already enqueued.
     pub message_ttl: Option<Millis>,
-    /// How long the queue may be idle before it goes (`x-expires`): without consumers, `Get`,
-    /// `Touch` and, for quorum queues, without anything unsettled. Pending dead letters postpone it.
+    /// Idle time after which the queue is deleted (`x-expires`). Consumers, `Get` and `Touch` count
+    /// as use, as do unsettled messages of a quorum queue. Pending dead letters postpone the
+    /// deletion.
     pub expires: Option<Millis>,
-    /// Whether there is a dead letter exchange: what expires, is discarded, dropped or fails too
-    /// often leaves by `Effect::DeadLetter` instead of `Effect::Release`.
+    /// Whether a dead letter exchange is set. If so, messages that expire, are rejected or exceed a
+    /// limit produce `Effect::DeadLetter` instead of `Effect::Release`.
     pub dead_letter: bool,
     /// `x-dead-letter-strategy: at-least-once`: pending dead letters count towards the length limits,
     /// and the driver retries those that are unroutable or refused. Taken as false unless this is a
     /// quorum queue with a dead letter exchange and [`Overflow::RejectPublish`].
     pub at_least_once: bool,
-    /// How often a message may come back as failed and still be delivered again
-    /// (`x-delivery-limit`): with 3, the fourth failure ends it. `None`: no limit.
+    /// Maximum number of failed deliveries (`x-delivery-limit`): with 3, the fourth failure
+    /// discards the message. `None` means no limit.
     pub delivery_limit: Option<u32>,
-    /// Whether a message that came back waits before it is delivered again (quorum queues only:
-    /// `x-delayed-retry-type`, `-min` and `-max`).
+    /// Delay before requeued messages are redelivered (`x-delayed-retry-type`, `-min` and `-max`).
+    /// Quorum queues only.
     pub delayed_retry: Option<DelayedRetry>,
     /// The highest priority of a classic queue (`x-max-priority`); higher ones are capped.
     /// `None`: priorities are ignored. Quorum queues always have 32 levels.
     pub max_priority: Option<u8>,
     /// Only one consumer at a time gets messages (`x-single-active-consumer`).
     pub single_active_consumer: bool,
-    /// How long a consumer may hold a message (`x-consumer-timeout`); a subscription's own value
-    /// takes precedence. `None`: for ever.
+    /// Maximum time a message may stay unsettled (`x-consumer-timeout`), unless the subscription
+    /// sets its own. `None` means no timeout.
     pub consumer_timeout: Option<Millis>,
-    /// The queue goes when its last consumer goes; never if it never had one.
+    /// Delete the queue when its last consumer is cancelled. A queue that never had a consumer is
+    /// kept.
     pub auto_delete: bool,
-    /// Where the two queue types differ.
-    pub style: Style,
+    pub queue_type: QueueType,
 }
 
-/// How long messages that came back wait: the longer, the more often they failed.
+/// Linear backoff for requeued messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DelayedRetry {
-    /// Which of them.
-    pub which: Retried,
-    /// How long for each failure, and if there was none.
+    pub retry_type: RetryType,
+    /// Delay per failed delivery, and the delay of a message that never failed.
     pub min: Millis,
-    /// How long at most.
+    /// Upper bound of the delay.
     pub max: Millis,
 }
 
-/// Which messages wait before they are delivered again.
+/// Selects the requeues that are delayed (`x-delayed-retry-type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retried {
-    /// Those that came back as failed (`failed`).
+pub enum RetryType {
+    /// Requeues that count as a failed delivery (`failed`).
     Failed,
-    /// Those that came back without having failed (`returned`).
+    /// Requeues that do not count as a failed delivery (`returned`).
     Returned,
-    /// All (`all`).
+    /// All requeues (`all`).
     All,
 }
 
 impl DelayedRetry {
-    /// How long a message waits that came back now, as `failed` or not, and has failed
-    /// `delivery_count` times.
+    /// The delay for a requeued message with `delivery_count` failures, or `None` if the retry type
+    /// does not cover this requeue.
     #[must_use]
     pub fn delay(&self, failed: bool, delivery_count: u32) -> Option<Millis> {
-        let waits = match self.which {
-            Retried::Failed => failed,
-            Retried::Returned => !failed,
-            Retried::All => true,
+        let applies = match self.retry_type {
+            RetryType::Failed => failed,
+            RetryType::Returned => !failed,
+            RetryType::All => true,
         };
         let delay = self.min.0.saturating_mul(delivery_count.max(1).into());
-        waits.then_some(Millis(delay.min(self.max.0)))
+        applies.then_some(Millis(delay.min(self.max.0)))
     }
 }
 
-/// What happens when a message arrives for which there is no room.
+/// Behaviour when a publish exceeds a length limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overflow {
-    /// The oldest ready message of the lowest priority goes (`drop-head`).
+    /// Discard the oldest ready message of the lowest priority (`drop-head`).
     DropHead,
-    /// The arrival is refused (`reject-publish`). Exact, also for quorum queues: RabbitMQ's take one
-    /// or more too many, and then none until they are at four fifths of the limit.
+    /// Reject the publish (`reject-publish`). The limit is exact for both queue types, whereas
+    /// RabbitMQ's quorum queues overshoot it and then reject until they are down to 80% of it.
     RejectPublish,
-    /// The arrival is refused and dead-lettered (`reject-publish-dlx`). Quorum queues do not know
-    /// this one and take it as [`Overflow::DropHead`].
+    /// Reject and dead-letter the publish (`reject-publish-dlx`). Quorum queues do not support this
+    /// and use [`Overflow::DropHead`] instead.
     RejectPublishDlx,
 }
 
-/// The rules in which classic and quorum queues differ.
+/// Selects classic or quorum queue semantics.
 ///
 /// | | classic | quorum |
 /// |---|---|---|
-/// | returned messages | go back to their old place | are delivered first, in the order of return |
+/// | requeued messages | return to their original position | are delivered first, in requeue order |
 /// | priorities | up to `max_priority`, default 0 | 0 to 31, default 4 |
-/// | a consumer times out | all that it holds comes back, as failed | what it held for too long comes back, as not failed |
+/// | consumer timeout | requeues all of the consumer's messages as failed | requeues the overdue messages without a failure |
 /// | delayed retry | no | yes |
-/// | unsettled messages keep the queue from expiring | no | yes |
-/// | length limit after a return | applies before redelivery | applies to what is left after it |
-/// | single active consumer | highest priority, then first; stays active until it ends | highest priority, then first; a better newcomer takes over when the active one holds nothing more |
-/// | a changed delivery count | `Effect::Noted` | is in the snapshot |
+/// | unsettled messages prevent queue expiry | no | yes |
+/// | length limit after a requeue | applies before redelivery | applies after redelivery |
+/// | single active consumer | highest priority, then oldest; never preempted | highest priority, then oldest; preempted by a higher priority once its messages are settled |
+/// | delivery count is persisted by | `Effect::MetaChanged` | the log and snapshots |
 /// | at-least-once dead-lettering | no | optional |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Style {
-    /// As RabbitMQ's classic queues.
+pub enum QueueType {
+    /// Follows RabbitMQ's classic queues.
     Classic,
-    /// As RabbitMQ's quorum queues, 4.3.
+    /// Follows the quorum queues of RabbitMQ 4.3.
     Quorum,
 }
 
 impl Settings {
-    /// A queue without any limits or options.
+    /// Creates settings without limits or options.
     #[must_use]
-    pub fn new(style: Style) -> Self {
+    pub fn new(queue_type: QueueType) -> Self {
         Self {
             max_length: None,
             max_length_bytes: None,
@@ -141,20 +141,21 @@ impl Settings {
             single_active_consumer: false,
             consumer_timeout: None,
             auto_delete: false,
-            style,
+            queue_type,
         }
     }
 
-    /// What the style makes of these settings.
+    /// Resets options that the queue type or the other settings do not support.
     #[must_use]
-    pub(crate) fn understood(mut self) -> Self {
-        if self.style == Style::Quorum && self.overflow == Overflow::RejectPublishDlx {
+    pub(crate) fn normalize(mut self) -> Self {
+        if self.queue_type == QueueType::Quorum && self.overflow == Overflow::RejectPublishDlx {
             self.overflow = Overflow::DropHead;
         }
-        if self.style == Style::Classic {
+        if self.queue_type == QueueType::Classic {
             self.delayed_retry = None;
         }
-        let supported = self.style == Style::Quorum && self.overflow == Overflow::RejectPublish;
+        let supported =
+            self.queue_type == QueueType::Quorum && self.overflow == Overflow::RejectPublish;
         self.at_least_once &= self.dead_letter && supported;
         self
     }
@@ -165,33 +166,33 @@ impl Settings {
         self.dead_letter && self.overflow == Overflow::RejectPublishDlx
     }
 
-    /// The level at which a message with this `priority` property waits.
+    /// Maps a message's `priority` property to a level of this queue.
     #[must_use]
-    pub fn level(&self, priority: Option<u8>) -> u8 {
-        match (self.style, self.max_priority) {
-            (Style::Classic, None) => 0,
-            (Style::Classic, Some(most)) => priority.unwrap_or(0).min(most),
-            (Style::Quorum, _) => priority.unwrap_or(4).min(31),
+    pub fn priority_level(&self, priority: Option<u8>) -> u8 {
+        match (self.queue_type, self.max_priority) {
+            (QueueType::Classic, None) => 0,
+            (QueueType::Classic, Some(max)) => priority.unwrap_or(0).min(max),
+            (QueueType::Quorum, _) => priority.unwrap_or(4).min(31),
         }
     }
 
-    /// The sooner of the queue's and the message's own limit on waiting.
+    /// The lower of the queue's message TTL and the per-message TTL.
     #[must_use]
-    pub fn ttl(&self, own: Option<Millis>) -> Option<Millis> {
-        match (self.message_ttl, own) {
-            (Some(queue), Some(own)) => Some(queue.min(own)),
-            (queue, own) => queue.or(own),
+    pub fn effective_ttl(&self, per_message: Option<Millis>) -> Option<Millis> {
+        match (self.message_ttl, per_message) {
+            (Some(queue), Some(per_message)) => Some(queue.min(per_message)),
+            (queue, per_message) => queue.or(per_message),
         }
     }
 
     const VERSION: u8 = 1;
 
-    /// The stored form: the version, flags, then each number that is there.
+    /// Encodes the version, two flag bytes and a varint for each numeric setting that is present.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![Self::VERSION, 0, 0];
         let flags = [
-            self.style == Style::Quorum,
+            self.queue_type == QueueType::Quorum,
             self.overflow == Overflow::RejectPublish,
             self.overflow == Overflow::RejectPublishDlx,
             self.dead_letter,
@@ -201,56 +202,56 @@ impl Settings {
         for (bit, _) in flags.into_iter().enumerate().filter(|(_, set)| *set) {
             out[1] |= 1 << bit;
         }
-        out[1] |= match self.delayed_retry.map(|retry| retry.which) {
+        out[1] |= match self.delayed_retry.map(|retry| retry.retry_type) {
             None => 0,
-            Some(Retried::Failed) => 1 << 6,
-            Some(Retried::Returned) => 2 << 6,
-            Some(Retried::All) => 3 << 6,
+            Some(RetryType::Failed) => 1 << 6,
+            Some(RetryType::Returned) => 2 << 6,
+            Some(RetryType::All) => 3 << 6,
         };
         let numbers = [
             self.max_length,
             self.max_length_bytes,
-            self.message_ttl.map(|span| span.0),
-            self.expires.map(|span| span.0),
+            self.message_ttl.map(|duration| duration.0),
+            self.expires.map(|duration| duration.0),
             self.delivery_limit.map(u64::from),
             self.max_priority.map(u64::from),
-            self.consumer_timeout.map(|span| span.0),
+            self.consumer_timeout.map(|duration| duration.0),
         ];
         for (bit, number) in numbers.into_iter().enumerate() {
             if let Some(number) = number {
                 out[2] |= 1 << bit;
-                reader::put(&mut out, number);
+                varint::put(&mut out, number);
             }
         }
         out[2] |= u8::from(self.at_least_once) << 7;
         if let Some(retry) = self.delayed_retry {
-            reader::put(&mut out, retry.min.0);
-            reader::put(&mut out, retry.max.0);
+            varint::put(&mut out, retry.min.0);
+            varint::put(&mut out, retry.max.0);
         }
         out
     }
 
-    /// Reads the stored form.
+    /// Decodes the output of [`Settings::encode`].
     ///
     /// # Errors
-    /// If `bytes` is not what [`Settings::encode`] writes.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+    /// Returns an error if the input is corrupt or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.byte()?;
         if version != Self::VERSION {
-            return Err(Malformed::Version(version));
+            return Err(DecodeError::Version(version));
         }
         let flags = reader.byte()?;
-        let numbers = reader.byte()?;
+        let presence_mask = reader.byte()?;
         let flag = |bit: u8| flags >> bit & 1 != 0;
-        let has = |bit: u8| numbers >> bit & 1 != 0;
+        let has = |bit: u8| presence_mask >> bit & 1 != 0;
         let settings = Self {
-            style: if flag(0) { Style::Quorum } else { Style::Classic },
+            queue_type: if flag(0) { QueueType::Quorum } else { QueueType::Classic },
             overflow: match (flag(1), flag(2)) {
                 (false, false) => Overflow::DropHead,
                 (true, false) => Overflow::RejectPublish,
                 (false, true) => Overflow::RejectPublishDlx,
-                (true, true) => return Err(Malformed::Flags(flags)),
+                (true, true) => return Err(DecodeError::Flags(flags)),
             },
             dead_letter: flag(3),
             at_least_once: has(7),
@@ -260,23 +261,23 @@ impl Settings {
             max_length_bytes: has(1).then(|| reader.take()).transpose()?,
             message_ttl: has(2).then(|| reader.millis()).transpose()?,
             expires: has(3).then(|| reader.millis()).transpose()?,
-            delivery_limit: has(4).then(|| reader.small()).transpose()?,
-            max_priority: has(5).then(|| reader.small()).transpose()?,
+            delivery_limit: has(4).then(|| reader.take_as()).transpose()?,
+            max_priority: has(5).then(|| reader.take_as()).transpose()?,
             consumer_timeout: has(6).then(|| reader.millis()).transpose()?,
             delayed_retry: match flags >> 6 {
                 0 => None,
-                which => Some(DelayedRetry {
-                    which: match which {
-                        1 => Retried::Failed,
-                        2 => Retried::Returned,
-                        _ => Retried::All,
+                retry_type => Some(DelayedRetry {
+                    retry_type: match retry_type {
+                        1 => RetryType::Failed,
+                        2 => RetryType::Returned,
+                        _ => RetryType::All,
                     },
                     min: reader.millis()?,
                     max: reader.millis()?,
                 }),
             },
         };
-        reader.end()?;
+        reader.finish()?;
         Ok(settings)
     }
 }
@@ -286,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_combination_comes_back() {
+    fn every_combination_round_trips() {
         for bits in 0..1_u32 << 14 {
             let bit = |bit: u32| bits >> bit & 1 != 0;
             let large = u64::MAX - u64::from(bits);
@@ -309,58 +310,58 @@ mod tests {
                 auto_delete: bit(9) != bit(6),
                 delayed_retry: match bits >> 12 {
                     0 => None,
-                    1 => Some(Retried::Failed),
-                    2 => Some(Retried::Returned),
-                    _ => Some(Retried::All),
+                    1 => Some(RetryType::Failed),
+                    2 => Some(RetryType::Returned),
+                    _ => Some(RetryType::All),
                 }
-                .map(|which| DelayedRetry {
-                    which,
+                .map(|retry_type| DelayedRetry {
+                    retry_type,
                     min: Millis(1),
                     max: Millis(large),
                 }),
-                style: if bit(11) { Style::Quorum } else { Style::Classic },
+                queue_type: if bit(11) { QueueType::Quorum } else { QueueType::Classic },
             };
-            let stored = settings.encode();
-            assert_eq!(Settings::decode(&stored), Ok(settings));
-            assert!(Settings::decode(&stored[..stored.len() - 1]).is_err());
+            let encoded = settings.encode();
+            assert_eq!(Settings::decode(&encoded), Ok(settings));
+            assert!(Settings::decode(&encoded[..encoded.len() - 1]).is_err());
         }
     }
 
     #[test]
-    fn the_delay_grows_with_each_failure_up_to_a_limit() {
-        let retry = |which| DelayedRetry { which, min: Millis(10), max: Millis(25) };
-        let failed = retry(Retried::Failed);
+    fn retry_delay_grows_linearly_up_to_max() {
+        let retry = |retry_type| DelayedRetry { retry_type, min: Millis(10), max: Millis(25) };
+        let failed = retry(RetryType::Failed);
         let delays = [0, 1, 2, 3, u32::MAX].map(|count| failed.delay(true, count).unwrap().0);
         assert_eq!(delays, [10, 10, 20, 25, 25]);
         assert_eq!(failed.delay(false, 1), None);
-        assert_eq!(retry(Retried::Returned).delay(true, 1), None);
-        assert_eq!(retry(Retried::Returned).delay(false, 2), Some(Millis(20)));
-        assert_eq!(retry(Retried::All).delay(false, 0), retry(Retried::All).delay(true, 1));
+        assert_eq!(retry(RetryType::Returned).delay(true, 1), None);
+        assert_eq!(retry(RetryType::Returned).delay(false, 2), Some(Millis(20)));
+        assert_eq!(retry(RetryType::All).delay(false, 0), retry(RetryType::All).delay(true, 1));
         let small = DelayedRetry { max: Millis(5), ..failed };
         assert_eq!(small.delay(true, 1), Some(Millis(5)));
     }
 
-    /// The golden form: it may only change together with the version.
+    /// Changing these bytes requires a new format version.
     #[test]
-    fn stored_form_is_fixed() {
+    fn encoding_is_stable() {
         let settings = Settings {
             max_length: Some(300),
             overflow: Overflow::RejectPublish,
             dead_letter: true,
             delivery_limit: Some(20),
-            ..Settings::new(Style::Quorum)
+            ..Settings::new(QueueType::Quorum)
         };
         assert_eq!(settings.encode(), [1, 0b1011, 0b1_0001, 0xac, 2, 20]);
     }
 
     #[test]
-    fn damaged_forms_are_refused() {
-        assert_eq!(Settings::decode(&[]), Err(Malformed::Ended));
-        assert_eq!(Settings::decode(&[2, 0, 0]), Err(Malformed::Version(2)));
-        assert_eq!(Settings::decode(&[1, 0b110, 0]), Err(Malformed::Flags(0b110)));
+    fn decode_rejects_corrupt_input() {
+        assert_eq!(Settings::decode(&[]), Err(DecodeError::Truncated));
+        assert_eq!(Settings::decode(&[2, 0, 0]), Err(DecodeError::Version(2)));
+        assert_eq!(Settings::decode(&[1, 0b110, 0]), Err(DecodeError::Flags(0b110)));
         assert!(Settings::decode(&[1, 0, 0x80]).is_ok(), "a strategy needs no exchange");
-        assert_eq!(Settings::decode(&[1, 0, 0, 0]), Err(Malformed::Length(1)));
+        assert_eq!(Settings::decode(&[1, 0, 0, 0]), Err(DecodeError::Length(1)));
         let too_large = Settings::decode(&[1, 0, 0b10_0000, 0x80, 2]);
-        assert_eq!(too_large, Err(Malformed::Value("a number is too large")));
+        assert_eq!(too_large, Err(DecodeError::Value("integer out of range")));
     }
 }

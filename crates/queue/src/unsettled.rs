@@ -1,13 +1,13 @@
-//! The messages that one consumer holds.
+//! The unsettled messages of one holder.
 //!
 //! ```text
-//!  line     7 8 · 10 · · 13 14      ascending; · = settled out of order
-//!  strays   9 3                     what was delivered after a younger one, where, and in which order
+//!  in_order       7 8 · 10 · · 13 14    ascending; · = hole left by a settlement
+//!  out_of_order   9 3                   delivered after a newer message
 //! ```
 //!
-//! Deliveries mostly ascend, and settlements mostly come in the order of delivery: then both ends
-//! of the line are all that is touched. A message in the middle is found by binary search; settled
-//! ones leave a hole, and the line is closed up when more than half of it is holes.
+//! Sequence numbers usually ascend and settlements usually follow delivery order, so only the ends
+//! of the deque are touched. A message in the middle is found by binary search and leaves a hole
+//! when it is settled. The deque is compacted when more than half of its entries are holes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,152 +16,166 @@ use model::time::Timestamp;
 
 use crate::message::{Message, NEVER};
 
-/// A message that is held.
+/// An unsettled message and its delivery time.
 #[derive(Debug, Clone, Copy)]
-struct Held {
+struct Delivery {
     message: Message,
-    /// When it was delivered. [`NEVER`] marks a hole.
-    since: Timestamp,
+    /// [`NEVER`] marks a hole.
+    delivered_at: Timestamp,
 }
 
-impl Held {
+impl Delivery {
     fn is_hole(&self) -> bool {
-        self.since == NEVER
+        self.delivered_at == NEVER
     }
 }
 
-/// A message that was delivered after a younger one.
+/// A message that was delivered after a newer message.
 #[derive(Debug, Clone, Copy)]
-struct Stray {
-    held: Held,
-    /// Which line there was then, and what it ended with.
+struct OutOfOrderDelivery {
+    delivery: Delivery,
+    /// The generation and last sequence number of `in_order` at the time of delivery.
     after: (u64, Seq),
-    /// Counts strays.
-    turn: u64,
+    /// Position among the out-of-order deliveries.
+    ordinal: u64,
 }
 
-/// Holes that are not worth closing up.
-const HOLES_MIN: usize = 32;
+/// Compaction is not worthwhile up to this number of holes.
+const COMPACTION_MIN_HOLES: usize = 32;
 
-/// What one consumer, or everybody who used `basic.get`, holds.
+/// The unsettled messages of one consumer, or of all `basic.get` calls.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Unsettled {
-    /// Never begins with a hole. Its end stays until it is empty, so that it and the strays tell the
-    /// order of all deliveries.
-    line: VecDeque<Held>,
+    /// Never starts with a hole. The last entry is kept until the deque is empty, even as a hole,
+    /// so that the delivery order can be reconstructed together with `out_of_order`.
+    in_order: VecDeque<Delivery>,
     holes: usize,
-    /// Counts how often the line began.
-    lines: u64,
-    strays: BTreeMap<Seq, Stray>,
-    strayed: u64,
+    /// Incremented whenever `in_order` becomes non-empty.
+    generation: u64,
+    out_of_order: BTreeMap<Seq, OutOfOrderDelivery>,
+    last_ordinal: u64,
 }
 
 impl Unsettled {
     pub(crate) fn len(&self) -> usize {
-        self.line.len() - self.holes + self.strays.len()
+        self.in_order.len() - self.holes + self.out_of_order.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.line.is_empty() && self.strays.is_empty()
+        self.in_order.is_empty() && self.out_of_order.is_empty()
     }
 
-    /// Adds a message that was delivered at `since`.
-    pub(crate) fn insert(&mut self, message: Message, since: Timestamp) {
-        debug_assert!(since != NEVER, "the end of time is taken");
-        let held = Held { message, since };
-        match self.line.back() {
-            Some(youngest) if youngest.message.seq >= message.seq => {
-                let after = (self.lines, youngest.message.seq);
-                self.strayed += 1;
-                self.strays.insert(message.seq, Stray { held, after, turn: self.strayed });
+    pub(crate) fn insert(&mut self, message: Message, delivered_at: Timestamp) {
+        debug_assert!(delivered_at != NEVER, "NEVER is reserved for holes");
+        let delivery = Delivery { message, delivered_at };
+        match self.in_order.back() {
+            Some(newest) if newest.message.seq >= message.seq => {
+                let after = (self.generation, newest.message.seq);
+                self.last_ordinal += 1;
+                self.out_of_order.insert(
+                    message.seq,
+                    OutOfOrderDelivery { delivery, after, ordinal: self.last_ordinal },
+                );
             }
-            Some(_) => self.line.push_back(held),
+            Some(_) => self.in_order.push_back(delivery),
             None => {
-                self.lines += 1;
-                self.line.push_back(held);
+                self.generation += 1;
+                self.in_order.push_back(delivery);
             }
         }
     }
 
-    /// Removes what is held from `first` to `last`, in ascending order.
-    pub(crate) fn take(&mut self, first: Seq, last: Seq, mut taken: impl FnMut(&Message)) {
-        if self.strays.is_empty() {
-            self.take_line(first, last, taken);
+    /// Removes the messages in `first..=last`, passing them to `on_removed` in ascending order.
+    pub(crate) fn take(&mut self, first: Seq, last: Seq, mut on_removed: impl FnMut(&Message)) {
+        if self.out_of_order.is_empty() {
+            self.take_in_order(first, last, on_removed);
         } else if first == last {
-            match self.strays.remove(&first) {
-                Some(stray) => taken(&stray.held.message),
-                None => self.take_line(first, last, taken),
+            match self.out_of_order.remove(&first) {
+                Some(entry) => on_removed(&entry.delivery.message),
+                None => self.take_in_order(first, last, on_removed),
             }
         } else if first < last {
-            let mut all: Vec<Message> =
-                self.strays.range(first..=last).map(|(_, stray)| stray.held.message).collect();
-            for message in &all {
-                self.strays.remove(&message.seq);
+            let mut messages: Vec<Message> = self
+                .out_of_order
+                .range(first..=last)
+                .map(|(_, entry)| entry.delivery.message)
+                .collect();
+            for message in &messages {
+                self.out_of_order.remove(&message.seq);
             }
-            self.take_line(first, last, |message| all.push(*message));
-            all.sort_unstable_by_key(|message| message.seq);
-            all.iter().for_each(taken);
+            self.take_in_order(first, last, |message| messages.push(*message));
+            messages.sort_unstable_by_key(|message| message.seq);
+            messages.iter().for_each(on_removed);
         }
     }
 
     /// The lowest sequence number.
     pub(crate) fn oldest(&self) -> Option<Seq> {
-        let front = self.line.front().map(|held| held.message.seq);
-        front.into_iter().chain(self.strays.keys().next().copied()).min()
+        let front = self.in_order.front().map(|delivery| delivery.message.seq);
+        front.into_iter().chain(self.out_of_order.keys().next().copied()).min()
     }
 
     /// The time of the earliest delivery, assuming that time has not run backwards.
     pub(crate) fn first_delivery(&self) -> Option<Timestamp> {
-        let strays = self.strays.values().map(|stray| &stray.held);
-        strays.chain(self.line.front()).map(|held| held.since).min()
+        let out_of_order = self.out_of_order.values().map(|entry| &entry.delivery);
+        out_of_order.chain(self.in_order.front()).map(|delivery| delivery.delivered_at).min()
     }
 
-    /// When the one that is held for longest was delivered. Looks at all.
-    pub(crate) fn oldest_since(&self) -> Timestamp {
-        let strays = self.strays.values().map(|stray| &stray.held);
-        self.line.iter().chain(strays).map(|held| held.since).min().unwrap_or(NEVER)
+    /// The earliest delivery time, or [`NEVER`]. Scans all messages.
+    pub(crate) fn min_delivered_at(&self) -> Timestamp {
+        let out_of_order = self.out_of_order.values().map(|entry| &entry.delivery);
+        self.in_order
+            .iter()
+            .chain(out_of_order)
+            .map(|delivery| delivery.delivered_at)
+            .min()
+            .unwrap_or(NEVER)
     }
 
-    /// The names of those that were delivered at `until` or before, ascending. Looks at all.
-    pub(crate) fn held_since(&self, until: Timestamp) -> Vec<Seq> {
+    /// The sorted sequence numbers of messages delivered at or before `cutoff`. Scans all messages.
+    pub(crate) fn delivered_up_to(&self, cutoff: Timestamp) -> Vec<Seq> {
         let mut seqs: Vec<Seq> = self
             .deliveries()
-            .filter(|(_, since)| *since <= until)
+            .filter(|(_, delivered_at)| *delivered_at <= cutoff)
             .map(|(message, _)| message.seq)
             .collect();
         seqs.sort_unstable();
         seqs
     }
 
-    /// All, and since when they are held, in the order of delivery.
+    /// Iterates over the messages and their delivery times in delivery order.
     pub(crate) fn deliveries(&self) -> impl Iterator<Item = (Message, Timestamp)> {
-        let mut strays: Vec<&Stray> = self.strays.values().collect();
-        strays.sort_unstable_by_key(|stray| stray.turn);
-        let mut strays = strays.into_iter().peekable();
-        let mut line = self.line.iter().filter(|held| !held.is_hole()).peekable();
+        let mut out_of_order: Vec<&OutOfOrderDelivery> = self.out_of_order.values().collect();
+        out_of_order.sort_unstable_by_key(|entry| entry.ordinal);
+        let mut out_of_order = out_of_order.into_iter().peekable();
+        let mut in_order = self.in_order.iter().filter(|delivery| !delivery.is_hole()).peekable();
         std::iter::from_fn(move || {
-            let stray = match (strays.peek(), line.peek()) {
-                (Some(stray), Some(held)) => stray.after < (self.lines, held.message.seq),
-                (stray, _) => stray.is_some(),
+            let is_out_of_order = match (out_of_order.peek(), in_order.peek()) {
+                (Some(entry), Some(delivery)) => {
+                    entry.after < (self.generation, delivery.message.seq)
+                }
+                (entry, _) => entry.is_some(),
             };
-            let held = if stray { &strays.next()?.held } else { line.next()? };
-            Some((held.message, held.since))
+            let delivery =
+                if is_out_of_order { &out_of_order.next()?.delivery } else { in_order.next()? };
+            Some((delivery.message, delivery.delivered_at))
         })
     }
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
-        let place = self.line.binary_search_by_key(&seq, |held| held.message.seq).ok();
-        let in_line = place.map(|place| &self.line[place]).filter(|held| !held.is_hole());
-        in_line.or_else(|| self.strays.get(&seq).map(|stray| &stray.held)).map(|held| held.message)
+        let index = self.in_order.binary_search_by_key(&seq, |delivery| delivery.message.seq).ok();
+        let found = index.map(|index| &self.in_order[index]).filter(|delivery| !delivery.is_hole());
+        found
+            .or_else(|| self.out_of_order.get(&seq).map(|entry| &entry.delivery))
+            .map(|delivery| delivery.message)
     }
 
-    /// Gives back spare memory.
     pub(crate) fn shrink(&mut self) {
-        self.line.shrink_to_fit();
+        self.in_order.shrink_to_fit();
     }
 
-    fn take_line(&mut self, first: Seq, last: Seq, mut taken: impl FnMut(&Message)) {
-        while let Some(front) = self.line.front() {
+    fn take_in_order(&mut self, first: Seq, last: Seq, mut on_removed: impl FnMut(&Message)) {
+        while let Some(front) = self.in_order.front() {
             if front.is_hole() {
                 self.holes -= 1;
             } else if front.message.seq < first {
@@ -169,28 +183,29 @@ impl Unsettled {
             } else if front.message.seq > last {
                 return;
             } else {
-                taken(&front.message);
+                on_removed(&front.message);
             }
-            self.line.pop_front();
+            self.in_order.pop_front();
         }
-        if self.line.is_empty() {
+        if self.in_order.is_empty() {
             return;
         }
-        let start = self.line.partition_point(|held| held.message.seq < first);
-        for held in self.line.range_mut(start..) {
-            if held.message.seq > last {
+        let start = self.in_order.partition_point(|delivery| delivery.message.seq < first);
+        for delivery in self.in_order.range_mut(start..) {
+            if delivery.message.seq > last {
                 break;
             }
-            if !held.is_hole() {
-                held.since = NEVER;
+            if !delivery.is_hole() {
+                delivery.delivered_at = NEVER;
                 self.holes += 1;
-                taken(&held.message);
+                on_removed(&delivery.message);
             }
         }
-        if self.holes > HOLES_MIN && self.holes * 2 > self.line.len() {
-            let end = self.line.back().map(|held| held.message.seq);
-            self.line.retain(|held| !held.is_hole() || Some(held.message.seq) == end);
-            self.holes = self.line.back().map_or(0, |held| usize::from(held.is_hole()));
+        if self.holes > COMPACTION_MIN_HOLES && self.holes * 2 > self.in_order.len() {
+            let end = self.in_order.back().map(|delivery| delivery.message.seq);
+            self.in_order
+                .retain(|delivery| !delivery.is_hole() || Some(delivery.message.seq) == end);
+            self.holes = self.in_order.back().map_or(0, |delivery| usize::from(delivery.is_hole()));
         }
     }
 }
@@ -202,7 +217,7 @@ mod tests {
     fn message(seq: u64) -> Message {
         Message {
             seq: Seq(seq),
-            properties: crate::head::SizeClass(0),
+            properties: crate::meta::SizeClass(0),
             expires_at: NEVER,
             bytes: 1,
             delivery_count: 0,
@@ -212,88 +227,88 @@ mod tests {
         }
     }
 
-    fn take(held: &mut Unsettled, first: u64, last: u64) -> Vec<u64> {
+    fn take(unsettled: &mut Unsettled, first: u64, last: u64) -> Vec<u64> {
         let mut seqs = Vec::new();
-        held.take(Seq(first), Seq(last), |message| seqs.push(message.seq.0));
+        unsettled.take(Seq(first), Seq(last), |message| seqs.push(message.seq.0));
         seqs
     }
 
     #[test]
-    fn runs_come_out_ascending_wherever_they_were() {
-        let mut held = Unsettled::default();
+    fn take_yields_ascending_seqs() {
+        let mut unsettled = Unsettled::default();
         for seq in [5, 6, 9, 2, 7, 12] {
-            held.insert(message(seq), Timestamp(seq));
+            unsettled.insert(message(seq), Timestamp(seq));
         }
-        assert_eq!(held.len(), 6);
-        assert_eq!(held.oldest_since(), Timestamp(2));
-        assert_eq!(take(&mut held, 6, 9), [6, 7, 9]);
-        assert_eq!(take(&mut held, 6, 9), [0; 0]);
-        assert_eq!(held.find(Seq(9)), None);
-        assert_eq!(held.find(Seq(2)), Some(message(2)));
-        assert_eq!(take(&mut held, 9, 3), [0; 0], "a run that ends before it begins is empty");
-        assert_eq!(take(&mut held, 0, u64::MAX), [2, 5, 12]);
-        assert!(held.is_empty());
-        assert_eq!(held.len(), 0);
+        assert_eq!(unsettled.len(), 6);
+        assert_eq!(unsettled.min_delivered_at(), Timestamp(2));
+        assert_eq!(take(&mut unsettled, 6, 9), [6, 7, 9]);
+        assert_eq!(take(&mut unsettled, 6, 9), [0; 0]);
+        assert_eq!(unsettled.find(Seq(9)), None);
+        assert_eq!(unsettled.find(Seq(2)), Some(message(2)));
+        assert_eq!(take(&mut unsettled, 9, 3), [0; 0], "an inverted range is empty");
+        assert_eq!(take(&mut unsettled, 0, u64::MAX), [2, 5, 12]);
+        assert!(unsettled.is_empty());
+        assert_eq!(unsettled.len(), 0);
     }
 
     #[test]
-    fn deliveries_come_in_their_order() {
-        let mut held = Unsettled::default();
-        let order = |held: &Unsettled| {
-            held.deliveries().map(|(message, _)| message.seq.0).collect::<Vec<_>>()
+    fn deliveries_iterate_in_delivery_order() {
+        let mut unsettled = Unsettled::default();
+        let order = |unsettled: &Unsettled| {
+            unsettled.deliveries().map(|(message, _)| message.seq.0).collect::<Vec<_>>()
         };
         for seq in [5, 6, 9, 7, 2, 12] {
-            held.insert(message(seq), Timestamp(seq));
+            unsettled.insert(message(seq), Timestamp(seq));
         }
-        assert_eq!(order(&held), [5, 6, 9, 7, 2, 12]);
-        take(&mut held, 5, 6);
-        take(&mut held, 9, 12);
-        assert_eq!(order(&held), [7, 2]);
+        assert_eq!(order(&unsettled), [5, 6, 9, 7, 2, 12]);
+        take(&mut unsettled, 5, 6);
+        take(&mut unsettled, 9, 12);
+        assert_eq!(order(&unsettled), [7, 2]);
         for seq in [11, 8, 13] {
-            held.insert(message(seq), Timestamp(seq));
+            unsettled.insert(message(seq), Timestamp(seq));
         }
-        assert_eq!(order(&held), [7, 2, 11, 8, 13]);
-        take(&mut held, 13, 13);
-        held.insert(message(12), Timestamp(0));
-        take(&mut held, 11, 11);
-        assert_eq!(order(&held), [7, 2, 8, 12]);
+        assert_eq!(order(&unsettled), [7, 2, 11, 8, 13]);
+        take(&mut unsettled, 13, 13);
+        unsettled.insert(message(12), Timestamp(0));
+        take(&mut unsettled, 11, 11);
+        assert_eq!(order(&unsettled), [7, 2, 8, 12]);
         for seq in [1, 9, 3] {
-            held.insert(message(seq), Timestamp(0));
+            unsettled.insert(message(seq), Timestamp(0));
         }
-        assert_eq!(order(&held), [7, 2, 8, 12, 1, 9, 3], "the line began anew");
-        assert_eq!(held.line.len(), 2);
-        assert_eq!(take(&mut held, 0, 20), [1, 2, 3, 7, 8, 9, 12]);
+        assert_eq!(order(&unsettled), [7, 2, 8, 12, 1, 9, 3], "order holds across generations");
+        assert_eq!(unsettled.in_order.len(), 2);
+        assert_eq!(take(&mut unsettled, 0, 20), [1, 2, 3, 7, 8, 9, 12]);
     }
 
     #[test]
-    fn closing_up_keeps_the_order_of_deliveries() {
-        let mut held = Unsettled::default();
+    fn compaction_preserves_delivery_order() {
+        let mut unsettled = Unsettled::default();
         for seq in 1..=200 {
-            held.insert(message(seq), Timestamp(0));
+            unsettled.insert(message(seq), Timestamp(0));
         }
-        held.insert(message(0), Timestamp(0));
-        take(&mut held, 2, 200);
-        assert!(held.line.len() < 100, "it was closed up");
+        unsettled.insert(message(0), Timestamp(0));
+        take(&mut unsettled, 2, 200);
+        assert!(unsettled.in_order.len() < 100, "the deque was compacted");
         for seq in [150, 201] {
-            held.insert(message(seq), Timestamp(0));
+            unsettled.insert(message(seq), Timestamp(0));
         }
-        let order: Vec<u64> = held.deliveries().map(|(message, _)| message.seq.0).collect();
+        let order: Vec<u64> = unsettled.deliveries().map(|(message, _)| message.seq.0).collect();
         assert_eq!(order, [1, 0, 150, 201]);
-        assert_eq!(held.len(), 4);
+        assert_eq!(unsettled.len(), 4);
     }
 
     #[test]
-    fn one_old_message_does_not_keep_the_others_room() {
-        let mut held = Unsettled::default();
+    fn stuck_message_does_not_pin_settled_entries() {
+        let mut unsettled = Unsettled::default();
         for seq in 0..100_000 {
-            held.insert(message(seq), Timestamp(0));
+            unsettled.insert(message(seq), Timestamp(0));
             if seq > 0 {
-                assert_eq!(take(&mut held, seq, seq), [seq]);
+                assert_eq!(take(&mut unsettled, seq, seq), [seq]);
             }
-            assert!(held.line.len() <= 2 * HOLES_MIN + 2);
+            assert!(unsettled.in_order.len() <= 2 * COMPACTION_MIN_HOLES + 2);
         }
-        assert_eq!(held.len(), 1);
-        assert_eq!(take(&mut held, 0, 0), [0]);
-        assert!(held.is_empty());
+        assert_eq!(unsettled.len(), 1);
+        assert_eq!(take(&mut unsettled, 0, 0), [0]);
+        assert!(unsettled.is_empty());
     }
 }

@@ -1,93 +1,95 @@
-//! What many groups cost: `groups [GROUPS]` runs so many on three nodes in one process, over
-//! three journals on disk and a network of channels, and measures founding, a first entry,
-//! memory, idleness, the death of a node and its return.
+//! Benchmarks many Raft groups. `groups [GROUPS]` runs three nodes in one process, with on-disk
+//! journals and an in-memory network. It reports time and memory for initialization, proposals,
+//! idling, failover and rejoin.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use journal::disk::real::RealDisk;
 use journal::journal::Journal;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
-use quorum::group::GroupId;
-use quorum::host::{Care, Host, Options};
-use quorum::member::{
-    Body, BodyPlace, Boxed, Committed, Member, NotConnected, RequestError, Role, Transport,
+use quorum::api::{
+    BodyRecord, BodySource, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role,
+    StateMachine, Transport,
 };
-use quorum::records::Records;
-use quorum::recovered::Recovered;
+use quorum::group::GroupId;
+use quorum::host::{FailureDetection, Host, Options};
+use quorum::records::GroupRecords;
+use quorum::recovered::RecoveredLog;
 use quorum::watermark::Watermark;
-use std::collections::BTreeMap;
-use std::io::Write;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Counts what all members of a node hear.
+/// Counters shared by all state machines of a node.
 #[derive(Default)]
 struct Counts {
-    led: AtomicU64,
+    leaders: AtomicU64,
     payloads: AtomicU64,
 }
 
-struct Counter {
+struct CountingStateMachine {
     counts: Arc<Counts>,
-    leads: Mutex<bool>,
+    is_leader: Mutex<bool>,
 }
 
-impl Member for Counter {
-    fn opened(&self, _: Records) {}
+impl StateMachine for CountingStateMachine {
+    fn on_open(&self, _: GroupRecords) {}
 
-    fn committed(&self, entries: Vec<Committed>) {
+    fn apply(&self, entries: Vec<CommittedEntry>) {
         let payloads = entries.iter().filter(|entry| !entry.payload.is_empty()).count() as u64;
         self.counts.payloads.fetch_add(payloads, Ordering::Relaxed);
     }
 
-    fn role(&self, role: Role) {
-        let leads = matches!(role, Role::Leader { .. });
-        let led = std::mem::replace(&mut *self.leads.lock(), leads);
-        match (led, leads) {
-            (false, true) => self.counts.led.fetch_add(1, Ordering::Relaxed),
-            (true, false) => self.counts.led.fetch_sub(1, Ordering::Relaxed),
+    fn on_role_change(&self, role: Role) {
+        let is_leader = matches!(role, Role::Leader { .. });
+        let was_leader = std::mem::replace(&mut *self.is_leader.lock(), is_leader);
+        match (was_leader, is_leader) {
+            (false, true) => self.counts.leaders.fetch_add(1, Ordering::Relaxed),
+            (true, false) => self.counts.leaders.fetch_sub(1, Ordering::Relaxed),
             _ => 0,
         };
     }
 
-    fn checkpoint(&self, answer: oneshot::Sender<Bytes>) {
-        answer.send(Bytes::new()).ok();
+    fn snapshot(&self, response: oneshot::Sender<Bytes>) {
+        response.send(Bytes::new()).ok();
     }
 
-    fn install(&self, _: u64, _: Bytes, _: Vec<Body>, done: oneshot::Sender<()>) {
+    fn install_snapshot(&self, _: u64, _: Bytes, _: Vec<BodyRecord>, done: oneshot::Sender<()>) {
         done.send(()).ok();
     }
 
-    fn export(&self, _: &Bytes) -> Vec<(u64, BodyPlace)> {
+    fn export_bodies(&self, _: &Bytes) -> Vec<(u64, BodySource)> {
         Vec::new()
     }
 
-    fn purged(&self, _: u64) {}
+    fn on_purged(&self, _: u64) {}
 
-    fn members(&self, _: Vec<NodeId>, _: Vec<NodeId>) {}
+    fn on_membership_change(&self, _: Vec<NodeId>, _: Vec<NodeId>) {}
 
-    fn failed(&self, error: String) {
-        eprintln!("a group failed: {error}");
+    fn on_failure(&self, error: String) {
+        eprintln!("Raft group failed: {error}");
     }
 }
 
 #[derive(Default)]
-struct Net {
+struct Network {
     hosts: Mutex<BTreeMap<NodeId, Host>>,
     queues: Mutex<BTreeMap<(NodeId, NodeId), mpsc::UnboundedSender<Bytes>>>,
 }
 
-struct Port {
-    me: NodeId,
-    net: Weak<Net>,
+struct ChannelTransport {
+    local_id: NodeId,
+    net: Weak<Network>,
 }
 
-impl Net {
+impl Network {
     fn connect(&self, from: NodeId, to: NodeId) {
         let host = self.hosts.lock()[&to].clone();
         let (sender, mut receiver) = mpsc::unbounded_channel::<Bytes>();
@@ -101,25 +103,25 @@ impl Net {
         });
     }
 
-    fn cut(&self, from: NodeId, to: NodeId) {
+    fn disconnect(&self, from: NodeId, to: NodeId) {
         self.queues.lock().remove(&(from, to));
         self.hosts.lock()[&to].clone().on_down(from);
     }
 }
 
-impl Transport for Port {
+impl Transport for ChannelTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
         let net = self.net.upgrade().ok_or(NotConnected)?;
         let queues = net.queues.lock();
-        let queue = queues.get(&(self.me, to)).ok_or(NotConnected)?;
+        let queue = queues.get(&(self.local_id, to)).ok_or(NotConnected)?;
         queue.send(payload).map_err(|_| NotConnected)
     }
 
-    fn has_room(&self, _: NodeId) -> bool {
+    fn has_capacity(&self, _: NodeId) -> bool {
         true
     }
 
-    fn room(&self, _: NodeId) -> Boxed<()> {
+    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -127,18 +129,18 @@ impl Transport for Port {
         &self,
         to: NodeId,
         payload: Bytes,
-        within: Duration,
-    ) -> Boxed<Result<Bytes, RequestError>> {
-        let (net, me) = (self.net.clone(), self.me);
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
+        let (net, local_id) = (self.net.clone(), self.local_id);
         Box::pin(async move {
             let net = net.upgrade().ok_or(RequestError::NotConnected)?;
-            if !net.queues.lock().contains_key(&(me, to)) {
+            if !net.queues.lock().contains_key(&(local_id, to)) {
                 return Err(RequestError::NotConnected);
             }
             let host = net.hosts.lock()[&to].clone();
-            let (sender, answer) = oneshot::channel();
-            host.on_request(me, payload, Box::new(move |bytes| drop(sender.send(bytes))));
-            match tokio::time::timeout(within, answer).await {
+            let (sender, response) = oneshot::channel();
+            host.on_request(local_id, payload, Box::new(move |bytes| drop(sender.send(bytes))));
+            match tokio::time::timeout(timeout, response).await {
                 Ok(Ok(bytes)) => Ok(bytes),
                 Ok(Err(_)) => Err(RequestError::Refused("dropped".into())),
                 Err(_) => Err(RequestError::TimedOut),
@@ -147,36 +149,39 @@ impl Transport for Port {
     }
 }
 
-/// Processor time of the process so far.
-fn cpu() -> Duration {
-    let stat = std::fs::read_to_string("/proc/self/stat").expect("linux");
+/// CPU time used by the process so far.
+fn cpu_time() -> Duration {
+    let stat = std::fs::read_to_string("/proc/self/stat").expect("failed to read /proc/self/stat");
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
     let ticks: u64 = fields[11..13].iter().filter_map(|field| field.parse::<u64>().ok()).sum();
     Duration::from_millis(ticks * 10)
 }
 
-/// Resident memory in MiB.
-fn memory() -> f64 {
-    let status = std::fs::read_to_string("/proc/self/statm").expect("linux");
+fn resident_mib() -> f64 {
+    let status =
+        std::fs::read_to_string("/proc/self/statm").expect("failed to read /proc/self/statm");
     let pages: f64 = status.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0.0);
     pages * 4096.0 / (1024.0 * 1024.0)
 }
 
-fn say(line: &str) {
-    writeln!(std::io::stdout(), "{line}").expect("stdout is there");
+fn print_line(line: &str) {
+    writeln!(std::io::stdout(), "{line}").expect("failed to write to stdout");
 }
 
-/// Runs something and says what it took.
-async fn measure<T>(what: &str, work: impl Future<Output = T>) -> T {
-    let (wall, before) = (Instant::now(), cpu());
+/// Runs `work` and prints wall time, CPU time and resident memory.
+async fn measure<T>(label: &str, work: impl Future<Output = T>) -> T {
+    let (wall, before) = (Instant::now(), cpu_time());
     let result = work.await;
-    let (wall, cpu) = (wall.elapsed(), cpu().saturating_sub(before));
-    say(&format!("{what:32} {wall:>9.2?} wall {cpu:>9.2?} cpu {:>7.0} MiB", memory()));
+    let (wall, cpu) = (wall.elapsed(), cpu_time().saturating_sub(before));
+    print_line(&format!(
+        "{label:32} {wall:>9.2?} wall {cpu:>9.2?} cpu {:>7.0} MiB",
+        resident_mib()
+    ));
     result
 }
 
-async fn until(is_so: impl Fn() -> bool) {
-    while !is_so() {
+async fn wait_until(predicate: impl Fn() -> bool) {
+    while !predicate() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -184,8 +189,8 @@ async fn until(is_so: impl Fn() -> bool) {
 #[tokio::main]
 async fn main() {
     let count: u64 = std::env::args().nth(1).and_then(|count| count.parse().ok()).unwrap_or(1000);
-    let dir = tempfile::tempdir().expect("a directory for the journals");
-    let net = Arc::new(Net::default());
+    let dir = tempfile::tempdir().expect("failed to create journal directory");
+    let net = Arc::new(Network::default());
     let ids: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let counts: Vec<Arc<Counts>> = ids.iter().map(|_| Arc::default()).collect();
     for id in &ids {
@@ -193,9 +198,9 @@ async fn main() {
         let options = journal::options::Options::new(dir.path().join(id.to_string()));
         let listener = Arc::clone(&watermark);
         let (journal, recovery) =
-            Journal::open(options, Arc::new(RealDisk), listener).expect("a journal");
+            Journal::open(options, Arc::new(RealDisk), listener).expect("failed to open journal");
         drop(recovery);
-        let port = Port { me: *id, net: Arc::downgrade(&net) };
+        let port = ChannelTransport { local_id: *id, net: Arc::downgrade(&net) };
         let host = Host::new(Options::new(*id), Arc::new(journal), watermark, Arc::new(port));
         net.hosts.lock().insert(*id, host);
     }
@@ -205,75 +210,80 @@ async fn main() {
     }
     let hosts: Vec<Host> = net.hosts.lock().values().cloned().collect();
     let groups: Vec<GroupId> = (100..100 + count).map(GroupId).collect();
-    say(&format!("{count} groups on 3 nodes"));
+    print_line(&format!("{count} groups on 3 nodes"));
     measure("start", async {
         for group in &groups {
             for (host, counts) in hosts.iter().zip(&counts) {
-                let counter = Counter { counts: Arc::clone(counts), leads: Mutex::new(false) };
-                let member: Arc<dyn Member> = Arc::new(counter);
-                let started =
-                    host.start(*group, Care::Supervised, member, Recovered::new(Seq(0))).await;
-                started.expect("a new group starts");
+                let counter = CountingStateMachine {
+                    counts: Arc::clone(counts),
+                    is_leader: Mutex::new(false),
+                };
+                let machine: Arc<dyn StateMachine> = Arc::new(counter);
+                let started = host
+                    .start(*group, FailureDetection::Supervised, machine, RecoveredLog::new(Seq(0)))
+                    .await;
+                started.expect("failed to start group");
             }
         }
     })
     .await;
-    let led = |node: usize| counts[node].led.load(Ordering::Relaxed);
-    let all_led = || led(0) + led(1) + led(2) == count;
-    measure("found and elect", async {
+    let leaders = |node: usize| counts[node].leaders.load(Ordering::Relaxed);
+    let all_have_leader = || leaders(0) + leaders(1) + leaders(2) == count;
+    measure("initialize and elect", async {
         for (number, group) in groups.iter().enumerate() {
             let host = &hosts[number % 3];
-            host.initialise(*group, &ids).await.expect("a group is founded");
+            host.initialise(*group, &ids).await.expect("failed to initialize group");
         }
-        until(all_led).await;
+        wait_until(all_have_leader).await;
     })
     .await;
-    let have = |each: u64| {
-        let has = |counts: &Arc<Counts>| counts.payloads.load(Ordering::Relaxed) >= each;
-        counts.iter().all(has)
+    let all_applied = |expected: u64| {
+        let has_applied =
+            |counts: &Arc<Counts>| counts.payloads.load(Ordering::Relaxed) >= expected;
+        counts.iter().all(has_applied)
     };
     for round in 1..=3 {
-        measure("an entry of 1 KiB in each", async {
+        measure("commit 1 KiB per group", async {
             for group in &groups {
                 let payload = Bytes::from(vec![7; 1024]);
                 let proposed =
                     hosts.iter().any(|host| host.propose(*group, payload.clone()).is_ok());
-                assert!(proposed, "{group} has a leader");
+                assert!(proposed, "{group} has no leader");
             }
-            until(|| have(round * count)).await;
+            wait_until(|| all_applied(round * count)).await;
         })
         .await;
     }
     measure("idle for 10 s", tokio::time::sleep(Duration::from_secs(10))).await;
-    say(&format!("led by each: {} {} {}", led(0), led(1), led(2)));
+    print_line(&format!("leaders per node: {} {} {}", leaders(0), leaders(1), leaders(2)));
     measure("fail over from node 1", async {
         for other in [ids[1], ids[2]] {
-            net.cut(ids[0], other);
-            net.cut(other, ids[0]);
+            net.disconnect(ids[0], other);
+            net.disconnect(other, ids[0]);
         }
-        until(|| led(1) + led(2) == count).await;
+        wait_until(|| leaders(1) + leaders(2) == count).await;
     })
     .await;
-    say(&format!("led by each: {} {} {}", led(0), led(1), led(2)));
-    measure("idle for 10 s, one node away", tokio::time::sleep(Duration::from_secs(10))).await;
-    measure("node 1 comes back", async {
+    print_line(&format!("leaders per node: {} {} {}", leaders(0), leaders(1), leaders(2)));
+    measure("idle for 10 s, one node down", tokio::time::sleep(Duration::from_secs(10))).await;
+    measure("node 1 rejoins", async {
         for other in [ids[1], ids[2]] {
             net.connect(ids[0], other);
             net.connect(other, ids[0]);
         }
-        until(all_led).await;
+        wait_until(all_have_leader).await;
     })
     .await;
-    measure("an entry of 1 KiB in each", async {
+    measure("commit 1 KiB per group", async {
         for group in &groups {
             let payload = Bytes::from(vec![7; 1024]);
             let leader = [1, 2]
                 .into_iter()
-                .find(|at| matches!(hosts[*at].role(*group), Some(Role::Leader { .. })));
-            let proposed = hosts[leader.expect("a leader")].propose(*group, payload);
-            proposed.expect("the leader takes it");
+                .find(|index| matches!(hosts[*index].role(*group), Some(Role::Leader { .. })));
+            let proposed = hosts[leader.expect("the group has no leader")].propose(*group, payload);
+            proposed.expect("the leader rejected the proposal");
         }
-        until(|| have(4 * count)).await;
+        wait_until(|| all_applied(4 * count)).await;
     })
     .await;
     measure("stop", async {

@@ -1,158 +1,178 @@
-//! What is rare: changes of the members, of the leader, and reads that must not be stale.
+//! Infrequent operations: membership changes, leadership transfer, linearizable reads and on-demand
+//! snapshots.
 
-use crate::group::GroupId;
-use crate::host::{Group, GroupError, Host, Shared};
-use crate::member::Role;
-use crate::types::Types;
-use model::id::NodeId;
-use openraft::ChangeMembers;
-use openraft::ReadPolicy;
-use openraft::errors::{ClientWriteError, RaftError};
-use openraft::raft::linearizable_read::LinearizerOption;
-use openraft::type_config::TypeConfigExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a new leader may take to show.
-const TRANSFER_WAIT: Duration = Duration::from_secs(3);
-/// How long a majority may take to confirm that this node leads.
-const READ_WAIT: Duration = Duration::from_secs(5);
+use model::id::NodeId;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
+use openraft::type_config::TypeConfigExt;
+use openraft::{ChangeMembers, ReadPolicy};
 
-/// A change of a group's members, one node at a time.
+use crate::api::Role;
+use crate::group::GroupId;
+use crate::host::{Group, GroupError, Host, HostShared};
+use crate::types::Types;
+
+/// Time allowed for a new leader to emerge after a transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time allowed for a majority to confirm this node's leadership.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A single-node change to the membership of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
-    /// The node gets the log, without a vote.
+pub enum MembershipChange {
+    /// Adds a non-voting member.
     AddLearner(NodeId),
-    /// A learner gets a vote. Wait until it has caught up ([`Host::status`]).
+    /// Promotes a learner to voter. Wait until the learner has caught up ([`Host::status`]).
     Promote(NodeId),
-    /// A voter or learner is no longer a member.
+    /// Removes a voter or learner.
     Remove(NodeId),
 }
 
-/// Leaves the place of a leader to another voter.
-async fn hand_over(shared: &Shared, group: &Arc<Group>, to: NodeId) -> Result<(), GroupError> {
-    let awake = group.wake().await?;
-    let Some(term) = group.seat.leave() else {
-        return Err(GroupError::Refused("this node does not lead".into()));
+/// Transfers leadership to `to`. On timeout, abandons the term to force an election.
+async fn run_transfer(
+    shared: &HostShared,
+    group: &Arc<Group>,
+    to: NodeId,
+) -> Result<(), GroupError> {
+    let instance = group.wake().await?;
+    let Some(term) = group.state_machine.stop_proposing() else {
+        return Err(GroupError::Refused("this node is not the leader".into()));
     };
-    let stopped = |error: openraft::errors::Fatal<Types>| GroupError::Refused(error.to_string());
-    awake.raft.trigger().transfer_leader(to.0).await.map_err(stopped)?;
-    let is_over = move |metrics: &openraft::RaftMetrics<Types>| {
+    let to_error = |error: openraft::errors::Fatal<Types>| GroupError::Refused(error.to_string());
+    instance.raft.trigger().transfer_leader(to.0).await.map_err(to_error)?;
+    let has_new_leader = move |metrics: &openraft::RaftMetrics<Types>| {
         metrics.current_term > term && metrics.current_leader.is_some()
     };
-    let waited = awake.raft.wait(Some(TRANSFER_WAIT)).metrics(is_over, "a new leader").await;
-    if waited.is_ok() {
+    let result = instance
+        .raft
+        .wait(Some(TRANSFER_TIMEOUT))
+        .metrics(has_new_leader, "new leader elected")
+        .await;
+    if result.is_ok() {
         return Ok(());
     }
-    group.give_up(term).await?;
-    shared.alarm.ring_for(group.id);
-    Err(GroupError::Refused(format!("{to} did not take over")))
+    group.abandon_term(term).await?;
+    shared.wakeup.check_group(group.id);
+    Err(GroupError::Refused(format!("leadership transfer to {to} timed out")))
 }
 
 impl Host {
-    /// Changes the members of a group; returns once that is committed. The group must be led
-    /// here, and have no other change under way.
+    /// Changes the membership of a group and waits until the change is committed. Must be called on
+    /// the leader, with no other change in progress.
     ///
     /// # Errors
-    /// If this node does not lead, or openraft refuses. [`GroupError::Interrupted`] if it led at the
-    /// beginning: who has the entry is not known then.
-    pub async fn change(&self, id: GroupId, change: Change) -> Result<(), GroupError> {
+    /// Fails if this node is not the leader or openraft rejects the change. Returns
+    /// [`GroupError::Interrupted`] if leadership was lost during the call, leaving the outcome
+    /// unknown.
+    pub async fn change(&self, id: GroupId, change: MembershipChange) -> Result<(), GroupError> {
         let group = self.group(id)?;
-        let awake = group.wake_to_lead(READ_WAIT).await?;
-        // What is true of a group that has just begun is committed first.
-        let has_begun = |metrics: &openraft::RaftMetrics<Types>| {
+        let instance = group.wake_as_leader(QUORUM_TIMEOUT).await?;
+        // A newly bootstrapped group must commit its initial membership first.
+        let is_initialized = |metrics: &openraft::RaftMetrics<Types>| {
             metrics.committed_membership_config.log_id().is_some()
                 || metrics.current_leader != Some(metrics.id)
                 || metrics.running_state.is_err()
         };
-        let begun = awake.raft.wait(Some(READ_WAIT)).metrics(has_begun, "a beginning").await;
-        begun.map_err(|error| GroupError::Refused(error.to_string()))?;
-        let led = matches!(group.seat.role(), Role::Leader { .. });
-        let refused = |error: &RaftError<Types, ClientWriteError<Types>>| {
-            if led && error.forward_to_leader().is_some() {
+        let initialized = instance
+            .raft
+            .wait(Some(QUORUM_TIMEOUT))
+            .metrics(is_initialized, "initial membership committed")
+            .await;
+        initialized.map_err(|error| GroupError::Refused(error.to_string()))?;
+        let was_leader = matches!(group.state_machine.role(), Role::Leader { .. });
+        let to_error = |error: &RaftError<Types, ClientWriteError<Types>>| {
+            if was_leader && error.forward_to_leader().is_some() {
                 return GroupError::Interrupted;
             }
             GroupError::Refused(error.to_string())
         };
         let changes = match change {
-            Change::AddLearner(node) => {
-                let added = awake.raft.add_learner(node.0, (), false).await;
-                return added.map(drop).map_err(|error| refused(&error));
+            MembershipChange::AddLearner(node) => {
+                let added = instance.raft.add_learner(node.0, (), false).await;
+                return added.map(drop).map_err(|error| to_error(&error));
             }
-            Change::Promote(node) => ChangeMembers::AddVoterIds(BTreeSet::from([node.0])),
-            Change::Remove(node) if group.voters().contains(&node) => {
+            MembershipChange::Promote(node) => ChangeMembers::AddVoterIds(BTreeSet::from([node.0])),
+            MembershipChange::Remove(node) if group.voters().contains(&node) => {
                 ChangeMembers::RemoveVoters(BTreeSet::from([node.0]))
             }
-            Change::Remove(node) => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
+            MembershipChange::Remove(node) => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
         };
-        let changed = awake.raft.change_membership(changes, false).await;
-        changed.map(drop).map_err(|error| refused(&error))
+        let changed = instance.raft.change_membership(changes, false).await;
+        changed.map(drop).map_err(|error| to_error(&error))
     }
 
-    /// Gives the leadership to another voter. Proposals stop at once: the member hears that it
-    /// does not lead any more. If the other one does not take over, a new term begins, and the best
-    /// one leads it; that may be this node.
+    /// Transfers leadership to another voter.
+    ///
+    /// Proposals stop immediately and the state machine is notified of the role change. If the
+    /// target does not take over, an election is held in a new term, which this node may win.
     ///
     /// # Errors
-    /// If this node does not lead, or the other one did not take over.
-    pub async fn transfer(&self, id: GroupId, to: NodeId) -> Result<(), GroupError> {
+    /// Fails if this node is not the leader, `to` is not a voter, or the transfer times out.
+    pub async fn transfer_leadership(&self, id: GroupId, to: NodeId) -> Result<(), GroupError> {
         let group = self.group(id)?;
         if !group.voters().contains(&to) {
             return Err(GroupError::Refused(format!("{to} is not a voter")));
         }
-        // Once it is begun it ends, whether somebody waits for that or not: nobody else would give up a
-        // place that was left and not taken.
+        // Spawn for cancellation safety: nothing else would abandon the term after a failed
+        // transfer.
         let shared = Arc::clone(&self.shared);
-        let task = Types::spawn(async move { hand_over(&shared, &group, to).await });
+        let task = Types::spawn(async move { run_transfer(&shared, &group, to).await });
         task.await.unwrap_or_else(|error| Err(GroupError::Refused(error.to_string())))
     }
 
-    /// Confirms with a majority that this node leads, and waits until its member has everything
-    /// that was committed when it was asked; gives the index.
+    /// Confirms leadership with a majority and waits until everything committed before the call is
+    /// applied. Returns the read index.
     ///
     /// # Errors
-    /// If this node does not lead, or cannot reach a majority.
+    /// Fails if this node is not the leader or cannot reach a majority.
     pub async fn read_index(&self, id: GroupId) -> Result<u64, GroupError> {
-        let awake = self.group(id)?.wake().await?;
-        // The leases of groups without heartbeats never expire, so they prove nothing: an answer
-        // to a message that was sent after the question is needed.
-        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(READ_WAIT);
-        let read = Types::timeout(READ_WAIT, awake.raft.ensure_linearizable(option)).await;
+        let instance = self.group(id)?.wake().await?;
+        // Leases of supervised groups never expire, so a lease read would be unsafe. A majority
+        // must acknowledge a message sent after the read began.
+        let option =
+            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(QUORUM_TIMEOUT);
+        let read = Types::timeout(QUORUM_TIMEOUT, instance.raft.ensure_linearizable(option)).await;
         match read {
             Ok(Ok(read)) => Ok(read.log_id().index),
             Ok(Err(error)) => Err(GroupError::Refused(error.to_string())),
-            Err(_) => Err(GroupError::Refused("no majority answered in time".into())),
+            Err(_) => Err(GroupError::Refused(
+                "timed out waiting for a majority to confirm leadership".into(),
+            )),
         }
     }
 
-    /// Takes a checkpoint of a group's member now, and purges what the log no longer needs.
+    /// Takes a snapshot and purges the log entries that are no longer needed.
     ///
     /// # Errors
-    /// If the group is not started here, or has stopped.
-    pub async fn checkpoint(&self, id: GroupId) -> Result<(), GroupError> {
-        self.group(id)?.checkpoint().await
+    /// Fails if the group is not running on this node.
+    pub async fn take_snapshot(&self, id: GroupId) -> Result<(), GroupError> {
+        self.group(id)?.take_snapshot().await
     }
 
-    /// Asks a group's member for its state now. One that cannot go on gives none, which ends the
-    /// group on this node until the next start: it leads nothing and votes for nobody any more, and
-    /// its log stays as it is.
-    pub async fn challenge(&self, id: GroupId) {
+    /// Requests a snapshot without waiting for the result.
+    ///
+    /// A broken state machine can drop the request to fail the group on this node until the next
+    /// restart. The replica then neither leads nor votes, and its log is left untouched.
+    pub async fn trigger_snapshot(&self, id: GroupId) {
         let Ok(group) = self.group(id) else { return };
-        if let Ok(awake) = group.wake().await {
-            // An error says that it has ended already.
-            drop(awake.raft.trigger().snapshot().await);
+        if let Ok(instance) = group.wake().await {
+            // An error means that the group has already stopped.
+            drop(instance.raft.trigger().snapshot().await);
         }
     }
 }
 
 impl Group {
-    /// Leaves a term in which openraft refuses proposals for good, after a transfer that failed.
-    async fn give_up(self: &Arc<Self>, term: u64) -> Result<(), GroupError> {
+    /// Moves past `term`, in which openraft permanently rejects proposals after a failed transfer.
+    async fn abandon_term(self: &Arc<Self>, term: u64) -> Result<(), GroupError> {
         let current = self.log.vote().map(|vote| (vote.leader_id.term, vote.committed));
         if current != Some((term, true)) {
             return Ok(());
         }
-        self.raise(term + 1).await
+        self.advance_term(term + 1).await
     }
 }

@@ -1,28 +1,30 @@
-//! How openraft is set.
+//! openraft configuration.
 
-use crate::host::Care;
-use openraft::{Config, SnapshotPolicy};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// Leaders without heartbeats refuse proposals once this long has passed since a majority
-/// answered, so it must be longer than any silence: a century.
-const LEASE: Duration = Duration::from_hours(100 * 365 * 24);
-/// How long a vote or a transfer may take.
-const VOTE_WAIT: Duration = Duration::from_secs(5);
+use openraft::{Config, SnapshotPolicy};
 
-/// How many entries one message to a follower, and one write to the log, may have.
-const ENTRIES_MAX: u64 = 4096;
+use crate::host::FailureDetection;
+
+/// openraft rejects proposals once this time has passed since the last quorum acknowledgement.
+/// Without heartbeats the lease must outlast any idle period, hence a century.
+const LEADER_LEASE: Duration = Duration::from_hours(100 * 365 * 24);
+/// Timeout for vote and leadership transfer requests.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of entries per append request and per log write.
+const MAX_BATCH_ENTRIES: u64 = 4096;
 
 static SUPERVISED: LazyLock<Arc<Config>> = LazyLock::new(|| {
     build(Config {
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
-        election_timeout_min: millis(VOTE_WAIT),
-        election_timeout_max: millis(LEASE),
+        election_timeout_min: millis(VOTE_TIMEOUT),
+        election_timeout_max: millis(LEADER_LEASE),
         heartbeat_interval: 1000,
-        ..common()
+        ..base_config()
     })
 });
 
@@ -32,55 +34,54 @@ static HEARTBEATS: LazyLock<Arc<Config>> = LazyLock::new(|| {
         election_timeout_max: 3000,
         heartbeat_interval: 300,
         enable_pre_vote: Some(true),
-        ..common()
+        ..base_config()
     })
 });
 
-fn common() -> Config {
+fn base_config() -> Config {
     Config {
         cluster_name: "leveret".into(),
-        max_payload_entries: ENTRIES_MAX,
-        max_append_entries: Some(ENTRIES_MAX),
-        // Replication runs ahead of the local disk, so a leader that starts again may have lost
-        // entries which its followers hold: it must not resume its term and give their log ids to
-        // others.
+        max_payload_entries: MAX_BATCH_ENTRIES,
+        max_append_entries: Some(MAX_BATCH_ENTRIES),
+        // Replication runs ahead of the local disk, so a restarted leader may have lost entries
+        // that its followers hold. Resuming its term would reuse their log IDs for different
+        // entries.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::Never,
-        // The host purges, by bytes.
+        // The host triggers purges itself so that it can limit the log by size.
         max_in_snapshot_log_to_keep: u64::MAX,
         install_snapshot_timeout: 600_000,
-        // The rings for statistics that nobody reads.
+        // Keep openraft's statistics ring buffers small; they are unused.
         log_stage_capacity: Some(8),
         ..Config::default()
     }
 }
 
 fn build(config: Config) -> Arc<Config> {
-    Arc::new(config.validate().expect("the settings agree with each other"))
+    Arc::new(config.validate().expect("the openraft configuration is valid"))
 }
 
 fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).expect("far from 64 bits")
+    u64::try_from(duration.as_millis()).expect("the duration fits in u64 milliseconds")
 }
 
-static RESUMING: LazyLock<Arc<Config>> =
+static RESUMED_LEADER: LazyLock<Arc<Config>> =
     LazyLock::new(|| build(Config { enable_leader_restore: Some(true), ..(**SUPERVISED).clone() }));
 
-/// The settings of a group that wakes on the node that led it when it fell asleep, in this same
-/// process, with all that it had on the disk.
-pub(crate) fn resuming() -> Arc<Config> {
-    Arc::clone(&RESUMING)
+/// Returns the configuration for a leader waking from hibernation. Resuming the term is safe
+/// because the process is the same and its log was fully synced.
+pub(crate) fn for_resumed_leader() -> Arc<Config> {
+    Arc::clone(&RESUMED_LEADER)
 }
 
-/// The settings of a group.
-pub(crate) fn of(care: Care) -> Arc<Config> {
+pub(crate) fn for_detection(detection: FailureDetection) -> Arc<Config> {
     #[cfg(feature = "sim")]
-    if crate::sim::breaks(crate::sim::Broken::RestoredLeader) {
+    if crate::sim::is_injected(crate::sim::InjectedBug::RestoredLeader) {
         let config = Config { enable_leader_restore: Some(true), ..(**SUPERVISED).clone() };
         return Arc::new(config);
     }
-    Arc::clone(match care {
-        Care::Supervised => &SUPERVISED,
-        Care::Heartbeats => &HEARTBEATS,
+    Arc::clone(match detection {
+        FailureDetection::Supervised => &SUPERVISED,
+        FailureDetection::Heartbeats => &HEARTBEATS,
     })
 }

@@ -1,17 +1,17 @@
-//! The name of a group.
+//! Group identifiers and addresses.
 
-use model::id::{QueueId, StreamId};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A Raft group. The same number names its queue if it is a queue's, and the stream of its first
-/// members in their journals. Never reused.
+use model::id::{QueueId, StreamId};
+
+/// Identifies a Raft group; never reused. For a quorum queue the value equals the queue ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u64);
 
 impl GroupId {
-    /// The stream of its first members in the journal; later ones have others.
+    /// The journal stream used by the initial members. Members added later use other streams.
     pub fn stream(self) -> StreamId {
         StreamId(self.0)
     }
@@ -23,17 +23,18 @@ impl From<QueueId> for GroupId {
     }
 }
 
-/// By which number members of a group know each other: that of the group, until the group is made
-/// anew of one member. Whoever has not heard of that speaks to a number that nobody answers to.
+/// The ID that members use for the group in messages.
+///
+/// Equal to the group ID until a forced shrink assigns a new address, which fences off the former
+/// members.
 #[derive(Debug, Clone)]
-pub(crate) struct Address(Arc<AtomicU64>);
+pub(crate) struct GroupAddress(Arc<AtomicU64>);
 
-impl Address {
+impl GroupAddress {
     pub(crate) fn new(group: GroupId) -> Self {
         Self(Arc::new(AtomicU64::new(group.0)))
     }
 
-    /// What it is now.
     pub(crate) fn get(&self) -> GroupId {
         GroupId(self.0.load(Ordering::Acquire))
     }

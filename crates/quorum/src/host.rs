@@ -1,413 +1,412 @@
-//! The host of all groups of a node.
+//! [`Host`] starts and stops the Raft groups of a node and dispatches their messages.
 
-use crate::bringup::{self, Piece, Received, Receiving};
-use crate::founding;
-use crate::group::{Address, GroupId};
-use crate::grouplog::{Disk, GroupLog, Limits};
-use crate::guard::{Electorate, Heard};
-use crate::inbox::{Inbox, Origin};
-use crate::life::{self, Life, Summary};
-use crate::links::Links;
-use crate::log::Log;
-use crate::machine::{Progress, load};
-use crate::member::{Member, Role, Transport};
-use crate::records::Records;
-use crate::recovered::Recovered;
-use crate::rest::Rest;
-use crate::rpc::{self, Message, Request};
-use crate::seat::Seat;
-use crate::session::{Answer, Sessions};
-use crate::sleeper;
-use crate::supervisor::ballot::Ballot;
-use crate::supervisor::{self, Alarm, Vigil};
-use crate::tail::Tail;
-use crate::types::{Types, VoteRequest, VoteResponse, log_id, vote};
-use crate::upkeep::{self, News};
-use crate::watermark::Watermark;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{fmt, io};
+
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream;
-use journal::op::Class;
+use futures_util::{StreamExt, stream};
+use journal::op::PutClass;
 use model::id::NodeId;
 use openraft::Instant as _;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
 use parking_lot::{Mutex, RwLock};
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// How long a request for a group waits for the group to be started.
-const START_WAIT: Duration = Duration::from_secs(5);
-/// How many groups stop at a time.
-const STOPS: usize = 64;
+use crate::api::{Role, StateMachine, Transport};
+use crate::cache_budget::EntryCacheBudget;
+use crate::group::{GroupAddress, GroupId};
+use crate::group_log::{GroupLog, LogLimits, SharedStorage};
+use crate::hibernation::{self, HibernationState, MembershipSummary};
+use crate::hibernation_policy::HibernationPolicy;
+use crate::inbox::{Inbox, SessionOrigin};
+use crate::links::Links;
+use crate::log::RaftJournal;
+use crate::maintenance::{self, MaintenanceEvent};
+use crate::records::GroupRecords;
+use crate::recovered::RecoveredLog;
+use crate::rpc::{self, Message, Request};
+use crate::session::{AppendSessions, FollowerResponse};
+use crate::snapshot_transfer::{self, Chunk, IncomingTransfer, TransferProgress};
+use crate::state_machine_adapter::{AppliedState, restore_state_machine};
+use crate::state_machine_handle::StateMachineHandle;
+use crate::supervisor::ballot::Ballot;
+use crate::supervisor::{self, ElectionState, Wakeup};
+use crate::types::{Types, VoteRequest, VoteResponse, log_id, vote};
+use crate::vote_guard::{LeaderContact, VoteGuard};
+use crate::watermark::Watermark;
+use crate::{bootstrap, hibernation_task};
 
-/// How the host behaves.
+/// How long an incoming request waits for its group to be started.
+const GROUP_START_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_STOPS: usize = 64;
+
+/// Host configuration.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// This node.
-    pub me: NodeId,
-    /// How many bytes of entries all groups may keep in memory beyond need, for followers that
-    /// are a little behind. Default 64 MiB.
-    pub tail_bytes: usize,
-    /// How many entries, or bytes of them, come between two checkpoints of a group: that is what
-    /// its log may take on the disk beyond what is alive. Default 16,384 and 16 MiB; but not fewer
-    /// bytes than the last checkpoint has.
-    pub checkpoint_entries: u64,
-    /// See `checkpoint_entries`.
-    pub checkpoint_bytes: u64,
-    /// How many entries before its last checkpoint a log keeps for members that are away for a
-    /// moment, and at most how many bytes of them. Default 1,024 and 8 MiB.
-    pub keep_entries: u64,
-    /// See `keep_entries`.
-    pub keep_bytes: u64,
-    /// When groups without heartbeats sleep. Default: never.
-    pub rest: Rest,
+    pub local_id: NodeId,
+    /// Node-wide budget for applied entries that stay cached for slightly lagging followers.
+    /// Default: 64 MiB.
+    pub entry_cache_bytes: usize,
+    /// Number of applied entries after which a group takes a snapshot. Together with
+    /// `snapshot_bytes`, this bounds the log's disk usage beyond live data. Default: 16,384.
+    pub snapshot_entries: u64,
+    /// Log growth after which a group takes a snapshot; raised to the size of the last snapshot if
+    /// that is larger. Default: 16 MiB.
+    pub snapshot_bytes: u64,
+    /// Maximum number of entries retained before the last snapshot, so that briefly disconnected
+    /// members can catch up from the log. Default: 1,024.
+    pub retain_entries: u64,
+    /// Maximum total size of the retained entries. Default: 8 MiB.
+    pub retain_bytes: u64,
+    /// Hibernation policy for supervised groups. Default: disabled.
+    pub hibernation: HibernationPolicy,
 }
 
 impl Options {
-    /// Options of a node.
-    pub fn new(me: NodeId) -> Self {
+    /// Returns the default options for node `local_id`.
+    pub fn new(local_id: NodeId) -> Self {
         Self {
-            me,
-            tail_bytes: 64 << 20,
-            checkpoint_entries: 16_384,
-            checkpoint_bytes: 16 << 20,
-            keep_entries: 1024,
-            keep_bytes: 8 << 20,
-            rest: Rest { after: None, awake_max: usize::MAX },
+            local_id,
+            entry_cache_bytes: 64 << 20,
+            snapshot_entries: 16_384,
+            snapshot_bytes: 16 << 20,
+            retain_entries: 1024,
+            retain_bytes: 8 << 20,
+            hibernation: HibernationPolicy { idle_timeout: None, max_awake: usize::MAX },
         }
     }
 }
 
-/// How a group finds out that its leader is gone.
+/// How a group detects the loss of its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Care {
-    /// By the host's supervisor, for groups of which there are many.
+pub enum FailureDetection {
+    /// The host's supervisor watches node links. Scales to many groups.
     Supervised,
-    /// By heartbeats of its own, for the few that must not depend on anything else. Its entries
-    /// are small and rare, and may use the reserve of a full disk.
+    /// The group sends Raft heartbeats. Intended for the few groups that must be self-sufficient;
+    /// their entries are small and infrequent, and may use the reserve of a full disk.
     Heartbeats,
 }
 
-/// A group cannot be started.
+/// Error returned by [`Host::start`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// It runs already.
-    #[error("{0} is started already")]
-    Started(GroupId),
-    /// Its records are not what was written. The member must be replaced.
+    #[error("{0} is already started")]
+    AlreadyStarted(GroupId),
+    /// The group's records are corrupt. The member must be replaced.
     #[error("the log of {0} is damaged: {1}")]
-    Damaged(GroupId, String),
-    /// Its log cannot be read.
-    #[error("{0} cannot start: {1}")]
+    Corrupt(GroupId, String),
+    /// The log could not be read or openraft failed to start.
+    #[error("failed to start {0}: {1}")]
     Failed(GroupId, String),
-    /// The node is shutting down.
-    #[error("{0} does not start: the node is shutting down")]
-    Closing(GroupId),
+    #[error("cannot start {0}: the node is shutting down")]
+    ShuttingDown(GroupId),
 }
 
-/// This node does not lead the group, or not any more.
+/// This node is not the leader of the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not the leader")]
 pub struct NotLeader;
 
-/// The group is not started on this node, or has stopped.
+/// Error returned by operations on a group.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// It is not started here.
     #[error("{0} is not started on this node")]
-    Unknown(GroupId),
-    /// It refused.
+    NotStarted(GroupId),
+    /// The operation was rejected or timed out, or the group has stopped.
     #[error("{0}")]
     Refused(String),
-    /// This node led when it began and does not any more: it may have happened, or happen yet.
-    #[error(
-        "this node does not lead the group any more, and nobody knows what became of the change"
-    )]
+    /// Leadership was lost during the operation, which may still take effect.
+    #[error("this node lost leadership; the outcome of the membership change is unknown")]
     Interrupted,
 }
 
-/// Answers a request of another host.
-pub type Reply = Box<dyn FnOnce(Bytes) + Send>;
+/// Sends the response to a request from another host.
+pub type ReplyCallback = Box<dyn FnOnce(Bytes) + Send>;
 
-/// The host. Clones are the same host.
+/// Runs all Raft groups of a node. Clones share the same state.
 #[derive(Clone)]
 pub struct Host {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<HostShared>,
 }
 
-/// What all of a host's tasks share.
-pub(crate) struct Shared {
+/// State shared by all tasks of a host.
+pub(crate) struct HostShared {
     pub(crate) options: Options,
-    pub(crate) disk: Disk,
+    pub(crate) storage: SharedStorage,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) links: Arc<Links>,
     groups: RwLock<BTreeMap<GroupId, Arc<Group>>>,
-    /// Groups that have another address than their number, by address.
-    moved: RwLock<BTreeMap<GroupId, GroupId>>,
-    /// Requests that wait for a group to be started, by its address.
-    pub(crate) awaited: Mutex<BTreeMap<GroupId, Vec<oneshot::Sender<Arc<Group>>>>>,
-    pub(crate) alarm: Arc<Alarm>,
-    pub(crate) news: mpsc::UnboundedSender<News>,
-    /// The groups that are awake and may sleep some day.
-    pub(crate) awake: Mutex<BTreeSet<GroupId>>,
-    /// Groups that have begun since somebody wrote down how.
-    pub(crate) begun: Mutex<Vec<GroupId>>,
-    /// How often a group has fallen asleep.
-    pub(crate) dozed: AtomicU64,
-    began: InstantOf<Types>,
-    /// Nothing is started any more. Changes under the lock of the groups.
+    /// Maps address to ID for groups whose address differs from their ID.
+    by_address: RwLock<BTreeMap<GroupId, GroupId>>,
+    /// Requests waiting for a group to be started, by group address.
+    pub(crate) start_waiters: Mutex<BTreeMap<GroupId, Vec<oneshot::Sender<Arc<Group>>>>>,
+    pub(crate) wakeup: Arc<Wakeup>,
+    pub(crate) events: mpsc::UnboundedSender<MaintenanceEvent>,
+    /// Awake groups that are subject to hibernation.
+    pub(crate) awake_groups: Mutex<BTreeSet<GroupId>>,
+    /// Groups whose bootstrap records may not have been submitted to the journal yet.
+    pub(crate) unflushed_bootstraps: Mutex<Vec<GroupId>>,
+    /// Total number of times a group entered hibernation.
+    pub(crate) hibernation_count: AtomicU64,
+    started_at: InstantOf<Types>,
+    /// Prevents further starts. Written while holding the `groups` lock.
     closed: AtomicBool,
 }
 
-/// A group on this node.
+/// The local replica of a group.
 pub(crate) struct Group {
     pub(crate) id: GroupId,
-    pub(crate) address: Address,
-    pub(crate) care: Care,
-    pub(crate) host: Weak<Shared>,
+    pub(crate) address: GroupAddress,
+    pub(crate) detection: FailureDetection,
+    pub(crate) host: Weak<HostShared>,
     pub(crate) log: Arc<GroupLog>,
-    pub(crate) seat: Arc<Seat>,
-    pub(crate) progress: Arc<Mutex<Progress>>,
-    pub(crate) life: Life,
-    /// By which answers of followers find their way; from before openraft is there until it is gone,
-    /// for it sends before it says that it is there.
-    pub(crate) sessions: Mutex<Option<Arc<Sessions>>>,
+    pub(crate) state_machine: Arc<StateMachineHandle>,
+    pub(crate) applied_state: Arc<Mutex<AppliedState>>,
+    pub(crate) hibernation: HibernationState,
+    /// Routes follower responses. Set before the openraft instance is created, because openraft
+    /// starts sending before its constructor returns.
+    pub(crate) sessions: Mutex<Option<Arc<AppendSessions>>>,
     pub(crate) inbox: Inbox,
-    /// The leader that spoke last.
-    pub(crate) heard: Mutex<Option<Heard>>,
-    pub(crate) vigil: Mutex<Vigil>,
-    /// A checkpoint that another node is sending.
-    pub(crate) receiving: Mutex<Option<Receiving>>,
+    /// The latest contact with a leader.
+    pub(crate) contact: Mutex<Option<LeaderContact>>,
+    pub(crate) election: Mutex<ElectionState>,
+    pub(crate) incoming_snapshot: Mutex<Option<IncomingTransfer>>,
 }
 
 impl fmt::Debug for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let groups = self.shared.groups.read().len();
         f.debug_struct("Host")
-            .field("me", &self.shared.options.me)
+            .field("local_id", &self.shared.options.local_id)
             .field("groups", &groups)
             .finish()
     }
 }
 
 impl Host {
-    /// A host without groups. `watermark` is told by the journal's listener what is durable. Call
-    /// it, and everything else, within a runtime.
+    /// Creates a host without groups. The journal listener must advance `watermark`.
+    ///
+    /// This and all other methods must be called within a Tokio runtime.
     pub fn new(
         options: Options,
-        log: Arc<dyn Log>,
+        log: Arc<dyn RaftJournal>,
         watermark: Arc<Watermark>,
         transport: Arc<dyn Transport>,
     ) -> Self {
-        let limits = Limits {
-            checkpoint_entries: options.checkpoint_entries,
-            checkpoint_bytes: options.checkpoint_bytes,
-            keep_entries: options.keep_entries,
-            keep_bytes: options.keep_bytes,
+        let limits = LogLimits {
+            snapshot_entries: options.snapshot_entries,
+            snapshot_bytes: options.snapshot_bytes,
+            retain_entries: options.retain_entries,
+            retain_bytes: options.retain_bytes,
         };
-        let tail = Arc::new(Tail::new(options.tail_bytes));
-        let disk = Disk { log, watermark, tail, limits };
-        let (news, received) = mpsc::unbounded_channel();
-        let alarm = Arc::new(Alarm::default());
-        let shared = Arc::new(Shared {
+        let budget = Arc::new(EntryCacheBudget::new(options.entry_cache_bytes));
+        let storage = SharedStorage { log, watermark, budget, limits };
+        let (events, receiver) = mpsc::unbounded_channel();
+        let wakeup = Arc::new(Wakeup::default());
+        let shared = Arc::new(HostShared {
             options,
-            disk,
+            storage,
             transport,
             links: Arc::default(),
             groups: RwLock::default(),
-            moved: RwLock::default(),
-            awaited: Mutex::default(),
-            alarm: Arc::clone(&alarm),
-            news,
-            awake: Mutex::default(),
-            begun: Mutex::default(),
-            dozed: AtomicU64::new(0),
-            began: Types::now(),
+            by_address: RwLock::default(),
+            start_waiters: Mutex::default(),
+            wakeup: Arc::clone(&wakeup),
+            events,
+            awake_groups: Mutex::default(),
+            unflushed_bootstraps: Mutex::default(),
+            hibernation_count: AtomicU64::new(0),
+            started_at: Types::now(),
             closed: AtomicBool::new(false),
         });
-        drop(Types::spawn(supervisor::run(Arc::downgrade(&shared), alarm)));
-        drop(Types::spawn(upkeep::run(Arc::downgrade(&shared), received)));
-        drop(Types::spawn(sleeper::run(Arc::downgrade(&shared))));
+        drop(Types::spawn(supervisor::run(Arc::downgrade(&shared), wakeup)));
+        drop(Types::spawn(maintenance::run(Arc::downgrade(&shared), receiver)));
+        drop(Types::spawn(hibernation_task::run(Arc::downgrade(&shared))));
         Self { shared }
     }
 
-    /// Starts a group with what the journal held of it: brings the member to the last checkpoint
-    /// and to what is known to be committed after it. Nobody leads it yet, unless it begins with a
-    /// leader ([`Recovered::founded`]).
+    /// Starts a group from its recovered records.
+    ///
+    /// Installs the latest snapshot and applies the entries known to be committed. The group has no
+    /// leader yet unless it is bootstrapped with one ([`RecoveredLog::with_bootstrap`]).
     ///
     /// # Errors
     /// See [`StartError`].
     pub async fn start(
         &self,
         id: GroupId,
-        care: Care,
-        member: Arc<dyn Member>,
-        mut recovered: Recovered,
+        detection: FailureDetection,
+        machine: Arc<dyn StateMachine>,
+        mut recovered: RecoveredLog,
     ) -> Result<(), StartError> {
         let shared = &self.shared;
         if shared.group(id).is_some() {
-            return Err(StartError::Started(id));
+            return Err(StartError::AlreadyStarted(id));
         }
-        recovered.check();
-        if let Some(damage) = recovered.damage() {
-            return Err(StartError::Damaged(id, damage.into()));
+        recovered.validate();
+        if let Some(corruption) = recovered.corruption() {
+            return Err(StartError::Corrupt(id, corruption.into()));
         }
-        let me = shared.options.me;
+        let local_id = shared.options.local_id;
         #[cfg(feature = "sim")]
         let resumed = recovered.vote.map(|(vote, _)| vote).filter(|vote| {
-            let mine = vote.committed && vote.leader_id.voted_for == me.0;
-            mine && crate::sim::breaks(crate::sim::Broken::RestoredLeader)
+            let is_local = vote.committed && vote.leader_id.voted_for == local_id.0;
+            is_local && crate::sim::is_injected(crate::sim::InjectedBug::RestoredLeader)
         });
-        let founding = recovered.founding.take();
-        let founding = founding.filter(|founding| recovered.is_as_before(founding));
-        let term = match &founding {
-            Some(_) => founding::TERM,
+        let bootstrap = recovered.bootstrap.take();
+        let bootstrap = bootstrap.filter(|bootstrap| recovered.can_bootstrap(bootstrap));
+        let term = match &bootstrap {
+            Some(_) => bootstrap::INITIAL_TERM,
             None => recovered.vote.map_or(0, |(vote, _)| vote.leader_id.term),
         };
-        let ballot = Ballot::new(id, Arc::clone(&shared.alarm));
-        let seat = Arc::new(Seat::new(me, member, term, ballot));
-        let class = match care {
-            Care::Supervised => Class::Bulk,
-            Care::Heartbeats => Class::Vital,
+        let ballot = Ballot::new(id, Arc::clone(&shared.wakeup));
+        let state_machine = Arc::new(StateMachineHandle::new(local_id, machine, term, ballot));
+        let class = match detection {
+            FailureDetection::Supervised => PutClass::Bulk,
+            FailureDetection::Heartbeats => PutClass::Reserved,
         };
-        let (disk, at) = (shared.disk.clone(), Arc::clone(&seat));
+        let (storage, handle) = (shared.storage.clone(), Arc::clone(&state_machine));
         let stream = recovered.stream.unwrap_or_else(|| id.stream());
-        let address = Address::new(recovered.address.unwrap_or(id));
-        let log = Arc::new(GroupLog::new(stream, class, disk, at, recovered));
-        seat.call(|member| member.opened(Records { log: Arc::clone(&log) }));
-        let failed = |error: &dyn fmt::Display| StartError::Failed(id, error.to_string());
-        let progress = Arc::<Mutex<Progress>>::default();
-        let may_sleep = care == Care::Supervised && shared.options.rest.after.is_some();
+        let address = GroupAddress::new(recovered.address.unwrap_or(id));
+        let log = Arc::new(GroupLog::new(stream, class, storage, handle, recovered));
+        state_machine.call(|machine| machine.on_open(GroupRecords { log: Arc::clone(&log) }));
+        let to_error = |error: &dyn fmt::Display| StartError::Failed(id, error.to_string());
+        let applied_state = Arc::<Mutex<AppliedState>>::default();
+        let may_hibernate = detection == FailureDetection::Supervised
+            && shared.options.hibernation.idle_timeout.is_some();
         #[cfg(feature = "sim")]
-        let may_sleep = may_sleep && resumed.is_none();
+        let may_hibernate = may_hibernate && resumed.is_none();
         #[cfg(feature = "sim")]
-        let is_loaded = resumed.is_none();
+        let should_load = resumed.is_none();
         #[cfg(not(feature = "sim"))]
-        let is_loaded = true;
-        let summary = if let Some(founding) = &founding {
-            log.begin(founding);
-            seat.on_members(&founding.membership());
-            let leads = founding.is_led && founding.first() == Some(me);
-            if leads {
-                seat.begin_to_lead(founding::TERM);
+        let should_load = true;
+        let summary = if let Some(bootstrap) = &bootstrap {
+            log.bootstrap(bootstrap);
+            state_machine.on_membership(&bootstrap.membership());
+            let is_leader = bootstrap.has_leader && bootstrap.initial_leader() == Some(local_id);
+            if is_leader {
+                state_machine.become_initial_leader(bootstrap::INITIAL_TERM);
             }
-            founding.summary(leads)
-        } else if is_loaded {
-            load(&log, &seat, &progress).await.map_err(|error| match error.kind() {
-                io::ErrorKind::Interrupted => StartError::Closing(id),
-                _ => failed(&error),
+            bootstrap.summary(is_leader)
+        } else if should_load {
+            restore_state_machine(&log, &state_machine, &applied_state).await.map_err(|error| {
+                match error.kind() {
+                    io::ErrorKind::Interrupted => StartError::ShuttingDown(id),
+                    _ => to_error(&error),
+                }
             })?
         } else {
-            Summary::default()
+            MembershipSummary::default()
         };
         let group = Arc::new(Group {
             id,
             address,
-            care,
+            detection,
             host: Arc::downgrade(shared),
             log,
-            seat,
-            progress,
-            life: Life::new(summary),
+            state_machine,
+            applied_state,
+            hibernation: HibernationState::new(summary),
             sessions: Mutex::default(),
             inbox: Inbox::default(),
-            heard: Mutex::default(),
-            vigil: Mutex::default(),
-            receiving: Mutex::default(),
+            contact: Mutex::default(),
+            election: Mutex::default(),
+            incoming_snapshot: Mutex::default(),
         });
-        if let Some(founding) = founding.as_ref().filter(|founding| founding.is_led)
-            && let Some(first) = founding.first().filter(|first| *first != me)
+        if let Some(bootstrap) = bootstrap.as_ref().filter(|bootstrap| bootstrap.has_leader)
+            && let Some(leader) = bootstrap.initial_leader().filter(|leader| *leader != local_id)
         {
-            shared.on_heard(&group, first, founding::TERM, 0);
-            group.seat.on_leader(founding::TERM, first);
+            shared.on_leader_contact(&group, leader, bootstrap::INITIAL_TERM, 0);
+            group.state_machine.on_leader(bootstrap::INITIAL_TERM, leader);
         }
         if let Err(error) = shared.add(&group) {
             group.stop().await;
             return Err(error);
         }
         let address = group.address.get();
-        shared.moved_to(id, address);
-        // It is found from now on: a leader that wakes speaks at once, and may be answered at once.
-        if !may_sleep && let Err(error) = group.wake().await {
+        shared.update_address(id, address);
+        // Wake only after registering the group: a leader sends immediately, and the responses must
+        // find the group.
+        if !may_hibernate && let Err(error) = group.wake().await {
             shared.remove(&group);
-            return Err(failed(&error));
+            return Err(to_error(&error));
         }
         #[cfg(feature = "sim")]
         if let Some(vote) = resumed {
-            group.seat.on_vote(vote);
+            group.state_machine.on_vote(vote);
         }
-        for waiting in shared.awaited.lock().remove(&address).unwrap_or_default() {
-            drop(waiting.send(Arc::clone(&group)));
+        for waiter in shared.start_waiters.lock().remove(&address).unwrap_or_default() {
+            drop(waiter.send(Arc::clone(&group)));
         }
-        if founding.is_some() && shared.options.rest.after.is_some() {
-            shared.begun.lock().push(id);
-        } else if founding.is_some() {
-            // Nobody comes by who does that later.
-            group.log.write_down();
+        if bootstrap.is_some() && shared.options.hibernation.idle_timeout.is_some() {
+            shared.unflushed_bootstraps.lock().push(id);
+        } else if bootstrap.is_some() {
+            // The hibernation task, which normally flushes these records, is not running.
+            group.log.flush_bootstrap();
         }
-        shared.alarm.ring_for(id);
+        shared.wakeup.check_group(id);
         Ok(())
     }
 
-    /// Founds a group, on one of its members; the others just start it. This node stands for
-    /// election in it. Doing it again does nothing.
+    /// Initializes a group and campaigns. Call this on one member; the others only start the group.
+    /// Idempotent.
     ///
     /// # Errors
-    /// If the group is not started here, or this node is not among the members.
+    /// Fails if the group is not started on this node or this node is not in `members`.
     pub async fn initialise(&self, id: GroupId, members: &[NodeId]) -> Result<(), GroupError> {
         let group = self.group(id)?;
-        // openraft stands by itself after the founding entry; the supervisor gives it time.
-        group.seat.ballot.open(Vec::new());
+        // openraft campaigns by itself after initialization; make the supervisor wait for that.
+        group.state_machine.ballot.start_campaign(Vec::new());
         let nodes: BTreeMap<u64, ()> = members.iter().map(|node| (node.0, ())).collect();
         match group.wake().await?.raft.initialize(nodes).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
-                self.shared.alarm.ring_for(id);
+                self.shared.wakeup.check_group(id);
                 Ok(())
             }
             Err(error) => Err(GroupError::Refused(error.to_string())),
         }
     }
 
-    /// Stands for election, whoever leads; the others vote only if they lost the leader too.
+    /// Starts an election even if there is a leader. Other members grant their vote only if they
+    /// have lost the leader.
     ///
     /// # Errors
-    /// If the group is not started here, or has stopped.
-    pub async fn elect(&self, id: GroupId) -> Result<(), GroupError> {
-        self.group(id)?.elect(0).await
+    /// Fails if the group is not running on this node.
+    pub async fn campaign(&self, id: GroupId) -> Result<(), GroupError> {
+        self.group(id)?.campaign(0).await
     }
 
-    /// Wakes a group that sleeps. If it leads, it tells members the log that lack some of it, and stays
-    /// awake for that for a while.
+    /// Wakes a hibernating group. A leader replicates to lagging members and stays awake for a
+    /// while to let them catch up.
     ///
     /// # Errors
-    /// If it is not started here, or cannot wake.
-    pub async fn rouse(&self, id: GroupId) -> Result<(), GroupError> {
+    /// Fails if the group is not started on this node or cannot be woken.
+    pub async fn wake(&self, id: GroupId) -> Result<(), GroupError> {
         self.group(id)?.wake().await.map(drop)
     }
 
-    /// Proposes an entry. Never blocks; the caller bounds what is under way. It learns the outcome
-    /// from its member: `committed`, or the loss of the leadership by `role`.
+    /// Proposes an entry without blocking. The caller must bound the proposals in flight.
+    ///
+    /// The state machine observes the outcome: either the entry is applied or leadership is lost.
     ///
     /// # Errors
-    /// If this node does not lead.
+    /// Fails if this node is not the leader.
     pub fn propose(&self, id: GroupId, payload: Bytes) -> Result<(), NotLeader> {
         let group = self.shared.group(id).ok_or(NotLeader)?;
         group.propose(payload)
     }
 
-    /// Somebody waits for a leader of the group: it is seen to before others.
-    pub fn want(&self, id: GroupId) {
+    /// Makes the supervisor handle this group first, because a client is waiting for its leader.
+    pub fn prioritize_election(&self, id: GroupId) {
         if let Some(group) = self.shared.group(id) {
-            group.seat.on_wanted();
-            self.shared.alarm.ring_for(id);
+            group.state_machine.mark_used();
+            self.shared.wakeup.check_group(id);
         }
     }
 
@@ -415,32 +414,32 @@ impl Host {
     pub async fn stop(&self, id: GroupId) {
         let group = self.shared.groups.write().remove(&id);
         if let Some(group) = group {
-            self.shared.moved_to(id, id);
+            self.shared.update_address(id, id);
             group.stop().await;
         }
     }
 
-    /// Stops all groups on this node, for good: none can be started any more, and all other nodes
-    /// count as lost. Then nothing of this host holds the log.
+    /// Permanently stops all groups, marks all other nodes as down and releases the groups'
+    /// references to the journal.
     pub async fn close(&self) {
         let groups: Vec<Arc<Group>> = {
-            // Both locks, or somebody could begin to wait in between.
-            let mut awaited = self.shared.awaited.lock();
+            // Hold both locks so that no request can start waiting in between.
+            let mut start_waiters = self.shared.start_waiters.lock();
             let groups = self.shared.groups.write();
             self.shared.closed.store(true, Ordering::Release);
-            awaited.clear();
+            start_waiters.clear();
             groups.values().cloned().collect()
         };
-        self.shared.write_down();
-        for node in self.shared.links.up() {
+        self.shared.flush_bootstraps();
+        for node in self.shared.links.connected_nodes() {
             self.on_down(node);
         }
         self.shared.groups.write().clear();
         let stop = |group: Arc<Group>| async move { group.stop().await };
-        stream::iter(groups).map(stop).buffer_unordered(STOPS).collect::<()>().await;
+        stream::iter(groups).map(stop).buffer_unordered(MAX_CONCURRENT_STOPS).collect::<()>().await;
     }
 
-    /// Stops a group on this node and forgets it in the journal.
+    /// Stops a group on this node and deletes its journal stream.
     pub async fn delete(&self, id: GroupId) {
         let group = self.shared.group(id);
         self.stop(id).await;
@@ -449,174 +448,176 @@ impl Host {
         }
     }
 
-    /// What this node is in a group.
+    /// Returns this node's role, or `None` if the group is not started.
     pub fn role(&self, id: GroupId) -> Option<Role> {
-        Some(self.shared.group(id)?.seat.role())
+        Some(self.shared.group(id)?.state_machine.role())
     }
 
-    /// A node is connected.
+    /// Reports that a connection to `node` was established.
     pub fn on_up(&self, node: NodeId) {
         self.shared.links.on_up(node);
-        self.shared.alarm.ring();
+        self.shared.wakeup.check_all();
     }
 
-    /// A node is lost.
+    /// Reports that the connection to `node` was lost.
     pub fn on_down(&self, node: NodeId) {
         self.shared.links.on_down(node);
-        for group in self.shared.all() {
+        for group in self.shared.all_groups() {
             group.inbox.on_down(node);
-            Receiving::on_down(&mut group.receiving.lock(), &group.log, node);
-            if group.care == Care::Supervised {
-                self.shared.on_lost(&group, node);
+            IncomingTransfer::on_down(&mut group.incoming_snapshot.lock(), &group.log, node);
+            if group.detection == FailureDetection::Supervised {
+                self.shared.on_node_lost(&group, node);
             }
         }
-        self.shared.alarm.ring();
+        self.shared.wakeup.check_all();
     }
 
-    /// Messages of another host, in the order in which it sent them.
+    /// Handles and drains messages from another host, which must be in send order.
     pub fn on_messages(&self, from: NodeId, messages: &mut Vec<Bytes>) {
         for bytes in messages.drain(..) {
             match Message::decode(bytes) {
                 Ok(message) => self.on_message(from, message),
-                Err(error) => tracing::error!(%from, %error, "a message of another node"),
+                Err(error) => tracing::error!(%from, %error, "dropping malformed Raft message"),
             }
         }
     }
 
     fn on_message(&self, from: NodeId, message: Message) {
         match message {
-            Message::Append { group, session, number, request } => {
+            Message::Append { group, session, seq, request } => {
                 let transport = Arc::clone(&self.shared.transport);
-                let origin = Origin { group, from, session, transport };
-                match self.shared.at(group) {
+                let origin = SessionOrigin { group, from, session, transport };
+                match self.shared.group_by_address(group) {
                     Some(group) => {
-                        // A stream never outlives its connection.
-                        if number == 0 {
+                        // A session never outlives its connection, so recording the contact once
+                        // suffices.
+                        if seq == 0 {
                             let term = request.vote.leader_id.term;
-                            self.shared.on_heard(&group, from, term, session);
-                            // One that was away for a while knows the term already, and saves no
-                            // vote that would tell it who leads.
-                            group.seat.on_leader(term, from);
+                            self.shared.on_leader_contact(&group, from, term, session);
+                            // A reconnected follower already knows the term, so it saves no new
+                            // vote from which it would learn the leader.
+                            group.state_machine.on_leader(term, from);
                         }
-                        group.feed(|raft| group.inbox.on_append(raft, &origin, number, request));
+                        group.deliver_append(|raft| {
+                            group.inbox.on_append(raft, &origin, seq, request)
+                        });
                     }
-                    None if number == 0 => self.end_once_started(origin),
-                    // The first of the session is waited for.
+                    None if seq == 0 => self.end_session_after_start(origin),
+                    // The session's first append is already waiting for the group.
                     None => {}
                 }
             }
-            Message::Appended { group, session, number, result } => {
-                if let Some(group) = self.shared.at(group) {
-                    group.on_answer(session, Answer::Appended(number, result));
+            Message::AppendResponse { group, session, seq, result } => {
+                if let Some(group) = self.shared.group_by_address(group) {
+                    group.on_append_response(session, FollowerResponse::Appended(seq, result));
                 }
             }
-            Message::Ended { group, session } => {
-                if let Some(group) = self.shared.at(group) {
-                    group.on_answer(session, Answer::Ended);
+            Message::FollowerClosed { group, session } => {
+                if let Some(group) = self.shared.group_by_address(group) {
+                    group.on_append_response(session, FollowerResponse::Closed);
                 }
             }
-            Message::Closed { group, session } => {
-                if let Some(group) = self.shared.at(group) {
+            Message::LeaderClosed { group, session } => {
+                if let Some(group) = self.shared.group_by_address(group) {
                     group.inbox.on_closed(from, session);
-                    self.shared.on_silent(&group, from, session);
+                    self.shared.on_session_closed(&group, from, session);
                 }
             }
-            Message::Rests { group, session, term } => {
-                if let Some(group) = self.shared.at(group) {
+            Message::LeaderHibernated { group, session, term } => {
+                if let Some(group) = self.shared.group_by_address(group) {
                     group.inbox.on_closed(from, session);
-                    group.on_rest(from, term);
+                    group.on_leader_hibernated(from, term);
                 }
             }
         }
     }
 
-    /// Lets a leader begin again once the group is there.
-    fn end_once_started(&self, origin: Origin) {
+    /// Ends an append session once its group has started, so that the leader opens a new session.
+    fn end_session_after_start(&self, origin: SessionOrigin) {
         let shared = Arc::clone(&self.shared);
         drop(Types::spawn(async move {
-            // Found or not, the leader tries again; it slows down by itself.
-            drop(shared.started(origin.group).await);
+            // End the session on timeout too; the leader retries with its own backoff.
+            drop(shared.wait_for_group(origin.group).await);
             origin.end();
         }));
     }
 
-    /// A request of another host. The answer may come later, from anywhere; a reply that is
-    /// dropped refuses it.
-    pub fn on_request(&self, from: NodeId, payload: Bytes, reply: Reply) {
+    /// Handles a request from another host. `reply` is called later from any thread, or dropped to
+    /// reject the request.
+    pub fn on_request(&self, from: NodeId, payload: Bytes, reply: ReplyCallback) {
         let request = match Request::decode(payload) {
             Ok(request) => request,
-            Err(error) => return tracing::error!(%from, %error, "a request of another node"),
+            Err(error) => return tracing::error!(%from, %error, "rejecting malformed Raft request"),
         };
         let shared = Arc::clone(&self.shared);
         drop(Types::spawn(async move {
-            if let Some(answer) = shared.serve(from, request).await {
-                reply(answer);
+            if let Some(response) = shared.handle_request(from, request).await {
+                reply(response);
             }
         }));
     }
 
     pub(crate) fn group(&self, id: GroupId) -> Result<Arc<Group>, GroupError> {
-        self.shared.group(id).ok_or(GroupError::Unknown(id))
+        self.shared.group(id).ok_or(GroupError::NotStarted(id))
     }
 }
 
-impl Drop for Shared {
+impl Drop for HostShared {
     fn drop(&mut self) {
-        // The supervisor finds nothing more to see to, and ends.
-        self.alarm.ring();
+        // Wake the supervisor so that it exits.
+        self.wakeup.check_all();
     }
 }
 
-impl Shared {
+impl HostShared {
     pub(crate) fn group(&self, id: GroupId) -> Option<Arc<Group>> {
         self.groups.read().get(&id).cloned()
     }
 
-    /// The group that is reached by an address.
-    pub(crate) fn at(&self, address: GroupId) -> Option<Arc<Group>> {
-        let id = self.moved.read().get(&address).copied().unwrap_or(address);
+    pub(crate) fn group_by_address(&self, address: GroupId) -> Option<Arc<Group>> {
+        let id = self.by_address.read().get(&address).copied().unwrap_or(address);
         self.group(id).filter(|group| group.address.get() == address)
     }
 
-    /// From now on a group is reached by this address alone.
-    pub(crate) fn moved_to(&self, id: GroupId, address: GroupId) {
-        let mut moved = self.moved.write();
-        moved.retain(|_, group| *group != id);
+    /// Routes `address` to group `id`, replacing its previous address.
+    pub(crate) fn update_address(&self, id: GroupId, address: GroupId) {
+        let mut by_address = self.by_address.write();
+        by_address.retain(|_, group| *group != id);
         if address != id {
-            moved.insert(address, id);
+            by_address.insert(address, id);
         }
     }
 
-    /// From now on the group is there, unless somebody else has started it meanwhile; then this one
-    /// was never heard of.
+    /// Registers a group. Fails if the host is closed or a concurrent start registered the ID
+    /// first.
     fn add(&self, group: &Arc<Group>) -> Result<(), StartError> {
         let mut groups = self.groups.write();
         if self.is_closed() {
-            return Err(StartError::Closing(group.id));
+            return Err(StartError::ShuttingDown(group.id));
         }
         match groups.entry(group.id) {
-            Entry::Occupied(_) => Err(StartError::Started(group.id)),
-            Entry::Vacant(place) => {
-                place.insert(Arc::clone(group));
+            Entry::Occupied(_) => Err(StartError::AlreadyStarted(group.id)),
+            Entry::Vacant(entry) => {
+                entry.insert(Arc::clone(group));
                 Ok(())
             }
         }
     }
 
-    /// The group has never come to be.
+    /// Unregisters a group that failed to start.
     fn remove(&self, group: &Arc<Group>) {
         let mut groups = self.groups.write();
-        if groups.get(&group.id).is_some_and(|one| Arc::ptr_eq(one, group)) {
+        if groups.get(&group.id).is_some_and(|current| Arc::ptr_eq(current, group)) {
             groups.remove(&group.id);
-            self.moved_to(group.id, group.id);
+            self.update_address(group.id, group.id);
         }
     }
 
-    /// Hands over to the journal how groups have begun. Nobody waits for that.
-    pub(crate) fn write_down(&self) {
-        for id in std::mem::take(&mut *self.begun.lock()) {
+    /// Submits pending bootstrap records to the journal without waiting for a sync.
+    pub(crate) fn flush_bootstraps(&self) {
+        for id in std::mem::take(&mut *self.unflushed_bootstraps.lock()) {
             if let Some(group) = self.group(id) {
-                group.log.write_down();
+                group.log.flush_bootstrap();
             }
         }
     }
@@ -625,248 +626,261 @@ impl Shared {
         self.closed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Group>> {
+    pub(crate) fn all_groups(&self) -> Vec<Arc<Group>> {
         self.groups.read().values().cloned().collect()
     }
 
-    /// A group, as soon as it is started, by its address.
-    async fn started(&self, id: GroupId) -> Option<Arc<Group>> {
-        let waiting = {
-            // Both locks, or the group could be started in between.
-            let mut awaited = self.awaited.lock();
-            if let Some(group) = self.at(id) {
+    /// Waits up to [`GROUP_START_TIMEOUT`] for the group with the given address to be started.
+    async fn wait_for_group(&self, id: GroupId) -> Option<Arc<Group>> {
+        let receiver = {
+            // Look up the group under the waiters lock so that a concurrent start is not missed.
+            let mut start_waiters = self.start_waiters.lock();
+            if let Some(group) = self.group_by_address(id) {
                 return Some(group);
             }
             if self.is_closed() {
                 return None;
             }
-            let (sender, waiting) = oneshot::channel();
-            let waiters = awaited.entry(id).or_default();
+            let (sender, receiver) = oneshot::channel();
+            let waiters = start_waiters.entry(id).or_default();
             waiters.retain(|waiter| !waiter.is_closed());
             waiters.push(sender);
-            waiting
+            receiver
         };
-        let started = Types::timeout(START_WAIT, waiting).await.ok().and_then(Result::ok);
+        let started = Types::timeout(GROUP_START_TIMEOUT, receiver).await.ok().and_then(Result::ok);
         if started.is_none() {
-            // It may never be started, or asked for again.
-            let mut awaited = self.awaited.lock();
-            if let Some(waiters) = awaited.get_mut(&id) {
+            // Clean up now: the group may never be started or requested again.
+            let mut start_waiters = self.start_waiters.lock();
+            if let Some(waiters) = start_waiters.get_mut(&id) {
                 waiters.retain(|waiter| !waiter.is_closed());
                 if waiters.is_empty() {
-                    awaited.remove(&id);
+                    start_waiters.remove(&id);
                 }
             }
         }
         started
     }
 
-    /// A leader has spoken as such.
-    pub(crate) fn on_heard(&self, group: &Group, leader: NodeId, term: u64, session: u64) {
-        let Some(link) = self.links.number(leader) else { return };
-        let mut heard = group.heard.lock();
-        // An answer says nothing about a stream that is there, whose end will be heard.
-        let is_known = |heard: Heard| {
-            session == 0 && (heard.leader, heard.term, heard.link) == (leader, term, link)
+    /// Records that `leader` asserted leadership of `term`. `session` is 0 if not through an
+    /// append.
+    pub(crate) fn on_leader_contact(&self, group: &Group, leader: NodeId, term: u64, session: u64) {
+        let Some(link) = self.links.generation(leader) else { return };
+        let mut contact = group.contact.lock();
+        // A probe reply must not overwrite an open session, whose end is reported separately.
+        let is_known = |contact: LeaderContact| {
+            session == 0 && (contact.leader, contact.term, contact.link) == (leader, term, link)
         };
-        if heard.is_none_or(|heard| heard.term <= term && !is_known(heard)) {
-            *heard = Some(Heard { leader, term, link, session });
+        if contact.is_none_or(|contact| contact.term <= term && !is_known(contact)) {
+            *contact = Some(LeaderContact { leader, term, link, session });
         }
     }
 
-    /// A node is lost: if it led, nobody is known to; if this one leads and has no majority any more,
-    /// it does not.
-    fn on_lost(&self, group: &Group, node: NodeId) {
-        group.seat.on_lost(node);
-        if group.abdicates_in_sleep(|node| self.is_up(node)) {
+    /// Clears the known leader if it was `node`, and steps down if this node leads and has lost its
+    /// majority.
+    fn on_node_lost(&self, group: &Group, node: NodeId) {
+        group.state_machine.on_node_lost(node);
+        if group.check_quorum_if_hibernating(|node| self.is_up(node)) {
             return;
         }
-        let Some(term) = group.seat.won() else { return };
+        let Some(term) = group.state_machine.elected_term() else { return };
         if !self.has_majority(group) {
-            group.seat.leave();
-            group.vigil.lock().alone = Some(term);
+            group.state_machine.stop_proposing();
+            group.election.lock().quorum_lost_term = Some(term);
         }
     }
 
-    /// The leader ended the stream by which it was heard. It may begin another, or give its place
-    /// to somebody, or have stopped: the supervisor asks.
-    fn on_silent(&self, group: &Group, leader: NodeId, session: u64) {
-        let mut heard = group.heard.lock();
-        let is_it = |heard: Heard| {
-            heard.leader == leader && (heard.session == session || heard.session == 0)
+    /// Clears the leader contact when its session closes. The leader may open another session, be
+    /// transferring leadership or have stopped, so the supervisor probes.
+    fn on_session_closed(&self, group: &Group, leader: NodeId, session: u64) {
+        let mut contact = group.contact.lock();
+        let is_same_session = |contact: LeaderContact| {
+            contact.leader == leader && (contact.session == session || contact.session == 0)
         };
-        if heard.is_some_and(is_it) {
-            *heard = None;
-            self.alarm.ring_for(group.id);
+        if contact.is_some_and(is_same_session) {
+            *contact = None;
+            self.wakeup.check_group(group.id);
         }
     }
 
-    async fn serve(&self, from: NodeId, request: Request) -> Option<Bytes> {
+    async fn handle_request(&self, from: NodeId, request: Request) -> Option<Bytes> {
         match request {
             Request::Vote { group, request } => {
-                let group = self.started(group).await?;
-                let response = self.vote(&group, from, request).await?;
+                let group = self.wait_for_group(group).await?;
+                let response = self.handle_vote(&group, from, request).await?;
                 Some(rpc::encode_vote_response(&response))
             }
             Request::PreVote { group, request } => {
-                let group = self.started(group).await?;
+                let group = self.wait_for_group(group).await?;
                 let response = group.wake().await.ok()?.raft.pre_vote(request).await.ok()?;
                 Some(rpc::encode_vote_response(&response))
             }
             Request::Transfer { group, request } => {
-                let group = self.started(group).await?;
-                // Only the leader itself names its heir.
+                let group = self.wait_for_group(group).await?;
+                // Only the leader itself may request a transfer.
                 if request.from_leader().leader_id.voted_for != from.0 {
                     return None;
                 }
-                let awake = group.wake().await.ok()?;
-                awake.raft.handle_transfer_leader(request).await.ok()?.ok()?;
+                let instance = group.wake().await.ok()?;
+                instance.raft.handle_transfer_leader(request).await.ok()?.ok()?;
                 Some(Bytes::new())
             }
-            Request::Ask { groups } => Some(rpc::encode_words(&self.words(from, &groups))),
-            Request::Piece { group, session, number, piece } => {
-                let group = self.started(group).await?;
-                group.on_piece(from, session, number, piece).await
+            Request::LeaderProbe { groups } => {
+                Some(rpc::encode_probe_replies(&self.handle_probe(from, &groups)))
+            }
+            Request::SnapshotChunk { group, session, seq, chunk } => {
+                let group = self.wait_for_group(group).await?;
+                group.on_snapshot_chunk(from, session, seq, chunk).await
             }
         }
     }
 
-    async fn vote(
+    async fn handle_vote(
         &self,
         group: &Arc<Group>,
         from: NodeId,
         mut request: VoteRequest,
     ) -> Option<VoteResponse> {
-        if group.care == Care::Heartbeats {
-            // The heartbeats of a leader whose node is lost are not waited for.
+        if group.detection == FailureDetection::Heartbeats {
+            // Bypass the leader lease if the leader's node is known to be down.
             let leader = group.log.vote().filter(|vote| vote.committed);
             let leader = leader.map(|vote| NodeId(vote.leader_id.voted_for));
             if leader.is_some_and(|leader| {
-                leader != self.options.me && self.links.number(leader).is_none()
+                leader != self.options.local_id && self.links.generation(leader).is_none()
             }) {
                 request.leadership_transfer = true;
             }
             return group.wake().await.ok()?.raft.vote(request).await.ok();
         }
         let voters = group.voters();
-        let electorate = self.electorate(group, &voters);
-        match electorate.admits(from, &request, |node| self.links.number(node)) {
+        let guard = self.vote_guard(group, &voters);
+        match guard.check_request(from, &request, |node| self.links.generation(node)) {
             Ok(()) => {
-                // If that one does not win, somebody must.
-                self.alarm.ring_for(group.id);
-                // The guard stands in for the lease, which never expires.
+                // The supervisor must follow up in case the candidate loses.
+                self.wakeup.check_group(group.id);
+                // Bypass openraft's lease, which never expires; the vote guard replaces it.
                 request.leadership_transfer = true;
                 group.wake().await.ok()?.raft.vote(request).await.ok()
             }
-            Err(refusal) => {
-                tracing::info!(group = %group.id, %from, ?refusal, "no vote");
-                let mine = group.log.vote().unwrap_or_else(|| vote(0, self.options.me.0, false));
-                Some(VoteResponse::new(mine, group.log.last(), false))
+            Err(rejection) => {
+                tracing::info!(group = %group.id, %from, reason = ?rejection, "rejected vote request");
+                let local_vote =
+                    group.log.vote().unwrap_or_else(|| vote(0, self.options.local_id.0, false));
+                Some(VoteResponse::new(local_vote, group.log.last(), false))
             }
         }
     }
 }
 
-impl Shared {
-    /// What this node knows when it is asked for a vote.
-    pub(crate) fn electorate<'a>(&self, group: &Group, voters: &'a [NodeId]) -> Electorate<'a> {
-        Electorate {
-            me: self.options.me,
+impl HostShared {
+    /// Captures the state needed to check a vote request.
+    pub(crate) fn vote_guard<'a>(&self, group: &Group, voters: &'a [NodeId]) -> VoteGuard<'a> {
+        VoteGuard {
+            local_id: self.options.local_id,
             vote: group.log.vote(),
-            leads: self.leads(group),
+            is_leader: self.is_leader(group),
             voters,
-            heard: *group.heard.lock(),
+            contact: *group.contact.lock(),
         }
     }
 }
 
 impl Group {
-    /// Milliseconds since the host began.
-    pub(crate) fn now(&self) -> u64 {
-        let began = self.host.upgrade().map(|shared| shared.began.elapsed());
-        began.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    /// Milliseconds since the host was created.
+    pub(crate) fn now_millis(&self) -> u64 {
+        let uptime = self.host.upgrade().map(|shared| shared.started_at.elapsed());
+        uptime.map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// A follower answers.
-    fn on_answer(&self, session: u64, answer: Answer) {
-        // A leader that sleeps has asked nothing.
+    fn on_append_response(&self, session: u64, response: FollowerResponse) {
+        // A hibernating leader has no appends in flight.
         let sessions = self.sessions.lock().clone();
         if let Some(sessions) = sessions {
-            sessions.on_answer(session, answer);
+            sessions.on_response(session, response);
         }
     }
 
-    /// The leader sleeps, and is heard all the same: by its word, since there is no stream.
-    fn on_rest(&self, leader: NodeId, term: u64) {
-        let mut heard = self.heard.lock();
-        if let Some(heard) = heard.as_mut()
-            && (heard.leader, heard.term) == (leader, term)
+    /// Keeps the leader contact valid without a session, and lets this follower hibernate too.
+    fn on_leader_hibernated(&self, leader: NodeId, term: u64) {
+        let mut contact = self.contact.lock();
+        if let Some(contact) = contact.as_mut()
+            && (contact.leader, contact.term) == (leader, term)
         {
-            heard.session = 0;
+            contact.session = 0;
         }
-        drop(heard);
-        self.may_rest();
+        drop(contact);
+        self.mark_idle();
     }
 
-    /// Stands for election in a term above this one.
-    pub(crate) async fn elect(self: &Arc<Self>, above: u64) -> Result<(), GroupError> {
-        if self.log.vote().map_or(0, |vote| vote.leader_id.term) < above {
-            self.raise(above).await?;
+    /// Starts an election in a term greater than `above_term`.
+    pub(crate) async fn campaign(self: &Arc<Self>, above_term: u64) -> Result<(), GroupError> {
+        if self.log.vote().map_or(0, |vote| vote.leader_id.term) < above_term {
+            self.advance_term(above_term).await?;
         }
-        self.seat.ballot.open(self.electors());
-        let elected = self.wake().await?.raft.trigger().elect(false).await;
-        elected.map_err(|error| GroupError::Refused(error.to_string()))
+        self.state_machine.ballot.start_campaign(self.voter_sets());
+        let result = self.wake().await?.raft.trigger().elect(false).await;
+        result.map_err(|error| GroupError::Refused(error.to_string()))
     }
 
-    /// Ends what this node was or voted for in earlier terms: it votes in this one, for nobody. A vote
-    /// for somebody who did not ask, and is not told, can do no harm.
-    pub(crate) async fn raise(self: &Arc<Self>, term: u64) -> Result<(), GroupError> {
+    /// Advances to `term` by voting for a nonexistent node, which ends any earlier leadership or
+    /// vote. This is safe because no candidate ever counts the vote.
+    pub(crate) async fn advance_term(self: &Arc<Self>, term: u64) -> Result<(), GroupError> {
         let request = VoteRequest {
             vote: vote(term, u64::MAX, false),
-            // No log of this node is longer, whatever is being appended.
+            // Greater than any local log ID, even with concurrent appends.
             last_log_id: Some(log_id(term, u64::MAX)),
             leadership_transfer: true,
         };
-        let voted = self.wake().await?.raft.vote(request).await;
-        voted.map(drop).map_err(|error| GroupError::Refused(error.to_string()))
+        let result = self.wake().await?.raft.vote(request).await;
+        result.map(drop).map_err(|error| GroupError::Refused(error.to_string()))
     }
 
-    /// The sets of voters of the newest membership, committed or not: each has to agree.
-    pub(crate) fn electors(&self) -> Vec<BTreeSet<NodeId>> {
-        life::electors(&self.membership())
+    /// The voter sets of the latest membership, committed or not. A quorum needs a majority of
+    /// each.
+    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
+        hibernation::voter_sets(&self.membership())
     }
 
-    /// Whether a node has a vote in the newest membership, committed or not.
+    /// Returns whether `node` is a voter in the latest membership, committed or not.
     pub(crate) fn is_voter(&self, node: NodeId) -> bool {
         self.membership().membership().get_joint_config().iter().any(|set| set.contains(&node.0))
     }
 
-    /// The voters of the newest membership, committed or not.
+    /// The voters of the latest membership, committed or not.
     pub(crate) fn voters(&self) -> Vec<NodeId> {
         self.membership().membership().voter_ids().map(NodeId).collect()
     }
 }
 
 impl Group {
-    /// Takes a piece of a checkpoint from another node. No answer refuses it.
-    async fn on_piece(
+    /// Handles a snapshot chunk. Returns the response, or `None` to reject the chunk.
+    async fn on_snapshot_chunk(
         self: &Arc<Self>,
         from: NodeId,
         session: u64,
-        number: u64,
-        piece: Piece,
+        seq: u64,
+        chunk: Chunk,
     ) -> Option<Bytes> {
-        let awake = self.wake().await.ok()?;
-        let received = {
-            let mut receiving = self.receiving.lock();
-            Receiving::take(&mut receiving, &self.log, from, session, number, piece)?
+        let instance = self.wake().await.ok()?;
+        let progress = {
+            let mut incoming_snapshot = self.incoming_snapshot.lock();
+            IncomingTransfer::on_chunk(
+                &mut incoming_snapshot,
+                &self.log,
+                from,
+                session,
+                seq,
+                chunk,
+            )?
         };
-        let vote = match received {
-            Received::More { stored } => {
-                // A disk that is slower than the net, or full, holds up the sender.
-                self.log.reached(stored).await.ok()?;
+        let vote = match progress {
+            TransferProgress::InProgress { last_lsn } => {
+                // Apply backpressure if the disk is full or slower than the network.
+                self.log.wait_durable(last_lsn).await.ok()?;
                 return Some(Bytes::new());
             }
-            Received::All(complete) => bringup::install(&awake.raft, &self.log, *complete).await?,
+            TransferProgress::Complete(complete) => {
+                snapshot_transfer::install(&instance.raft, &self.log, *complete).await?
+            }
         };
         Some(rpc::encode_vote(&vote))
     }

@@ -1,126 +1,133 @@
-//! A follower's end of the streams of appends: one task per stream hands them to openraft, in
-//! order, and sends the answers back.
+//! The follower side of append sessions. One task per session feeds the requests to openraft in
+//! order and sends the responses.
 
-use crate::group::GroupId;
-use crate::machine::Machine;
-use crate::member::Transport;
-use crate::rpc::Message;
-use crate::types::{AppendRequest, Types};
-use futures_util::{Stream, StreamExt};
-use model::id::NodeId;
-use openraft::type_config::TypeConfigExt;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+
+use futures_util::{Stream, StreamExt};
+use model::id::NodeId;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-pub(crate) type Raft = openraft::Raft<Types, Machine>;
+use crate::api::Transport;
+use crate::group::GroupId;
+use crate::rpc::Message;
+use crate::state_machine_adapter::StateMachineAdapter;
+use crate::types::{AppendRequest, Types};
 
-/// The streams that a group receives.
+pub(crate) type Raft = openraft::Raft<Types, StateMachineAdapter>;
+
+/// The incoming append sessions of a group.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    streams: Mutex<BTreeMap<(NodeId, u64), Receiving>>,
-    /// Streams that began while the group was not awake.
-    waiting: Mutex<Vec<(mpsc::UnboundedReceiver<AppendRequest>, Origin)>>,
-    /// Streams that openraft has not taken in to their end, also if that has come.
+    sessions: Mutex<BTreeMap<(NodeId, u64), IncomingSession>>,
+    /// Sessions opened while the group was not awake.
+    pending: Mutex<Vec<(mpsc::UnboundedReceiver<AppendRequest>, SessionOrigin)>>,
+    /// Number of running session tasks, including those still draining a closed session.
     serving: Arc<AtomicUsize>,
 }
 
-/// A stream that openraft takes in.
-struct Serving(Arc<AtomicUsize>);
+/// Counts a session task as running until dropped.
+struct ServingGuard(Arc<AtomicUsize>);
 
-impl Serving {
-    fn begin(all: &Arc<AtomicUsize>) -> Self {
-        all.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(all))
+impl ServingGuard {
+    fn new(counter: &Arc<AtomicUsize>) -> Self {
+        counter.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(counter))
     }
 }
 
-impl Drop for Serving {
+impl Drop for ServingGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 #[derive(Debug)]
-struct Receiving {
-    next: u64,
+struct IncomingSession {
+    next_seq: u64,
     sender: mpsc::UnboundedSender<AppendRequest>,
 }
 
-/// Whose stream it is, and where its answers go.
+/// Identifies a session and the node to respond to.
 #[derive(Clone)]
-pub(crate) struct Origin {
+pub(crate) struct SessionOrigin {
     pub(crate) group: GroupId,
     pub(crate) from: NodeId,
     pub(crate) session: u64,
     pub(crate) transport: Arc<dyn Transport>,
 }
 
-impl fmt::Debug for Origin {
+impl fmt::Debug for SessionOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "session {} of {} from {}", self.session, self.group, self.from)
     }
 }
 
-impl Origin {
-    /// Tells the sender that nothing more is taken.
+impl SessionOrigin {
+    /// Notifies the leader that the session accepts no more appends.
     pub(crate) fn end(&self) {
-        let message = Message::Ended { group: self.group, session: self.session };
-        // A sender that is not connected has ended the session already.
+        let message = Message::FollowerClosed { group: self.group, session: self.session };
+        // A disconnected leader has already ended the session.
         drop(self.transport.send(self.from, message.encode()));
     }
 }
 
 impl Inbox {
-    /// Takes an append. A stream begins with number 0 and has no gaps; anything else is of a
-    /// stream that has ended here. Without openraft it waits.
+    /// Queues an append. Sequence numbers start at 0 and have no gaps; any other number ends the
+    /// session. If `raft` is `None`, a new session is buffered until the group wakes.
     pub(crate) fn on_append(
         &self,
         raft: Option<&Raft>,
-        origin: &Origin,
-        number: u64,
+        origin: &SessionOrigin,
+        seq: u64,
         request: AppendRequest,
     ) {
         let key = (origin.from, origin.session);
-        let mut streams = self.streams.lock();
-        if number == 0 {
+        let mut sessions = self.sessions.lock();
+        if seq == 0 {
             let (sender, requests) = mpsc::unbounded_channel();
-            streams.insert(key, Receiving { next: 0, sender });
+            sessions.insert(key, IncomingSession { next_seq: 0, sender });
             match raft {
                 Some(raft) => self.serve(raft, requests, origin.clone()),
-                None => self.waiting.lock().push((requests, origin.clone())),
+                None => self.pending.lock().push((requests, origin.clone())),
             }
         }
-        let taken = streams.get_mut(&key).is_some_and(|stream| {
-            let fits = stream.next == number;
-            stream.next += 1;
-            fits && stream.sender.send(request).is_ok()
+        let accepted = sessions.get_mut(&key).is_some_and(|session| {
+            let in_order = session.next_seq == seq;
+            session.next_seq += 1;
+            in_order && session.sender.send(request).is_ok()
         });
-        if !taken {
-            streams.remove(&key);
+        if !accepted {
+            sessions.remove(&key);
             origin.end();
         }
     }
 
-    /// Whether streams wait for openraft.
-    pub(crate) fn is_waiting(&self) -> bool {
-        !self.waiting.lock().is_empty()
+    /// Returns whether any session is waiting for the group to wake.
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.pending.lock().is_empty()
     }
 
-    /// openraft is there.
-    pub(crate) fn serve_waiting(&self, raft: &Raft) {
-        for (requests, origin) in self.waiting.lock().drain(..) {
+    /// Starts the tasks of sessions that were waiting for the group to wake.
+    pub(crate) fn serve_pending(&self, raft: &Raft) {
+        for (requests, origin) in self.pending.lock().drain(..) {
             self.serve(raft, requests, origin);
         }
     }
 
-    fn serve(&self, raft: &Raft, requests: mpsc::UnboundedReceiver<AppendRequest>, origin: Origin) {
-        let serving = Serving::begin(&self.serving);
+    fn serve(
+        &self,
+        raft: &Raft,
+        requests: mpsc::UnboundedReceiver<AppendRequest>,
+        origin: SessionOrigin,
+    ) {
+        let serving = ServingGuard::new(&self.serving);
         let raft = raft.clone();
         drop(Types::spawn(async move {
             serve(raft, requests, origin).await;
@@ -128,49 +135,53 @@ impl Inbox {
         }));
     }
 
-    /// Whether no stream is open, and all that came is taken in.
+    /// Returns whether no session is open and all received appends are processed.
     pub(crate) fn is_empty(&self) -> bool {
         let is_serving = self.serving.load(Ordering::Relaxed) > 0;
-        self.streams.lock().is_empty() && !self.is_waiting() && !is_serving
+        self.sessions.lock().is_empty() && !self.has_pending() && !is_serving
     }
 
-    /// The sender ended a stream.
+    /// Removes a session that the leader closed.
     pub(crate) fn on_closed(&self, from: NodeId, session: u64) {
-        self.streams.lock().remove(&(from, session));
+        self.sessions.lock().remove(&(from, session));
     }
 
-    /// What others have under way is of no group that is here any more.
+    /// Discards all sessions, for a forced shrink.
     pub(crate) fn clear(&self) {
-        self.streams.lock().clear();
-        self.waiting.lock().clear();
+        self.sessions.lock().clear();
+        self.pending.lock().clear();
     }
 
-    /// A connection is lost, and all its streams with it.
+    /// Removes all sessions of a disconnected node.
     pub(crate) fn on_down(&self, from: NodeId) {
-        self.streams.lock().retain(|(node, _), _| *node != from);
+        self.sessions.lock().retain(|(node, _), _| *node != from);
     }
 }
 
-async fn serve(raft: Raft, requests: mpsc::UnboundedReceiver<AppendRequest>, origin: Origin) {
-    let mut results = pin!(raft.stream_append(Requests(requests)));
-    let mut number = 0;
+async fn serve(
+    raft: Raft,
+    requests: mpsc::UnboundedReceiver<AppendRequest>,
+    origin: SessionOrigin,
+) {
+    let mut results = pin!(raft.stream_append(RequestStream(requests)));
+    let mut seq = 0;
     while let Some(Ok(result)) = results.next().await {
-        let is_over = result.is_err();
+        let is_rejected = result.is_err();
         let (group, session) = (origin.group, origin.session);
-        let message = Message::Appended { group, session, number, result };
+        let message = Message::AppendResponse { group, session, seq, result };
         let sent = origin.transport.send(origin.from, message.encode());
-        if is_over || sent.is_err() {
+        if is_rejected || sent.is_err() {
             return;
         }
-        number += 1;
+        seq += 1;
     }
-    // Either the sender closed the stream and will not hear this, or the group has stopped.
+    // Either the group has stopped, or the leader closed the session and ignores this message.
     origin.end();
 }
 
-struct Requests(mpsc::UnboundedReceiver<AppendRequest>);
+struct RequestStream(mpsc::UnboundedReceiver<AppendRequest>);
 
-impl Stream for Requests {
+impl Stream for RequestStream {
     type Item = AppendRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

@@ -1,36 +1,38 @@
 //! Hosts the Raft groups of a node.
 //!
-//! A group is replicated by openraft; its log lies in the node's one journal, as one stream; what
-//! is committed goes to a [`member::Member`]; other nodes are reached by a [`member::Transport`].
-//! Nothing here knows what a proposal means. How the broker uses it:
+//! Each group is replicated by openraft and stores its log as one stream in the node's shared
+//! journal. Committed entries are applied to an [`api::StateMachine`], and other nodes are reached
+//! through an [`api::Transport`]. Proposals are opaque to this crate. Typical use:
 //!
 //! ```text
-//! let watermark = Arc::new(Watermark::default());         // the journal's listener calls
-//!                                                         // advance(lsn) and fail(error)
-//! // While the journal is opened, records of groups are noted per stream:
-//! recovered.entry(stream).or_insert_with(|| Recovered::new(known.highest))
-//!          .note(seq, head, bytes);
-//! let host = Host::new(Options::new(me), journal, watermark, transport);
-//! // The links' handler calls on_up, on_down, on_messages and on_request.
+//! // The journal listener calls advance(lsn) and fail(error).
+//! let watermark = Arc::new(Watermark::default());
+//! // During journal recovery, collect the records of each group by stream:
+//! recovered.entry(stream).or_insert_with(|| RecoveredLog::new(highest))
+//!          .add_record(seq, header, bytes);
+//! let host = Host::new(Options::new(local_id), journal, watermark, transport);
+//! // The link handler calls on_up, on_down, on_messages and on_request.
 //!
-//! // On each member; `founding` says with whom the group begins.
-//! host.start(group, Care::Supervised, member, recovered.founded(founding)).await?;
-//! // The member hears: opened, install (if there was a checkpoint), committed, role, ...
-//! host.propose(group, payload)?;      // after role(Leader); the outcome comes by committed/role
+//! // On each member; `bootstrap` lists the initial members.
+//! let recovered = recovered.with_bootstrap(bootstrap);
+//! host.start(group, FailureDetection::Supervised, state_machine, recovered).await?;
+//! // The state machine receives on_open, install_snapshot (if any), apply, on_role_change, ...
+//! // On the leader; the outcome is reported through apply or on_role_change.
+//! host.propose(group, payload)?;
 //! ```
 //!
-//! A proposal is one entry, and rounds are what costs: a proposer keeps one or two entries under
-//! way and gathers everything that comes meanwhile into the next.
+//! Each proposal is one log entry. Replication rounds dominate the cost, so callers should keep one
+//! or two entries in flight and batch everything else into the next entry.
 
 #![allow(
     clippy::zero_sized_map_values,
-    reason = "openraft takes nodes as a map; ours have nothing but their number"
+    reason = "openraft takes nodes as a map, and ours have no data besides their ID"
 )]
 
-// What the broker gives and gets.
+// Public API.
 pub mod group;
 
-pub mod member;
+pub mod api;
 
 pub mod records;
 
@@ -40,51 +42,51 @@ pub mod change;
 
 pub mod status;
 
-// The log of a group, in the node's journal.
+// Log storage in the node's journal.
 pub mod log;
 
 pub mod watermark;
 
 pub mod recovered;
 
-pub mod founding;
+pub mod bootstrap;
 
 pub mod offline;
 
+mod force_shrink;
 mod record;
-mod reform;
 
-mod tail;
+mod cache_budget;
 
-mod grouplog;
+mod group_log;
 
-mod checkpoint;
+mod snapshot;
 
-// openraft, and what stands between it and the rest.
+// openraft integration.
 mod types;
 
 mod config;
 
-mod machine;
+mod state_machine_adapter;
 
-mod seat;
+mod state_machine_handle;
 
-// Who leads, and what is done on the side.
-mod guard;
+// Leader election and background maintenance.
+mod vote_guard;
 
 mod supervisor;
 
-mod upkeep;
+mod maintenance;
 
-// Whether groups are awake.
-pub mod rest;
+// Hibernation of idle groups.
+pub mod hibernation_policy;
 
-mod life;
+mod hibernation;
 
-mod sleeper;
+mod hibernation_task;
 
-// Between hosts.
-pub mod wire;
+// Communication between hosts.
+pub mod codec;
 
 mod rpc;
 
@@ -96,7 +98,7 @@ mod session;
 
 mod inbox;
 
-mod bringup;
+mod snapshot_transfer;
 
 #[cfg(feature = "sim")]
 pub mod sim;

@@ -1,16 +1,11 @@
-//! The way from one group to its other members, as openraft wants to see it.
+//! openraft's network traits, implemented on top of [`Transport`].
 
-use crate::bringup::Sender;
-use crate::checkpoint::Image;
-use crate::group::Address;
-use crate::links::Links;
-use crate::member::{RequestError, Transport};
-use crate::rpc::{self, Request};
-use crate::seat::Seat;
-use crate::session::{Route, Session, Sessions, connected};
-use crate::types::{
-    AppendRequest, AppendResult, Snapshot, TransferRequest, Types, Vote, VoteRequest, VoteResponse,
-};
+use std::error::Error;
+use std::fmt;
+use std::future::Future;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures_util::Stream;
 use model::id::NodeId;
@@ -22,46 +17,53 @@ use openraft::network::{
 };
 use openraft::raft::{SnapshotResponse, TransferLeaderResponse};
 use openraft::type_config::TypeConfigExt;
-use std::error::Error;
-use std::fmt;
-use std::future::Future;
-use std::pin::{Pin, pin};
-use std::sync::Arc;
 
-/// Makes the clients of one group.
+use crate::api::{RequestError, Transport};
+use crate::group::GroupAddress;
+use crate::links::Links;
+use crate::rpc::{self, Request};
+use crate::session::{AppendSession, AppendSessions, Route, wait_connected};
+use crate::snapshot::SnapshotPayload;
+use crate::snapshot_transfer::SnapshotSender;
+use crate::state_machine_handle::StateMachineHandle;
+use crate::types::{
+    AppendRequest, AppendResult, Snapshot, TransferRequest, Types, Vote, VoteRequest, VoteResponse,
+};
+
+/// Creates the clients of one group.
 #[derive(Clone)]
-pub(crate) struct Network {
-    pub(crate) address: Address,
+pub(crate) struct NetworkFactory {
+    pub(crate) address: GroupAddress,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) links: Arc<Links>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) seat: Arc<Seat>,
-    pub(crate) sender: Sender,
+    pub(crate) sessions: Arc<AppendSessions>,
+    pub(crate) state_machine: Arc<StateMachineHandle>,
+    pub(crate) snapshot_sender: SnapshotSender,
 }
 
-impl fmt::Debug for Network {
+impl fmt::Debug for NetworkFactory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Network").field("group", &self.address.get()).finish_non_exhaustive()
+        f.debug_struct("NetworkFactory").field("group", &self.address.get()).finish_non_exhaustive()
     }
 }
 
-/// The way to one member.
-pub(crate) struct Client {
+/// Sends one group's RPCs to one member.
+pub(crate) struct PeerClient {
     route: Route,
-    seat: Arc<Seat>,
-    sender: Sender,
+    state_machine: Arc<StateMachineHandle>,
+    snapshot_sender: SnapshotSender,
 }
 
-impl fmt::Debug for Client {
+impl fmt::Debug for PeerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.route, f)
     }
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Client;
+impl RaftNetworkFactory<Types> for NetworkFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, (): &()) -> Client {
+    async fn new_client(&mut self, target: u64, (): &()) -> PeerClient {
         let route = Route {
             address: self.address.clone(),
             to: NodeId(target),
@@ -69,48 +71,52 @@ impl RaftNetworkFactory<Types> for Network {
             links: Arc::clone(&self.links),
             sessions: Arc::clone(&self.sessions),
         };
-        Client { route, seat: Arc::clone(&self.seat), sender: self.sender.clone() }
+        PeerClient {
+            route,
+            state_machine: Arc::clone(&self.state_machine),
+            snapshot_sender: self.snapshot_sender.clone(),
+        }
     }
 }
 
-impl Client {
+impl PeerClient {
     async fn request(
         &self,
         request: Request,
         option: &RPCOption,
     ) -> Result<Bytes, RPCError<Types>> {
         let Route { to, transport, .. } = &self.route;
-        let answer = transport.request(*to, request.encode(), option.hard_ttl()).await;
-        answer.map_err(|error| match error {
+        let reply = transport.request(*to, request.encode(), option.hard_ttl()).await;
+        reply.map_err(|error| match error {
             RequestError::NotConnected => RPCError::Unreachable(Unreachable::new(&error)),
-            RequestError::TimedOut | RequestError::Refused(_) => network(&error),
+            RequestError::TimedOut | RequestError::Refused(_) => network_error(&error),
         })
     }
 }
 
-fn network(error: &(impl Error + 'static)) -> RPCError<Types> {
+fn network_error(error: &(impl Error + 'static)) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(error))
 }
 
 type BoxFuture<'s, T> = Pin<Box<dyn Future<Output = T> + Send + 's>>;
 type BoxStream<'s, T> = Pin<Box<dyn Stream<Item = T> + Send + 's>>;
-type Answers<'s> = BoxStream<'s, Result<AppendResult, RPCError<Types>>>;
+type ResponseStream<'s> = BoxStream<'s, Result<AppendResult, RPCError<Types>>>;
 
-impl NetStreamAppend<Types> for Client {
+impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<Answers<'s>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<ResponseStream<'s>, RPCError<Types>>>
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
-        let session: Answers<'s> = Box::pin(Session::new(self.route.clone(), input));
+        let session: ResponseStream<'s> = Box::pin(AppendSession::new(self.route.clone(), input));
         Box::pin(std::future::ready(Ok(session)))
     }
 }
 
-impl NetVote<Types> for Client {
+impl NetVote<Types> for PeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest,
@@ -118,12 +124,13 @@ impl NetVote<Types> for Client {
     ) -> Result<VoteResponse, RPCError<Types>> {
         let term = request.vote.leader_id.term;
         let request = Request::Vote { group: self.route.address.get(), request };
-        let answer = self.request(request, &option).await;
-        let response = answer
-            .and_then(|answer| rpc::decode_vote_response(answer).map_err(|error| network(&error)));
-        // The supervisor does not wait for what cannot come any more.
+        let reply = self.request(request, &option).await;
+        let response = reply.and_then(|reply| {
+            rpc::decode_vote_response(reply).map_err(|error| network_error(&error))
+        });
+        // Report rejections so that the supervisor does not wait for an election that is lost.
         if !response.as_ref().is_ok_and(|response| response.vote_granted) {
-            self.seat.ballot.on_refused(term, self.route.to);
+            self.state_machine.ballot.on_rejected(term, self.route.to);
         }
         response
     }
@@ -134,12 +141,12 @@ impl NetVote<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse, RPCError<Types>> {
         let request = Request::PreVote { group: self.route.address.get(), request };
-        let answer = self.request(request, &option).await?;
-        rpc::decode_vote_response(answer).map_err(|error| network(&error))
+        let reply = self.request(request, &option).await?;
+        rpc::decode_vote_response(reply).map_err(|error| network_error(&error))
     }
 }
 
-impl NetTransferLeader<Types> for Client {
+impl NetTransferLeader<Types> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferRequest,
@@ -151,8 +158,8 @@ impl NetTransferLeader<Types> for Client {
     }
 }
 
-impl NetSnapshot<Types> for Client {
-    type SnapshotData = Image;
+impl NetSnapshot<Types> for PeerClient {
+    type SnapshotData = SnapshotPayload;
 
     async fn full_snapshot(
         &mut self,
@@ -162,30 +169,33 @@ impl NetSnapshot<Types> for Client {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let Route { to, links, .. } = &self.route;
-        if links.number(*to).is_none() {
-            // A dead member costs nothing. By the time it is back there may be a newer checkpoint.
+        if links.generation(*to).is_none() {
+            // Wait for a reconnect instead of retrying, then fail so that openraft picks the latest
+            // snapshot.
             drop(snapshot);
-            let connected = pin!(connected(links.watch(*to), 0));
+            let connected = pin!(wait_connected(links.watch(*to), 0));
             return Err(match Types::select2(cancel, connected).await {
                 Select2::First(closed) => StreamingError::Closed(closed),
-                Select2::Second(_) => StreamingError::from(network(&RequestError::NotConnected)),
+                Select2::Second(_) => {
+                    StreamingError::from(network_error(&RequestError::NotConnected))
+                }
             });
         }
-        let _underway = self.route.sessions.sending();
-        let sending = self.sender.send(*to, vote, snapshot);
-        match Types::select2(cancel, sending).await {
+        let _guard = self.route.sessions.track_snapshot_send();
+        let transfer = self.snapshot_sender.send(*to, vote, snapshot);
+        match Types::select2(cancel, transfer).await {
             Select2::First(closed) => Err(StreamingError::Closed(closed)),
             Select2::Second(Ok(vote)) => Ok(SnapshotResponse::new(vote)),
-            // Whatever it was, a pause before the next attempt is right.
+            // `Unreachable` makes openraft back off, which suits every cause.
             Select2::Second(Err(error)) => {
-                tracing::warn!(route = ?self.route, %error, "a checkpoint was not sent");
+                tracing::warn!(route = ?self.route, %error, "failed to send snapshot; retrying");
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
         }
     }
 }
 
-impl NetBackoff<Types> for Client {
+impl NetBackoff<Types> for PeerClient {
     fn backoff(&self) -> Option<Backoff> {
         None
     }

@@ -1,69 +1,67 @@
-//! A group's log while no host runs it: what it comes to, and how its one member that is left founds
-//! the group anew.
+//! Offline access to a group's log: replay, and forced shrink to the sole surviving member.
 //!
 //! ```text
-//!  checkpoint │ entries of the log, committed or not │ members: this node alone │ a first word
-//!             └──────────── all of them count ───────┘ └──────── a new term ──────────────────┘
+//!  snapshot │ log entries, committed or not │ membership: this node │ optional first entry
+//!           └───────── all are kept ────────┴────────────────── new term ─────────────────┘
 //! ```
 //!
-//! Which entries were committed only a majority can tell, and there is none any more. What was
-//! committed with this member's help is among its entries, so none of them is left out; what the
-//! others committed without it is lost. A member of the former group must never talk to the new one:
-//! both could decide for themselves. Who founds anew sees to that.
+//! Without a majority it is impossible to tell which entries were committed. Every entry committed
+//! with this member's acknowledgement is in its log, so all entries are kept. Entries committed
+//! without this member are lost. The caller must ensure that former members never communicate with
+//! the new group, because both sides could commit independently.
 
-use crate::checkpoint;
-use crate::log::Log;
-use crate::member::Committed;
-use crate::record::{EntryKind, Head};
-use crate::recovered::{Found, Recovered};
-use crate::types::{LogId, Membership, log_id, vote};
-use crate::wire::Write;
-use bytes::{Bytes, BytesMut};
-use journal::op::{Class, Op, Payload};
-use model::id::{NodeId, Seq, StreamId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many entries are read at a time.
-const BATCH: usize = 256;
+use bytes::{Bytes, BytesMut};
+use journal::op::{Op, Payload, PutClass};
+use model::id::{NodeId, Seq, StreamId};
 
-/// The log of a group that does not run.
+use crate::api::CommittedEntry;
+use crate::codec::WriteExt;
+use crate::log::RaftJournal;
+use crate::record::{EntryKind, RecordHeader};
+use crate::recovered::{RecoveredEntry, RecoveredLog};
+use crate::snapshot;
+use crate::types::{LogId, Membership, log_id, vote};
+
+const READ_BATCH_ENTRIES: usize = 256;
+
+/// The log of a group that is not running.
 #[derive(Debug)]
-pub struct Dormant {
+pub struct OfflineLog {
     stream: StreamId,
-    recovered: Recovered,
+    recovered: RecoveredLog,
 }
 
-/// Where a log ends.
+/// The index and term of the last log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct End {
-    /// The index of its last entry.
+pub struct LogEnd {
     pub index: u64,
-    /// The term in which that was proposed.
     pub term: u64,
 }
 
-/// What the log comes to, piece by piece.
+/// An item produced by [`OfflineLog::replay`].
 #[derive(Debug)]
-pub enum Part {
-    /// The state after this index; comes first, if at all.
-    Checkpoint(u64, Bytes),
-    /// Entries behind it, in order.
-    Entries(Vec<Committed>),
+pub enum ReplayItem {
+    /// The snapshot's index and state. Comes first if there is a snapshot.
+    Snapshot(u64, Bytes),
+    /// The next batch of entries, in order.
+    Entries(Vec<CommittedEntry>),
 }
 
-impl Dormant {
-    /// The log of what the journal has in `stream`.
+impl OfflineLog {
+    /// Opens the log recovered from `stream`.
     ///
     /// # Errors
-    /// What is wrong with the records, or that there are none.
-    pub fn new(stream: StreamId, mut recovered: Recovered) -> Result<Self, String> {
-        recovered.check();
-        if let Some(damage) = recovered.damage() {
-            return Err(damage.to_owned());
+    /// Fails if the log is corrupt or empty.
+    pub fn new(stream: StreamId, mut recovered: RecoveredLog) -> Result<Self, String> {
+        recovered.validate();
+        if let Some(corruption) = recovered.corruption() {
+            return Err(corruption.to_owned());
         }
-        let this = Self { stream, recovered };
-        this.last().map(|_| ()).ok_or("it has no entries")?;
-        Ok(this)
+        let log = Self { stream, recovered };
+        log.last().map(|_| ()).ok_or("the Raft log has no entries")?;
+        Ok(log)
     }
 
     fn last(&self) -> Option<LogId> {
@@ -71,89 +69,96 @@ impl Dormant {
         self.recovered.entries.last().map(|entry| entry.id).or(purged)
     }
 
-    /// Where it ends.
-    pub fn end(&self) -> End {
-        let last = self.last().expect("one without entries is refused");
-        End { index: last.index, term: last.leader_id.term }
+    pub fn end(&self) -> LogEnd {
+        let last = self.last().expect("the constructor rejects empty logs");
+        LogEnd { index: last.index, term: last.leader_id.term }
     }
 
-    /// Gives all that the log comes to. Reads from the disk.
+    /// Passes the snapshot and all later entries to `visit`. Blocks on disk reads.
     ///
     /// # Errors
-    /// What cannot be read, or what `take` has against it.
+    /// Fails if a record cannot be read or `visit` returns an error.
     pub fn replay(
         &self,
-        log: &dyn Log,
-        mut take: impl FnMut(Part) -> Result<(), String>,
+        log: &dyn RaftJournal,
+        mut visit: impl FnMut(ReplayItem) -> Result<(), String>,
     ) -> Result<(), String> {
-        let mut after = None;
-        if let Some((id, position)) = self.recovered.checkpoint {
+        let mut snapshot_index = None;
+        if let Some((id, position)) = self.recovered.snapshot {
             let bytes = self.read(log, &[position])?.remove(0);
-            let found =
-                checkpoint::decode(bytes).map_err(|error| format!("checkpoint: {error}"))?;
-            after = Some(id.index);
-            take(Part::Checkpoint(id.index, found.state))?;
+            let stored = snapshot::decode(bytes)
+                .map_err(|error| format!("failed to decode snapshot: {error}"))?;
+            snapshot_index = Some(id.index);
+            visit(ReplayItem::Snapshot(id.index, stored.state))?;
         }
-        let behind = |entry: &&Found| after.is_none_or(|after| entry.id.index > after);
-        let entries: Vec<&Found> = self.recovered.entries.iter().filter(behind).collect();
-        for some in entries.chunks(BATCH) {
-            let positions: Vec<Seq> = some.iter().map(|entry| entry.position).collect();
+        let is_after_snapshot = |entry: &&RecoveredEntry| {
+            snapshot_index.is_none_or(|snapshot_index| entry.id.index > snapshot_index)
+        };
+        let entries: Vec<&RecoveredEntry> =
+            self.recovered.entries.iter().filter(is_after_snapshot).collect();
+        for batch in entries.chunks(READ_BATCH_ENTRIES) {
+            let positions: Vec<Seq> = batch.iter().map(|entry| entry.position).collect();
             let payloads = self.read(log, &positions)?;
-            let entry = |(found, payload): (&&Found, Bytes)| Committed {
-                index: found.id.index,
-                term: found.id.leader_id.term,
-                position: found.position,
-                payload: match found.kind {
+            let to_entry = |(record, payload): (&&RecoveredEntry, Bytes)| CommittedEntry {
+                index: record.id.index,
+                term: record.id.leader_id.term,
+                position: record.position,
+                payload: match record.kind {
                     EntryKind::Normal => payload,
                     EntryKind::Blank | EntryKind::Membership => Bytes::new(),
                 },
             };
-            take(Part::Entries(some.iter().zip(payloads).map(entry).collect()))?;
+            visit(ReplayItem::Entries(batch.iter().zip(payloads).map(to_entry).collect()))?;
         }
         Ok(())
     }
 
-    fn read(&self, log: &dyn Log, positions: &[Seq]) -> Result<Vec<Bytes>, String> {
-        let mut read = Vec::with_capacity(positions.len());
-        log.read(self.stream, positions, &mut read);
-        let one = |(position, result): (&Seq, Result<Bytes, _>)| {
-            result.map_err(|error| format!("record {position}: {error}"))
+    fn read(&self, log: &dyn RaftJournal, positions: &[Seq]) -> Result<Vec<Bytes>, String> {
+        let mut results = Vec::with_capacity(positions.len());
+        log.read(self.stream, positions, &mut results);
+        let to_payload = |(position, result): (&Seq, Result<Bytes, _>)| {
+            result.map_err(|error| format!("failed to read record {position}: {error}"))
         };
-        positions.iter().zip(read).map(one).collect()
+        positions.iter().zip(results).map(to_payload).collect()
     }
 
-    /// What has to be written so that `me` alone is the group from now on. `word` is an entry behind
-    /// that, the first of the new group. Doing it again founds it once more.
-    pub fn refound(&self, me: NodeId, word: Option<Bytes>) -> Vec<Op> {
-        let End { index, term } = self.end();
-        let voted = self.recovered.vote.map_or(0, |(vote, _)| vote.leader_id.term);
-        // Above all that this member has ever heard of, so that no leader of before has written there.
-        let term = term.max(voted) + 1;
-        let members = Membership::new(vec![BTreeSet::from([me.0])], BTreeMap::from([(me.0, ())]))
-            .expect("the voter is a member");
+    /// Returns the journal operations that make `local_id` the only member. `first_entry` is
+    /// appended after the membership change. Can be repeated; each call starts a new term.
+    pub fn force_shrink(&self, local_id: NodeId, first_entry: Option<Bytes>) -> Vec<Op> {
+        let LogEnd { index, term } = self.end();
+        let vote_term = self.recovered.vote.map_or(0, |(vote, _)| vote.leader_id.term);
+        // Exceed every term this member has seen, so that no earlier leader has written in it.
+        let term = term.max(vote_term) + 1;
+        let members =
+            Membership::new(vec![BTreeSet::from([local_id.0])], BTreeMap::from([(local_id.0, ())]))
+                .expect("the voter is a member");
         let mut encoded = BytesMut::new();
-        encoded.membership(&members);
+        encoded.put_membership(&members);
         let kind = EntryKind::Membership;
         let mut records = vec![
-            (Head::Vote(vote(term, me.0, false)), Bytes::new()),
-            (Head::Entry { kind, id: log_id(term, index + 1) }, encoded.freeze()),
+            (RecordHeader::Vote(vote(term, local_id.0, false)), Bytes::new()),
+            (RecordHeader::Entry { kind, id: log_id(term, index + 1) }, encoded.freeze()),
         ];
-        if let Some(word) = word {
+        if let Some(first_entry) = first_entry {
             let (kind, id) = (EntryKind::Normal, log_id(term, index + 2));
-            records.push((Head::Entry { kind, id }, word));
+            records.push((RecordHeader::Entry { kind, id }, first_entry));
         }
         let stream = self.stream;
         let positions = self.recovered.highest + 1..;
-        let put = |(position, (head, payload)): (u64, (Head, Bytes))| Op::Put {
+        let put = |(position, (header, payload)): (u64, (RecordHeader, Bytes))| Op::Put {
             stream,
             seq: Seq(position),
-            class: Class::Vital,
-            head: head.encode(),
+            class: PutClass::Reserved,
+            meta: header.encode(),
             payload: Payload::Bytes(payload),
         };
         let mut ops: Vec<Op> = positions.zip(records).map(put).collect();
-        // The vote has taken the place of this one.
-        ops.extend(self.recovered.vote.map(|(_, at)| Op::Release { stream, first: at, last: at }));
+        // Release the superseded vote.
+        ops.extend(self.recovered.vote.map(|(_, position)| Op::Release {
+            stream,
+            first: position,
+            last: position,
+        }));
         ops
     }
 }

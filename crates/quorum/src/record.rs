@@ -1,45 +1,46 @@
-//! The records of a group in the journal: what their heads say.
+//! Headers of a group's journal records.
 //!
-//! A group is one stream. Positions only grow; what a later record says wins:
+//! A group occupies one stream. Positions only increase, and later records take precedence:
 //!
 //! ```text
-//! Entry(index)   an entry of the log, its payload as proposed. Supersedes every earlier Entry
-//!                with this index or a higher one: those were truncated.
-//! Vote           the newest counts; the one before is released with it.
-//! Purged(index)  the log begins after it. Entry records up to it stay, as bodies of messages,
-//!                until the member releases them.
-//! Committed      a hint, renewed lazily in place. Never beyond what lies before it.
-//! Checkpoint     the member's state after an index, and the membership there.
-//! Carried(name)  a message's body alone, moved out of an entry by the member.
-//! Arrived(name)  the same from another node; counts once a later Checkpoint names its position.
+//! Entry(index)        A log entry with its proposed payload. Supersedes (truncates) every
+//!                     earlier Entry with the same or a higher index.
+//! Vote                The latest vote. Writing it releases the previous vote.
+//! Purged(index)       The log starts after this index. Purged Entry records remain as message
+//!                     bodies until the state machine releases them.
+//! Committed           A commit hint, updated lazily in place. Ignored if beyond the log.
+//! Snapshot            The state and membership at an index.
+//! RelocatedBody(key)  A message body that the state machine moved out of an entry.
+//! ReceivedBody(key)   A body from a snapshot transfer; valid once a later Snapshot exists.
 //! ```
 
-use crate::types::{LogId, Vote, vote};
-use crate::wire::{Malformed, Reader};
 use bytes::{BufMut, Bytes};
 use journal::op;
 
-/// What an entry of the log is; its payload depends on it.
+use crate::codec::{DecodeError, Reader};
+use crate::types::{LogId, Vote, vote};
+
+/// The type of a log entry, which determines its payload format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EntryKind {
-    /// A leader's first; no payload.
+    /// A leader's no-op entry, without payload.
     Blank,
     /// A proposal.
     Normal,
-    /// A change of members, encoded.
+    /// An encoded membership.
     Membership,
 }
 
-/// The head of a record.
+/// The type and metadata of a journal record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Head {
+pub(crate) enum RecordHeader {
     Entry { kind: EntryKind, id: LogId },
     Vote(Vote),
     Purged(LogId),
     Committed(LogId),
-    Checkpoint(LogId),
-    Carried { name: u64 },
-    Arrived { name: u64 },
+    Snapshot(LogId),
+    RelocatedBody { key: u64 },
+    ReceivedBody { key: u64 },
 }
 
 const BLANK: u8 = 1;
@@ -48,9 +49,9 @@ const MEMBERSHIP: u8 = 3;
 const VOTE: u8 = 4;
 const PURGED: u8 = 5;
 const COMMITTED: u8 = 6;
-const CHECKPOINT: u8 = 7;
-const CARRIED: u8 = 8;
-const ARRIVED: u8 = 9;
+const SNAPSHOT: u8 = 7;
+const RELOCATED_BODY: u8 = 8;
+const RECEIVED_BODY: u8 = 9;
 
 impl EntryKind {
     pub(crate) fn code(self) -> u8 {
@@ -61,19 +62,19 @@ impl EntryKind {
         }
     }
 
-    pub(crate) fn from_code(code: u8) -> Result<Self, Malformed> {
+    pub(crate) fn from_code(code: u8) -> Result<Self, DecodeError> {
         match code {
             BLANK => Ok(Self::Blank),
             NORMAL => Ok(Self::Normal),
             MEMBERSHIP => Ok(Self::Membership),
-            _ => Err(Malformed("no such kind of entry")),
+            _ => Err(DecodeError("unknown entry type")),
         }
     }
 }
 
-impl Head {
-    pub(crate) fn encode(&self) -> op::Head {
-        let mut bytes = Vec::with_capacity(op::Head::MAX);
+impl RecordHeader {
+    pub(crate) fn encode(&self) -> op::RecordMeta {
+        let mut bytes = Vec::with_capacity(op::RecordMeta::MAX_LEN);
         let put_id = |bytes: &mut Vec<u8>, code: u8, id: &LogId| {
             bytes.put_u8(code);
             bytes.put_u64_le(id.leader_id.term);
@@ -89,35 +90,35 @@ impl Head {
             }
             Self::Purged(id) => put_id(&mut bytes, PURGED, id),
             Self::Committed(id) => put_id(&mut bytes, COMMITTED, id),
-            Self::Checkpoint(id) => put_id(&mut bytes, CHECKPOINT, id),
-            Self::Carried { name } => {
-                bytes.put_u8(CARRIED);
-                bytes.put_u64_le(*name);
+            Self::Snapshot(id) => put_id(&mut bytes, SNAPSHOT, id),
+            Self::RelocatedBody { key } => {
+                bytes.put_u8(RELOCATED_BODY);
+                bytes.put_u64_le(*key);
             }
-            Self::Arrived { name } => {
-                bytes.put_u8(ARRIVED);
-                bytes.put_u64_le(*name);
+            Self::ReceivedBody { key } => {
+                bytes.put_u8(RECEIVED_BODY);
+                bytes.put_u64_le(*key);
             }
         }
-        op::Head::new(&bytes)
+        op::RecordMeta::new(&bytes)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
-        let head = match reader.u8()? {
+        let header = match reader.u8()? {
             code @ (BLANK | NORMAL | MEMBERSHIP) => {
                 Self::Entry { kind: EntryKind::from_code(code)?, id: reader.log_id()? }
             }
             VOTE => Self::Vote(vote(reader.u64()?, reader.u64()?, reader.bool()?)),
             PURGED => Self::Purged(reader.log_id()?),
             COMMITTED => Self::Committed(reader.log_id()?),
-            CHECKPOINT => Self::Checkpoint(reader.log_id()?),
-            CARRIED => Self::Carried { name: reader.u64()? },
-            ARRIVED => Self::Arrived { name: reader.u64()? },
-            _ => return Err(Malformed("no such kind of record")),
+            SNAPSHOT => Self::Snapshot(reader.log_id()?),
+            RELOCATED_BODY => Self::RelocatedBody { key: reader.u64()? },
+            RECEIVED_BODY => Self::ReceivedBody { key: reader.u64()? },
+            _ => return Err(DecodeError("unknown record type")),
         };
-        reader.end()?;
-        Ok(head)
+        reader.finish()?;
+        Ok(header)
     }
 }
 
@@ -127,33 +128,33 @@ mod tests {
     use crate::types::log_id;
 
     #[test]
-    fn heads_come_back_as_they_were() {
+    fn headers_round_trip() {
         let id = log_id(u64::MAX, u64::MAX - 1);
-        let heads = [
-            Head::Entry { kind: EntryKind::Blank, id },
-            Head::Entry { kind: EntryKind::Normal, id },
-            Head::Entry { kind: EntryKind::Membership, id },
-            Head::Vote(vote(7, u64::MAX, true)),
-            Head::Vote(vote(0, 0, false)),
-            Head::Purged(id),
-            Head::Committed(id),
-            Head::Checkpoint(id),
-            Head::Carried { name: 3 },
-            Head::Arrived { name: u64::MAX },
+        let headers = [
+            RecordHeader::Entry { kind: EntryKind::Blank, id },
+            RecordHeader::Entry { kind: EntryKind::Normal, id },
+            RecordHeader::Entry { kind: EntryKind::Membership, id },
+            RecordHeader::Vote(vote(7, u64::MAX, true)),
+            RecordHeader::Vote(vote(0, 0, false)),
+            RecordHeader::Purged(id),
+            RecordHeader::Committed(id),
+            RecordHeader::Snapshot(id),
+            RecordHeader::RelocatedBody { key: 3 },
+            RecordHeader::ReceivedBody { key: u64::MAX },
         ];
-        for head in heads {
-            assert_eq!(Head::decode(head.encode().as_slice()), Ok(head));
+        for header in headers {
+            assert_eq!(RecordHeader::decode(header.encode().as_slice()), Ok(header));
         }
     }
 
     #[test]
-    fn damaged_heads_are_refused() {
-        let good = Head::Purged(log_id(1, 2)).encode();
-        let good = good.as_slice();
-        for end in 0..good.len() {
-            assert!(Head::decode(&good[..end]).is_err());
+    fn malformed_headers_are_rejected() {
+        let valid = RecordHeader::Purged(log_id(1, 2)).encode();
+        let valid = valid.as_slice();
+        for end in 0..valid.len() {
+            assert!(RecordHeader::decode(&valid[..end]).is_err());
         }
-        assert!(Head::decode(&[good, &[0]].concat()).is_err());
-        assert!(Head::decode(&[99; 17]).is_err());
+        assert!(RecordHeader::decode(&[valid, &[0]].concat()).is_err());
+        assert!(RecordHeader::decode(&[99; 17]).is_err());
     }
 }

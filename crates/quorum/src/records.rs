@@ -1,45 +1,50 @@
-//! A member's hold on the records of its group: it may add bodies, read and release.
+//! The state machine's access to the journal records of its group.
 
-use crate::grouplog::GroupLog;
-use crate::record::Head;
-use journal::op::{Class, Payload};
-use model::id::Seq;
 use std::fmt;
 use std::sync::Arc;
 
-/// The records of a group, for its member.
+use journal::op::{Payload, PutClass};
+use model::id::Seq;
+
+use crate::group_log::GroupLog;
+use crate::record::RecordHeader;
+
+/// Lets a state machine relocate bodies and release records.
 #[derive(Clone)]
-pub struct Records {
+pub struct GroupRecords {
     pub(crate) log: Arc<GroupLog>,
 }
 
-impl fmt::Debug for Records {
+impl fmt::Debug for GroupRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.log, f)
     }
 }
 
-impl Records {
-    /// Stores bodies alone, each under a name of the member's, and tells their positions once they
-    /// are durable: before that they cannot be read. Never blocks. On a full disk bodies that are
-    /// carried may use its reserve. `stored` is called by whoever learns of the sync, and must be
-    /// short; never, if the journal fails.
-    pub fn carry(
+impl GroupRecords {
+    /// Stores each body in its own record under the given key. Never blocks, and may use the
+    /// reserve of a full disk.
+    ///
+    /// `on_stored` receives the positions once the records are durable and therefore readable. It
+    /// may run on the journal's writer thread and must be short. It is not called if the journal
+    /// fails.
+    pub fn relocate(
         &self,
         bodies: Vec<(u64, Payload)>,
-        stored: impl FnOnce(Vec<Seq>) + Send + 'static,
+        on_stored: impl FnOnce(Vec<Seq>) + Send + 'static,
     ) {
-        let head = |(name, payload)| (Head::Carried { name }, payload);
-        let (positions, lsn) = self.log.carry(Class::Vital, bodies.into_iter().map(head).collect());
-        self.log.when_vital(lsn, move |result| {
+        let to_record = |(key, payload)| (RecordHeader::RelocatedBody { key }, payload);
+        let (positions, lsn) =
+            self.log.store_bodies(PutClass::Reserved, bodies.into_iter().map(to_record).collect());
+        self.log.on_reserved_durable(lsn, move |result| {
             if result.is_ok() {
-                stored(positions);
+                on_stored(positions);
             }
         });
     }
 
-    /// Releases records that were handed over as entries or bodies, once the log does not need
-    /// them ([`Member::purged`](crate::member::Member::purged)). Ascending positions cost least.
+    /// Releases entry or body records. Entries must have been purged first
+    /// ([`on_purged`](crate::api::StateMachine::on_purged)). Ascending positions are cheapest.
     pub fn release(&self, positions: &[Seq]) {
         self.log.release(positions);
     }

@@ -1,86 +1,87 @@
-//! What hosts say to each other, in bytes.
+//! Wire format of the traffic between hosts.
 //!
-//! Messages carry the log: appends one way, their answers the other. Requests carry everything
-//! that is rare. The first byte says what it is, the group follows.
+//! One-way messages carry log replication; requests carry the infrequent operations. Both start
+//! with a type byte, normally followed by the group address.
 
-use crate::bringup::Piece;
-use crate::group::GroupId;
-use crate::record::EntryKind;
-use crate::supervisor::plan::Word;
-use crate::types::{
-    AppendRequest, AppendResult, Data, Entry, LogId, Payload, TransferRequest, Vote, VoteRequest,
-    VoteResponse,
-};
-use crate::wire::{Malformed, Reader, Write};
 use bytes::{BufMut, Bytes, BytesMut};
 use model::id::NodeId;
 use openraft::raft::StreamAppendError;
 
-/// A message between hosts.
+use crate::codec::{DecodeError, Reader, WriteExt};
+use crate::group::GroupId;
+use crate::record::EntryKind;
+use crate::snapshot_transfer::Chunk;
+use crate::supervisor::plan::LeaderProbeReply;
+use crate::types::{
+    AppendRequest, AppendResult, Entry, LogId, Payload, ProposalData, TransferRequest, Vote,
+    VoteRequest, VoteResponse,
+};
+
+/// A one-way message of an append session.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// The `number`th append of a leader's session.
-    Append { group: GroupId, session: u64, number: u64, request: AppendRequest },
-    /// Its answer.
-    Appended { group: GroupId, session: u64, number: u64, result: AppendResult },
-    /// The receiver of appends ended the session: nothing more of it is taken.
-    Ended { group: GroupId, session: u64 },
-    /// The sender of appends ended the session.
-    Closed { group: GroupId, session: u64 },
-    /// The sender of appends ended the session to sleep: it leads still, in this term.
-    Rests { group: GroupId, session: u64, term: u64 },
+    /// An append request; `seq` counts from 0 within the session.
+    Append { group: GroupId, session: u64, seq: u64, request: AppendRequest },
+    /// The response to the append with the same `seq`.
+    AppendResponse { group: GroupId, session: u64, seq: u64, result: AppendResult },
+    /// The follower accepts no more appends in this session.
+    FollowerClosed { group: GroupId, session: u64 },
+    /// The leader ended the session.
+    LeaderClosed { group: GroupId, session: u64 },
+    /// The leader ended the session to hibernate and remains the leader of `term`.
+    LeaderHibernated { group: GroupId, session: u64, term: u64 },
 }
 
 const APPEND: u8 = 1;
-const APPENDED: u8 = 2;
-const ENDED: u8 = 3;
-const CLOSED: u8 = 4;
-const RESTS: u8 = 5;
+const APPEND_RESPONSE: u8 = 2;
+const FOLLOWER_CLOSED: u8 = 3;
+const LEADER_CLOSED: u8 = 4;
+const LEADER_HIBERNATED: u8 = 5;
 
 impl Message {
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::new();
         match self {
-            Self::Append { group, session, number, request } => {
-                bytes.reserve(128 + entries_bytes(&request.entries));
+            Self::Append { group, session, seq, request } => {
+                bytes.reserve(128 + estimate_encoded_len(&request.entries));
                 bytes.put_u8(APPEND);
                 put_session(&mut bytes, *group, *session);
-                bytes.put_u64_le(*number);
-                bytes.vote(&request.vote);
-                bytes.maybe_log_id(request.prev_log_id.as_ref());
-                bytes.maybe_log_id(request.leader_commit.as_ref());
-                bytes.count(request.entries.len());
+                bytes.put_u64_le(*seq);
+                bytes.put_vote(&request.vote);
+                bytes.put_optional_log_id(request.prev_log_id.as_ref());
+                bytes.put_optional_log_id(request.leader_commit.as_ref());
+                bytes.put_count(request.entries.len());
                 request.entries.iter().for_each(|entry| put_entry(&mut bytes, entry));
             }
-            Self::Appended { group, session, number, result } => {
-                bytes.put_u8(APPENDED);
+            Self::AppendResponse { group, session, seq, result } => {
+                bytes.put_u8(APPEND_RESPONSE);
                 put_session(&mut bytes, *group, *session);
-                bytes.put_u64_le(*number);
+                bytes.put_u64_le(*seq);
                 match result {
                     Ok(id) => {
                         bytes.put_u8(0);
-                        bytes.maybe_log_id(id.as_ref());
+                        bytes.put_optional_log_id(id.as_ref());
                     }
                     Err(StreamAppendError::Conflict(id)) => {
                         bytes.put_u8(1);
-                        bytes.log_id(id);
+                        bytes.put_log_id(id);
                     }
                     Err(StreamAppendError::HigherVote(vote)) => {
                         bytes.put_u8(2);
-                        bytes.vote(vote);
+                        bytes.put_vote(vote);
                     }
                 }
             }
-            Self::Ended { group, session } => {
-                bytes.put_u8(ENDED);
+            Self::FollowerClosed { group, session } => {
+                bytes.put_u8(FOLLOWER_CLOSED);
                 put_session(&mut bytes, *group, *session);
             }
-            Self::Closed { group, session } => {
-                bytes.put_u8(CLOSED);
+            Self::LeaderClosed { group, session } => {
+                bytes.put_u8(LEADER_CLOSED);
                 put_session(&mut bytes, *group, *session);
             }
-            Self::Rests { group, session, term } => {
-                bytes.put_u8(RESTS);
+            Self::LeaderHibernated { group, session, term } => {
+                bytes.put_u8(LEADER_HIBERNATED);
                 put_session(&mut bytes, *group, *session);
                 bytes.put_u64_le(*term);
             }
@@ -88,38 +89,38 @@ impl Message {
         bytes.freeze()
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let kind = reader.u8()?;
         let (group, session) = (GroupId(reader.u64()?), reader.u64()?);
         let message = match kind {
             APPEND => {
-                let number = reader.u64()?;
+                let seq = reader.u64()?;
                 let vote = reader.vote()?;
-                let prev_log_id = reader.maybe_log_id()?;
-                let leader_commit = reader.maybe_log_id()?;
-                let count = reader.count(ENTRY_BYTES_MIN)?;
+                let prev_log_id = reader.optional_log_id()?;
+                let leader_commit = reader.optional_log_id()?;
+                let count = reader.count(MIN_ENTRY_BYTES)?;
                 let entries =
-                    (0..count).map(|_| take_entry(&mut reader)).collect::<Result<_, _>>()?;
+                    (0..count).map(|_| read_entry(&mut reader)).collect::<Result<_, _>>()?;
                 let request = AppendRequest { vote, prev_log_id, entries, leader_commit };
-                Self::Append { group, session, number, request }
+                Self::Append { group, session, seq, request }
             }
-            APPENDED => {
-                let number = reader.u64()?;
+            APPEND_RESPONSE => {
+                let seq = reader.u64()?;
                 let result = match reader.u8()? {
-                    0 => Ok(reader.maybe_log_id()?),
+                    0 => Ok(reader.optional_log_id()?),
                     1 => Err(StreamAppendError::Conflict(reader.log_id()?)),
                     2 => Err(StreamAppendError::HigherVote(reader.vote()?)),
-                    _ => return Err(Malformed("no such answer to an append")),
+                    _ => return Err(DecodeError("unknown append result type")),
                 };
-                Self::Appended { group, session, number, result }
+                Self::AppendResponse { group, session, seq, result }
             }
-            ENDED => Self::Ended { group, session },
-            CLOSED => Self::Closed { group, session },
-            RESTS => Self::Rests { group, session, term: reader.u64()? },
-            _ => return Err(Malformed("no such kind of message")),
+            FOLLOWER_CLOSED => Self::FollowerClosed { group, session },
+            LEADER_CLOSED => Self::LeaderClosed { group, session },
+            LEADER_HIBERNATED => Self::LeaderHibernated { group, session, term: reader.u64()? },
+            _ => return Err(DecodeError("unknown message type")),
         };
-        reader.end()?;
+        reader.finish()?;
         Ok(message)
     }
 }
@@ -129,51 +130,51 @@ fn put_session(bytes: &mut BytesMut, group: GroupId, session: u64) {
     bytes.put_u64_le(session);
 }
 
-/// Kind, log id and the length of the payload.
-const ENTRY_BYTES_MIN: usize = 1 + 16 + 4;
+/// Entry type, log ID and payload length.
+const MIN_ENTRY_BYTES: usize = 1 + 16 + 4;
 
-fn entries_bytes(entries: &[Entry]) -> usize {
+fn estimate_encoded_len(entries: &[Entry]) -> usize {
     let payload = |entry: &Entry| match &entry.payload {
         Payload::Normal(data) => data.0.len(),
         Payload::Blank | Payload::Membership(_) => 64,
     };
-    entries.iter().map(|entry| ENTRY_BYTES_MIN + payload(entry)).sum()
+    entries.iter().map(|entry| MIN_ENTRY_BYTES + payload(entry)).sum()
 }
 
 fn put_entry(bytes: &mut BytesMut, entry: &Entry) {
     match &entry.payload {
         Payload::Blank => {
             bytes.put_u8(EntryKind::Blank.code());
-            bytes.log_id(&entry.log_id);
-            bytes.count(0);
+            bytes.put_log_id(&entry.log_id);
+            bytes.put_count(0);
         }
         Payload::Normal(data) => {
             bytes.put_u8(EntryKind::Normal.code());
-            bytes.log_id(&entry.log_id);
-            bytes.slice(&data.0);
+            bytes.put_log_id(&entry.log_id);
+            bytes.put_len_prefixed(&data.0);
         }
         Payload::Membership(membership) => {
             bytes.put_u8(EntryKind::Membership.code());
-            bytes.log_id(&entry.log_id);
+            bytes.put_log_id(&entry.log_id);
             let mut inner = BytesMut::new();
-            inner.membership(membership);
-            bytes.slice(&inner);
+            inner.put_membership(membership);
+            bytes.put_len_prefixed(&inner);
         }
     }
 }
 
-fn take_entry(reader: &mut Reader) -> Result<Entry, Malformed> {
+fn read_entry(reader: &mut Reader) -> Result<Entry, DecodeError> {
     let kind = EntryKind::from_code(reader.u8()?)?;
     let log_id = reader.log_id()?;
     let bytes = reader.slice()?;
     let payload = match kind {
         EntryKind::Blank if bytes.is_empty() => Payload::Blank,
-        EntryKind::Blank => return Err(Malformed("a blank entry has no payload")),
-        EntryKind::Normal => Payload::Normal(Data(bytes)),
+        EntryKind::Blank => return Err(DecodeError("unexpected payload in blank entry")),
+        EntryKind::Normal => Payload::Normal(ProposalData(bytes)),
         EntryKind::Membership => {
             let mut reader = Reader::new(bytes);
             let membership = reader.membership()?;
-            reader.end()?;
+            reader.finish()?;
             Payload::Membership(membership)
         }
     };
@@ -183,171 +184,176 @@ fn take_entry(reader: &mut Reader) -> Result<Entry, Malformed> {
 /// A request between hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Asks for a vote.
+    /// Requests a vote.
     Vote { group: GroupId, request: VoteRequest },
-    /// Asks whether a vote would be given.
+    /// Checks whether a vote would be granted.
     PreVote { group: GroupId, request: VoteRequest },
-    /// The leader gives its leadership to somebody.
+    /// Announces a leadership transfer.
     Transfer { group: GroupId, request: TransferRequest },
-    /// Who leads these groups? With each, up to where the asker's member has its entries.
-    Ask { groups: Vec<(GroupId, Option<LogId>)> },
-    /// The `number`th piece of a checkpoint.
-    Piece { group: GroupId, session: u64, number: u64, piece: Piece },
+    /// Queries the leader of each group, and reports the sender's last applied entry.
+    LeaderProbe { groups: Vec<(GroupId, Option<LogId>)> },
+    /// Chunk number `seq` of a snapshot transfer.
+    SnapshotChunk { group: GroupId, session: u64, seq: u64, chunk: Chunk },
 }
 
 const VOTE: u8 = 1;
 const PRE_VOTE: u8 = 2;
 const TRANSFER: u8 = 3;
-const ASK: u8 = 4;
-const PIECE: u8 = 5;
+const LEADER_PROBE: u8 = 4;
+const SNAPSHOT_CHUNK: u8 = 5;
 
 impl Request {
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::new();
         match self {
-            Self::Vote { group, request } => put_vote(&mut bytes, VOTE, *group, request),
-            Self::PreVote { group, request } => put_vote(&mut bytes, PRE_VOTE, *group, request),
+            Self::Vote { group, request } => put_vote_request(&mut bytes, VOTE, *group, request),
+            Self::PreVote { group, request } => {
+                put_vote_request(&mut bytes, PRE_VOTE, *group, request)
+            }
             Self::Transfer { group, request } => {
                 bytes.put_u8(TRANSFER);
                 bytes.put_u64_le(group.0);
-                bytes.vote(request.from_leader());
+                bytes.put_vote(request.from_leader());
                 bytes.put_u64_le(*request.to_node_id());
-                bytes.maybe_log_id(request.last_log_id());
+                bytes.put_optional_log_id(request.last_log_id());
             }
-            Self::Ask { groups } => {
-                bytes.put_u8(ASK);
-                bytes.count(groups.len());
+            Self::LeaderProbe { groups } => {
+                bytes.put_u8(LEADER_PROBE);
+                bytes.put_count(groups.len());
                 for (group, applied) in groups {
                     bytes.put_u64_le(group.0);
-                    bytes.maybe_log_id(applied.as_ref());
+                    bytes.put_optional_log_id(applied.as_ref());
                 }
             }
-            Self::Piece { group, session, number, piece } => {
-                bytes.put_u8(PIECE);
+            Self::SnapshotChunk { group, session, seq, chunk } => {
+                bytes.put_u8(SNAPSHOT_CHUNK);
                 put_session(&mut bytes, *group, *session);
-                bytes.put_u64_le(*number);
-                piece.put(&mut bytes);
+                bytes.put_u64_le(*seq);
+                chunk.encode(&mut bytes);
             }
         }
         bytes.freeze()
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let kind = reader.u8()?;
         let group = |reader: &mut Reader| reader.u64().map(GroupId);
         let request = match kind {
-            VOTE => Self::Vote { group: group(&mut reader)?, request: take_vote(&mut reader)? },
-            PRE_VOTE => {
-                Self::PreVote { group: group(&mut reader)?, request: take_vote(&mut reader)? }
+            VOTE => {
+                Self::Vote { group: group(&mut reader)?, request: read_vote_request(&mut reader)? }
             }
+            PRE_VOTE => Self::PreVote {
+                group: group(&mut reader)?,
+                request: read_vote_request(&mut reader)?,
+            },
             TRANSFER => {
                 let group = group(&mut reader)?;
                 let (vote, to) = (reader.vote()?, reader.u64()?);
-                let request = TransferRequest::new(vote, to, reader.maybe_log_id()?);
+                let request = TransferRequest::new(vote, to, reader.optional_log_id()?);
                 Self::Transfer { group, request }
             }
-            ASK => {
+            LEADER_PROBE => {
                 let count = reader.count(9)?;
-                let mut asked = || Ok((group(&mut reader)?, reader.maybe_log_id()?));
-                let groups = (0..count).map(|_| asked()).collect::<Result<_, _>>()?;
-                Self::Ask { groups }
+                let mut read_probe = || Ok((group(&mut reader)?, reader.optional_log_id()?));
+                let groups = (0..count).map(|_| read_probe()).collect::<Result<_, _>>()?;
+                Self::LeaderProbe { groups }
             }
-            PIECE => {
+            SNAPSHOT_CHUNK => {
                 let (group, session) = (group(&mut reader)?, reader.u64()?);
-                let number = reader.u64()?;
-                Self::Piece { group, session, number, piece: Piece::take(&mut reader)? }
+                let seq = reader.u64()?;
+                Self::SnapshotChunk { group, session, seq, chunk: Chunk::decode(&mut reader)? }
             }
-            _ => return Err(Malformed("no such kind of request")),
+            _ => return Err(DecodeError("unknown request type")),
         };
-        reader.end()?;
+        reader.finish()?;
         Ok(request)
     }
 }
 
-fn put_vote(bytes: &mut BytesMut, kind: u8, group: GroupId, request: &VoteRequest) {
+fn put_vote_request(bytes: &mut BytesMut, kind: u8, group: GroupId, request: &VoteRequest) {
     bytes.put_u8(kind);
     bytes.put_u64_le(group.0);
-    bytes.vote(&request.vote);
-    bytes.maybe_log_id(request.last_log_id.as_ref());
-    bytes.bool(request.leadership_transfer);
+    bytes.put_vote(&request.vote);
+    bytes.put_optional_log_id(request.last_log_id.as_ref());
+    bytes.put_bool(request.leadership_transfer);
 }
 
-fn take_vote(reader: &mut Reader) -> Result<VoteRequest, Malformed> {
+fn read_vote_request(reader: &mut Reader) -> Result<VoteRequest, DecodeError> {
     Ok(VoteRequest {
         vote: reader.vote()?,
-        last_log_id: reader.maybe_log_id()?,
+        last_log_id: reader.optional_log_id()?,
         leadership_transfer: reader.bool()?,
     })
 }
 
 pub(crate) fn encode_vote_response(response: &VoteResponse) -> Bytes {
     let mut bytes = BytesMut::new();
-    bytes.vote(&response.vote);
-    bytes.bool(response.vote_granted);
-    bytes.maybe_log_id(response.last_log_id.as_ref());
+    bytes.put_vote(&response.vote);
+    bytes.put_bool(response.vote_granted);
+    bytes.put_optional_log_id(response.last_log_id.as_ref());
     bytes.freeze()
 }
 
-pub(crate) fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse, Malformed> {
+pub(crate) fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse, DecodeError> {
     let mut reader = Reader::new(bytes);
     let response = VoteResponse {
         vote: reader.vote()?,
         vote_granted: reader.bool()?,
-        last_log_id: reader.maybe_log_id()?,
+        last_log_id: reader.optional_log_id()?,
     };
-    reader.end()?;
+    reader.finish()?;
     Ok(response)
 }
 
 pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
     let mut bytes = BytesMut::new();
-    bytes.vote(vote);
+    bytes.put_vote(vote);
     bytes.freeze()
 }
 
-pub(crate) fn encode_words(words: &[Word]) -> Bytes {
+pub(crate) fn encode_probe_replies(replies: &[LeaderProbeReply]) -> Bytes {
     let mut bytes = BytesMut::new();
-    bytes.count(words.len());
-    for word in words {
-        match word {
-            Word::Unknown => bytes.put_u8(0),
-            Word::Leads { term } => {
+    bytes.put_count(replies.len());
+    for reply in replies {
+        match reply {
+            LeaderProbeReply::Unknown => bytes.put_u8(0),
+            LeaderProbeReply::Leader { term } => {
                 bytes.put_u8(1);
                 bytes.put_u64_le(*term);
             }
-            Word::Hears { leader, term } => {
+            LeaderProbeReply::Following { leader, term } => {
                 bytes.put_u8(2);
                 bytes.put_u64_le(leader.0);
                 bytes.put_u64_le(*term);
             }
-            Word::Lost { term, last, stands } => {
+            LeaderProbeReply::Leaderless { term, last, is_candidate } => {
                 bytes.put_u8(3);
                 bytes.put_u64_le(*term);
-                bytes.maybe_log_id(last.as_ref());
-                bytes.bool(*stands);
+                bytes.put_optional_log_id(last.as_ref());
+                bytes.put_bool(*is_candidate);
             }
         }
     }
     bytes.freeze()
 }
 
-pub(crate) fn decode_words(bytes: Bytes) -> Result<Vec<Word>, Malformed> {
+pub(crate) fn decode_probe_replies(bytes: Bytes) -> Result<Vec<LeaderProbeReply>, DecodeError> {
     let mut reader = Reader::new(bytes);
     let count = reader.count(1)?;
-    let mut word = || {
+    let mut read_reply = || {
         Ok(match reader.u8()? {
-            0 => Word::Unknown,
-            1 => Word::Leads { term: reader.u64()? },
-            2 => Word::Hears { leader: NodeId(reader.u64()?), term: reader.u64()? },
+            0 => LeaderProbeReply::Unknown,
+            1 => LeaderProbeReply::Leader { term: reader.u64()? },
+            2 => LeaderProbeReply::Following { leader: NodeId(reader.u64()?), term: reader.u64()? },
             3 => {
-                let (term, last) = (reader.u64()?, reader.maybe_log_id()?);
-                Word::Lost { term, last, stands: reader.bool()? }
+                let (term, last) = (reader.u64()?, reader.optional_log_id()?);
+                LeaderProbeReply::Leaderless { term, last, is_candidate: reader.bool()? }
             }
-            _ => return Err(Malformed("no such word about a group")),
+            _ => return Err(DecodeError("unknown leader probe reply type")),
         })
     };
-    let words = (0..count).map(|_| word()).collect::<Result<_, _>>()?;
-    reader.end()?;
-    Ok(words)
+    let replies = (0..count).map(|_| read_reply()).collect::<Result<_, _>>()?;
+    reader.finish()?;
+    Ok(replies)
 }

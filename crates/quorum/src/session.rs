@@ -1,141 +1,137 @@
-//! A leader's stream of appends to one follower.
+//! The leader side of an append session: a pipelined stream of appends to one follower.
 //!
 //! ```text
-//!  Parked ──connected──▶ Open ──answers Conflict or HigherVote, or the input ended──▶ Over
-//!                         │ connection lost, or the follower ended the session
-//!                         ▼
-//!                       Broken ──connected (again)──▶ an error, then Over
+//!  Connecting ──connected──▶ Open ──Conflict, HigherVote or end of input──▶ Finished
+//!                             │ connection lost, or the follower closed the session
+//!                             ▼
+//!                           Broken ──(re)connected──▶ yields an error, then Finished
 //! ```
 //!
-//! A dead follower costs nothing: the session waits, and asks openraft for no request meanwhile.
-//! Ending it with an error at once would make openraft begin the next at once, for ever.
+//! While the follower is down, the session waits and takes no requests from openraft. Failing
+//! immediately would make openraft open new sessions in a busy loop.
 
-use crate::group::Address;
-use crate::links::{Link, Links};
-use crate::member::{Boxed, Transport};
-use crate::rpc::Message;
-use crate::types::{AppendRequest, AppendResult, LogId, Payload, Types, Vote};
+use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::{fmt, io};
+
 use futures_util::{Stream, StreamExt};
 use model::id::NodeId;
 use openraft::async_runtime::Select2;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
-use std::io;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::task::{Context, Poll, ready};
 use tokio::sync::mpsc;
+
+use crate::api::{BoxedFuture, Transport};
+use crate::group::GroupAddress;
+use crate::links::{Link, Links};
+use crate::rpc::Message;
+use crate::types::{AppendRequest, AppendResult, LogId, Payload, Types, Vote};
 #[cfg(not(feature = "sim"))]
 use tokio::sync::watch;
 
 #[cfg(feature = "sim")]
 use crate::sim::watch;
 
-/// The most appends under way to a follower, and the most bytes. More than a journal's sync and
-/// a round trip take in between helps nobody.
-const WINDOW: usize = 32;
-const WINDOW_BYTES: usize = 4 << 20;
+/// Limits on unacknowledged appends per follower. The window only needs to cover one journal sync
+/// plus a round trip.
+const MAX_IN_FLIGHT: usize = 32;
+const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 
-/// What a follower says to a session.
+/// A follower's message to an append session.
 #[derive(Debug)]
-pub(crate) enum Answer {
-    /// The answer to an append.
+pub(crate) enum FollowerResponse {
+    /// The sequence number and result of an append.
     Appended(u64, AppendResult),
-    /// It takes no more.
-    Ended,
+    /// The follower accepts no more appends in this session.
+    Closed,
 }
 
-/// The sessions of one group on its leader, by which answers find them.
+/// The outgoing sessions of one group, used to route responses.
 #[derive(Debug, Default)]
-pub(crate) struct Sessions {
-    open: Mutex<BTreeMap<u64, mpsc::UnboundedSender<Answer>>>,
-    kicks: watch::Sender<u64>,
-    /// The group leads and falls asleep.
-    resting: Mutex<Option<Resting>>,
-    /// What each follower has answered that it was told to be committed, and on which connection: by the
-    /// next one it may have started again.
-    told: Mutex<BTreeMap<NodeId, (u64, Option<LogId>)>>,
-    /// Checkpoints under way.
-    sending: AtomicUsize,
+pub(crate) struct AppendSessions {
+    open: Mutex<BTreeMap<u64, mpsc::UnboundedSender<FollowerResponse>>>,
+    interrupts: watch::Sender<u64>,
+    /// Set when the leader enters hibernation.
+    hibernating: Mutex<Option<HibernatingLeader>>,
+    /// The connection generation and commit index that each follower has acknowledged. Valid only
+    /// for that connection, because the follower may restart before the next.
+    acked_commits: Mutex<BTreeMap<NodeId, (u64, Option<LogId>)>>,
+    /// Number of outgoing snapshot transfers.
+    snapshot_transfers: AtomicUsize,
 }
 
-/// What a leader leaves behind that falls asleep: its vote, and its last entry, up to which all is
-/// committed.
+/// The vote and last entry of a leader entering hibernation. All its entries are committed.
 #[derive(Debug, Clone)]
-pub(crate) struct Resting {
+pub(crate) struct HibernatingLeader {
     pub(crate) vote: Vote,
     pub(crate) last: Option<LogId>,
 }
 
-/// A checkpoint under way.
+/// Counts a snapshot transfer as in progress until dropped.
 #[derive(Debug)]
-pub(crate) struct Underway(Arc<Sessions>);
+pub(crate) struct SnapshotSendGuard(Arc<AppendSessions>);
 
-impl Drop for Underway {
+impl Drop for SnapshotSendGuard {
     fn drop(&mut self) {
-        self.0.sending.fetch_sub(1, Ordering::Relaxed);
+        self.0.snapshot_transfers.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Sessions {
-    /// Ends the sessions that wait for a connection, once. openraft keeps entries that a session
-    /// has still to send; without one it may purge them, and sends a checkpoint later.
-    pub(crate) fn kick(&self) {
-        self.kicks.send_modify(|kicks| *kicks += 1);
+impl AppendSessions {
+    /// Ends the sessions that are currently waiting for a connection. openraft does not purge
+    /// entries that a session has yet to send; afterwards it can, and sends a snapshot instead.
+    pub(crate) fn interrupt_disconnected(&self) {
+        self.interrupts.send_modify(|interrupts| *interrupts += 1);
     }
 
-    /// The group falls asleep, and leads if this says so: followers hear that by the end of their
-    /// sessions, and what is committed if they have not heard it yet.
-    pub(crate) fn rest(&self, leading: Option<Resting>) {
-        *self.resting.lock() = leading;
+    /// Prepares for hibernation. If `leader` is set, each session announces the hibernation when it
+    /// is dropped, preceded by the commit index if the follower has not acknowledged that yet.
+    pub(crate) fn set_hibernating(&self, leader: Option<HibernatingLeader>) {
+        *self.hibernating.lock() = leader;
     }
 
-    /// A follower has answered an append that said so.
-    fn has_told(&self, node: NodeId, link: u64, commit: Option<LogId>) {
-        let mut told = self.told.lock();
-        let told = told.entry(node).or_default();
-        *told = (link, if told.0 == link { told.1.max(commit) } else { commit });
+    fn record_acked_commit(&self, node: NodeId, link: u64, commit: Option<LogId>) {
+        let mut acked = self.acked_commits.lock();
+        let acked = acked.entry(node).or_default();
+        *acked = (link, if acked.0 == link { acked.1.max(commit) } else { commit });
     }
 
-    /// What a follower knows to be committed.
-    fn told(&self, node: NodeId, link: u64) -> Option<LogId> {
-        self.told.lock().get(&node).filter(|told| told.0 == link)?.1
+    /// The commit index that `node` acknowledged on connection `link`.
+    fn acked_commit(&self, node: NodeId, link: u64) -> Option<LogId> {
+        self.acked_commits.lock().get(&node).filter(|acked| acked.0 == link)?.1
     }
 
-    /// A checkpoint is being sent until the answer is dropped.
-    pub(crate) fn sending(self: &Arc<Self>) -> Underway {
-        self.sending.fetch_add(1, Ordering::Relaxed);
-        Underway(Arc::clone(self))
+    pub(crate) fn track_snapshot_send(self: &Arc<Self>) -> SnapshotSendGuard {
+        self.snapshot_transfers.fetch_add(1, Ordering::Relaxed);
+        SnapshotSendGuard(Arc::clone(self))
     }
 
-    /// Whether a checkpoint is being sent.
-    pub(crate) fn is_sending(&self) -> bool {
-        self.sending.load(Ordering::Relaxed) > 0
+    pub(crate) fn is_sending_snapshot(&self) -> bool {
+        self.snapshot_transfers.load(Ordering::Relaxed) > 0
     }
 
-    pub(crate) fn on_answer(&self, session: u64, answer: Answer) {
+    pub(crate) fn on_response(&self, session: u64, response: FollowerResponse) {
         if let Some(sender) = self.open.lock().get(&session) {
-            // A session that was dropped this moment has no use for answers.
-            drop(sender.send(answer));
+            // The session may have just been dropped.
+            drop(sender.send(response));
         }
     }
 }
 
-/// Numbers sessions, for the life of the process.
-static NUMBERS: AtomicU64 = AtomicU64::new(1);
+static NEXT_SESSION_ID: AtomicU64 = AtomicU64::new(1);
 
-/// Where appends of a session go.
+/// The destination of a session.
 #[derive(Clone)]
 pub(crate) struct Route {
-    pub(crate) address: Address,
+    pub(crate) address: GroupAddress,
     pub(crate) to: NodeId,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) links: Arc<Links>,
-    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) sessions: Arc<AppendSessions>,
 }
 
 impl fmt::Debug for Route {
@@ -144,79 +140,79 @@ impl fmt::Debug for Route {
     }
 }
 
-/// An append that is not answered.
-struct UnderWay {
+/// An unacknowledged append.
+struct InFlightAppend {
     bytes: usize,
-    /// What it says is committed.
+    /// The commit index sent with the append.
     commit: Option<LogId>,
 }
 
 enum State {
-    /// Waits for the first connection, or a kick.
-    Parked(Boxed<Option<Link>>),
-    /// Sends; ends when this connection does.
-    Open(Boxed<()>),
-    /// Waits for the next connection, or a kick.
-    Broken(Boxed<Option<Link>>),
-    Over,
+    /// Waiting for a connection or an interrupt.
+    Connecting(BoxedFuture<Option<Link>>),
+    /// Sending. The future completes when the connection is lost.
+    Open(BoxedFuture<()>),
+    /// Waiting for a usable connection or an interrupt before reporting the failure.
+    Broken(BoxedFuture<Option<Link>>),
+    Finished,
 }
 
-/// Sends the requests of `input` and yields their answers in order.
-pub(crate) struct Session<S> {
+/// Sends the requests from `input` and yields their responses in order.
+pub(crate) struct AppendSession<S> {
     route: Route,
-    number: u64,
+    id: u64,
     input: S,
     input_ended: bool,
-    answers: mpsc::UnboundedReceiver<Answer>,
+    responses: mpsc::UnboundedReceiver<FollowerResponse>,
     state: State,
-    under_way: VecDeque<UnderWay>,
-    under_way_bytes: usize,
-    next: u64,
-    room: Option<Boxed<()>>,
+    in_flight: VecDeque<InFlightAppend>,
+    in_flight_bytes: usize,
+    next_seq: u64,
+    capacity: Option<BoxedFuture<()>>,
     link: Link,
 }
 
 type Item = Result<AppendResult, RPCError<Types>>;
 
-impl<S> Session<S> {
+impl<S> AppendSession<S> {
     pub(crate) fn new(route: Route, input: S) -> Self {
-        let (sender, answers) = mpsc::unbounded_channel();
-        let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-        route.sessions.open.lock().insert(number, sender);
-        let state = State::Parked(connected_or_kicked(&route, 0));
+        let (sender, responses) = mpsc::unbounded_channel();
+        let id = NEXT_SESSION_ID.fetch_add(1, Ordering::Relaxed);
+        route.sessions.open.lock().insert(id, sender);
+        let state = State::Connecting(wait_connected_or_interrupted(&route, 0));
         Self {
             route,
-            number,
+            id,
             input,
             input_ended: false,
-            answers,
+            responses,
             state,
-            under_way: VecDeque::new(),
-            under_way_bytes: 0,
-            next: 0,
-            room: None,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            next_seq: 0,
+            capacity: None,
             link: Link::default(),
         }
     }
 
-    fn on_answer(&mut self, answer: Answer) -> Option<AppendResult> {
-        let Answer::Appended(number, result) = answer else {
-            self.break_off();
+    fn on_response(&mut self, response: FollowerResponse) -> Option<AppendResult> {
+        let FollowerResponse::Appended(seq, result) = response else {
+            self.mark_broken();
             return None;
         };
-        let expected = self.next - self.under_way.len() as u64;
-        let Some(under_way) = self.under_way.pop_front().filter(|_| number == expected) else {
-            // Answers come in order on one connection, so this follower is confused.
-            self.break_off();
+        let expected = self.next_seq - self.in_flight.len() as u64;
+        let Some(in_flight) = self.in_flight.pop_front().filter(|_| seq == expected) else {
+            // Responses on one connection are ordered, so this is a protocol violation.
+            self.mark_broken();
             return None;
         };
-        self.under_way_bytes -= under_way.bytes;
-        if let Ok(taken) = &result {
+        self.in_flight_bytes -= in_flight.bytes;
+        if let Ok(matched) = &result {
             let Route { sessions, to, .. } = &self.route;
-            // What it has not taken yet it cannot know to be committed, whatever it was told.
-            sessions.has_told(*to, self.link.number, under_way.commit.min(*taken));
+            // A follower cannot commit beyond its match index, whatever commit index it was sent.
+            sessions.record_acked_commit(*to, self.link.generation, in_flight.commit.min(*matched));
         } else {
-            self.state = State::Over;
+            self.state = State::Finished;
         }
         Some(result)
     }
@@ -228,62 +224,64 @@ impl<S> Session<S> {
         });
         let bytes = bytes.sum();
         let group = self.route.address.get();
-        let (session, number, commit) = (self.number, self.next, request.leader_commit);
-        let message = Message::Append { group, session, number, request }.encode();
-        self.next += 1;
-        self.under_way.push_back(UnderWay { bytes, commit });
-        self.under_way_bytes += bytes;
+        let (session, seq, commit) = (self.id, self.next_seq, request.leader_commit);
+        let message = Message::Append { group, session, seq, request }.encode();
+        self.next_seq += 1;
+        self.in_flight.push_back(InFlightAppend { bytes, commit });
+        self.in_flight_bytes += bytes;
         if self.route.transport.send(self.route.to, message).is_err() {
-            self.break_off();
+            self.mark_broken();
         }
     }
 
-    /// The connection is of no more use; nothing that is under way counts.
-    fn break_off(&mut self) {
+    /// Abandons the session and its appends in flight.
+    fn mark_broken(&mut self) {
         let links = self.route.links.watch(self.route.to);
-        let again = if links.borrow().up && links.borrow().number == self.link.number {
-            // The follower ended the session, not the connection.
-            self.link.number.saturating_sub(1)
-        } else {
-            self.link.number
-        };
+        let after_generation =
+            if links.borrow().up && links.borrow().generation == self.link.generation {
+                // The follower closed only the session, so the current connection is still usable.
+                self.link.generation.saturating_sub(1)
+            } else {
+                self.link.generation
+            };
         drop(links);
-        self.state = State::Broken(connected_or_kicked(&self.route, again));
+        self.state = State::Broken(wait_connected_or_interrupted(&self.route, after_generation));
     }
 }
 
-impl<S: Stream<Item = AppendRequest> + Unpin> Session<S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> AppendSession<S> {
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
         loop {
-            if let State::Open(lost) = &mut self.state
-                && lost.as_mut().poll(context).is_ready()
+            if let State::Open(disconnected) = &mut self.state
+                && disconnected.as_mut().poll(context).is_ready()
             {
-                self.break_off();
+                self.mark_broken();
             }
             if !matches!(self.state, State::Open(_)) {
                 return Poll::Pending;
             }
-            if let Poll::Ready(Some(answer)) = self.answers.poll_recv(context) {
-                match self.on_answer(answer) {
+            if let Poll::Ready(Some(response)) = self.responses.poll_recv(context) {
+                match self.on_response(response) {
                     Some(result) => return Poll::Ready(Some(Ok(result))),
                     None => continue,
                 }
             }
             if self.input_ended {
-                if self.under_way.is_empty() {
-                    self.state = State::Over;
+                if self.in_flight.is_empty() {
+                    self.state = State::Finished;
                     return Poll::Ready(None);
                 }
                 return Poll::Pending;
             }
-            if self.under_way.len() >= WINDOW || self.under_way_bytes >= WINDOW_BYTES {
+            if self.in_flight.len() >= MAX_IN_FLIGHT || self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
+            {
                 return Poll::Pending;
             }
-            if let Some(room) = &mut self.room {
-                ready!(room.as_mut().poll(context));
-                self.room = None;
-            } else if !self.route.transport.has_room(self.route.to) {
-                self.room = Some(self.route.transport.room(self.route.to));
+            if let Some(capacity) = &mut self.capacity {
+                ready!(capacity.as_mut().poll(context));
+                self.capacity = None;
+            } else if !self.route.transport.has_capacity(self.route.to) {
+                self.capacity = Some(self.route.transport.wait_for_capacity(self.route.to));
                 continue;
             }
             match ready!(self.input.poll_next_unpin(context)) {
@@ -294,21 +292,21 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Session<S> {
     }
 }
 
-impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Session<S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> Stream for AppendSession<S> {
     type Item = Item;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Item>> {
         let this = self.get_mut();
         loop {
             match &mut this.state {
-                State::Parked(connected) => {
+                State::Connecting(connected) => {
                     let Some(link) = ready!(connected.as_mut().poll(context)) else {
-                        this.state = State::Over;
-                        return Poll::Ready(Some(Err(broken())));
+                        this.state = State::Finished;
+                        return Poll::Ready(Some(Err(session_error())));
                     };
                     this.link = link;
                     let links = this.route.links.watch(this.route.to);
-                    this.state = State::Open(lost(links, this.link.number));
+                    this.state = State::Open(wait_disconnected(links, this.link.generation));
                 }
                 State::Open(_) => {
                     let polled = this.poll_open(context);
@@ -318,73 +316,77 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Session<S> {
                 }
                 State::Broken(connected) => {
                     ready!(connected.as_mut().poll(context));
-                    this.state = State::Over;
-                    return Poll::Ready(Some(Err(broken())));
+                    this.state = State::Finished;
+                    return Poll::Ready(Some(Err(session_error())));
                 }
-                State::Over => return Poll::Ready(None),
+                State::Finished => return Poll::Ready(None),
             }
         }
     }
 }
 
-impl<S> Drop for Session<S> {
+impl<S> Drop for AppendSession<S> {
     fn drop(&mut self) {
-        self.route.sessions.open.lock().remove(&self.number);
-        // Who has heard of this leader by an answer alone hears so that it has stopped.
-        let is_over = self.next > 0 && matches!(self.state, State::Over);
-        if is_over || matches!(self.state, State::Open(_)) {
-            let (group, session) = (self.route.address.get(), self.number);
-            let resting = self.route.sessions.resting.lock().clone();
-            let message = match resting {
-                None => Message::Closed { group, session },
-                Some(Resting { vote, last }) => {
-                    // What was committed last is told by the append that comes next, and none does.
-                    let told = self.route.sessions.told(self.route.to, self.link.number);
-                    if told < last {
+        self.route.sessions.open.lock().remove(&self.id);
+        // Close an open session even if it sent nothing: a follower that knows this leader only
+        // from a probe reply must also learn that it stopped.
+        let is_finished = self.next_seq > 0 && matches!(self.state, State::Finished);
+        if is_finished || matches!(self.state, State::Open(_)) {
+            let (group, session) = (self.route.address.get(), self.id);
+            let hibernating = self.route.sessions.hibernating.lock().clone();
+            let message = match hibernating {
+                None => Message::LeaderClosed { group, session },
+                Some(HibernatingLeader { vote, last }) => {
+                    // The commit index normally travels with the next append, but none will follow.
+                    let acked =
+                        self.route.sessions.acked_commit(self.route.to, self.link.generation);
+                    if acked < last {
                         let (prev_log_id, leader_commit) = (last, last);
                         let entries = Vec::new();
                         self.send(AppendRequest { vote, prev_log_id, entries, leader_commit });
                     }
-                    Message::Rests { group, session, term: vote.leader_id.term }
+                    Message::LeaderHibernated { group, session, term: vote.leader_id.term }
                 }
             };
-            // Without a connection the follower has ended it already.
+            // A disconnected follower has already ended the session.
             drop(self.route.transport.send(self.route.to, message.encode()));
         }
     }
 }
 
-/// What openraft hears of a session that broke off: it begins the next one soon.
-fn broken() -> RPCError<Types> {
-    let error = io::Error::new(io::ErrorKind::ConnectionReset, "the session broke off");
+/// The error for a broken session. openraft responds by opening a new session.
+fn session_error() -> RPCError<Types> {
+    let error =
+        io::Error::new(io::ErrorKind::ConnectionReset, "the append session was interrupted");
     RPCError::Network(NetworkError::new(&error))
 }
 
-/// Waits for a connection that is newer than `number`. Nothing comes of a kick.
-fn connected_or_kicked(route: &Route, number: u64) -> Boxed<Option<Link>> {
+/// Waits for a connection newer than `generation`. Yields `None` if interrupted.
+fn wait_connected_or_interrupted(route: &Route, generation: u64) -> BoxedFuture<Option<Link>> {
     let links = route.links.watch(route.to);
-    let mut kicks = route.sessions.kicks.subscribe();
+    let mut interrupts = route.sessions.interrupts.subscribe();
     Box::pin(async move {
-        match Types::select2(connected(links, number), kicks.changed()).await {
+        match Types::select2(wait_connected(links, generation), interrupts.changed()).await {
             Select2::First(link) => Some(link),
             Select2::Second(_) => None,
         }
     })
 }
 
-/// Waits for a connection that is newer than `number`.
-pub(crate) async fn connected(mut links: watch::Receiver<Link>, number: u64) -> Link {
-    let link = links.wait_for(|link| link.up && link.number > number).await.map(|link| *link);
+/// Waits for a connection newer than `generation`.
+pub(crate) async fn wait_connected(mut links: watch::Receiver<Link>, generation: u64) -> Link {
+    let link =
+        links.wait_for(|link| link.up && link.generation > generation).await.map(|link| *link);
     match link {
         Ok(link) => link,
-        // The host is gone.
+        // The host has been dropped.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Waits until the connection with this number is lost.
-fn lost(mut links: watch::Receiver<Link>, number: u64) -> Boxed<()> {
+/// Waits until the connection with this generation is lost.
+fn wait_disconnected(mut links: watch::Receiver<Link>, generation: u64) -> BoxedFuture<()> {
     Box::pin(async move {
-        drop(links.wait_for(|link| !link.up || link.number != number).await);
+        drop(links.wait_for(|link| !link.up || link.generation != generation).await);
     })
 }

@@ -1,8 +1,8 @@
-//! What a simulation has in place of a part of the runtime, so that one seed is one run: a source of
-//! chance that it seeds, and channels that wake who waits in the order of waiting. Both of tokio's
-//! draw from a generator that nobody can seed.
+//! Support for deterministic simulation.
 //!
-//! And tasks that stall, and rules of this crate that it may break, to see that it notices.
+//! Provides a seeded random source and a FIFO watch channel, because the Tokio equivalents use a
+//! generator that cannot be seeded. Also injects task stalls, and deliberate bugs to verify that
+//! the simulation detects them.
 
 pub mod stall;
 pub mod watch;
@@ -13,37 +13,35 @@ use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};
 
 thread_local! {
-    /// `None`: no simulation runs here, though the feature is there, as in a build of everything.
+    /// `None` if the feature is enabled but no simulation is running, as in a workspace build.
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
-    static BROKEN: Cell<Broken> = const { Cell::new(Broken::None) };
+    static INJECTED_BUG: Cell<InjectedBug> = const { Cell::new(InjectedBug::None) };
 }
 
-/// Which rule this thread's groups break.
+/// A safety rule that the groups on this thread deliberately violate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Broken {
-    /// None.
+pub enum InjectedBug {
     #[default]
     None,
-    /// A node that starts again resumes the term that it led.
+    /// A restarted leader resumes its previous term.
     RestoredLeader,
-    /// Votes and elections need no word of those who hear the leader.
-    NoWord,
+    /// Nodes campaign and vote without checking whether the leader is still reachable.
+    NoLeaderCheck,
 }
 
-/// Begins a run on this thread.
-pub fn begin(seed: u64, broken: Broken) {
+/// Initializes a simulation run on this thread.
+pub fn init(seed: u64, bug: InjectedBug) {
     SEED.set(Some(seed));
-    BROKEN.set(broken);
-    stall::begin(0);
+    INJECTED_BUG.set(bug);
+    stall::set_rate(0);
 }
 
-/// Whether this thread's groups break a rule.
-pub(crate) fn breaks(rule: Broken) -> bool {
-    BROKEN.get() == rule
+pub(crate) fn is_injected(bug: InjectedBug) -> bool {
+    INJECTED_BUG.get() == bug
 }
 
-/// The next seed of this thread's run.
-fn next() -> u64 {
+/// Returns the next seed of this thread's run, or a random seed outside a simulation.
+fn next_seed() -> u64 {
     let Some(seed) = SEED.get() else { return RandomState::new().hash_one(0) };
     let seed = seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
     SEED.set(Some(seed));

@@ -1,135 +1,135 @@
-//! What there is to say about a group on this node.
+//! Status reporting for the groups on this node.
 
-use crate::group::GroupId;
-use crate::host::{Group, Host, Shared};
-use crate::member::Role;
-use model::id::NodeId;
 use std::sync::atomic::Ordering;
 
-/// A group as this node sees it.
+use model::id::NodeId;
+
+use crate::api::Role;
+use crate::group::GroupId;
+use crate::host::{Group, Host, HostShared};
+
+/// The status of a group as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct GroupStatus {
     /// This node's role.
     pub role: Role,
-    /// Who leads, as far as this node knows; itself perhaps.
+    /// The known leader, which may be this node.
     pub leader: Option<NodeId>,
-    /// The newest term that it knows.
+    /// The latest known term.
     pub term: u64,
-    /// The index of its last entry.
+    /// Index of the last log entry.
     pub last: Option<u64>,
-    /// The index up to which it knows entries to be committed.
+    /// Highest index known to be committed.
     pub committed: Option<u64>,
-    /// The index up to which its member has them.
+    /// Index of the last applied entry.
     pub applied: Option<u64>,
-    /// The index of its last checkpoint.
-    pub checkpoint: Option<u64>,
-    /// The index up to which its log is purged.
+    /// Index of the latest snapshot.
+    pub snapshot: Option<u64>,
+    /// Index of the last purged entry.
     pub purged: Option<u64>,
-    /// Bytes of the entries in its log.
+    /// Total payload size of the entries in the log.
     pub log_bytes: u64,
-    /// About how many bytes a new member would get: the last checkpoint, the bodies that are alive, and
-    /// the log. Bodies that lie in the log count twice.
-    pub whole_bytes: u64,
-    /// The members of the newest membership, ascending.
+    /// Approximate size of the data that a new member needs: the snapshot, live bodies and the log.
+    /// Bodies still in the log are counted twice.
+    pub catch_up_bytes: u64,
+    /// The latest membership, sorted by node ID.
     pub members: Vec<MemberStatus>,
-    /// Whether a change of the members is not committed yet.
+    /// Whether a membership change is uncommitted.
     pub is_changing: bool,
-    /// Whether it has failed: until the next start it neither votes nor takes entries.
+    /// A failed replica neither votes nor accepts entries until it is restarted.
     pub has_failed: bool,
-    /// Whether it sleeps: it was not used for a while, and wakes when it is.
-    pub is_asleep: bool,
+    pub is_hibernating: bool,
 }
 
-/// What lists of all groups say of one.
+/// The term and leader of a group, for bulk listings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Brief {
-    /// The group.
+pub struct LeaderInfo {
     pub group: GroupId,
-    /// The newest term that this node knows.
+    /// The latest known term.
     pub term: u64,
-    /// Who leads, as far as this node knows; itself perhaps.
+    /// The known leader, which may be this node.
     pub leader: Option<NodeId>,
 }
 
-/// One member of a group.
+/// The status of one member of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its node.
     pub node: NodeId,
-    /// Whether it has a vote; a learner has none.
+    /// `false` for a learner.
     pub is_voter: bool,
-    /// The index up to which it has the leader's log; only a leader knows.
+    /// Highest index replicated to the member. Known only on the leader.
     pub matched: Option<u64>,
 }
 
 impl Host {
-    /// The state of a group, if it is started here.
-    pub fn status(&self, id: GroupId) -> Option<Status> {
+    /// Returns the status of a group started on this node, without waking the group.
+    pub fn status(&self, id: GroupId) -> Option<GroupStatus> {
         self.shared.group(id).map(|group| self.shared.status(&group))
     }
 
-    /// The state of every group that is started here, ascending.
-    pub fn statuses(&self) -> impl Iterator<Item = (GroupId, Status)> {
-        let groups = self.shared.all().into_iter();
+    /// Returns the status of every started group, sorted by ID.
+    pub fn statuses(&self) -> impl Iterator<Item = (GroupId, GroupStatus)> {
+        let groups = self.shared.all_groups().into_iter();
         groups.map(|group| (group.id, self.shared.status(&group)))
     }
 
-    /// The same in brief, of those that have not failed.
-    pub fn briefs(&self) -> Vec<Brief> {
-        let groups = self.shared.all().into_iter().filter(|group| !group.seat.has_failed());
-        let brief = |group: std::sync::Arc<Group>| Brief {
+    /// Returns the term and leader of every started group that has not failed.
+    pub fn leaders(&self) -> Vec<LeaderInfo> {
+        let groups =
+            self.shared.all_groups().into_iter().filter(|group| !group.state_machine.has_failed());
+        let to_info = |group: std::sync::Arc<Group>| LeaderInfo {
             group: group.id,
             term: group.log.vote().map_or(0, |vote| vote.leader_id.term),
-            leader: self.shared.leader_of(group.seat.role()),
+            leader: self.shared.leader_of(group.state_machine.role()),
         };
-        groups.map(brief).collect()
+        groups.map(to_info).collect()
     }
 
-    /// The groups that are started here, ascending.
+    /// Returns the IDs of all started groups in ascending order.
     pub fn groups(&self) -> Vec<GroupId> {
-        self.shared.all().iter().map(|group| group.id).collect()
+        self.shared.all_groups().iter().map(|group| group.id).collect()
     }
 
-    /// How many groups are awake, and how often one has fallen asleep since the start. Groups that
-    /// never sleep do not count.
-    pub fn awake(&self) -> (usize, u64) {
-        let dozed = self.shared.dozed.load(Ordering::Relaxed);
-        (self.shared.awake.lock().len(), dozed)
+    /// Returns the number of awake groups and the total number of hibernations. Groups that never
+    /// hibernate are not counted.
+    pub fn hibernation_stats(&self) -> (usize, u64) {
+        let hibernations = self.shared.hibernation_count.load(Ordering::Relaxed);
+        (self.shared.awake_groups.lock().len(), hibernations)
     }
 
-    /// Bytes of entries that all groups keep in memory.
-    pub fn held_bytes(&self) -> usize {
-        self.shared.disk.tail.held()
+    /// Returns the total size of the log entries cached by all groups.
+    pub fn cached_bytes(&self) -> usize {
+        self.shared.storage.budget.used_bytes()
     }
 }
 
-impl Shared {
+impl HostShared {
     fn leader_of(&self, role: Role) -> Option<NodeId> {
         match role {
-            Role::Leader { .. } => Some(self.options.me),
+            Role::Leader { .. } => Some(self.options.local_id),
             Role::Follower { leader, .. } => leader,
         }
     }
 
-    fn status(&self, group: &Group) -> Status {
-        let role = group.seat.role();
+    fn status(&self, group: &Group) -> GroupStatus {
+        let role = group.state_machine.role();
         let view = group.view();
-        let log = group.log.outline();
-        Status {
+        let log = group.log.stats();
+        GroupStatus {
             role,
             leader: self.leader_of(role),
             term: log.vote.map_or(0, |vote| vote.leader_id.term),
             last: log.last.map(|id| id.index),
             committed: view.committed.map(|id| id.index),
             applied: view.applied.map(|id| id.index),
-            checkpoint: log.checkpointed.map(|id| id.index),
+            snapshot: log.snapshot_id.map(|id| id.index),
             purged: log.purged.map(|id| id.index),
             log_bytes: log.bytes,
-            whole_bytes: log.image + group.seat.body_bytes() + log.bytes,
+            catch_up_bytes: log.snapshot_bytes + group.state_machine.body_bytes() + log.bytes,
             members: view.members,
             is_changing: view.is_changing,
-            has_failed: group.seat.has_failed(),
-            is_asleep: view.is_asleep,
+            has_failed: group.state_machine.has_failed(),
+            is_hibernating: view.is_hibernating,
         }
     }
 }

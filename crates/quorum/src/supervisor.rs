@@ -1,22 +1,22 @@
-//! Sees to it that every group has a leader: groups send no heartbeats, so a node asks the others.
+//! Ensures that every supervised group has a leader. These groups send no heartbeats, so a node
+//! probes its peers instead.
 //!
-//! One task per host. It sleeps while all groups here are led. Something wakes it: a node was lost
-//! or is back, a group was started, a leader fell silent, an election was lost, somebody asks about
-//! a group that nobody leads; and every few seconds it looks by itself, which costs next to nothing.
-//! Then it asks the other nodes about all leaderless groups in bulk, the most recently used first,
-//! decides for each ([`plan`]), and asks again until there are none.
+//! One task runs per host and idles while all groups have a leader. It wakes when a node connects
+//! or disconnects, a group starts, a leader closes its session, an election is lost or a peer
+//! probes a leaderless group, and for a cheap periodic scan. It then probes the other nodes about
+//! all leaderless groups in batches, most recently used first, decides for each group ([`plan`]),
+//! and repeats until none is left.
 //!
-//! A few elections at a time: each takes several syncs and messages, which those that came first
-//! would otherwise share with all the others.
+//! Concurrent elections are limited. Each needs several syncs and messages, and the most urgent
+//! groups should not have to compete with all others for them.
 //!
-//! A leader that has lost so many nodes that no majority is left gives its leadership up: it can
-//! commit nothing, and the others may have another one.
+//! A leader that is no longer connected to a majority steps down: it cannot commit, and the other
+//! members may have elected a new leader.
 
-use crate::group::GroupId;
-use crate::host::{Care, Group, Shared};
-use crate::rpc::{self, Request};
-use crate::supervisor::plan::{Asker, Plan, Word};
-use crate::types::{LogId, Types};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
 use model::id::NodeId;
@@ -24,41 +24,41 @@ use openraft::Instant;
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
 use tokio::sync::Notify;
+
+use crate::group::GroupId;
+use crate::host::{FailureDetection, Group, HostShared};
+use crate::rpc::{self, Request};
+use crate::supervisor::plan::{ElectionPlanner, LeaderProbeReply, Plan};
+use crate::types::{LogId, Types};
 
 pub(crate) mod ballot;
 pub(crate) mod plan;
 
-/// The most groups that the first question is about, so that it is answered at once, and the most
-/// that others are.
-const FIRST: usize = 8;
-const BULK: usize = 512;
-/// The most elections under way.
-const ELECTIONS: usize = 64;
-/// How long the others may take to answer, and how long once one of them has.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
-const STRAGGLER_WAIT: Duration = Duration::from_millis(300);
-/// How long an election holds others up.
-const ELECTION_WAIT: Duration = Duration::from_millis(500);
-/// How long a member that catches up holds others up.
-const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
-/// How often it looks at all groups by itself.
-const LOOK: Duration = Duration::from_secs(10);
-/// Pauses between rounds: short after something happened, longer when rounds come to nothing.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// What comes together is asked about together: for so long, or as long as the last round took, up
-/// to this.
-const GATHER_MIN: Duration = Duration::from_millis(2);
-const GATHER_MAX: Duration = Duration::from_millis(50);
+/// The first probe of a round is small so that the most urgent groups get a fast reply.
+const FIRST_PROBE_GROUPS: usize = 8;
+const MAX_PROBE_GROUPS: usize = 512;
+const MAX_CONCURRENT_ELECTIONS: usize = 64;
+/// Timeouts for the first probe response and for each subsequent response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long an election may occupy a concurrency slot.
+const ELECTION_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a catch-up may occupy a concurrency slot.
+const CATCH_UP_SLOT_TIMEOUT: Duration = Duration::from_secs(1);
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// Backoff between rounds: reset by a wake-up, doubled after each unsuccessful round.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Bounds for the delay that batches wake-ups. Within them, the delay is the duration of the last
+/// round.
+const MIN_BATCH_DELAY: Duration = Duration::from_millis(2);
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// Wakes the supervisor.
 #[derive(Debug, Default)]
-pub(crate) struct Alarm {
-    rung: Notify,
+pub(crate) struct Wakeup {
+    notify: Notify,
     suspects: Mutex<Suspects>,
 }
 
@@ -69,64 +69,64 @@ struct Suspects {
     groups: BTreeSet<GroupId>,
 }
 
-impl Alarm {
-    /// Any group may be leaderless.
-    pub(crate) fn ring(&self) {
+impl Wakeup {
+    /// Schedules a leader check of every group.
+    pub(crate) fn check_all(&self) {
         self.suspects.lock().all = true;
-        self.rung.notify_one();
+        self.notify.notify_one();
     }
 
-    /// This one may be.
-    pub(crate) fn ring_for(&self, group: GroupId) {
+    /// Schedules a leader check of `group`.
+    pub(crate) fn check_group(&self, group: GroupId) {
         self.suspects.lock().groups.insert(group);
-        self.rung.notify_one();
+        self.notify.notify_one();
     }
 
-    /// Takes the suspects: `None` are all.
+    /// Takes the groups to check; `None` means all groups.
     fn take(&self) -> Option<BTreeSet<GroupId>> {
         let Suspects { all, groups } = std::mem::take(&mut *self.suspects.lock());
         (!all).then_some(groups)
     }
 }
 
-/// What the supervisor remembers of a group.
+/// The supervisor's per-group state.
 #[derive(Debug, Default)]
-pub(crate) struct Vigil {
-    /// Since when others are let go first.
-    deferred: Option<InstantOf<Types>>,
-    /// What the last decision was made from.
-    decided: Option<Basis>,
-    /// The term in which this node leads without a majority, or did.
-    pub(crate) alone: Option<u64>,
+pub(crate) struct ElectionState {
+    /// When this node began deferring to a better candidate.
+    deferred_since: Option<InstantOf<Types>>,
+    last_decision: Option<DecisionInputs>,
+    /// The term in which this node lost its majority as leader.
+    pub(crate) quorum_lost_term: Option<u64>,
 }
 
-/// What a decision about a group is made from. The same would be decided again.
+/// The inputs of an election decision. While they are unchanged, a peer's probe need not trigger
+/// another round.
 #[derive(Debug, PartialEq, Eq)]
-struct Basis {
-    /// This node's own.
+struct DecisionInputs {
+    /// This node's term.
     term: u64,
     last: Option<LogId>,
-    /// Those who have lost the leader too.
-    lost: BTreeSet<NodeId>,
+    /// Voters that reported having no leader.
+    leaderless_peers: BTreeSet<NodeId>,
 }
 
-/// Runs until the host is gone.
-pub(crate) async fn run(shared: Weak<Shared>, alarm: Arc<Alarm>) {
-    let mut pause = PAUSE_MIN;
-    // Those that were asked about in vain, and those that come next.
+/// Runs until the host is closed or dropped.
+pub(crate) async fn run(shared: Weak<HostShared>, wakeup: Arc<Wakeup>) {
+    let mut retry_delay = MIN_RETRY_DELAY;
+    // Groups to retry after the backoff, and groups that did not fit into the last round.
     let (mut leaderless, mut next) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        if Types::timeout(LOOK, alarm.rung.notified()).await.is_err() {
-            alarm.suspects.lock().all = true;
+        if Types::timeout(FULL_SCAN_INTERVAL, wakeup.notify.notified()).await.is_err() {
+            wakeup.suspects.lock().all = true;
         }
         loop {
-            let begin = Types::now();
-            let Round { mut asked, later } = {
+            let started_at = Types::now();
+            let RoundOutcome { mut probed, remaining } = {
                 let Some(shared) = shared.upgrade() else { return };
                 if shared.is_closed() {
                     return;
                 }
-                let suspects = alarm.take();
+                let suspects = wakeup.take();
                 if suspects.is_none() {
                     leaderless.clear();
                     next.clear();
@@ -136,209 +136,228 @@ pub(crate) async fn run(shared: Weak<Shared>, alarm: Arc<Alarm>) {
                     suspects.append(others);
                     suspects
                 });
-                round(&shared, suspects).await
+                run_round(&shared, suspects).await
             };
-            let took = begin.elapsed();
-            leaderless.append(&mut asked);
-            next = later;
+            let elapsed = started_at.elapsed();
+            leaderless.append(&mut probed);
+            next = remaining;
             if !next.is_empty() {
-                // Meanwhile others may be wanted more.
+                // Start a new round, since priorities may have changed.
                 continue;
             }
             if leaderless.is_empty() {
-                pause = PAUSE_MIN;
+                retry_delay = MIN_RETRY_DELAY;
                 break;
             }
-            let woken = Types::timeout(pause, alarm.rung.notified()).await.is_ok();
-            pause = if woken { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
+            let woken = Types::timeout(retry_delay, wakeup.notify.notified()).await.is_ok();
+            retry_delay =
+                if woken { MIN_RETRY_DELAY } else { (retry_delay * 2).min(MAX_RETRY_DELAY) };
             if woken {
-                Types::sleep(took.clamp(GATHER_MIN, GATHER_MAX)).await;
+                Types::sleep(elapsed.clamp(MIN_BATCH_DELAY, MAX_BATCH_DELAY)).await;
             }
         }
     }
 }
 
-/// What came of a round.
-struct Round {
-    /// The groups that were asked about, or have an election under way.
-    asked: BTreeSet<GroupId>,
-    /// Those that have to be asked about next.
-    later: BTreeSet<GroupId>,
+/// The groups that still need attention after a round.
+struct RoundOutcome {
+    /// Groups that were probed or have an election in progress.
+    probed: BTreeSet<GroupId>,
+    /// Groups that did not fit into the round.
+    remaining: BTreeSet<GroupId>,
 }
 
-/// Asks about leaderless groups among these, or of all, those first that were used last.
-async fn round(shared: &Arc<Shared>, suspects: Option<BTreeSet<GroupId>>) -> Round {
+/// Probes the leaderless groups among `suspects` (all groups if `None`), most recently used first.
+async fn run_round(shared: &Arc<HostShared>, suspects: Option<BTreeSet<GroupId>>) -> RoundOutcome {
     let mut leaderless: Vec<Arc<Group>> = match suspects {
         Some(suspects) => suspects.into_iter().filter_map(|id| shared.group(id)).collect(),
-        None => shared.all(),
+        None => shared.all_groups(),
     };
-    let alone: Vec<Arc<Group>> =
-        leaderless.iter().filter(|group| shared.is_alone(group)).cloned().collect();
-    stream::iter(alone).map(resign).buffer_unordered(ELECTIONS).collect::<()>().await;
+    let without_quorum: Vec<Arc<Group>> =
+        leaderless.iter().filter(|group| shared.has_lost_quorum(group)).cloned().collect();
+    stream::iter(without_quorum)
+        .map(resign)
+        .buffer_unordered(MAX_CONCURRENT_ELECTIONS)
+        .collect::<()>()
+        .await;
     leaderless.retain(|group| {
         let is_leaderless = shared.is_leaderless(group);
         if !is_leaderless {
-            let mut vigil = group.vigil.lock();
-            (vigil.deferred, vigil.decided) = (None, None);
+            let mut election = group.election.lock();
+            (election.deferred_since, election.last_decision) = (None, None);
         }
         is_leaderless
     });
-    let mut asked: BTreeSet<GroupId> = leaderless.iter().map(|group| group.id).collect();
-    // An election under way is waited for.
-    leaderless.retain(|group| !group.seat.ballot.is_busy(|node| shared.is_up(node)));
-    leaderless.sort_by_key(|group| std::cmp::Reverse(group.seat.used()));
-    let (first, others) = leaderless.split_at(FIRST.min(leaderless.len()));
-    let (others, rest) = others.split_at(BULK.min(others.len()));
-    for bulk in [first, others] {
-        if !bulk.is_empty() {
-            see_to(shared, bulk).await;
+    let mut probed: BTreeSet<GroupId> = leaderless.iter().map(|group| group.id).collect();
+    // Let elections in progress finish.
+    leaderless.retain(|group| !group.state_machine.ballot.is_busy(|node| shared.is_up(node)));
+    leaderless.sort_by_key(|group| std::cmp::Reverse(group.state_machine.last_used()));
+    let (first, others) = leaderless.split_at(FIRST_PROBE_GROUPS.min(leaderless.len()));
+    let (others, rest) = others.split_at(MAX_PROBE_GROUPS.min(others.len()));
+    for batch in [first, others] {
+        if !batch.is_empty() {
+            probe_and_elect(shared, batch).await;
         }
     }
-    let later: BTreeSet<GroupId> = rest.iter().map(|group| group.id).collect();
-    asked.retain(|id| !later.contains(id));
-    Round { asked, later }
+    let remaining: BTreeSet<GroupId> = rest.iter().map(|group| group.id).collect();
+    probed.retain(|id| !remaining.contains(id));
+    RoundOutcome { probed, remaining }
 }
 
-/// Gives up the leadership of a group whose majority is lost.
+/// Steps down as leader of a group that has lost its majority.
 async fn resign(group: Arc<Group>) {
-    let Some(term) = group.seat.won() else { return };
-    tracing::info!(group = %group.id, term, "leads no longer: too few members are connected");
-    group.seat.leave();
-    // An error says that it has stopped, which its member hears.
-    drop(group.raise(term + 1).await);
-    if group.seat.won() != Some(term) {
-        group.vigil.lock().alone = None;
+    let Some(term) = group.state_machine.elected_term() else { return };
+    tracing::info!(group = %group.id, term, "stepping down as leader: a majority of voters is unreachable");
+    group.state_machine.stop_proposing();
+    // An error means that the group has stopped, which is reported to its state machine.
+    drop(group.advance_term(term + 1).await);
+    if group.state_machine.elected_term() != Some(term) {
+        group.election.lock().quorum_lost_term = None;
     }
 }
 
-async fn see_to(shared: &Arc<Shared>, groups: &[Arc<Group>]) {
-    let links = shared.links.changes();
+async fn probe_and_elect(shared: &Arc<HostShared>, groups: &[Arc<Group>]) {
+    let link_changes = shared.links.change_count();
     let voters: Vec<Vec<NodeId>> = groups.iter().map(|group| group.voters()).collect();
     let votes: Vec<_> = groups.iter().map(|group| group.log.vote()).collect();
-    let heard = ask(shared, groups, &voters).await;
+    let all_replies = probe_voters(shared, groups, &voters).await;
     let mut elections = Vec::new();
-    for (((group, voters), words), vote) in groups.iter().zip(&voters).zip(heard).zip(votes) {
+    for (((group, voters), replies), vote) in groups.iter().zip(&voters).zip(all_replies).zip(votes)
+    {
         if group.log.vote() != vote {
             // The replies may predate an election, and acting on them could depose its winner.
             continue;
         }
-        if let Some(above) = act(shared, group, voters, &words) {
-            elections.push((Arc::clone(group), above));
+        if let Some(above_term) = apply_probe_replies(shared, group, voters, &replies) {
+            elections.push((Arc::clone(group), above_term));
         }
     }
-    // Once other nodes are connected, others may be the best ones.
+    // Stop if connectivity changes, because the best candidates may then be different.
     let elections = stream::iter(elections)
-        .take_while(|_| std::future::ready(shared.links.changes() == links))
-        .map(|(group, above)| elect(shared, group, above));
-    elections.buffer_unordered(ELECTIONS).collect::<()>().await;
+        .take_while(|_| std::future::ready(shared.links.change_count() == link_changes))
+        .map(|(group, above_term)| campaign(shared, group, above_term));
+    elections.buffer_unordered(MAX_CONCURRENT_ELECTIONS).collect::<()>().await;
 }
 
-/// Asks the other voters, and gives for each group what they said.
-async fn ask(
-    shared: &Arc<Shared>,
+/// Probes the other connected voters and returns their replies per group.
+async fn probe_voters(
+    shared: &Arc<HostShared>,
     groups: &[Arc<Group>],
     voters: &[Vec<NodeId>],
-) -> Vec<Vec<(NodeId, Word)>> {
-    let mut questions: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-    for (at, voters) in voters.iter().enumerate() {
-        let others = voters.iter().filter(|voter| **voter != shared.options.me);
+) -> Vec<Vec<(NodeId, LeaderProbeReply)>> {
+    let mut probes: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+    for (index, voters) in voters.iter().enumerate() {
+        let others = voters.iter().filter(|voter| **voter != shared.options.local_id);
         for voter in others.filter(|voter| shared.is_up(**voter)) {
-            questions.entry(*voter).or_default().push(at);
+            probes.entry(*voter).or_default().push(index);
         }
     }
-    let ask = |(node, asked): (NodeId, Vec<usize>)| {
-        let asked_about = asked.iter().map(|at| &groups[*at]);
-        let groups = asked_about.map(|group| (group.address.get(), group.applied())).collect();
-        let request = Request::Ask { groups }.encode();
-        let answer = shared.transport.request(node, request, ANSWER_WAIT);
+    let send_probe = |(node, probed): (NodeId, Vec<usize>)| {
+        let probed_groups = probed.iter().map(|index| &groups[*index]);
+        let groups = probed_groups.map(|group| (group.address.get(), group.applied())).collect();
+        let request = Request::LeaderProbe { groups }.encode();
+        let response = shared.transport.request(node, request, PROBE_TIMEOUT);
         async move {
-            let words = rpc::decode_words(answer.await.ok()?).ok()?;
-            (words.len() == asked.len()).then_some((node, asked, words))
+            let replies = rpc::decode_probe_replies(response.await.ok()?).ok()?;
+            (replies.len() == probed.len()).then_some((node, probed, replies))
         }
     };
-    let mut answers: FuturesUnordered<_> = questions.into_iter().map(ask).collect();
-    let mut heard: Vec<Vec<(NodeId, Word)>> = vec![Vec::new(); groups.len()];
-    let mut wait = ANSWER_WAIT;
-    while let Ok(Some(answer)) = Types::timeout(wait, answers.next()).await {
-        let Some((node, asked, words)) = answer else { continue };
-        for (at, word) in asked.into_iter().zip(words) {
-            heard[at].push((node, word));
+    let mut responses: FuturesUnordered<_> = probes.into_iter().map(send_probe).collect();
+    let mut all_replies: Vec<Vec<(NodeId, LeaderProbeReply)>> = vec![Vec::new(); groups.len()];
+    let mut timeout = PROBE_TIMEOUT;
+    while let Ok(Some(response)) = Types::timeout(timeout, responses.next()).await {
+        let Some((node, probed, replies)) = response else { continue };
+        for (index, reply) in probed.into_iter().zip(replies) {
+            all_replies[index].push((node, reply));
         }
-        wait = STRAGGLER_WAIT;
+        timeout = STRAGGLER_TIMEOUT;
     }
-    heard
+    all_replies
 }
 
-/// Acts on what was heard about a group. If this node should stand, gives the term above which.
-fn act(shared: &Shared, group: &Group, voters: &[NodeId], words: &[(NodeId, Word)]) -> Option<u64> {
+/// Acts on the probe replies for a group. If this node should campaign, returns the term to exceed.
+fn apply_probe_replies(
+    shared: &HostShared,
+    group: &Group,
+    voters: &[NodeId],
+    replies: &[(NodeId, LeaderProbeReply)],
+) -> Option<u64> {
     let term = group.log.vote().map_or(0, |vote| vote.leader_id.term);
-    let deferred = group.vigil.lock().deferred;
-    let waited = deferred.map_or(Duration::ZERO, |since| since.elapsed());
-    let (id, me, last) = (group.id, shared.options.me, group.log.last());
-    let asker = Asker { group: id, me, term, last, voters, waited };
-    let plan = asker.decide(words);
+    let deferred_since = group.election.lock().deferred_since;
+    let deferred_for = deferred_since.map_or(Duration::ZERO, |since| since.elapsed());
+    let (id, local_id, last) = (group.id, shared.options.local_id, group.log.last());
+    let planner = ElectionPlanner { group: id, local_id, term, last, voters, deferred_for };
+    let plan = planner.decide(replies);
     if let Plan::Follow { leader, term } = plan {
-        shared.on_heard(group, leader, term, 0);
-        group.seat.on_leader(term, leader);
+        shared.on_leader_contact(group, leader, term, 0);
+        group.state_machine.on_leader(term, leader);
     }
-    let is_lost = |word: &&(NodeId, Word)| matches!(word.1, Word::Lost { .. });
-    let lost = words.iter().filter(is_lost).map(|(node, _)| *node).collect();
-    let mut vigil = group.vigil.lock();
-    vigil.decided = Some(Basis { term, last, lost });
+    let is_leaderless = |reply: &&(NodeId, LeaderProbeReply)| {
+        matches!(reply.1, LeaderProbeReply::Leaderless { .. })
+    };
+    let leaderless_peers = replies.iter().filter(is_leaderless).map(|(node, _)| *node).collect();
+    let mut election = group.election.lock();
+    election.last_decision = Some(DecisionInputs { term, last, leaderless_peers });
     match plan {
-        Plan::Defer => _ = vigil.deferred.get_or_insert_with(Types::now),
-        Plan::Elect { .. } => {}
-        Plan::Follow { .. } | Plan::Wait => vigil.deferred = None,
+        Plan::Defer => _ = election.deferred_since.get_or_insert_with(Types::now),
+        Plan::Campaign { .. } => {}
+        Plan::Follow { .. } | Plan::Wait => election.deferred_since = None,
     }
     match plan {
-        Plan::Elect { above } => Some(above),
+        Plan::Campaign { above_term } => Some(above_term),
         Plan::Defer | Plan::Follow { .. } | Plan::Wait => None,
     }
 }
 
-/// Stands for election and waits for the outcome, though not for long.
-async fn elect(shared: &Shared, group: Arc<Group>, above: u64) {
-    // Somebody else may have appeared meanwhile.
-    let is_busy = group.seat.ballot.is_busy(|node| shared.is_up(node));
+/// Starts an election and waits up to [`ELECTION_SLOT_TIMEOUT`] for the outcome.
+async fn campaign(shared: &HostShared, group: Arc<Group>, above_term: u64) {
+    // Another candidate or a leader may have appeared since the probe.
+    let is_busy = group.state_machine.ballot.is_busy(|node| shared.is_up(node));
     if is_busy || !shared.is_leaderless(&group) {
         return;
     }
-    tracing::debug!(group = %group.id, above, "stands for election");
-    if group.elect(above).await.is_err() {
-        // It has stopped, which its member hears.
+    tracing::debug!(group = %group.id, above_term, "starting election");
+    if group.campaign(above_term).await.is_err() {
+        // The group has stopped, which is reported to its state machine.
         return;
     }
     let settled = async {
-        let is_open = || group.seat.ballot.stands() || group.seat.won() != group.seat.leading();
-        while is_open() && !shared.is_closed() {
-            group.seat.ballot.changed.notified().await;
+        let is_pending = || {
+            group.state_machine.ballot.is_candidate()
+                || group.state_machine.elected_term() != group.state_machine.leader_term()
+        };
+        while is_pending() && !shared.is_closed() {
+            group.state_machine.ballot.changed.notified().await;
         }
     };
-    drop(Types::timeout(ELECTION_WAIT, settled).await);
+    drop(Types::timeout(ELECTION_SLOT_TIMEOUT, settled).await);
 }
 
-/// A member asks who leads groups of this node that sleep, and lacks entries: they wake until it has
-/// them, a few at a time.
+/// Wakes hibernating leaders, with limited concurrency, to replicate to a lagging `member`.
 async fn catch_up(groups: Vec<Arc<Group>>, member: NodeId) {
-    let one = |group: Arc<Group>| async move {
-        let Ok(awake) = group.wake().await else { return };
-        let has_it = |metrics: &openraft::RaftMetrics<Types>| {
+    let catch_up_group = |group: Arc<Group>| async move {
+        let Ok(instance) = group.wake().await else { return };
+        let is_caught_up = |metrics: &openraft::RaftMetrics<Types>| {
             let matched =
                 metrics.replication.as_ref().and_then(|all| all.get(&member.0).copied()?);
-            matched.is_some_and(|at| Some(at.index) >= metrics.last_log_index)
+            matched.is_some_and(|id| Some(id.index) >= metrics.last_log_index)
                 || metrics.running_state.is_err()
         };
-        // It stays awake as long as that takes, and what takes long does not hold up the others.
-        let wait = awake.raft.wait(Some(CATCH_UP_WAIT));
-        drop(wait.metrics(has_it, "a member has caught up").await);
+        // After the timeout the group stays awake to finish, without delaying the other groups.
+        let wait = instance.raft.wait(Some(CATCH_UP_SLOT_TIMEOUT));
+        drop(wait.metrics(is_caught_up, "member caught up").await);
     };
-    stream::iter(groups).map(one).buffer_unordered(ELECTIONS).collect::<()>().await;
+    stream::iter(groups)
+        .map(catch_up_group)
+        .buffer_unordered(MAX_CONCURRENT_ELECTIONS)
+        .collect::<()>()
+        .await;
 }
 
-impl Shared {
-    /// Whether a node is connected, or this one.
+impl HostShared {
+    /// Returns whether `node` is connected or is this node.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        node == self.options.me || self.links.number(node).is_some()
+        node == self.options.local_id || self.links.generation(node).is_some()
     }
 
     /// Whether a majority of a group's voters is connected.
@@ -349,79 +368,91 @@ impl Shared {
             .all(|set| set.iter().filter(|node| self.is_up(NodeId(**node))).count() > set.len() / 2)
     }
 
-    /// Whether this node leads a group without a majority, or did and has not given it up yet.
-    fn is_alone(&self, group: &Group) -> bool {
-        if group.care != Care::Supervised {
+    /// Returns whether this node lost its majority as leader and has not stepped down yet.
+    fn has_lost_quorum(&self, group: &Group) -> bool {
+        if group.detection != FailureDetection::Supervised {
             return false;
         }
-        let won = group.seat.won();
-        won.is_some() && (group.vigil.lock().alone == won || !self.has_majority(group))
+        let elected_term = group.state_machine.elected_term();
+        elected_term.is_some()
+            && (group.election.lock().quorum_lost_term == elected_term || !self.has_majority(group))
     }
 
-    /// Whether this node leads a group, as far as it can know: it has won the newest election, and a
-    /// majority can hear it.
-    pub(crate) fn leads(&self, group: &Group) -> bool {
-        group.seat.won().is_some() && !self.is_alone(group)
+    /// Returns whether this node won the latest known election and is connected to a majority.
+    pub(crate) fn is_leader(&self, group: &Group) -> bool {
+        group.state_machine.elected_term().is_some() && !self.has_lost_quorum(group)
     }
 
-    /// Whether this node should see to it that somebody leads the group.
+    /// Returns whether this node should look for a leader of the group.
     fn is_leaderless(&self, group: &Group) -> bool {
-        group.care == Care::Supervised
-            && !group.seat.has_failed()
-            && !self.leads(group)
-            && self.heard_leader(group).is_none()
-            && group.is_voter(self.options.me)
+        group.detection == FailureDetection::Supervised
+            && !group.state_machine.has_failed()
+            && !self.is_leader(group)
+            && self.live_leader(group).is_none()
+            && group.is_voter(self.options.local_id)
     }
 
-    fn heard_leader(&self, group: &Group) -> Option<NodeId> {
-        self.electorate(group, &[]).heard_leader(|node| self.links.number(node))
+    fn live_leader(&self, group: &Group) -> Option<NodeId> {
+        self.vote_guard(group, &[]).live_leader(|node| self.links.generation(node))
     }
 
-    /// What this node knows of a group's leader.
-    pub(crate) fn word(&self, group: &Group) -> Word {
-        if group.seat.has_failed() {
-            // It cannot take part until the next start.
-            return Word::Unknown;
+    /// Describes this node's view of the group's leader.
+    pub(crate) fn probe_reply(&self, group: &Group) -> LeaderProbeReply {
+        if group.state_machine.has_failed() {
+            // A failed replica cannot take part until it is restarted.
+            return LeaderProbeReply::Unknown;
         }
         let term = group.log.vote().map_or(0, |vote| vote.leader_id.term);
-        if self.leads(group) {
-            return Word::Leads { term };
+        if self.is_leader(group) {
+            return LeaderProbeReply::Leader { term };
         }
-        if let Some(leader) = self.heard_leader(group) {
-            return Word::Hears { leader, term };
+        if let Some(leader) = self.live_leader(group) {
+            return LeaderProbeReply::Following { leader, term };
         }
-        Word::Lost { term, last: group.log.last(), stands: group.seat.ballot.stands() }
+        LeaderProbeReply::Leaderless {
+            term,
+            last: group.log.last(),
+            is_candidate: group.state_machine.ballot.is_candidate(),
+        }
     }
 
-    /// Answers questions of another node. If nobody leads a group here either, this node sees to
-    /// it too, unless it knew as much when it decided about it last.
-    pub(crate) fn words(&self, from: NodeId, groups: &[(GroupId, Option<LogId>)]) -> Vec<Word> {
-        let mut behind = Vec::new();
-        let mut word = |(id, applied): &(GroupId, Option<LogId>)| {
-            let Some(group) = self.at(*id) else { return Word::Unknown };
-            // A leader does not probe for one, so the sender is no longer believed to lead. An open
-            // append stream is better evidence: it can overtake a probe sent before the election,
+    /// Replies to a leader probe. Also wakes the supervisor for each group that is leaderless here,
+    /// unless the probe adds nothing to the inputs of the last decision.
+    pub(crate) fn handle_probe(
+        &self,
+        from: NodeId,
+        groups: &[(GroupId, Option<LogId>)],
+    ) -> Vec<LeaderProbeReply> {
+        let mut lagging = Vec::new();
+        let mut reply_for = |(id, applied): &(GroupId, Option<LogId>)| {
+            let Some(group) = self.group_by_address(*id) else { return LeaderProbeReply::Unknown };
+            // A leader does not send probes, so stop treating the sender as the leader. An open
+            // append session is better evidence: it can overtake a probe sent before the election,
             // and its end is reported separately.
-            group.heard.lock().take_if(|heard| heard.leader == from && heard.session == 0);
-            let word = self.word(&group);
-            if matches!(word, Word::Leads { .. }) && group.lacks(from, *applied) {
-                behind.push(Arc::clone(&group));
+            group.contact.lock().take_if(|contact| contact.leader == from && contact.session == 0);
+            let reply = self.probe_reply(&group);
+            if matches!(reply, LeaderProbeReply::Leader { .. })
+                && group.needs_catch_up(from, *applied)
+            {
+                lagging.push(Arc::clone(&group));
             }
-            if let Word::Lost { term, last, .. } = word {
-                let vigil = group.vigil.lock();
-                let is_known = |basis: &Basis| {
-                    basis.term == term && basis.last == last && basis.lost.contains(&from)
+            if let LeaderProbeReply::Leaderless { term, last, .. } = reply {
+                let election = group.election.lock();
+                let is_known = |inputs: &DecisionInputs| {
+                    inputs.term == term
+                        && inputs.last == last
+                        && inputs.leaderless_peers.contains(&from)
                 };
-                if !vigil.decided.as_ref().is_some_and(is_known) {
-                    self.alarm.ring_for(group.id);
+                if !election.last_decision.as_ref().is_some_and(is_known) {
+                    self.wakeup.check_group(group.id);
                 }
             }
-            word
+            reply
         };
-        let words = groups.iter().map(&mut word).collect();
-        if !behind.is_empty() {
-            drop(Types::spawn(catch_up(behind, from)));
+        let replies = groups.iter().map(&mut reply_for).collect();
+        if !lagging.is_empty() {
+            drop(Types::spawn(catch_up(lagging, from)));
         }
-        words
+        replies
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the crate as a whole; pure parts have theirs beside them.
+//! Crate-level tests. Unit tests of pure logic are next to the code.
 
 mod support;
 
@@ -8,19 +8,19 @@ mod log;
 
 mod storage_suite;
 
-mod bringup;
+mod snapshot_transfer;
 
 mod cluster;
 
 mod supervision;
 
-mod sleep;
+mod hibernation;
 
 mod session;
 
-mod founding;
+mod bootstrap;
 
-mod upkeep;
+mod maintenance;
 
 mod real_journal;
 

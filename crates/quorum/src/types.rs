@@ -1,19 +1,20 @@
-//! The types that openraft is made of here. Nothing outside this crate sees them.
+//! The openraft type configuration and aliases, private to this crate.
+
+use std::fmt;
 
 use bytes::Bytes;
 use openraft::type_config::alias;
-use std::fmt;
 
 #[cfg(feature = "sim")]
-type Runtime = crate::sim::runtime::Runtime;
+type Runtime = crate::sim::runtime::SimRuntime;
 #[cfg(not(feature = "sim"))]
 type Runtime = openraft_rt_tokio::TokioRuntime;
 
 openraft::declare_raft_types!(
-    /// What every group is made of. The runtime stands here alone: tasks, sleeps and channels go
-    /// through it.
+    /// The type configuration of all groups. Tasks, timers and channels go through its runtime so
+    /// that simulations can replace them.
     pub(crate) Types:
-        D = Data,
+        D = ProposalData,
         R = (),
         NodeId = u64,
         Node = (),
@@ -22,17 +23,17 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// The payload of a proposal, as the proposer gave it.
+/// The opaque payload of a proposal.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Data(pub(crate) Bytes);
+pub(crate) struct ProposalData(pub(crate) Bytes);
 
-impl fmt::Debug for Data {
+impl fmt::Debug for ProposalData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-impl fmt::Display for Data {
+impl fmt::Display for ProposalData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -45,20 +46,18 @@ pub(crate) type Payload = alias::PayloadOf<Types>;
 pub(crate) type Membership = openraft::Membership<u64, ()>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
-pub(crate) type Snapshot = alias::SnapshotOf<Types, crate::checkpoint::Image>;
-pub(crate) type Flushed = openraft::storage::IOFlushed<Types>;
+pub(crate) type Snapshot = alias::SnapshotOf<Types, crate::snapshot::SnapshotPayload>;
+pub(crate) type FlushCallback = openraft::storage::IOFlushed<Types>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<Types>;
 pub(crate) type AppendResult = openraft::raft::StreamAppendResult<Types>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<Types>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<Types>;
 pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<Types>;
 
-/// The log id of an index in a term.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
 
-/// The vote of a term for a node.
 pub(crate) fn vote(term: u64, node: u64, committed: bool) -> Vote {
     if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) }
 }

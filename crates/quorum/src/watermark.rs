@@ -1,22 +1,22 @@
-//! Who waits for the disk: calls that are due once the journal is durable up to some operation.
+//! Callbacks that run once the journal is durable up to an LSN.
 //!
-//! The journal's listener drives it, on the journal's writer thread; so a call must be short.
+//! The journal listener advances the watermarks on the writer thread, so callbacks must be short.
+
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+use std::{fmt, io};
 
 use journal::listener::Listener;
 use journal::op::Lsn;
 use parking_lot::Mutex;
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
-use std::fmt;
-use std::io;
 
-type Call = Box<dyn FnOnce(io::Result<()>) + Send>;
+type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The journal's durable watermarks, with those who wait for them.
+/// The journal's durable watermarks and their waiters.
 ///
-/// There are two, since vital puts go past bulk puts that wait for room on a full disk: up to one
-/// everything is durable, up to the other everything but such bulk puts. The second is never
-/// behind the first.
+/// There are two because reserved puts overtake bulk puts that are blocked on a full disk. The
+/// durable watermark covers all operations. The reserved watermark covers all except blocked bulk
+/// puts, and is never lower.
 #[derive(Default)]
 pub struct Watermark {
     state: Mutex<State>,
@@ -24,63 +24,63 @@ pub struct Watermark {
 
 #[derive(Default)]
 struct State {
-    durable: Line,
-    vital: Line,
-    /// Why nothing becomes durable any more.
-    failed: Option<String>,
-    /// Breaks ties, so that calls of one operation come in the order in which they were given.
-    next: u64,
+    durable: WaitQueue,
+    reserved: WaitQueue,
+    /// The journal error, after which nothing becomes durable.
+    failure: Option<String>,
+    /// Orders callbacks for the same LSN by registration.
+    next_seq: u64,
 }
 
-/// One watermark.
+/// One watermark and its waiters.
 #[derive(Default)]
-struct Line {
-    at: Lsn,
-    waiting: BinaryHeap<Waiting>,
+struct WaitQueue {
+    reached: Lsn,
+    waiters: BinaryHeap<Waiter>,
 }
 
-impl Line {
-    fn advance(&mut self, lsn: Lsn, due: &mut Vec<Waiting>) {
-        self.at = self.at.max(lsn);
-        while self.waiting.peek().is_some_and(|first| first.lsn <= self.at) {
-            due.extend(self.waiting.pop());
+impl WaitQueue {
+    fn advance(&mut self, lsn: Lsn, due: &mut Vec<Waiter>) {
+        self.reached = self.reached.max(lsn);
+        while self.waiters.peek().is_some_and(|first| first.lsn <= self.reached) {
+            due.extend(self.waiters.pop());
         }
     }
 }
 
-/// Which watermark is waited for.
+/// Selects the watermark to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Until {
-    /// Everything.
-    Durable,
-    /// Everything but bulk puts that wait for room.
-    Vital,
+pub(crate) enum Durability {
+    /// All operations are durable.
+    All,
+    /// All operations are durable except bulk puts blocked on a full disk.
+    Reserved,
 }
 
-struct Waiting {
+struct Waiter {
     lsn: Lsn,
-    number: u64,
-    call: Call,
+    seq: u64,
+    callback: Callback,
 }
 
-impl PartialEq for Waiting {
+impl PartialEq for Waiter {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Waiting {}
+impl Eq for Waiter {}
 
-impl PartialOrd for Waiting {
+impl PartialOrd for Waiter {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Waiting {
-    /// The earliest is the greatest, since the heap gives the greatest first.
+impl Ord for Waiter {
+    /// Reversed, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.lsn, other.number).cmp(&(self.lsn, self.number))
+        (other.lsn, other.seq).cmp(&(self.lsn, self.seq))
     }
 }
 
@@ -88,117 +88,118 @@ impl fmt::Debug for Watermark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state.lock();
         f.debug_struct("Watermark")
-            .field("durable", &state.durable.at)
-            .field("vital", &state.vital.at)
-            .field("failed", &state.failed)
+            .field("durable", &state.durable.reached)
+            .field("reserved", &state.reserved.reached)
+            .field("failure", &state.failure)
             .finish_non_exhaustive()
     }
 }
 
 impl Watermark {
-    /// Everything up to here is durable.
+    /// Returns the LSN through which all operations are durable.
     pub fn durable(&self) -> Lsn {
-        self.state.lock().durable.at
+        self.state.lock().durable.reached
     }
 
-    /// Everything up to `lsn` is durable. Calls are made before this returns, in order.
+    /// Advances both watermarks to `lsn` and runs the due callbacks in order before returning.
     pub fn advance(&self, lsn: Lsn) {
         let mut due = Vec::new();
         let mut state = self.state.lock();
-        state.vital.advance(lsn, &mut due);
+        state.reserved.advance(lsn, &mut due);
         state.durable.advance(lsn, &mut due);
         drop(state);
-        for waiting in due {
-            (waiting.call)(Ok(()));
+        for waiter in due {
+            (waiter.callback)(Ok(()));
         }
     }
 
-    /// Everything up to `lsn` is durable but bulk puts that wait for room.
-    pub fn advance_vital(&self, lsn: Lsn) {
+    /// Advances only the reserved watermark to `lsn`.
+    pub fn advance_reserved(&self, lsn: Lsn) {
         let mut due = Vec::new();
-        self.state.lock().vital.advance(lsn, &mut due);
-        for waiting in due {
-            (waiting.call)(Ok(()));
+        self.state.lock().reserved.advance(lsn, &mut due);
+        for waiter in due {
+            (waiter.callback)(Ok(()));
         }
     }
 
-    /// Nothing becomes durable any more; whoever waits now or later is told so.
+    /// Reports a journal failure to all current and future waiters whose LSN was not reached.
     pub fn fail(&self, error: &io::Error) {
         let mut state = self.state.lock();
-        state.failed = Some(error.to_string());
-        let mut waiting = std::mem::take(&mut state.vital.waiting).into_vec();
-        waiting.extend(std::mem::take(&mut state.durable.waiting));
+        state.failure = Some(error.to_string());
+        let mut waiters = std::mem::take(&mut state.reserved.waiters).into_vec();
+        waiters.extend(std::mem::take(&mut state.durable.waiters));
         drop(state);
-        for waiting in waiting {
-            (waiting.call)(Err(io::Error::other(error.to_string())));
+        for waiter in waiters {
+            (waiter.callback)(Err(io::Error::other(error.to_string())));
         }
     }
 
-    /// Calls once `lsn` is reached, which may be at once.
-    pub(crate) fn when(
+    /// Invokes `callback` once `lsn` is reached, immediately if it already is.
+    pub(crate) fn on_reached(
         &self,
-        until: Until,
+        durability: Durability,
         lsn: Lsn,
-        call: impl FnOnce(io::Result<()>) + Send + 'static,
+        callback: impl FnOnce(io::Result<()>) + Send + 'static,
     ) {
         let mut state = self.state.lock();
-        let number = state.next;
-        state.next += 1;
-        let failed = state.failed.clone();
-        let line = match until {
-            Until::Durable => &mut state.durable,
-            Until::Vital => &mut state.vital,
+        let seq = state.next_seq;
+        state.next_seq += 1;
+        let failure = state.failure.clone();
+        let queue = match durability {
+            Durability::All => &mut state.durable,
+            Durability::Reserved => &mut state.reserved,
         };
-        if lsn <= line.at {
+        if lsn <= queue.reached {
             drop(state);
-            return call(Ok(()));
+            return callback(Ok(()));
         }
-        if let Some(reason) = failed {
+        if let Some(reason) = failure {
             drop(state);
-            return call(Err(io::Error::other(reason)));
+            return callback(Err(io::Error::other(reason)));
         }
-        line.waiting.push(Waiting { lsn, number, call: Box::new(call) });
+        queue.waiters.push(Waiter { lsn, seq, callback: Box::new(callback) });
     }
 
     /// Waits until `lsn` is reached.
-    pub(crate) async fn reached(&self, until: Until, lsn: Lsn) -> io::Result<()> {
+    pub(crate) async fn wait_for(&self, durability: Durability, lsn: Lsn) -> io::Result<()> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        // Nobody to tell: the group was stopped meanwhile.
-        self.when(until, lsn, move |result| drop(sender.send(result)));
-        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the journal is gone")))
+        // The receiver is gone if the group was stopped in the meantime.
+        self.on_reached(durability, lsn, move |result| drop(sender.send(result)));
+        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the journal was closed")))
     }
 }
 
-/// For a journal whose only user is a host; others forward from their own listener.
+/// For a journal used only by a host. Other users forward these events from their own listener.
 impl Listener for Watermark {
-    fn durable(&self, lsn: Lsn) {
+    fn on_durable(&self, lsn: Lsn) {
         self.advance(lsn);
     }
 
-    fn vital(&self, lsn: Lsn) {
-        self.advance_vital(lsn);
+    fn on_reserved_durable(&self, lsn: Lsn) {
+        self.advance_reserved(lsn);
     }
 
-    fn full(&self, _: bool) {}
+    fn on_full(&self, _: bool) {}
 
-    fn failed(&self, error: &io::Error) {
+    fn on_failed(&self, error: &io::Error) {
         self.fail(error);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::Arc;
 
+    use super::*;
+
     #[test]
-    fn calls_come_in_order_once_durable() {
+    fn callbacks_run_in_order_once_durable() {
         let watermark = Watermark::default();
-        let heard = Arc::new(Mutex::new(Vec::new()));
-        let wait = |lsn: u64, name: u32| {
-            let heard = Arc::clone(&heard);
-            watermark.when(Until::Durable, Lsn(lsn), move |result| {
-                heard.lock().push((name, result.is_ok()));
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let wait = |lsn: u64, id: u32| {
+            let calls = Arc::clone(&calls);
+            watermark.on_reached(Durability::All, Lsn(lsn), move |result| {
+                calls.lock().push((id, result.is_ok()));
             });
         };
         wait(2, 1);
@@ -206,16 +207,18 @@ mod tests {
         wait(2, 3);
         wait(5, 4);
         watermark.advance(Lsn(2));
-        assert_eq!(*heard.lock(), [(2, true), (1, true), (3, true)]);
+        assert_eq!(*calls.lock(), [(2, true), (1, true), (3, true)]);
         wait(2, 5);
-        assert_eq!(heard.lock().last(), Some(&(5, true)));
-        let vital = Arc::clone(&heard);
-        watermark.when(Until::Vital, Lsn(4), move |result| vital.lock().push((8, result.is_ok())));
-        watermark.advance_vital(Lsn(6));
-        assert_eq!(heard.lock().last(), Some(&(8, true)));
+        assert_eq!(calls.lock().last(), Some(&(5, true)));
+        let reserved = Arc::clone(&calls);
+        watermark.on_reached(Durability::Reserved, Lsn(4), move |result| {
+            reserved.lock().push((8, result.is_ok()))
+        });
+        watermark.advance_reserved(Lsn(6));
+        assert_eq!(calls.lock().last(), Some(&(8, true)));
         watermark.fail(&io::Error::other("broken"));
         wait(6, 6);
         wait(1, 7);
-        assert_eq!(heard.lock()[5..], [(4, false), (6, false), (7, true)]);
+        assert_eq!(calls.lock()[5..], [(4, false), (6, false), (7, true)]);
     }
 }

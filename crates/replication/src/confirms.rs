@@ -1,94 +1,99 @@
-//! What may be confirmed to clients: the rule of every mode, as watermarks over one order.
+//! Decides which batches may be confirmed to clients, using watermarks over their positions.
 //!
 //! ```text
-//!   positions of the journal:   1 2 3 4 5 6 7 8 9
+//!   positions:                  1 2 3 4 5 6 7 8 9
 //!     confirmed                 ──►
-//!     answered by the replica   ────►
-//!     durable here              ──────────►
+//!     acked by the backup       ────►
+//!     durable locally           ──────────►
 //!     appended                  ────────────────►
-//!
-//!   gate Alone     up to what is durable here
-//!   gate Replica   up to what is durable here and was answered
-//!   gate Hold      no further
-//!   gate Closed    nothing more, ever: what is held has no answer from this node
 //! ```
 //!
-//! `confirmed ≤ durable ≤ appended` and `answered ≤ appended` always. Each operation has exactly one
-//! end: it is confirmed, or it is dropped when the gate closes.
+//! With [`ConfirmGate::LocalOnly`], a batch is confirmed once it is durable locally.
+//! [`ConfirmGate::Replicated`] also requires the backup's acknowledgement. [`ConfirmGate::Hold`]
+//! pauses confirms, and [`ConfirmGate::Closed`] drops all unconfirmed batches.
+//!
+//! `confirmed ≤ durable ≤ appended` and `acked ≤ appended` always hold. Every batch is either
+//! confirmed exactly once or dropped when the gate closes.
 
-use activation::gate::Gate;
+use activation::gate::ConfirmGate;
 
-/// The watermarks of a journal that is served here.
+/// The watermarks of an active journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Confirms {
-    gate: Gate,
+pub struct ConfirmTracker {
+    gate: ConfirmGate,
     appended: u64,
     durable: u64,
-    /// By the present replica, since it is in the stream.
-    answered: u64,
+    /// Applies to the currently attached backup only.
+    acked: u64,
     confirmed: u64,
 }
 
-/// The positions that may be confirmed now, each once.
+/// An inclusive range of positions to confirm. Each position is returned only once.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Released {
-    /// The first one.
+pub struct ConfirmRange {
     pub from: u64,
-    /// The last one.
     pub through: u64,
 }
 
-impl Confirms {
-    /// Of a journal that begins to be served; everything up to `position` is durable and its fate is
-    /// none of ours.
+impl ConfirmTracker {
+    /// Creates a tracker with a closed gate. Everything up to `position` counts as durable and
+    /// already confirmed.
     pub fn new(position: u64) -> Self {
         Self {
-            gate: Gate::Closed,
+            gate: ConfirmGate::Closed,
             appended: position,
             durable: position,
-            answered: position,
+            acked: position,
             confirmed: position,
         }
     }
 
-    /// The journal has taken an operation at the next position.
+    /// Assigns the next position to a batch.
     ///
     /// # Panics
-    /// If the gate is closed: nothing is accepted then.
-    pub fn appended(&mut self) -> u64 {
-        assert!(self.gate.is_open(), "a journal that is not served takes nothing");
+    /// Panics if the gate is closed.
+    pub fn append(&mut self) -> u64 {
+        assert!(self.gate.is_open(), "cannot append while the gate is closed");
         self.appended += 1;
         self.appended
     }
 
-    /// Everything up to a position is durable here.
+    /// Records that all positions up to `through` are durable locally.
     ///
     /// # Panics
-    /// If it was never appended.
-    pub fn durable(&mut self, through: u64) {
-        assert!(through <= self.appended, "{through} is durable, and {} appended", self.appended);
+    /// Panics if `through` was never appended.
+    pub fn on_durable(&mut self, through: u64) {
+        assert!(
+            through <= self.appended,
+            "durable position {through} exceeds appended position {}",
+            self.appended
+        );
         self.durable = self.durable.max(through);
     }
 
-    /// The replica has answered everything up to a position. Not to be told of a replica that is
-    /// lost.
+    /// Records that the backup has acknowledged all positions up to `through`. Must not be called
+    /// for a lost backup.
     ///
     /// # Panics
-    /// If it was never appended.
-    pub fn answered(&mut self, through: u64) {
-        assert!(through <= self.appended, "{through} is answered, and {} appended", self.appended);
-        self.answered = self.answered.max(through);
+    /// Panics if `through` was never appended.
+    pub fn on_acked(&mut self, through: u64) {
+        assert!(
+            through <= self.appended,
+            "acked position {through} exceeds appended position {}",
+            self.appended
+        );
+        self.acked = self.acked.max(through);
     }
 
-    /// A replica begins to be in the stream: what comes up to here it has by the copy, and its
-    /// answer to "whole" stands for that.
-    pub fn attached(&mut self, through: u64) {
-        self.answered = through;
+    /// Resets the acknowledged watermark for a new backup. Positions up to `through` reach the
+    /// backup by initial sync, and its acknowledgement of `SyncDone` covers them.
+    pub fn on_attached(&mut self, through: u64) {
+        self.acked = through;
     }
 
-    /// What [`activation::output::Output::Gate`] says. Returns how many operations are dropped: those
-    /// that were held when the gate closes.
-    pub fn set_gate(&mut self, gate: Gate) -> u64 {
+    /// Applies [`activation::output::Output::SetGate`]. Returns the number of unconfirmed batches
+    /// dropped by closing the gate.
+    pub fn set_gate(&mut self, gate: ConfirmGate) -> u64 {
         self.gate = gate;
         if gate.is_open() {
             return 0;
@@ -96,38 +101,36 @@ impl Confirms {
         let dropped = self.appended - self.confirmed;
         self.confirmed = self.appended;
         self.durable = self.appended;
-        self.answered = self.appended;
+        self.acked = self.appended;
         dropped
     }
 
-    /// Takes what may be confirmed now. `lease` says whether the node's lease is usable at this very
-    /// moment, or is not needed; without it nothing is.
-    pub fn release(&mut self, lease: bool) -> Option<Released> {
+    /// Takes the positions that may be confirmed now. Returns `None` unless `has_lease`, which
+    /// means that the lease is currently valid or not required.
+    pub fn release(&mut self, has_lease: bool) -> Option<ConfirmRange> {
         let through = match self.gate {
-            Gate::Closed | Gate::Hold => return None,
-            Gate::Alone => self.durable,
-            Gate::Replica => self.durable.min(self.answered),
+            ConfirmGate::Closed | ConfirmGate::Hold => return None,
+            ConfirmGate::LocalOnly => self.durable,
+            ConfirmGate::Replicated => self.durable.min(self.acked),
         };
-        if !lease || through <= self.confirmed {
+        if !has_lease || through <= self.confirmed {
             return None;
         }
         let from = self.confirmed + 1;
         self.confirmed = through;
-        Some(Released { from, through })
+        Some(ConfirmRange { from, through })
     }
 
-    /// How many operations wait for their confirm.
-    pub fn held(&self) -> u64 {
+    /// Returns the number of batches waiting for a confirm.
+    pub fn unconfirmed(&self) -> u64 {
         self.appended - self.confirmed
     }
 
-    /// Whether the replica has answered everything up to a position.
-    pub fn is_answered(&self, position: u64) -> bool {
-        position <= self.answered
+    pub fn is_acked(&self, position: u64) -> bool {
+        position <= self.acked
     }
 
-    /// The last position that was appended.
-    pub fn last(&self) -> u64 {
+    pub fn last_appended(&self) -> u64 {
         self.appended
     }
 }
@@ -140,119 +143,119 @@ mod tests {
 
     use super::*;
 
-    fn released(from: u64, through: u64) -> Released {
-        Released { from, through }
+    fn released(from: u64, through: u64) -> ConfirmRange {
+        ConfirmRange { from, through }
     }
 
     #[test]
-    fn each_gate_has_its_rule() {
-        let mut confirms = Confirms::new(10);
-        confirms.set_gate(Gate::Alone);
+    fn gate_selects_confirm_rule() {
+        let mut confirms = ConfirmTracker::new(10);
+        confirms.set_gate(ConfirmGate::LocalOnly);
         for position in 11..=15 {
-            assert_eq!(confirms.appended(), position);
+            assert_eq!(confirms.append(), position);
         }
         assert_eq!(confirms.release(true), None);
-        confirms.durable(12);
+        confirms.on_durable(12);
         assert_eq!(confirms.release(false), None, "no lease");
         assert_eq!(confirms.release(true), Some(released(11, 12)));
-        assert_eq!(confirms.release(true), None, "each once");
-        confirms.set_gate(Gate::Hold);
-        confirms.durable(15);
-        assert_eq!((confirms.release(true), confirms.held()), (None, 3));
-        confirms.set_gate(Gate::Replica);
+        assert_eq!(confirms.release(true), None, "each position is released once");
+        confirms.set_gate(ConfirmGate::Hold);
+        confirms.on_durable(15);
+        assert_eq!((confirms.release(true), confirms.unconfirmed()), (None, 3));
+        confirms.set_gate(ConfirmGate::Replicated);
         assert_eq!(confirms.release(true), None);
-        confirms.answered(14);
+        confirms.on_acked(14);
         assert_eq!(confirms.release(true), Some(released(13, 14)));
-        // The replica is lost: what it has not answered waits for the commit of the next age.
+        // After the backup is lost, unacknowledged batches wait until the next activation sequence
+        // is committed.
         assert_eq!(confirms.release(true), None);
-        confirms.set_gate(Gate::Alone);
+        confirms.set_gate(ConfirmGate::LocalOnly);
         assert_eq!(confirms.release(true), Some(released(15, 15)));
     }
 
-    /// An answer to what is not durable here is not enough either.
     #[test]
-    fn both_disks_are_needed() {
-        let mut confirms = Confirms::new(0);
-        confirms.set_gate(Gate::Replica);
-        confirms.appended();
-        assert!(!confirms.is_answered(1));
-        confirms.answered(1);
-        assert!(confirms.is_answered(1));
+    fn replicated_confirm_requires_both_disks() {
+        let mut confirms = ConfirmTracker::new(0);
+        confirms.set_gate(ConfirmGate::Replicated);
+        confirms.append();
+        assert!(!confirms.is_acked(1));
+        confirms.on_acked(1);
+        assert!(confirms.is_acked(1));
         assert_eq!(confirms.release(true), None);
-        confirms.durable(1);
+        confirms.on_durable(1);
         assert_eq!(confirms.release(true), Some(released(1, 1)));
     }
 
     #[test]
-    fn br_12_closing_ends_what_is_held() {
-        let mut confirms = Confirms::new(0);
-        confirms.set_gate(Gate::Replica);
+    fn closing_gate_drops_unconfirmed() {
+        let mut confirms = ConfirmTracker::new(0);
+        confirms.set_gate(ConfirmGate::Replicated);
         for _ in 0..3 {
-            confirms.appended();
+            confirms.append();
         }
-        confirms.durable(3);
-        confirms.answered(1);
+        confirms.on_durable(3);
+        confirms.on_acked(1);
         assert_eq!(confirms.release(true), Some(released(1, 1)));
-        assert_eq!(confirms.set_gate(Gate::Closed), 2);
-        assert_eq!((confirms.held(), confirms.release(true)), (0, None));
-        // Late news of what was dropped confirm nothing when it is served here again.
-        confirms.durable(3);
-        confirms.answered(3);
-        confirms.set_gate(Gate::Alone);
+        assert_eq!(confirms.set_gate(ConfirmGate::Closed), 2);
+        assert_eq!((confirms.unconfirmed(), confirms.release(true)), (0, None));
+        // Late updates for dropped batches confirm nothing after the gate reopens.
+        confirms.on_durable(3);
+        confirms.on_acked(3);
+        confirms.set_gate(ConfirmGate::LocalOnly);
         assert_eq!(confirms.release(true), None);
     }
 
     proptest! {
-        /// Against the rule written down for single operations.
+        /// The model tracks each position individually.
         #[test]
-        fn watermarks_are_the_rule(steps in proptest::collection::vec((0..7_u8, 0..6_u64, any::<bool>()), 0..80)) {
-            let mut confirms = Confirms::new(0);
-            let mut gate = Gate::Closed;
-            let (mut appended, mut durable, mut answered) = (0_u64, 0_u64, 0_u64);
-            let mut open: BTreeSet<u64> = BTreeSet::new();
-            for (step, amount, lease) in steps {
+        fn watermarks_match_model(steps in proptest::collection::vec((0..7_u8, 0..6_u64, any::<bool>()), 0..80)) {
+            let mut confirms = ConfirmTracker::new(0);
+            let mut gate = ConfirmGate::Closed;
+            let (mut appended, mut durable, mut acked) = (0_u64, 0_u64, 0_u64);
+            let mut pending: BTreeSet<u64> = BTreeSet::new();
+            for (step, amount, has_lease) in steps {
                 match step {
                     0 | 1 if gate.is_open() => {
                         appended += 1;
-                        prop_assert_eq!(confirms.appended(), appended);
-                        open.insert(appended);
+                        prop_assert_eq!(confirms.append(), appended);
+                        pending.insert(appended);
                     }
                     2 => {
                         durable = durable.max((durable + amount).min(appended));
-                        confirms.durable(durable);
+                        confirms.on_durable(durable);
                     }
                     3 => {
-                        answered = answered.max((answered + amount).min(appended));
-                        confirms.answered(answered);
+                        acked = acked.max((acked + amount).min(appended));
+                        confirms.on_acked(acked);
                     }
                     4 => {
-                        gate = [Gate::Closed, Gate::Hold, Gate::Replica, Gate::Alone, Gate::Replica, Gate::Alone]
+                        gate = [ConfirmGate::Closed, ConfirmGate::Hold, ConfirmGate::Replicated, ConfirmGate::LocalOnly, ConfirmGate::Replicated, ConfirmGate::LocalOnly]
                             [usize::try_from(amount).unwrap()];
                         let dropped = confirms.set_gate(gate);
                         if !gate.is_open() {
-                            prop_assert_eq!(dropped, open.len() as u64);
-                            open.clear();
-                            (durable, answered) = (appended, appended);
+                            prop_assert_eq!(dropped, pending.len() as u64);
+                            pending.clear();
+                            (durable, acked) = (appended, appended);
                         }
                     }
                     _ => {
-                        let may = |position: &u64| lease && match gate {
-                            Gate::Closed | Gate::Hold => false,
-                            Gate::Alone => *position <= durable,
-                            Gate::Replica => *position <= durable && *position <= answered,
+                        let is_confirmable = |position: &u64| has_lease && match gate {
+                            ConfirmGate::Closed | ConfirmGate::Hold => false,
+                            ConfirmGate::LocalOnly => *position <= durable,
+                            ConfirmGate::Replicated => *position <= durable && *position <= acked,
                         };
-                        let wanted: Vec<u64> = open.iter().copied().filter(may).collect();
-                        let got: Vec<u64> = confirms
-                            .release(lease)
+                        let expected: Vec<u64> = pending.iter().copied().filter(is_confirmable).collect();
+                        let actual: Vec<u64> = confirms
+                            .release(has_lease)
                             .map(|released| (released.from..=released.through).collect())
                             .unwrap_or_default();
-                        prop_assert_eq!(&got, &wanted);
-                        for position in got {
-                            open.remove(&position);
+                        prop_assert_eq!(&actual, &expected);
+                        for position in actual {
+                            pending.remove(&position);
                         }
                     }
                 }
-                prop_assert_eq!(confirms.held(), open.len() as u64);
+                prop_assert_eq!(confirms.unconfirmed(), pending.len() as u64);
             }
         }
     }

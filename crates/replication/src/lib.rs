@@ -1,18 +1,18 @@
-//! The stream of a journal to its replica, pure: what each side sends, stores, answers and confirms.
+//! The protocol that replicates a journal to its backup, as state machines without I/O.
 //!
 //! ```text
-//!   active node                                        replica
+//!   active node                                        backup
 //!   Sender   ──── numbered requests, in order ─────►   Receiver
-//!     │           pieces of the copy, live batches,      │  stores each, answers what is durable
-//!     │           "whole", stopping, handed over         │
-//!     │      ◄─── answers, cumulative; "in sync" ────    │
-//!   Confirms                                           activation::Machine of the replica
-//!     what may be confirmed: durable here, and there when the gate says so
+//!     │           sync chunks, live batches,             │  stores requests and
+//!     │           sync done, stopping, switched over     │  acknowledges them once durable
+//!     │      ◄─── cumulative acks, in sync ──────────    │
+//!   ConfirmTracker                                     activation state machine
+//!     confirms what is durable locally and, if the gate requires it, on the backup
 //! ```
 //!
-//! Neither side reads a clock or a socket: time comes with the events, and messages are values that
-//! [`wire`] turns into bytes. Which node may serve, and when the age is raised, is decided by
-//! [`activation::machine`]; this crate tells it what the stream has come to.
+//! Neither side reads a clock or a socket: callers pass in the time, and [`wire`] encodes the
+//! messages. [`activation::machine`] decides which node may serve and when the activation sequence
+//! is incremented. This crate reports replication progress to it.
 
 pub mod message;
 pub mod wire;

@@ -1,75 +1,73 @@
-//! What the two sides say to each other.
+//! Messages exchanged by the active node and its backup.
 
-use activation::age::Age;
 use activation::file::JournalUid;
+use activation::sequence::ActivationSequence;
 use bytes::Bytes;
 
-/// The number of a request within one connection, from 1, without gaps.
+/// Numbers the requests of a connection consecutively, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Number(pub u64);
+pub struct RequestNumber(pub u64);
 
-/// From the node that wants to be the replica, and later its answers.
+/// A message from the backup to the active node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Upward {
-    /// The first word on a connection.
-    Register {
-        /// Which journal.
-        journal: JournalUid,
-    },
-    /// Everything up to this request is durable here.
-    Durable(Number),
-    /// The copy is whole and its age written. Follows the answer to [`Request::Whole`].
+pub enum BackupMessage {
+    /// Asks to become the backup. The first message on a connection.
+    Register { journal: JournalUid },
+    /// Acknowledges that all requests up to this number are durable.
+    Durable(RequestNumber),
+    /// The copy is complete and its activation sequence is persisted. Follows the acknowledgement
+    /// of [`Request::SyncDone`].
     InSync,
 }
 
-/// From the active node.
+/// A message from the active node to the backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Downward {
+pub enum ActiveMessage {
     /// The registration is accepted; requests follow.
     Accepted,
-    /// It is not, since another replica is there or this node does not serve: ask again later, or
-    /// somebody else. The connection ends.
+    /// The registration is refused, because the node already has a backup or is not active. Ends
+    /// the connection; the backup may retry later.
     Refused,
-    /// A request that is answered in its turn.
-    Request(Number, Request),
-    /// The active node has begun to stop. Not answered.
-    StopCalled,
-    /// It has stopped, and everything that it sent was the last. Not answered.
-    HandedOver,
+    /// A request, to be acknowledged in order.
+    Request(RequestNumber, Request),
+    /// The active node has begun to stop. Not acknowledged.
+    Stopping,
+    /// The active node has stopped and sends nothing more. Not acknowledged.
+    SwitchedOver,
 }
 
-/// What the replica must store, or know.
+/// Data or a marker that the backup must acknowledge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// A piece of the copy.
-    Piece {
-        /// Which file of the journal.
-        file: u64,
-        /// Where in it.
+    /// A chunk of the initial sync.
+    Chunk {
+        /// The journal stream that the chunk belongs to.
+        stream: u64,
+        /// The start of the chunk within the stream.
         offset: u64,
-        /// What stands there.
+        /// Encoded journal operations.
         bytes: Bytes,
     },
-    /// What the journal appended while the copy ran, or later: the same bytes in the same order.
+    /// Operations appended during or after the initial sync, in journal order.
     Batch {
-        /// The position of the batch in the journal's order, from 1.
+        /// The position of the batch in journal order, starting at 1.
         position: u64,
-        /// Its records.
+        /// Encoded journal operations.
         bytes: Bytes,
     },
-    /// Everything that was there when the copy began has been sent.
-    Whole {
-        /// The age of the active node's copy.
-        age: Age,
+    /// All data that existed when the initial sync began has been sent.
+    SyncDone {
+        /// The activation sequence of the active node's copy.
+        sequence: ActivationSequence,
     },
 }
 
 impl Request {
-    /// The bytes that it makes the replica store.
+    /// Returns the payload size in bytes.
     pub fn size(&self) -> usize {
         match self {
-            Self::Piece { bytes, .. } | Self::Batch { bytes, .. } => bytes.len(),
-            Self::Whole { .. } => 0,
+            Self::Chunk { bytes, .. } | Self::Batch { bytes, .. } => bytes.len(),
+            Self::SyncDone { .. } => 0,
         }
     }
 }

@@ -1,155 +1,155 @@
-//! The replica's side of the stream.
+//! The backup's side of the replication stream.
 //!
 //! ```text
-//!   Waiting ── Accepted ──► Ready ── the activation has marked the copy ──► Copying
-//!                                                                             │ Whole, all durable
-//!                                                                             ▼
-//!   Ended ◄── closed, senseless, refused ◄── InSync ◄── age written ── Persisting
+//!   Waiting ── Accepted ──► Ready ── copy marked as syncing ──► Syncing ── SyncDone ──► Flushing
+//!                                                                                         │ all durable
+//!                                                                                         ▼
+//!   Ended ◄── closed, refused, protocol violation ◄── InSync ◄── sequence written ── Persisting
 //! ```
 //!
-//! Requests are stored in their order and answered when they are durable, in groups: one sync
-//! answers everything before it. "Whole" becomes the activation's business only when everything
-//! that came before it is durable, and from then on answers count at the active node.
+//! Requests are stored in order and acknowledged cumulatively once durable. `SyncDone` is passed to
+//! the activation state machine only when all earlier requests are durable. After that,
+//! acknowledgements count towards confirms on the active node.
 //!
-//! Numbers without gaps and positions without gaps are checked here; a gap would be a hole in the
-//! copy, and ends the connection.
+//! Request numbers and batch positions must be consecutive. A gap would leave a hole in the copy,
+//! so it ends the connection.
 
-use activation::age::Age;
 use activation::file::JournalUid;
+use activation::sequence::ActivationSequence;
 
-use crate::message::{Downward, Number, Request, Upward};
+use crate::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
 
-/// What the receiver wants done, in order.
+/// An action for the driver to execute, in order. All but `Send` and `Store` are events for the
+/// activation state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Send it.
-    Send(Upward),
-    /// Store it, and report the number when it is durable ([`Receiver::durable`]). A sync may cover
-    /// many.
-    Store(Number, Request),
-    /// Tell the activation that an active node accepted.
+    Send(BackupMessage),
+    /// Store the request, and call [`Receiver::on_durable`] once it is durable. One call may cover
+    /// many requests.
+    Store(RequestNumber, Request),
+    /// The active node accepted the registration.
     Accepted,
-    /// Tell it that this one did not.
+    /// The registration was refused.
     NotAccepted,
-    /// Tell it that the copy is whole and durable ([`activation::event::Event::SyncDone`]).
-    SyncDone(Age),
-    /// Tell it that the active node begins to stop.
-    StopCalled,
-    /// Tell it that the active node has stopped.
-    HandedOver,
-    /// The connection is over: close it, and tell the activation that the active node is lost. Once,
-    /// and the last.
-    Ended(End),
+    /// The copy is complete and durable ([`activation::event::Event::SyncDone`]).
+    SyncDone(ActivationSequence),
+    /// The active node has begun to stop.
+    Stopping,
+    /// The active node has stopped.
+    SwitchedOver,
+    /// The active node is lost and the connection must be closed. Emitted once, as the last effect.
+    Ended(EndReason),
 }
 
-/// Why a connection ended.
+/// The reason a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// It broke.
+pub enum EndReason {
     Closed,
-    /// The active node sent what it never sends, such as a number out of turn.
-    Senseless,
+    /// The active node sent an unexpected message, such as an out-of-order request.
+    ProtocolViolation,
 }
 
-/// How far it is.
+/// The receiver's protocol state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Registered.
+    /// Waiting for the response to the registration.
     Waiting,
-    /// Accepted; requests wait until the copy may be overwritten.
+    /// Accepted. Requests are buffered until the copy may be overwritten.
     Ready,
-    /// The copy is received.
-    Copying,
-    /// "Whole" came with this number and age; what came before it is not all durable.
-    Whole(Number, Age),
-    /// The activation writes the age.
+    /// Receiving the initial sync.
+    Syncing,
+    /// `SyncDone` has arrived, but earlier requests are not all durable yet.
+    Flushing(RequestNumber, ActivationSequence),
+    /// The activation sequence is being written to the state file.
     Persisting,
-    /// In sync.
     InSync,
-    /// Over.
     Ended,
 }
 
-/// The stream from one active node, from the registration to the end.
+/// The backup's protocol state machine for one connection.
 #[derive(Debug, Clone)]
 pub struct Receiver {
     phase: Phase,
-    /// The last request that came.
-    received: Number,
+    /// The last request received.
+    received: RequestNumber,
     /// The last request that is durable.
-    durable: Number,
-    /// The last request that was answered.
-    answered: Number,
-    /// The last batch that came.
-    position: Option<u64>,
-    /// Requests that came before the copy may be overwritten.
-    early: Vec<(Number, Request)>,
+    durable: RequestNumber,
+    /// The last request acknowledged.
+    acked: RequestNumber,
+    /// The position of the last batch received.
+    last_position: Option<u64>,
+    /// Requests received before the copy may be overwritten.
+    buffered: Vec<(RequestNumber, Request)>,
 }
 
 impl Receiver {
-    /// How many requests may come before the copy may be overwritten. The active node's window for
-    /// the copy is far below it.
-    pub const EARLY_MAX: usize = 100_000;
+    /// Limit on requests buffered before the copy may be overwritten. Far above what the sender's
+    /// sync window allows.
+    pub const MAX_BUFFERED_REQUESTS: usize = 100_000;
 
     /// Registers with an active node.
     pub fn new(journal: JournalUid, out: &mut Vec<Effect>) -> Self {
-        out.push(Effect::Send(Upward::Register { journal }));
+        out.push(Effect::Send(BackupMessage::Register { journal }));
         Self {
             phase: Phase::Waiting,
-            received: Number(0),
-            durable: Number(0),
-            answered: Number(0),
-            position: None,
-            early: Vec::new(),
+            received: RequestNumber(0),
+            durable: RequestNumber(0),
+            acked: RequestNumber(0),
+            last_position: None,
+            buffered: Vec::new(),
         }
     }
 
-    /// The active node has spoken.
-    pub fn heard(&mut self, message: Downward, out: &mut Vec<Effect>) {
+    /// Handles a message from the active node.
+    pub fn on_message(&mut self, message: ActiveMessage, out: &mut Vec<Effect>) {
         match (message, self.phase) {
             (_, Phase::Ended) => {}
-            (Downward::Accepted, Phase::Waiting) => {
+            (ActiveMessage::Accepted, Phase::Waiting) => {
                 self.phase = Phase::Ready;
                 out.push(Effect::Accepted);
             }
-            (Downward::Refused, Phase::Waiting) => {
+            (ActiveMessage::Refused, Phase::Waiting) => {
                 self.phase = Phase::Ended;
                 out.push(Effect::NotAccepted);
             }
-            (Downward::Accepted | Downward::Refused, _)
+            (ActiveMessage::Accepted | ActiveMessage::Refused, _)
             | (
-                Downward::Request(..) | Downward::StopCalled | Downward::HandedOver,
+                ActiveMessage::Request(..) | ActiveMessage::Stopping | ActiveMessage::SwitchedOver,
                 Phase::Waiting,
             ) => {
-                self.end(End::Senseless, out);
+                self.end(EndReason::ProtocolViolation, out);
             }
-            (Downward::Request(number, request), _) => self.request(number, request, out),
-            (Downward::StopCalled, _) => out.push(Effect::StopCalled),
-            (Downward::HandedOver, _) => {
+            (ActiveMessage::Request(number, request), _) => self.on_request(number, request, out),
+            (ActiveMessage::Stopping, _) => out.push(Effect::Stopping),
+            (ActiveMessage::SwitchedOver, _) => {
                 self.phase = Phase::Ended;
-                out.push(Effect::HandedOver);
+                out.push(Effect::SwitchedOver);
             }
         }
     }
 
-    /// The activation has written that the copy is worth nothing
-    /// ([`activation::output::Output::Copy`]): from here on it is overwritten.
-    pub fn copy(&mut self, out: &mut Vec<Effect>) {
+    /// Starts storing requests. Call once the state file marks the copy as syncing
+    /// ([`activation::output::Output::ReceiveCopy`]).
+    pub fn start_sync(&mut self, out: &mut Vec<Effect>) {
         if self.phase != Phase::Ready {
             return;
         }
-        self.phase = Phase::Copying;
-        for (number, request) in std::mem::take(&mut self.early) {
+        self.phase = Phase::Syncing;
+        for (number, request) in std::mem::take(&mut self.buffered) {
             self.store(number, request, out);
         }
     }
 
-    /// Everything up to a request is durable here: data, names of files, and their folders.
+    /// Records that all requests up to `through` are durable, including directory entries.
     ///
     /// # Panics
-    /// If it never came.
-    pub fn durable(&mut self, through: Number, out: &mut Vec<Effect>) {
-        assert!(through <= self.received, "{through:?} is durable, {:?} came", self.received);
+    /// Panics if `through` was never received.
+    pub fn on_durable(&mut self, through: RequestNumber, out: &mut Vec<Effect>) {
+        assert!(
+            through <= self.received,
+            "durable {through:?} exceeds received {:?}",
+            self.received
+        );
         if self.phase == Phase::Ended || through <= self.durable {
             return;
         }
@@ -157,83 +157,84 @@ impl Receiver {
         self.advance(out);
     }
 
-    /// The activation has written the age ([`activation::output::Output::SendInSync`]).
-    pub fn in_sync(&mut self, out: &mut Vec<Effect>) {
+    /// Reports that the activation sequence is persisted
+    /// ([`activation::output::Output::SendInSync`]).
+    pub fn send_in_sync(&mut self, out: &mut Vec<Effect>) {
         if self.phase == Phase::Persisting {
             self.phase = Phase::InSync;
-            out.push(Effect::Send(Upward::InSync));
+            out.push(Effect::Send(BackupMessage::InSync));
             self.advance(out);
         }
     }
 
-    /// The connection has ended.
-    pub fn closed(&mut self, out: &mut Vec<Effect>) {
-        self.end(End::Closed, out);
+    /// Handles the loss of the connection.
+    pub fn on_closed(&mut self, out: &mut Vec<Effect>) {
+        self.end(EndReason::Closed, out);
     }
 
-    fn request(&mut self, number: Number, request: Request, out: &mut Vec<Effect>) {
-        let in_turn = number.0 == self.received.0 + 1;
-        let fits = match &request {
-            Request::Piece { .. } | Request::Whole { .. } => {
-                matches!(self.phase, Phase::Ready | Phase::Copying)
+    fn on_request(&mut self, number: RequestNumber, request: Request, out: &mut Vec<Effect>) {
+        let in_order = number.0 == self.received.0 + 1;
+        let is_valid = match &request {
+            Request::Chunk { .. } | Request::SyncDone { .. } => {
+                matches!(self.phase, Phase::Ready | Phase::Syncing)
             }
             Request::Batch { position, .. } => {
-                self.position.is_none_or(|last| *position == last + 1)
+                self.last_position.is_none_or(|last| *position == last + 1)
             }
         };
-        if !in_turn || !fits || self.early.len() >= Self::EARLY_MAX {
-            return self.end(End::Senseless, out);
+        if !in_order || !is_valid || self.buffered.len() >= Self::MAX_BUFFERED_REQUESTS {
+            return self.end(EndReason::ProtocolViolation, out);
         }
         self.received = number;
         if let Request::Batch { position, .. } = &request {
-            self.position = Some(*position);
+            self.last_position = Some(*position);
         }
         if self.phase == Phase::Ready {
-            self.early.push((number, request));
+            self.buffered.push((number, request));
         } else {
             self.store(number, request, out);
         }
     }
 
-    fn store(&mut self, number: Number, request: Request, out: &mut Vec<Effect>) {
-        if let Request::Whole { age } = request {
-            if self.phase != Phase::Copying {
-                return self.end(End::Senseless, out);
+    fn store(&mut self, number: RequestNumber, request: Request, out: &mut Vec<Effect>) {
+        if let Request::SyncDone { sequence } = request {
+            if self.phase != Phase::Syncing {
+                return self.end(EndReason::ProtocolViolation, out);
             }
-            self.phase = Phase::Whole(number, age);
-            // It has nothing to store, but what came before it has.
+            self.phase = Phase::Flushing(number, sequence);
+            // `SyncDone` has no data, so it is durable as soon as the earlier requests are.
             self.advance(out);
         } else {
             out.push(Effect::Store(number, request));
         }
     }
 
-    /// Answers what became durable, and goes on.
+    /// Acknowledges newly durable requests and completes the sync if possible.
     fn advance(&mut self, out: &mut Vec<Effect>) {
-        if let Phase::Whole(number, age) = self.phase
+        if let Phase::Flushing(number, sequence) = self.phase
             && self.durable.0 + 1 >= number.0
         {
             self.durable = self.durable.max(number);
             self.phase = Phase::Persisting;
-            self.answer(out);
-            out.push(Effect::SyncDone(age));
+            self.send_ack(out);
+            out.push(Effect::SyncDone(sequence));
             return;
         }
-        self.answer(out);
+        self.send_ack(out);
     }
 
-    fn answer(&mut self, out: &mut Vec<Effect>) {
-        if self.durable > self.answered {
-            self.answered = self.durable;
-            out.push(Effect::Send(Upward::Durable(self.durable)));
+    fn send_ack(&mut self, out: &mut Vec<Effect>) {
+        if self.durable > self.acked {
+            self.acked = self.durable;
+            out.push(Effect::Send(BackupMessage::Durable(self.durable)));
         }
     }
 
-    fn end(&mut self, end: End, out: &mut Vec<Effect>) {
+    fn end(&mut self, reason: EndReason, out: &mut Vec<Effect>) {
         if self.phase != Phase::Ended {
             self.phase = Phase::Ended;
-            self.early = Vec::new();
-            out.push(Effect::Ended(end));
+            self.buffered = Vec::new();
+            out.push(Effect::Ended(reason));
         }
     }
 }

@@ -1,338 +1,355 @@
-//! The active node's side of the stream.
+//! The active node's side of the replication stream.
 //!
 //! ```text
-//!   Copying ── all pieces sent and answered, little of the stream unanswered, or for long ──► copy_sent
-//!      │                                                   (confirms are held from here)
-//!      │                                                  Whole sent ──► Whole answered
-//!      │                                                      │               │ InSync
-//!      └──── too slow, closed, senseless ──► Lost ◄───────────┴──── InSync ◄──┘
+//!   Syncing ── all chunks acked; backlog small or timeout ──► Sent (confirms are paused)
+//!                                                              │ SyncDone sent
+//!                                                              ▼
+//!   InSync ◄── InSync received ── Persisting ◄── acked ── AwaitingSyncAck
+//!
+//!   any phase ── timeout, closed, protocol violation, read error ──► Lost
 //! ```
 //!
-//! Requests are numbered and answered in order. The age of the oldest unanswered one decides
-//! whether the replica is too slow; a replica without requests owes nothing.
+//! Requests are numbered and acknowledged in order. The backup times out based on the oldest
+//! unacknowledged request, so an idle backup never times out.
 //!
-//! The copy is a list of files that were complete when it began; from that moment on every batch
-//! that the journal appends goes into the stream too, behind the pieces that were sent before it.
-//! "Whole" is said when what is unanswered is little, so that confirms are held for one exchange and
-//! not for a copy. Under steady load it may never be little: then it is said all the same after a
-//! time, and the writers, who get no confirms from then on, let it run dry. How long that takes is
-//! bounded by the backlog, above which writers have waited before.
+//! The initial sync sends the existing data in chunks, interleaved with the batches appended in the
+//! meantime. `SyncDone` is sent when the backlog is small, so that confirms pause for one round
+//! trip rather than for the whole sync. Under steady load the backlog may never be small, so
+//! `SyncDone` is also sent after a timeout. Writers then receive no confirms and the backlog
+//! drains. [`Limits::max_backlog`] bounds how long that takes.
 
 use std::collections::VecDeque;
 
-use activation::age::Age;
+use activation::sequence::ActivationSequence;
 use bytes::Bytes;
 use model::time::Millis;
 
-use crate::message::{Downward, Number, Request, Upward};
+use crate::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
 
-/// The bounds of a stream.
+/// Timeouts and flow control limits of a replication stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// How long the oldest request may wait for its answer (`journal.replica_timeout`, default 3 s).
+    /// How long a request may remain unacknowledged (`journal.replica_timeout`, default 3 s).
     pub replica_timeout: Millis,
-    /// Bytes of the copy that may be unanswered (default 4 MiB).
-    pub copy_window: usize,
-    /// Bytes that may be unanswered when the replica is told that it is whole (default 256 KiB).
-    pub whole_below: usize,
-    /// When it is told so all the same, after the last piece was answered (default 500 ms).
-    pub whole_after: Millis,
-    /// Unanswered bytes of the live stream above which writers wait (default 8 MiB), until half of it
-    /// is answered. The copy does not count: its window bounds it.
-    pub backlog: usize,
+    /// Limit on unacknowledged bytes of initial sync chunks (default 4 MiB).
+    pub sync_window: usize,
+    /// `SyncDone` is sent once at most this many bytes are unacknowledged (default 256 KiB).
+    pub sync_done_threshold: usize,
+    /// `SyncDone` is sent regardless this long after the last chunk is acknowledged (default 500
+    /// ms).
+    pub sync_done_timeout: Millis,
+    /// Unacknowledged bytes of live batches above which writers are throttled, until the backlog
+    /// drops to half (default 8 MiB). Chunks are bounded by `sync_window` instead.
+    pub max_backlog: usize,
 }
 
 impl Limits {
-    /// The defaults.
     pub const DEFAULT: Self = Self {
         replica_timeout: Millis(3000),
-        copy_window: 4 << 20,
-        whole_below: 256 << 10,
-        whole_after: Millis(500),
-        backlog: 8 << 20,
+        sync_window: 4 << 20,
+        sync_done_threshold: 256 << 10,
+        sync_done_timeout: Millis(500),
+        max_backlog: 8 << 20,
     };
 }
 
-/// What the sender wants done, in order.
+/// An action for the driver to execute, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Send it.
-    Send(Downward),
-    /// Read the next piece of the copy, and give it to [`Sender::piece`].
-    ReadPiece,
-    /// Writers wait, or go on.
+    Send(ActiveMessage),
+    /// Read the next initial sync chunk and pass it to [`Sender::send_chunk`].
+    ReadChunk,
+    /// Start (`true`) or stop throttling writers.
     Throttle(bool),
-    /// Tell the activation that the copy was sent ([`activation::event::Event::CopySent`]).
-    CopySent,
-    /// Tell it that the replica is in sync.
+    /// Report to the activation state machine that all chunks were sent
+    /// ([`activation::event::Event::CopySent`]).
+    SyncSent,
+    /// Report to the activation state machine that the backup is in sync.
     InSync,
-    /// Every batch up to this position is durable at the replica.
-    Answered(u64),
-    /// The replica is lost: close the connection, and tell the activation. Once, and the last.
-    Lost(Loss),
+    /// All batches up to this position are durable on the backup.
+    Acked(u64),
+    /// Close the connection and report the loss of the backup. Emitted once, as the last effect.
+    Lost(LossReason),
 }
 
-/// Why a replica is lost.
+/// The reason a backup was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loss {
+pub enum LossReason {
     /// The connection ended.
     Closed,
-    /// A request waited too long for its answer.
-    TooSlow,
-    /// It answered what was not asked, or out of order.
-    Senseless,
-    /// What should be copied cannot be read here.
+    /// A request was not acknowledged within `replica_timeout`.
+    Timeout,
+    /// The backup sent an unexpected or out-of-order message.
+    ProtocolViolation,
+    /// The initial sync failed to read local data.
     Unreadable,
 }
 
-/// How far it is.
+/// The sender's protocol state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Pieces are sent; `true`: the last one was.
-    Copying { all_sent: bool, reading: bool },
-    /// The activation was told; "whole" follows from it.
+    /// Sending chunks.
+    Syncing {
+        all_sent: bool,
+        reading: bool,
+    },
+    /// [`Effect::SyncSent`] was emitted. Waiting for [`Sender::send_sync_done`].
     Sent,
-    /// "Whole" was sent with this number.
-    Whole(Number),
-    /// "Whole" was answered, "in sync" was not said yet.
+    /// `SyncDone` was sent with this number.
+    AwaitingSyncAck(RequestNumber),
+    /// `SyncDone` was acknowledged. Waiting for the backup's `InSync`.
     Persisting,
-    /// In sync.
     InSync,
-    /// Over.
     Lost,
 }
 
-/// A request without an answer.
+/// A request in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Unanswered {
-    number: Number,
+struct UnackedRequest {
+    number: RequestNumber,
     sent_at: Millis,
     bytes: usize,
-    is_piece: bool,
-    /// Of a batch.
+    is_chunk: bool,
+    /// Set for batches only.
     position: Option<u64>,
 }
 
-/// The stream to one replica, from its acceptance to its loss. Times are milliseconds of a clock that
-/// never goes back.
+/// The active node's protocol state machine for one backup, from acceptance to loss. Times must
+/// come from a monotonic clock.
 #[derive(Debug, Clone)]
 pub struct Sender {
     limits: Limits,
     phase: Phase,
-    last: Number,
-    unanswered: VecDeque<Unanswered>,
-    unanswered_bytes: usize,
-    unanswered_pieces: usize,
+    last_sent: RequestNumber,
+    unacked: VecDeque<UnackedRequest>,
+    unacked_bytes: usize,
+    unacked_chunk_bytes: usize,
     throttled: bool,
-    /// Since when all pieces are answered.
-    copied_since: Option<Millis>,
-    /// The last batch that was answered.
-    answered_position: Option<u64>,
+    /// When all chunks were first seen to be acknowledged.
+    chunks_acked_since: Option<Millis>,
+    /// The position of the last acknowledged batch.
+    acked_position: Option<u64>,
 }
 
 impl Sender {
-    /// Begins the stream of an accepted replica. The driver has listed the complete files of the
-    /// journal in the same moment; later batches are given to [`Sender::batch`].
+    /// Starts the stream to an accepted backup. The caller must determine the data to sync
+    /// atomically with this call, and pass all later batches to [`Sender::send_batch`].
     pub fn new(limits: Limits, out: &mut Vec<Effect>) -> Self {
         let mut sender = Self {
             limits,
-            phase: Phase::Copying { all_sent: false, reading: false },
-            last: Number(0),
-            unanswered: VecDeque::new(),
-            unanswered_bytes: 0,
-            unanswered_pieces: 0,
+            phase: Phase::Syncing { all_sent: false, reading: false },
+            last_sent: RequestNumber(0),
+            unacked: VecDeque::new(),
+            unacked_bytes: 0,
+            unacked_chunk_bytes: 0,
             throttled: false,
-            copied_since: None,
-            answered_position: None,
+            chunks_acked_since: None,
+            acked_position: None,
         };
-        out.push(Effect::Send(Downward::Accepted));
-        sender.proceed(out);
+        out.push(Effect::Send(ActiveMessage::Accepted));
+        sender.advance_sync(out);
         sender
     }
 
-    /// The answer to [`Effect::ReadPiece`]; `None`: there are no more.
+    /// Completes [`Effect::ReadChunk`] with `(stream, offset, bytes)`, or `None` if no chunks
+    /// remain.
     ///
     /// # Panics
-    /// If none was asked for.
-    pub fn piece(&mut self, now: Millis, piece: Option<(u64, u64, Bytes)>, out: &mut Vec<Effect>) {
+    /// Panics if no chunk was requested.
+    pub fn send_chunk(
+        &mut self,
+        now: Millis,
+        chunk: Option<(u64, u64, Bytes)>,
+        out: &mut Vec<Effect>,
+    ) {
         match &mut self.phase {
             Phase::Lost => return,
-            Phase::Copying { all_sent, reading } => {
-                assert!(*reading, "no piece was asked for");
-                (*reading, *all_sent) = (false, piece.is_none());
+            Phase::Syncing { all_sent, reading } => {
+                assert!(*reading, "no chunk was requested");
+                (*reading, *all_sent) = (false, chunk.is_none());
             }
-            Phase::Sent | Phase::Whole(_) | Phase::Persisting | Phase::InSync => {
-                panic!("no piece was asked for")
+            Phase::Sent | Phase::AwaitingSyncAck(_) | Phase::Persisting | Phase::InSync => {
+                panic!("no chunk was requested")
             }
         }
-        if let Some((file, offset, bytes)) = piece {
-            self.request(now, Request::Piece { file, offset, bytes }, out);
+        if let Some((stream, offset, bytes)) = chunk {
+            self.send_request(now, Request::Chunk { stream, offset, bytes }, out);
         }
-        self.proceed(out);
+        self.advance_sync(out);
     }
 
-    /// The journal has appended a batch. In the order of the journal, after it was accepted there: a
-    /// batch that the local journal refuses must not be at the replica.
-    pub fn batch(&mut self, now: Millis, position: u64, bytes: Bytes, out: &mut Vec<Effect>) {
+    /// Sends a live batch. Call in journal order and only after the local journal has accepted the
+    /// batch, so that the backup never holds a rejected batch.
+    pub fn send_batch(&mut self, now: Millis, position: u64, bytes: Bytes, out: &mut Vec<Effect>) {
         if self.phase != Phase::Lost {
-            self.request(now, Request::Batch { position, bytes }, out);
+            self.send_request(now, Request::Batch { position, bytes }, out);
         }
     }
 
-    /// The activation has closed the gate for confirms and says so
-    /// ([`activation::output::Output::SendSyncDone`]).
+    /// Sends `SyncDone` once confirms are paused ([`activation::output::Output::SendSyncDone`]).
     ///
     /// # Panics
-    /// If it was not told that the copy was sent.
-    pub fn whole(&mut self, now: Millis, age: Age, out: &mut Vec<Effect>) {
+    /// Panics unless [`Effect::SyncSent`] was emitted.
+    pub fn send_sync_done(
+        &mut self,
+        now: Millis,
+        sequence: ActivationSequence,
+        out: &mut Vec<Effect>,
+    ) {
         if self.phase == Phase::Lost {
             return;
         }
-        assert_eq!(self.phase, Phase::Sent, "the activation was not told");
-        let number = self.request(now, Request::Whole { age }, out);
-        self.phase = Phase::Whole(number);
+        assert_eq!(self.phase, Phase::Sent, "SyncDone must follow SyncSent");
+        let number = self.send_request(now, Request::SyncDone { sequence }, out);
+        self.phase = Phase::AwaitingSyncAck(number);
     }
 
-    /// The active node begins to stop.
-    pub fn stop_called(&mut self, out: &mut Vec<Effect>) {
+    /// Notifies the backup that the active node has begun to stop.
+    pub fn send_stopping(&mut self, out: &mut Vec<Effect>) {
         if self.phase != Phase::Lost {
-            out.push(Effect::Send(Downward::StopCalled));
+            out.push(Effect::Send(ActiveMessage::Stopping));
         }
     }
 
-    /// It has stopped: this is the last word, and no loss.
-    pub fn hand_over(&mut self, out: &mut Vec<Effect>) {
+    /// Sends the final message and ends the stream without reporting a loss.
+    pub fn send_switched_over(&mut self, out: &mut Vec<Effect>) {
         if self.phase != Phase::Lost {
-            out.push(Effect::Send(Downward::HandedOver));
+            out.push(Effect::Send(ActiveMessage::SwitchedOver));
             self.phase = Phase::Lost;
         }
     }
 
-    /// The replica has spoken.
-    pub fn heard(&mut self, message: &Upward, out: &mut Vec<Effect>) {
+    /// Handles a message from the backup.
+    pub fn on_message(&mut self, message: &BackupMessage, out: &mut Vec<Effect>) {
         match message {
             _ if self.phase == Phase::Lost => {}
-            Upward::Durable(number) => self.durable(*number, out),
-            Upward::InSync if self.phase == Phase::Persisting => {
+            BackupMessage::Durable(number) => self.on_ack(*number, out),
+            BackupMessage::InSync if self.phase == Phase::Persisting => {
                 self.phase = Phase::InSync;
                 out.push(Effect::InSync);
-                // What it answered meanwhile counts from here on.
-                out.extend(self.answered_position.map(Effect::Answered));
+                // Earlier acknowledgements now count towards confirms.
+                out.extend(self.acked_position.map(Effect::Acked));
             }
-            Upward::InSync | Upward::Register { .. } => self.lose(Loss::Senseless, out),
+            BackupMessage::InSync | BackupMessage::Register { .. } => {
+                self.mark_lost(LossReason::ProtocolViolation, out)
+            }
         }
     }
 
-    /// The connection has ended.
-    pub fn closed(&mut self, out: &mut Vec<Effect>) {
-        self.lose(Loss::Closed, out);
+    /// Handles the loss of the connection.
+    pub fn on_closed(&mut self, out: &mut Vec<Effect>) {
+        self.mark_lost(LossReason::Closed, out);
     }
 
-    /// The piece that was asked for cannot be read.
-    pub fn unreadable(&mut self, out: &mut Vec<Effect>) {
-        self.lose(Loss::Unreadable, out);
+    /// Ends the stream because the requested chunk could not be read.
+    pub fn on_read_failed(&mut self, out: &mut Vec<Effect>) {
+        self.mark_lost(LossReason::Unreadable, out);
     }
 
-    /// Looks at the clock. To be called at [`Sender::deadline`], and often.
+    /// Checks the timeouts. Call periodically and at [`Sender::deadline`].
     pub fn tick(&mut self, now: Millis, out: &mut Vec<Effect>) {
         if self.deadline().is_some_and(|deadline| now >= deadline) {
-            return self.lose(Loss::TooSlow, out);
+            return self.mark_lost(LossReason::Timeout, out);
         }
-        if matches!(self.phase, Phase::Copying { all_sent: true, .. })
-            && self.unanswered_pieces == 0
+        if matches!(self.phase, Phase::Syncing { all_sent: true, .. })
+            && self.unacked_chunk_bytes == 0
         {
-            let since = *self.copied_since.get_or_insert(now);
-            if since.0 + self.limits.whole_after.0 <= now.0 {
+            let since = *self.chunks_acked_since.get_or_insert(now);
+            if since.0 + self.limits.sync_done_timeout.0 <= now.0 {
                 self.phase = Phase::Sent;
-                out.push(Effect::CopySent);
+                out.push(Effect::SyncSent);
             }
         }
     }
 
-    /// From now on the oldest request may wait for so long.
+    /// Changes the timeout, including for requests in flight.
     pub fn set_replica_timeout(&mut self, timeout: Millis) {
         self.limits.replica_timeout = timeout;
     }
 
-    /// When the replica will be too slow, if it says nothing.
+    /// Returns when the backup times out unless it acknowledges a request.
     pub fn deadline(&self) -> Option<Millis> {
-        let oldest = self.unanswered.front().filter(|_| self.phase != Phase::Lost)?;
+        let oldest = self.unacked.front().filter(|_| self.phase != Phase::Lost)?;
         Some(Millis(oldest.sent_at.0.saturating_add(self.limits.replica_timeout.0)))
     }
 
-    /// Since when the oldest request has not been answered.
-    pub fn unanswered_since(&self) -> Option<Millis> {
-        self.unanswered.front().map(|oldest| oldest.sent_at)
+    /// Returns when the oldest unacknowledged request was sent.
+    pub fn unacked_since(&self) -> Option<Millis> {
+        self.unacked.front().map(|oldest| oldest.sent_at)
     }
 
-    /// Bytes that the replica has not answered.
-    pub fn unanswered_bytes(&self) -> usize {
-        self.unanswered_bytes
+    pub fn unacked_bytes(&self) -> usize {
+        self.unacked_bytes
     }
 
-    fn unanswered_live(&self) -> usize {
-        self.unanswered_bytes - self.unanswered_pieces
+    fn unacked_live_bytes(&self) -> usize {
+        self.unacked_bytes - self.unacked_chunk_bytes
     }
 
-    fn request(&mut self, now: Millis, request: Request, out: &mut Vec<Effect>) -> Number {
-        self.last = Number(self.last.0 + 1);
+    fn send_request(
+        &mut self,
+        now: Millis,
+        request: Request,
+        out: &mut Vec<Effect>,
+    ) -> RequestNumber {
+        self.last_sent = RequestNumber(self.last_sent.0 + 1);
         let bytes = request.size();
-        let (is_piece, position) = match &request {
-            Request::Piece { .. } => (true, None),
+        let (is_chunk, position) = match &request {
+            Request::Chunk { .. } => (true, None),
             Request::Batch { position, .. } => (false, Some(*position)),
-            Request::Whole { .. } => (false, None),
+            Request::SyncDone { .. } => (false, None),
         };
-        let number = self.last;
-        self.unanswered.push_back(Unanswered { number, sent_at: now, bytes, is_piece, position });
-        self.unanswered_bytes += bytes;
-        self.unanswered_pieces += if is_piece { bytes } else { 0 };
-        out.push(Effect::Send(Downward::Request(number, request)));
-        if !self.throttled && self.unanswered_live() > self.limits.backlog {
+        let number = self.last_sent;
+        self.unacked.push_back(UnackedRequest { number, sent_at: now, bytes, is_chunk, position });
+        self.unacked_bytes += bytes;
+        self.unacked_chunk_bytes += if is_chunk { bytes } else { 0 };
+        out.push(Effect::Send(ActiveMessage::Request(number, request)));
+        if !self.throttled && self.unacked_live_bytes() > self.limits.max_backlog {
             self.throttled = true;
             out.push(Effect::Throttle(true));
         }
         number
     }
 
-    fn durable(&mut self, through: Number, out: &mut Vec<Effect>) {
-        let is_asked = self.unanswered.front().is_some_and(|oldest| oldest.number <= through);
-        if !is_asked || through > self.last {
-            return self.lose(Loss::Senseless, out);
+    fn on_ack(&mut self, through: RequestNumber, out: &mut Vec<Effect>) {
+        let is_outstanding = self.unacked.front().is_some_and(|oldest| oldest.number <= through);
+        if !is_outstanding || through > self.last_sent {
+            return self.mark_lost(LossReason::ProtocolViolation, out);
         }
-        while let Some(oldest) = self.unanswered.pop_front_if(|oldest| oldest.number <= through) {
-            self.unanswered_bytes -= oldest.bytes;
-            self.unanswered_pieces -= if oldest.is_piece { oldest.bytes } else { 0 };
-            self.answered_position = oldest.position.or(self.answered_position);
-            if self.phase == Phase::Whole(oldest.number) {
+        while let Some(oldest) = self.unacked.pop_front_if(|oldest| oldest.number <= through) {
+            self.unacked_bytes -= oldest.bytes;
+            self.unacked_chunk_bytes -= if oldest.is_chunk { oldest.bytes } else { 0 };
+            self.acked_position = oldest.position.or(self.acked_position);
+            if self.phase == Phase::AwaitingSyncAck(oldest.number) {
                 self.phase = Phase::Persisting;
             }
         }
-        if self.throttled && self.unanswered_live() <= self.limits.backlog / 2 {
+        if self.throttled && self.unacked_live_bytes() <= self.limits.max_backlog / 2 {
             self.throttled = false;
             out.push(Effect::Throttle(false));
         }
         if self.phase == Phase::InSync {
-            out.extend(self.answered_position.map(Effect::Answered));
+            out.extend(self.acked_position.map(Effect::Acked));
         }
-        self.proceed(out);
+        self.advance_sync(out);
     }
 
-    /// Goes on with the copy as far as the window allows.
-    fn proceed(&mut self, out: &mut Vec<Effect>) {
-        let Phase::Copying { all_sent, reading } = &mut self.phase else { return };
-        if !*all_sent && !*reading && self.unanswered_pieces < self.limits.copy_window {
+    /// Requests the next chunk if the window allows, or reports that the sync has been sent.
+    fn advance_sync(&mut self, out: &mut Vec<Effect>) {
+        let Phase::Syncing { all_sent, reading } = &mut self.phase else { return };
+        if !*all_sent && !*reading && self.unacked_chunk_bytes < self.limits.sync_window {
             *reading = true;
-            out.push(Effect::ReadPiece);
+            out.push(Effect::ReadChunk);
         } else if *all_sent
-            && self.unanswered_pieces == 0
-            && self.unanswered_bytes <= self.limits.whole_below
+            && self.unacked_chunk_bytes == 0
+            && self.unacked_bytes <= self.limits.sync_done_threshold
         {
             self.phase = Phase::Sent;
-            out.push(Effect::CopySent);
+            out.push(Effect::SyncSent);
         }
     }
 
-    fn lose(&mut self, loss: Loss, out: &mut Vec<Effect>) {
+    fn mark_lost(&mut self, reason: LossReason, out: &mut Vec<Effect>) {
         if self.phase == Phase::Lost {
             return;
         }
@@ -340,7 +357,7 @@ impl Sender {
         if std::mem::take(&mut self.throttled) {
             out.push(Effect::Throttle(false));
         }
-        out.push(Effect::Lost(loss));
+        out.push(Effect::Lost(reason));
     }
 }
 

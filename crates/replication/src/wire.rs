@@ -1,4 +1,4 @@
-//! Messages as bytes.
+//! The wire format of replication messages.
 //!
 //! ```text
 //!  [version: u8 = 1][kind: u8][fields, big-endian][payload to the end]
@@ -8,143 +8,143 @@
 //!    2   durable          number u64
 //!    3   in sync
 //!   16   accepted
-//!   17   refused          1 u8: not now
-//!   18   piece            number u64 · file u64 · offset u64 · payload
+//!   17   refused          1 u8: retry later
+//!   18   chunk            number u64 · stream u64 · offset u64 · payload
 //!   19   batch            number u64 · position u64 · payload
-//!   20   whole            number u64 · age u64
-//!   21   stop called
-//!   22   handed over
+//!   20   sync done        number u64 · activation sequence u64
+//!   21   stopping
+//!   22   switched over
 //! ```
 //!
-//! A node that gets another version refuses the connection before anything is stored.
+//! A node that receives a different version rejects the connection before storing anything.
 
-use activation::age::Age;
 use activation::file::JournalUid;
+use activation::sequence::ActivationSequence;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::message::{Downward, Number, Request, Upward};
+use crate::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
 
-/// The version that is written, and the only one that is read.
+/// The only supported format version.
 pub const VERSION: u8 = 1;
 
-/// Why bytes are no message.
+/// The reason a message could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotAMessage {
-    /// It is of another version: the other node runs another release.
-    Version(u8),
-    /// A kind that is not known, or that the other side sends.
-    Kind(u8),
-    /// It ends too early, goes on too long, or a field has no such value.
-    Fields,
+pub enum DecodeError {
+    /// The peer runs a release with a different format version.
+    UnsupportedVersion(u8),
+    /// The kind is unknown or belongs to the opposite direction.
+    UnexpectedKind(u8),
+    /// The message is truncated, has trailing bytes or contains an invalid value.
+    InvalidFields,
 }
 
-/// Writes a message of the replica.
-pub fn encode_upward(message: &Upward, out: &mut BytesMut) {
+/// Encodes a message from the backup.
+pub fn encode_backup_message(message: &BackupMessage, out: &mut BytesMut) {
     out.put_u8(VERSION);
     match message {
-        Upward::Register { journal } => {
+        BackupMessage::Register { journal } => {
             out.put_u8(1);
             out.put_u128(journal.0);
             out.put_u8(0);
         }
-        Upward::Durable(number) => {
+        BackupMessage::Durable(number) => {
             out.put_u8(2);
             out.put_u64(number.0);
         }
-        Upward::InSync => out.put_u8(3),
+        BackupMessage::InSync => out.put_u8(3),
     }
 }
 
-/// Writes a message of the active node. Payloads are copied.
-pub fn encode_downward(message: &Downward, out: &mut BytesMut) {
+/// Encodes a message from the active node, copying its payload.
+pub fn encode_active_message(message: &ActiveMessage, out: &mut BytesMut) {
     out.put_u8(VERSION);
     match message {
-        Downward::Accepted => out.put_u8(16),
-        Downward::Refused => out.put_slice(&[17, 1]),
-        Downward::Request(number, Request::Piece { file, offset, bytes }) => {
+        ActiveMessage::Accepted => out.put_u8(16),
+        ActiveMessage::Refused => out.put_slice(&[17, 1]),
+        ActiveMessage::Request(number, Request::Chunk { stream, offset, bytes }) => {
             out.put_u8(18);
-            for field in [number.0, *file, *offset] {
+            for field in [number.0, *stream, *offset] {
                 out.put_u64(field);
             }
             out.put_slice(bytes);
         }
-        Downward::Request(number, Request::Batch { position, bytes }) => {
+        ActiveMessage::Request(number, Request::Batch { position, bytes }) => {
             out.put_u8(19);
             out.put_u64(number.0);
             out.put_u64(*position);
             out.put_slice(bytes);
         }
-        Downward::Request(number, Request::Whole { age }) => {
+        ActiveMessage::Request(number, Request::SyncDone { sequence }) => {
             out.put_u8(20);
             out.put_u64(number.0);
-            out.put_u64(age.get());
+            out.put_u64(sequence.get());
         }
-        Downward::StopCalled => out.put_u8(21),
-        Downward::HandedOver => out.put_u8(22),
+        ActiveMessage::Stopping => out.put_u8(21),
+        ActiveMessage::SwitchedOver => out.put_u8(22),
     }
 }
 
-/// Reads a message of the replica.
+/// Decodes a message from the backup.
 ///
 /// # Errors
-/// If it is none. The connection has to be closed.
-pub fn decode_upward(mut bytes: Bytes) -> Result<Upward, NotAMessage> {
-    let message = match head(&mut bytes)? {
+/// Fails if the message is invalid. The caller must close the connection.
+pub fn decode_backup_message(mut bytes: Bytes) -> Result<BackupMessage, DecodeError> {
+    let message = match decode_header(&mut bytes)? {
         1 => {
-            let journal = bytes.try_get_u128().map_err(|_| NotAMessage::Fields)?;
+            let journal = bytes.try_get_u128().map_err(|_| DecodeError::InvalidFields)?;
             if bytes.try_get_u8() != Ok(0) {
-                return Err(NotAMessage::Fields);
+                return Err(DecodeError::InvalidFields);
             }
-            Upward::Register { journal: JournalUid(journal) }
+            BackupMessage::Register { journal: JournalUid(journal) }
         }
-        2 => Upward::Durable(Number(number(&mut bytes)?)),
-        3 => Upward::InSync,
-        kind => return Err(NotAMessage::Kind(kind)),
+        2 => BackupMessage::Durable(RequestNumber(get_u64(&mut bytes)?)),
+        3 => BackupMessage::InSync,
+        kind => return Err(DecodeError::UnexpectedKind(kind)),
     };
-    if bytes.is_empty() { Ok(message) } else { Err(NotAMessage::Fields) }
+    if bytes.is_empty() { Ok(message) } else { Err(DecodeError::InvalidFields) }
 }
 
-/// Reads a message of the active node. Payloads share the buffer.
+/// Decodes a message from the active node. The payload shares the input buffer.
 ///
 /// # Errors
-/// If it is none. The connection has to be closed.
-pub fn decode_downward(mut bytes: Bytes) -> Result<Downward, NotAMessage> {
-    let message = match head(&mut bytes)? {
-        16 => Downward::Accepted,
-        17 if bytes.try_get_u8() == Ok(1) => Downward::Refused,
-        17 => return Err(NotAMessage::Fields),
+/// Fails if the message is invalid. The caller must close the connection.
+pub fn decode_active_message(mut bytes: Bytes) -> Result<ActiveMessage, DecodeError> {
+    let message = match decode_header(&mut bytes)? {
+        16 => ActiveMessage::Accepted,
+        17 if bytes.try_get_u8() == Ok(1) => ActiveMessage::Refused,
+        17 => return Err(DecodeError::InvalidFields),
         18 => {
-            let (name, file) = (Number(number(&mut bytes)?), number(&mut bytes)?);
-            let offset = number(&mut bytes)?;
+            let (number, stream) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
+            let offset = get_u64(&mut bytes)?;
             let bytes = std::mem::take(&mut bytes);
-            Downward::Request(name, Request::Piece { file, offset, bytes })
+            ActiveMessage::Request(number, Request::Chunk { stream, offset, bytes })
         }
         19 => {
-            let (name, position) = (Number(number(&mut bytes)?), number(&mut bytes)?);
+            let (number, position) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
             let bytes = std::mem::take(&mut bytes);
-            Downward::Request(name, Request::Batch { position, bytes })
+            ActiveMessage::Request(number, Request::Batch { position, bytes })
         }
         20 => {
-            let (name, age) = (Number(number(&mut bytes)?), number(&mut bytes)?);
-            let age = Age::new(age).ok_or(NotAMessage::Fields)?;
-            Downward::Request(name, Request::Whole { age })
+            let (number, sequence) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
+            let sequence = ActivationSequence::new(sequence).ok_or(DecodeError::InvalidFields)?;
+            ActiveMessage::Request(number, Request::SyncDone { sequence })
         }
-        21 => Downward::StopCalled,
-        22 => Downward::HandedOver,
-        kind => return Err(NotAMessage::Kind(kind)),
+        21 => ActiveMessage::Stopping,
+        22 => ActiveMessage::SwitchedOver,
+        kind => return Err(DecodeError::UnexpectedKind(kind)),
     };
-    if bytes.is_empty() { Ok(message) } else { Err(NotAMessage::Fields) }
+    if bytes.is_empty() { Ok(message) } else { Err(DecodeError::InvalidFields) }
 }
 
-fn head(bytes: &mut Bytes) -> Result<u8, NotAMessage> {
-    match bytes.try_get_u8().map_err(|_| NotAMessage::Fields)? {
-        VERSION => bytes.try_get_u8().map_err(|_| NotAMessage::Fields),
-        version => Err(NotAMessage::Version(version)),
+fn decode_header(bytes: &mut Bytes) -> Result<u8, DecodeError> {
+    match bytes.try_get_u8().map_err(|_| DecodeError::InvalidFields)? {
+        VERSION => bytes.try_get_u8().map_err(|_| DecodeError::InvalidFields),
+        version => Err(DecodeError::UnsupportedVersion(version)),
     }
 }
 
-fn number(bytes: &mut Bytes) -> Result<u64, NotAMessage> {
-    bytes.try_get_u64().map_err(|_| NotAMessage::Fields)
+fn get_u64(bytes: &mut Bytes) -> Result<u64, DecodeError> {
+    bytes.try_get_u64().map_err(|_| DecodeError::InvalidFields)
 }
 
 #[cfg(test)]
@@ -153,83 +153,84 @@ mod tests {
 
     use super::*;
 
-    fn upward(message: &Upward) -> Bytes {
+    fn backup_bytes(message: &BackupMessage) -> Bytes {
         let mut out = BytesMut::new();
-        encode_upward(message, &mut out);
+        encode_backup_message(message, &mut out);
         out.freeze()
     }
 
-    fn downward(message: &Downward) -> Bytes {
+    fn active_bytes(message: &ActiveMessage) -> Bytes {
         let mut out = BytesMut::new();
-        encode_downward(message, &mut out);
+        encode_active_message(message, &mut out);
         out.freeze()
     }
 
-    /// What nodes of this version send, other versions must be able to refuse.
+    /// Other versions must be able to recognize and reject this format.
     #[test]
-    fn the_format_is_as_it_was() {
+    fn format_is_stable() {
         let journal = JournalUid(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
-        let register = upward(&Upward::Register { journal });
+        let register = backup_bytes(&BackupMessage::Register { journal });
         assert_eq!(register[..2], [1, 1]);
         assert_eq!(register[2..18], journal.0.to_be_bytes());
         assert_eq!(register[18..], [0]);
-        assert_eq!(upward(&Upward::InSync)[..], [1, 3]);
+        assert_eq!(backup_bytes(&BackupMessage::InSync)[..], [1, 3]);
         let bytes = Bytes::from_static(b"xyz");
-        let batch = Downward::Request(Number(7), Request::Batch { position: 9, bytes });
+        let batch = ActiveMessage::Request(RequestNumber(7), Request::Batch { position: 9, bytes });
         assert_eq!(
-            downward(&batch)[..],
+            active_bytes(&batch)[..],
             [1, 19, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, b'x', b'y', b'z']
         );
-        assert_eq!(downward(&Downward::Refused)[..], [1, 17, 1]);
+        assert_eq!(active_bytes(&ActiveMessage::Refused)[..], [1, 17, 1]);
     }
 
     #[test]
-    fn another_version_is_told_apart() {
-        let of = |bytes: &'static [u8]| Bytes::from_static(bytes);
-        assert_eq!(decode_upward(of(&[2, 3])), Err(NotAMessage::Version(2)));
-        assert_eq!(decode_downward(of(&[0, 16])), Err(NotAMessage::Version(0)));
-        assert_eq!(decode_upward(of(&[1, 16])), Err(NotAMessage::Kind(16)));
-        assert_eq!(decode_downward(of(&[1, 3])), Err(NotAMessage::Kind(3)));
-        assert_eq!(decode_upward(of(&[1, 3, 0])), Err(NotAMessage::Fields));
-        assert_eq!(decode_downward(of(&[1, 20, 0])), Err(NotAMessage::Fields));
-        assert_eq!(decode_downward(of(&[1, 17, 2])), Err(NotAMessage::Fields));
+    fn decode_errors_are_distinguished() {
+        let frame = |bytes: &'static [u8]| Bytes::from_static(bytes);
+        assert_eq!(decode_backup_message(frame(&[2, 3])), Err(DecodeError::UnsupportedVersion(2)));
+        assert_eq!(decode_active_message(frame(&[0, 16])), Err(DecodeError::UnsupportedVersion(0)));
+        assert_eq!(decode_backup_message(frame(&[1, 16])), Err(DecodeError::UnexpectedKind(16)));
+        assert_eq!(decode_active_message(frame(&[1, 3])), Err(DecodeError::UnexpectedKind(3)));
+        assert_eq!(decode_backup_message(frame(&[1, 3, 0])), Err(DecodeError::InvalidFields));
+        assert_eq!(decode_active_message(frame(&[1, 20, 0])), Err(DecodeError::InvalidFields));
+        assert_eq!(decode_active_message(frame(&[1, 17, 2])), Err(DecodeError::InvalidFields));
     }
 
     fn requests() -> impl Strategy<Value = Request> {
         let bytes = || proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from);
         prop_oneof![
             (any::<u64>(), any::<u64>(), bytes())
-                .prop_map(|(file, offset, bytes)| Request::Piece { file, offset, bytes }),
+                .prop_map(|(stream, offset, bytes)| Request::Chunk { stream, offset, bytes }),
             (any::<u64>(), bytes())
                 .prop_map(|(position, bytes)| Request::Batch { position, bytes }),
-            (0..=Age::MAX.get())
-                .prop_map(|age| Request::Whole { age: Age::new(age).expect("in range") }),
+            (0..=ActivationSequence::MAX.get()).prop_map(|sequence| Request::SyncDone {
+                sequence: ActivationSequence::new(sequence).expect("in range")
+            }),
         ]
     }
 
     proptest! {
         #[test]
-        fn every_request_comes_back(number in any::<u64>(), request in requests()) {
-            let message = Downward::Request(Number(number), request);
-            prop_assert_eq!(decode_downward(downward(&message)), Ok(message));
+        fn requests_round_trip(number in any::<u64>(), request in requests()) {
+            let message = ActiveMessage::Request(RequestNumber(number), request);
+            prop_assert_eq!(decode_active_message(active_bytes(&message)), Ok(message));
         }
 
         #[test]
-        fn every_answer_comes_back(number in any::<u64>(), journal in any::<u128>()) {
+        fn backup_messages_round_trip(number in any::<u64>(), journal in any::<u128>()) {
             for message in [
-                Upward::Durable(Number(number)),
-                Upward::Register { journal: JournalUid(journal) },
-                Upward::InSync,
+                BackupMessage::Durable(RequestNumber(number)),
+                BackupMessage::Register { journal: JournalUid(journal) },
+                BackupMessage::InSync,
             ] {
-                prop_assert_eq!(decode_upward(upward(&message)), Ok(message));
+                prop_assert_eq!(decode_backup_message(backup_bytes(&message)), Ok(message));
             }
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
             let bytes = Bytes::from(bytes);
-            let _upward = decode_upward(bytes.clone());
-            let _downward = decode_downward(bytes);
+            let _from_backup = decode_backup_message(bytes.clone());
+            let _from_active = decode_active_message(bytes);
         }
     }
 }

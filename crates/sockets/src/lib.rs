@@ -17,17 +17,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Minimum age of an evicted connection. A burst of clients waits in the kernel's backlog instead of
 /// evicting each other.
-const GRACE: Duration = Duration::from_millis(250);
-/// Pause after `accept` has failed.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_millis(250);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between warnings about an exhausted budget.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum connections of the HTTP listener, and of the metrics listener.
-const HTTP_MAX: usize = 1024;
+const MAX_HTTP_CONNECTIONS: usize = 1024;
 /// Descriptors that AMQP connections leave for probes, operators and scrapers.
 const OPERATOR_RESERVE: usize = 64;
 /// Maximum concurrent handshakes on the peer listener.
-const PEER_HANDSHAKES: usize = 64;
+const MAX_PEER_HANDSHAKES: usize = 64;
 
 /// The kind of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,7 +76,7 @@ struct Pending {
     accepted_at: Instant,
     /// Set to evict the connection; dropped when it authenticates or closes.
     evict: watch::Sender<bool>,
-    /// Size of its latest response, which the client may not be reading.
+    /// The size of the latest response, which the client may not be reading.
     response_bytes: u64,
     _memory: Reservation,
 }
@@ -98,23 +97,25 @@ impl SocketBudget {
         Self { capacity: files - reserve, handshakes, state: Arc::default() }
     }
 
-    /// The part of the reserve that is for handshakes of peers. Clients cannot exhaust it.
+    /// A separate budget for peer handshakes, taken from the reserve so that clients cannot exhaust
+    /// it.
     pub fn for_peers() -> Self {
-        let handshakes = Pool::new(PEER_HANDSHAKES as u64 * Protocol::Peer.handshake_bytes());
-        Self { capacity: PEER_HANDSHAKES, handshakes, state: Arc::default() }
+        let handshakes = Pool::new(MAX_PEER_HANDSHAKES as u64 * Protocol::Peer.handshake_bytes());
+        Self { capacity: MAX_PEER_HANDSHAKES, handshakes, state: Arc::default() }
     }
 
     /// Maximum number of sockets of one protocol.
     pub fn limit(&self, protocol: Protocol) -> usize {
         match protocol {
             Protocol::Amqp => self.capacity - OPERATOR_RESERVE.min(self.capacity / 4),
-            Protocol::Http | Protocol::Metrics => HTTP_MAX.min(self.capacity / 4),
+            Protocol::Http | Protocol::Metrics => MAX_HTTP_CONNECTIONS.min(self.capacity / 4),
             Protocol::Peer => self.capacity,
         }
     }
 
-    /// Accepts the next connection that fits. New connections are closed while authenticated ones
-    /// fill the budget. Cancelling closes a connection that is waiting for room.
+    /// Accepts the next connection that fits the budget. New connections are closed while
+    /// authenticated connections fill it. Cancelling closes a connection that is waiting for
+    /// capacity.
     pub async fn accept(
         &self,
         listener: &TcpListener,
@@ -128,8 +129,8 @@ impl SocketBudget {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(?protocol, %error, "cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
+                    tracing::warn!(?protocol, %error, "failed to accept a connection; retrying");
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -146,20 +147,21 @@ impl SocketBudget {
                 {
                     return Some(self.register(&mut state, (protocol, address), memory));
                 }
-                let Some((source, id, victim)) = state.victim(at_limit.then_some(protocol)) else {
+                let Some((source, id, victim)) = state.select_victim(at_limit.then_some(protocol))
+                else {
                     let action = "refusing new connections; raise the limit of open files";
                     state.warn((protocol, address), action);
                     return None;
                 };
-                (source, id, victim.accepted_at + GRACE, victim.evict.subscribe())
+                (source, id, victim.accepted_at + EVICTION_GRACE_PERIOD, victim.evict.subscribe())
             };
             let is_due = Instant::now() >= evictable_at
                 || timeout_at(evictable_at, settled.changed()).await.is_err();
             drop(settled);
             let evicted = if is_due { self.state.lock().evict(source, id) } else { None };
             if let Some(evicted) = evicted {
-                // Its descriptor is free only when its task has dropped the permit.
-                drop(timeout(GRACE, evicted.closed()).await);
+                // The descriptor is only free once the evicted task has dropped its permit.
+                drop(timeout(EVICTION_GRACE_PERIOD, evicted.closed()).await);
             }
         }
     }
@@ -178,23 +180,28 @@ impl SocketBudget {
 
 impl State {
     /// The oldest connection of the source that has the most unauthenticated ones.
-    fn victim(&self, only: Option<Protocol>) -> Option<(Source, u64, &Pending)> {
-        let sources =
-            self.pending.iter().filter(|(source, _)| only.is_none_or(|it| it == source.0));
-        let (source, all) =
-            sources.max_by_key(|&(_, all)| (all.len(), Reverse(all.keys().next())))?;
-        all.first_key_value().map(|(id, pending)| (*source, *id, pending))
+    fn select_victim(&self, only: Option<Protocol>) -> Option<(Source, u64, &Pending)> {
+        let sources = self
+            .pending
+            .iter()
+            .filter(|(source, _)| only.is_none_or(|protocol| protocol == source.0));
+        let (source, connections) = sources.max_by_key(|&(_, connections)| {
+            (connections.len(), Reverse(connections.keys().next()))
+        })?;
+        connections.first_key_value().map(|(id, pending)| (*source, *id, pending))
     }
 
-    fn pending_of(&self, protocol: Protocol) -> impl Iterator<Item = (Source, u64, &Pending)> {
+    fn pending_for(&self, protocol: Protocol) -> impl Iterator<Item = (Source, u64, &Pending)> {
         let sources = self.pending.iter().filter(move |(source, _)| source.0 == protocol);
-        sources.flat_map(|(source, all)| all.iter().map(|(id, pending)| (*source, *id, pending)))
+        sources.flat_map(|(source, connections)| {
+            connections.iter().map(|(id, pending)| (*source, *id, pending))
+        })
     }
 
     fn remove(&mut self, source: Source, id: u64) -> Option<Pending> {
-        let all = self.pending.get_mut(&source)?;
-        let pending = all.remove(&id);
-        if all.is_empty() {
+        let connections = self.pending.get_mut(&source)?;
+        let pending = connections.remove(&id);
+        if connections.is_empty() {
             self.pending.remove(&source);
         }
         pending
@@ -238,11 +245,11 @@ impl Permit {
 
     /// Protects the connection from eviction and releases its handshake memory. A quarter of the
     /// HTTP connections stay evictable, so that logged-in users cannot starve probes either.
-    pub fn authenticated(&self) {
+    pub fn mark_authenticated(&self) {
         let Socket { budget, source, id, .. } = &*self.0;
         let (mut state, protocol) = (budget.state.lock(), source.0);
         if protocol != Protocol::Http
-            || state.open[protocol as usize] - state.pending_of(protocol).count()
+            || state.open[protocol as usize] - state.pending_for(protocol).count()
                 < budget.limit(protocol) * 3 / 4
         {
             state.remove(*source, *id);
@@ -251,15 +258,17 @@ impl Permit {
 
     /// Records a response of `bytes` to an unauthenticated client. Older connections are evicted if
     /// their responses together exceed the capacity of the handshake pool.
-    pub fn responding(&self, bytes: u64) {
+    pub fn record_response(&self, bytes: u64) {
         let Socket { budget, source, id, .. } = &*self.0;
         let mut state = budget.state.lock();
-        let Some(own) = state.pending.get_mut(source).and_then(|all| all.get_mut(id)) else {
+        let Some(current) =
+            state.pending.get_mut(source).and_then(|connections| connections.get_mut(id))
+        else {
             return;
         };
-        own.response_bytes = bytes;
+        current.response_bytes = bytes;
         let mut others: Vec<_> = state
-            .pending_of(source.0)
+            .pending_for(source.0)
             .filter(|(_, other, pending)| other != id && pending.response_bytes > 0)
             .map(|(source, id, pending)| (Reverse(id), source, pending.response_bytes))
             .collect();

@@ -8,19 +8,19 @@ async fn admit(budget: &SocketBudget, protocol: Protocol, host: u8) -> Option<Pe
 
 /// A connection that stays open until it is evicted.
 fn hold(permit: Option<Permit>) -> JoinHandle<()> {
-    let permit = permit.expect("it is admitted");
+    let permit = permit.expect("connection is admitted");
     tokio::spawn(async move { permit.evicted().await })
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_busiest_source_loses_its_oldest_connection_after_the_grace_period() {
     let budget = SocketBudget::new(1024, Pool::new(3 * Protocol::Amqp.handshake_bytes()));
-    let (began, mut held) = (Instant::now(), Vec::new());
+    let (start, mut held) = (Instant::now(), Vec::new());
     for host in [1, 2, 2] {
         held.push(hold(admit(&budget, Protocol::Amqp, host).await));
     }
     assert!(admit(&budget, Protocol::Http, 3).await.is_some());
-    assert!(began.elapsed() >= GRACE);
+    assert!(start.elapsed() >= EVICTION_GRACE_PERIOD);
     assert_eq!(held.iter().map(JoinHandle::is_finished).collect::<Vec<_>>(), [false, true, false]);
 }
 
@@ -28,7 +28,7 @@ async fn the_busiest_source_loses_its_oldest_connection_after_the_grace_period()
 async fn authenticated_clients_leave_descriptors_for_storage_and_operators() {
     let (budget, mut held) = (SocketBudget::default(), Vec::new());
     while let Some(permit) = admit(&budget, Protocol::Amqp, 1).await {
-        permit.authenticated();
+        permit.mark_authenticated();
         held.push(permit);
     }
     assert_eq!((held.len(), budget.handshakes.used()), (1024 - 256 - OPERATOR_RESERVE, 0));
@@ -41,7 +41,7 @@ async fn authenticated_clients_leave_descriptors_for_storage_and_operators() {
 async fn authenticated_users_cannot_fill_the_http_listener() {
     let budget = SocketBudget::default();
     for _ in 0..2 * budget.limit(Protocol::Http) {
-        hold(admit(&budget, Protocol::Http, 1).await.inspect(Permit::authenticated));
+        hold(admit(&budget, Protocol::Http, 1).await.inspect(Permit::mark_authenticated));
     }
 }
 
@@ -50,7 +50,7 @@ async fn unread_responses_are_bounded() {
     let (budget, mut held) = (SocketBudget::new(1024, Pool::new(1 << 20)), Vec::new());
     for _ in 0..3 {
         let permit = admit(&budget, Protocol::Metrics, 1).await.unwrap();
-        permit.responding(1 << 20);
+        permit.record_response(1 << 20);
         held.push(permit);
     }
     let evicted: Vec<_> = held.iter().map(|permit| *permit.0.evicted.borrow()).collect();

@@ -1,63 +1,62 @@
 //! Fuzzes the frame decoder: `fuzz_frames SECONDS [SEED]`.
 //!
-//! Takes good byte sequences, breaks them in a few places and decodes what is left, as the broker
-//! would. Stops with a panic on a panic, on an input that takes longer than 200 ms, on a fast
-//! path that sees something else than the slow path, and on a value that does not survive being
-//! written and read again.
+//! Mutates valid frame sequences and decodes them as the broker does. Fails if the decoder panics,
+//! an input takes longer than 200 ms, the fast and slow paths disagree or a value does not
+//! round-trip.
 
 #[path = "fuzz/mutation.rs"]
 mod mutation;
 
 use bytes::BytesMut;
-use wire::content::{Assembly, ContentHeader};
-use wire::frame::{self, Kind};
+use wire::content::{ContentHeader, MessageAssembler};
+use wire::frame::{self, FrameKind};
 use wire::properties::Properties;
 use wire::{ack, deliver, method, publish};
 
-/// Reads bytes as a server does: whole publishes first, then frame by frame.
+/// Decodes as a session does: the publish fast path first, then frame by frame.
 fn read_frames(bytes: &[u8], frame_max: u32) -> u64 {
     let mut buffer = BytesMut::from(bytes);
-    let mut pending: Option<(Vec<u8>, Option<Assembly>)> = None;
-    let mut found = 0;
+    let mut pending: Option<(Vec<u8>, Option<MessageAssembler>)> = None;
+    let mut decoded = 0;
     loop {
         if pending.is_none() {
             let before = buffer.clone();
-            if let Some(whole) = publish::decode_whole(&mut buffer, frame_max) {
-                found += 1;
+            if let Some(complete) = publish::decode_complete(&mut buffer, frame_max) {
+                decoded += 1;
                 let mut slow = before.clone();
                 let first = frame::decode(&mut slow, frame_max).expect("seen by the fast path");
-                let first = first.expect("whole");
+                let first = first.expect("the frame is complete");
                 let parsed = publish::parse(&first.payload).expect("seen by the fast path");
-                assert_eq!(parsed.route, whole.message.route());
-                let _ = Properties::scan(whole.message.properties());
+                assert_eq!(parsed.route, complete.message.route());
+                let _ = Properties::parse(complete.message.properties());
                 continue;
             }
         }
         let frame = match frame::decode(&mut buffer, frame_max) {
             Ok(Some(frame)) => frame,
-            Ok(None) => return found,
+            Ok(None) => return decoded,
             Err(error) => {
                 assert!(!error.to_string().is_empty());
-                return found;
+                return decoded;
             }
         };
-        found += 1;
+        decoded += 1;
         match frame.kind {
-            Kind::Method => {
-                let settled = ack::parse(&frame.payload).is_some();
+            FrameKind::Method => {
+                let is_settlement = ack::parse(&frame.payload).is_some();
                 let _ = deliver::parse_deliver(&frame.payload);
                 match method::parse(&frame.payload) {
                     Ok(class) => {
                         let mut out = BytesMut::new();
                         method::write_method(&mut out, frame.channel, &class);
-                        let again = frame::decode(&mut out, 0).expect("just written");
-                        let again = again.expect("just written");
-                        let read = method::parse(&again.payload).expect("just written");
-                        // a number that is not itself is not equal to itself
-                        assert_eq!(format!("{read:?}"), format!("{class:?}"));
+                        let reencoded = frame::decode(&mut out, 0).expect("just written");
+                        let reencoded = reencoded.expect("just written");
+                        let reparsed = method::parse(&reencoded.payload).expect("just written");
+                        // Compare the `Debug` output because NaN is not equal to itself.
+                        assert_eq!(format!("{reparsed:?}"), format!("{class:?}"));
                     }
                     Err(error) => {
-                        assert!(!settled, "{error}");
+                        assert!(!is_settlement, "{error}");
                         assert!(!error.to_string().is_empty());
                     }
                 }
@@ -65,38 +64,37 @@ fn read_frames(bytes: &[u8], frame_max: u32) -> u64 {
                     .is_ok_and(|_| method::ids(&frame.payload) == Some(publish::IDS))
                     .then(|| (frame.payload.to_vec(), None));
             }
-            Kind::Header => {
+            FrameKind::Header => {
                 let header = ContentHeader::parse(&frame.payload);
-                if let (Some((method, assembly)), Ok(header)) = (&mut pending, header) {
-                    let _ = Properties::scan(header.properties);
+                if let (Some((method, assembler)), Ok(header)) = (&mut pending, header) {
+                    let _ = Properties::parse(header.properties);
                     let parsed = publish::parse(method).expect("parsed before");
-                    *assembly = Some(Assembly::new(&parsed, &header));
+                    *assembler = Some(MessageAssembler::new(&parsed, &header));
                 } else {
                     pending = None;
                 }
             }
-            Kind::Body => {
-                if let Some((_, Some(assembly))) = &mut pending
-                    && assembly.push(&frame.payload).is_err()
+            FrameKind::Body => {
+                if let Some((_, Some(assembler))) = &mut pending
+                    && assembler.push(&frame.payload).is_err()
                 {
                     pending = None;
                 }
             }
-            Kind::Heartbeat => {}
+            FrameKind::Heartbeat => {}
         }
-        if pending
-            .as_ref()
-            .is_some_and(|(_, assembly)| assembly.as_ref().is_some_and(Assembly::is_complete))
-            && let Some((_, Some(assembly))) = pending.take()
+        if pending.as_ref().is_some_and(|(_, assembler)| {
+            assembler.as_ref().is_some_and(MessageAssembler::is_complete)
+        }) && let Some((_, Some(assembler))) = pending.take()
         {
-            let message = assembly.finish();
+            let message = assembler.finish();
             assert!(message.body().len() <= bytes.len());
         }
     }
 }
 
-fn frames(tables: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let mut all = Vec::new();
+fn frame_corpus(tables: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    let mut corpus = Vec::new();
     for table in tables {
         let headers = Properties {
             headers: Some(table),
@@ -111,24 +109,26 @@ fn frames(tables: &[Vec<u8>]) -> Vec<Vec<u8>> {
             let mut out = BytesMut::new();
             publish::write(&mut out, 1, "amq.topic", "a.b", true, &properties, body, frame_max);
             publish::write(&mut out, 1, "", "q", false, &[0x10, 0, 2], b"", 0);
-            all.push(out.to_vec());
+            corpus.push(out.to_vec());
         }
-        for start in [
+        for prefix in [
             &b"\x00\x0a\x00\x0b"[..],
             b"\x00\x32\x00\x0a\x00\x00\x01q\x02",
             b"\x00\x28\x00\x0a\x00\x00\x01e\x05topic\x02",
             b"\x00\x3c\x00\x14\x00\x00\x01q\x01t\x00",
             b"\x00\x28\x00\x1e\x00\x00\x01d\x01s\x01k\x00",
         ] {
-            let mut payload = start.to_vec();
-            payload.extend_from_slice(&u32::try_from(table.len()).expect("short").to_be_bytes());
+            let mut payload = prefix.to_vec();
+            payload.extend_from_slice(
+                &u32::try_from(table.len()).expect("length fits in u32").to_be_bytes(),
+            );
             payload.extend_from_slice(table);
-            if start[1] == 10 {
+            if prefix[1] == 10 {
                 payload.extend_from_slice(b"\x05PLAIN\x00\x00\x00\x04\x00a\x00b\x05en_US");
             }
             let mut out = Vec::new();
-            frame::write(&mut out, Kind::Method, 1, &payload);
-            all.push(out);
+            frame::write(&mut out, FrameKind::Method, 1, &payload);
+            corpus.push(out);
         }
     }
     let mut out = BytesMut::new();
@@ -140,12 +140,12 @@ fn frames(tables: &[Vec<u8>]) -> Vec<Vec<u8>> {
         ack::write(&mut out, 1, settlement);
     }
     out.extend_from_slice(&frame::HEARTBEAT);
-    all.push(out.to_vec());
-    all
+    corpus.push(out.to_vec());
+    corpus
 }
 
 fn main() {
-    mutation::run(&frames(&mutation::tables()), |choice, bytes| {
-        read_frames(bytes, [0, 64, 4096, 131_072][choice % 4])
+    mutation::run(&frame_corpus(&mutation::table_corpus()), |variant, bytes| {
+        read_frames(bytes, [0, 64, 4096, 131_072][variant % 4])
     });
 }

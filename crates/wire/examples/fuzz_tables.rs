@@ -1,8 +1,7 @@
 //! Fuzzes the table decoder: `fuzz_tables SECONDS [SEED]`.
 //!
-//! Breaks good tables, some of them deeply nested, in a few places. Stops with a panic on a panic,
-//! on an input that takes longer than 200 ms, and on a table that does not survive being written
-//! and read again.
+//! Mutates valid tables, some of them deeply nested. Fails if the decoder panics, an input takes
+//! longer than 200 ms or a table does not round-trip.
 
 #[path = "fuzz/mutation.rs"]
 mod mutation;
@@ -11,14 +10,14 @@ use wire::properties::Properties;
 use wire::table;
 
 fn read_table(bytes: &[u8]) -> u64 {
-    let names = table::entries(bytes).count();
-    drop(table::without(bytes, "k"));
+    let entry_count = table::entries(bytes).count();
+    drop(table::without_key(bytes, "k"));
     drop(Properties { headers: Some(bytes), ..Properties::default() }.recipients("CC"));
     match table::parse(bytes) {
         Ok(parsed) => {
-            assert!(parsed.inner().len() <= names);
-            let again = table::parse(&table::encode(&parsed)[4..]).expect("just written");
-            assert_eq!(format!("{again:?}"), format!("{parsed:?}"));
+            assert!(parsed.inner().len() <= entry_count);
+            let reparsed = table::parse(&table::encode(&parsed)[4..]).expect("just written");
+            assert_eq!(format!("{reparsed:?}"), format!("{parsed:?}"));
             1
         }
         Err(error) => {
@@ -29,5 +28,5 @@ fn read_table(bytes: &[u8]) -> u64 {
 }
 
 fn main() {
-    mutation::run(&mutation::tables(), |_, bytes| read_table(bytes));
+    mutation::run(&mutation::table_corpus(), |_, bytes| read_table(bytes));
 }

@@ -6,54 +6,46 @@
 //!  nack     [60][120][delivery tag: u64][bits: u8]   1 multiple, 2 requeue
 //! ```
 
-use crate::frame::{END, HEADER_LEN, Kind, OVERHEAD};
 use bytes::{BufMut, BytesMut};
+
+use crate::frame::{END, FrameKind, HEADER_LEN, OVERHEAD};
 
 /// A settlement by a consumer, or a confirm by the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Settlement {
     /// `basic.ack`
     Ack {
-        /// Which message.
         delivery_tag: u64,
-        /// And all before it; with tag 0, all there are.
+        /// Also covers all earlier tags. With tag 0, covers all outstanding messages.
         multiple: bool,
     },
     /// `basic.nack`
     Nack {
-        /// Which message.
         delivery_tag: u64,
-        /// And all before it; with tag 0, all there are.
+        /// Also covers all earlier tags. With tag 0, covers all outstanding messages.
         multiple: bool,
-        /// Back to the queue.
         requeue: bool,
     },
     /// `basic.reject`
-    Reject {
-        /// Which message.
-        delivery_tag: u64,
-        /// Back to the queue.
-        requeue: bool,
-    },
+    Reject { delivery_tag: u64, requeue: bool },
 }
 
-const PAYLOAD: usize = 13;
+const PAYLOAD_LEN: usize = 13;
 
-/// Reads the payload of a method frame; `None` if it is not one of these three, or not exactly as
-/// long as they are.
+/// Parses a method frame payload. Returns `None` for other methods or a wrong length.
 #[inline]
 pub fn parse(payload: &[u8]) -> Option<Settlement> {
     let &[0, 60, 0, method, t0, t1, t2, t3, t4, t5, t6, t7, bits] =
-        <&[u8; PAYLOAD]>::try_from(payload).ok()?
+        <&[u8; PAYLOAD_LEN]>::try_from(payload).ok()?
     else {
         return None;
     };
     let delivery_tag = u64::from_be_bytes([t0, t1, t2, t3, t4, t5, t6, t7]);
-    let (first, second) = (bits & 1 != 0, bits & 2 != 0);
+    let (bit0, bit1) = (bits & 1 != 0, bits & 2 != 0);
     match method {
-        80 => Some(Settlement::Ack { delivery_tag, multiple: first }),
-        90 => Some(Settlement::Reject { delivery_tag, requeue: first }),
-        120 => Some(Settlement::Nack { delivery_tag, multiple: first, requeue: second }),
+        80 => Some(Settlement::Ack { delivery_tag, multiple: bit0 }),
+        90 => Some(Settlement::Reject { delivery_tag, requeue: bit0 }),
+        120 => Some(Settlement::Nack { delivery_tag, multiple: bit0, requeue: bit1 }),
         _ => None,
     }
 }
@@ -69,9 +61,9 @@ pub fn write(out: &mut BytesMut, channel: u16, settlement: Settlement) {
         }
     };
     let [c0, c1] = channel.to_be_bytes();
-    let mut frame = [0; PAYLOAD + OVERHEAD];
+    let mut frame = [0; PAYLOAD_LEN + OVERHEAD];
     frame[..HEADER_LEN + 4].copy_from_slice(&[
-        Kind::Method as u8,
+        FrameKind::Method as u8,
         c0,
         c1,
         0,

@@ -1,17 +1,18 @@
-//! Contents: a header frame, then as many body frames as the size needs.
+//! Message content: a header frame followed by zero or more body frames.
 //!
 //! ```text
 //!  header   [class: u16][weight: u16, 0][body size: u64][flags: u16][property]*
 //! ```
 
-use crate::frame::{self, Kind};
-use crate::output::{COPY_MAX, Output};
-use crate::publish::Publish;
-use crate::reader::Reader;
 use bytes::{BufMut, BytesMut};
 use model::message::Message;
 
-/// Bytes of a header's payload before the properties.
+use crate::frame::{self, FrameKind};
+use crate::output::{MAX_COPY_LEN, OutputBuffer};
+use crate::publish::Publish;
+use crate::reader::Reader;
+
+/// Length of the header payload before the properties.
 pub const FIXED_LEN: usize = 12;
 
 /// The payload of a header frame.
@@ -21,27 +22,27 @@ pub struct ContentHeader<'a> {
     pub class: u16,
     /// Must be 0.
     pub weight: u16,
-    /// Length of the body in bytes, as the sender claims: nothing to be allocated for.
+    /// Body size in bytes as declared by the sender. Untrusted: do not preallocate from it.
     pub body_size: u64,
-    /// Flags and fields, not looked at; at least the two bytes of the flags.
+    /// Property flags and fields, not validated. At least two bytes long.
     pub properties: &'a [u8],
 }
 
-/// A header frame's payload is too short to be one: 501 `FRAME_ERROR`.
+/// The payload of a header frame is truncated: 501 `FRAME_ERROR`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeaderTooShort;
 
 impl<'a> ContentHeader<'a> {
-    /// Reads the payload of a header frame.
+    /// Parses the payload of a header frame.
     ///
     /// # Errors
-    /// [`HeaderTooShort`].
+    /// Returns [`HeaderTooShort`] if the fixed fields or the property flags are incomplete.
     #[inline]
     pub fn parse(payload: &'a [u8]) -> Result<Self, HeaderTooShort> {
         let mut reader = Reader::new(payload);
-        let read = (|| Ok((reader.u16()?, reader.u16()?, reader.u64()?)))();
+        let fields = (|| Ok((reader.u16()?, reader.u16()?, reader.u64()?)))();
         let (class, weight, body_size) =
-            read.map_err(|_: crate::reader::Malformed| HeaderTooShort)?;
+            fields.map_err(|_: crate::reader::ReadError| HeaderTooShort)?;
         let properties = &payload[FIXED_LEN..];
         if properties.len() < 2 {
             return Err(HeaderTooShort);
@@ -50,72 +51,71 @@ impl<'a> ContentHeader<'a> {
     }
 }
 
-/// A published message that comes in several frames.
+/// Reassembles a published message from its frames.
 ///
-/// Memory grows with what has arrived, not with what the header claims.
+/// Memory grows with the bytes received, not with the size declared in the header.
 #[derive(Debug)]
-pub struct Assembly {
+pub struct MessageAssembler {
     buffer: BytesMut,
     route_end: usize,
     properties_end: usize,
-    missing: u64,
+    remaining: u64,
 }
 
-/// More body arrived than the header announced: 501 `FRAME_ERROR`.
+/// The body frames exceed the size declared in the header: 501 `FRAME_ERROR`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BodyTooLong;
 
-impl Assembly {
-    /// Begins with what the method and the header said. The caller has checked the size against
-    /// its limit.
+impl MessageAssembler {
+    /// Starts a message from its method and header. The caller must enforce the message size limit.
     pub fn new(publish: &Publish<'_>, header: &ContentHeader<'_>) -> Self {
         let route_end = publish.route.len();
         let properties_end = route_end + header.properties.len();
         let mut buffer = BytesMut::with_capacity(properties_end);
         buffer.extend_from_slice(publish.route);
         buffer.extend_from_slice(header.properties);
-        Self { buffer, route_end, properties_end, missing: header.body_size }
+        Self { buffer, route_end, properties_end, remaining: header.body_size }
     }
 
-    /// Adds the payload of a body frame; [`Assembly::is_complete`] tells whether it was the last.
+    /// Appends the payload of a body frame. Check [`MessageAssembler::is_complete`] afterwards.
     ///
     /// # Errors
-    /// [`BodyTooLong`].
-    pub fn push(&mut self, piece: &[u8]) -> Result<(), BodyTooLong> {
-        let missing = self.missing.checked_sub(piece.len() as u64).ok_or(BodyTooLong)?;
-        if self.buffer.capacity() - self.buffer.len() < piece.len() {
-            // room for what is to come, in proportion to what has come: few moves for an honest
-            // sender, and no more than it takes for a body of a few frames
-            let come = self.buffer.len() + piece.len();
-            let whole = usize::try_from(self.missing).unwrap_or(usize::MAX);
-            self.buffer.reserve(whole.min(come.saturating_mul(3)));
+    /// Returns [`BodyTooLong`] if `chunk` exceeds the remaining body size.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<(), BodyTooLong> {
+        let remaining = self.remaining.checked_sub(chunk.len() as u64).ok_or(BodyTooLong)?;
+        if self.buffer.capacity() - self.buffer.len() < chunk.len() {
+            // Grow in proportion to the bytes received, capped by the declared size. This keeps
+            // reallocations rare without trusting the header.
+            let received = self.buffer.len() + chunk.len();
+            let expected = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+            self.buffer.reserve(expected.min(received.saturating_mul(3)));
         }
-        self.missing = missing;
-        self.buffer.extend_from_slice(piece);
+        self.remaining = remaining;
+        self.buffer.extend_from_slice(chunk);
         Ok(())
     }
 
-    /// Whether the whole body is here; true at once for an empty body.
+    /// Whether the whole body has arrived. Immediately true for an empty body.
     pub fn is_complete(&self) -> bool {
-        self.missing == 0
+        self.remaining == 0
     }
 
     /// The size of the message once it is complete.
     pub fn final_len(&self) -> u64 {
-        self.missing.saturating_add(self.buffer.len() as u64)
+        self.remaining.saturating_add(self.buffer.len() as u64)
     }
 
-    /// Bytes of body that have yet to come.
-    pub fn missing(&self) -> u64 {
-        self.missing
+    /// Number of body bytes still expected.
+    pub fn remaining(&self) -> u64 {
+        self.remaining
     }
 
-    /// The message.
+    /// Returns the assembled message.
     ///
     /// # Panics
-    /// If it is not complete, or longer than 4 GiB.
+    /// Panics if the message is incomplete or longer than 4 GiB.
     pub fn finish(self) -> Message {
-        assert!(self.is_complete(), "{} bytes of body are missing", self.missing);
+        assert!(self.is_complete(), "{} bytes of body are missing", self.remaining);
         let end = self.buffer.len();
         let properties = self.route_end..self.properties_end;
         Message::from_spans(
@@ -128,41 +128,41 @@ impl Assembly {
     }
 }
 
-/// The longest payload to send in one frame. 0 stands for no limit.
-pub fn piece_max(frame_max: u32) -> usize {
+/// The largest payload to send in one frame. A `frame_max` of 0 means no limit.
+pub fn max_payload_len(frame_max: u32) -> usize {
     match frame_max as usize {
         0 => usize::MAX,
         max => max.saturating_sub(frame::OVERHEAD).max(1),
     }
 }
 
-/// Writes the header frame of a `basic` content.
+/// Writes a content header frame of class `basic`.
 #[inline]
 pub fn write_header(out: &mut BytesMut, channel: u16, body_len: usize, properties: &[u8]) {
-    frame::write_head(out, Kind::Header, channel, FIXED_LEN + properties.len());
+    frame::write_header(out, FrameKind::Header, channel, FIXED_LEN + properties.len());
     out.put_slice(&[0, 60, 0, 0]);
     out.put_u64(body_len as u64);
     out.put_slice(properties);
     out.put_u8(frame::END);
 }
 
-/// Writes header and body frames of a message; long pieces of body are shared, not copied.
+/// Writes the header and body frames of a message. Large chunks are shared instead of copied.
 #[inline]
-pub(crate) fn write(out: &mut Output, channel: u16, message: &Message, frame_max: u32) {
+pub(crate) fn write(out: &mut OutputBuffer, channel: u16, message: &Message, frame_max: u32) {
     let body = message.body();
     write_header(out.tail(), channel, body.len(), message.properties());
-    let piece_max = piece_max(frame_max);
-    if body.len() <= COPY_MAX && body.len() <= piece_max {
+    let max_payload_len = max_payload_len(frame_max);
+    if body.len() <= MAX_COPY_LEN && body.len() <= max_payload_len {
         if !body.is_empty() {
-            frame::write(out.tail(), Kind::Body, channel, body);
+            frame::write(out.tail(), FrameKind::Body, channel, body);
         }
         return;
     }
     let mut rest = message.body_bytes();
     while !rest.is_empty() {
-        let piece = rest.split_to(rest.len().min(piece_max));
-        frame::write_head(out.tail(), Kind::Body, channel, piece.len());
-        out.push(piece);
+        let chunk = rest.split_to(rest.len().min(max_payload_len));
+        frame::write_header(out.tail(), FrameKind::Body, channel, chunk.len());
+        out.push(chunk);
         out.tail().put_u8(frame::END);
     }
 }

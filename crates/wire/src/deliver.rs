@@ -1,4 +1,4 @@
-//! Messages on their way to a client: `basic.deliver`, `basic.get-ok`, `basic.return`.
+//! Methods that carry a message to a client: `basic.deliver`, `basic.get-ok` and `basic.return`.
 //!
 //! ```text
 //!  deliver  [60][60][consumer tag: short string][delivery tag: u64][redelivered: u8][route]
@@ -6,16 +6,14 @@
 //!  return   [60][50][reply code: u16][reply text: short string][route]
 //! ```
 //!
-//! In all three the route of the publish is repeated as it stands, and so are the properties in
-//! the header frame that follows.
+//! The route (exchange and routing key) and the properties are copied verbatim from the message.
 
-use crate::content;
-use crate::frame;
-use crate::method;
-use crate::output::{COPY_MAX, Output};
-use crate::reader::{Malformed, Reader};
 use bytes::{BufMut, BytesMut};
 use model::message::Message;
+
+use crate::output::{MAX_COPY_LEN, OutputBuffer};
+use crate::reader::{ReadError, Reader};
+use crate::{content, frame, method};
 
 /// Class and method number of `basic.deliver`.
 pub const DELIVER: (u16, u16) = (60, 60);
@@ -24,14 +22,13 @@ pub const GET_OK: (u16, u16) = (60, 71);
 /// Class and method number of `basic.return`.
 pub const RETURN: (u16, u16) = (60, 50);
 
-/// What a delivery says besides the message.
+/// The arguments of `basic.deliver`, except for the route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deliver<'a> {
     /// At most 255 bytes.
     pub consumer_tag: &'a str,
     /// Counts from 1 on each channel.
     pub delivery_tag: u64,
-    /// It was handed out before.
     pub redelivered: bool,
 }
 
@@ -42,7 +39,7 @@ pub struct Deliver<'a> {
 /// If the consumer tag is longer than 255 bytes.
 #[inline]
 pub fn write_deliver(
-    out: &mut Output,
+    out: &mut OutputBuffer,
     channel: u16,
     deliver: &Deliver<'_>,
     message: &Message,
@@ -64,7 +61,7 @@ pub fn write_deliver(
 /// messages that remain.
 #[inline]
 pub fn write_get_ok(
-    out: &mut Output,
+    out: &mut OutputBuffer,
     channel: u16,
     delivery_tag: u64,
     redelivered: bool,
@@ -88,7 +85,7 @@ pub fn write_get_ok(
 /// # Panics
 /// If the text is longer than 255 bytes.
 pub fn write_return(
-    out: &mut Output,
+    out: &mut OutputBuffer,
     channel: u16,
     reply_code: u16,
     reply_text: &str,
@@ -105,15 +102,17 @@ pub fn write_return(
     content::write(out, channel, message, frame_max);
 }
 
-/// Three frames around the method's ids, tags and flags, and the fixed part of the header.
-const FIXED: usize = 3 * frame::OVERHEAD + 24 + content::FIXED_LEN;
+/// Upper bound on the fixed-size parts of a method frame, a header frame and one body frame.
+const FRAMING_LEN: usize = 3 * frame::OVERHEAD + 24 + content::FIXED_LEN;
 
-/// Makes room for the frames of one message at once.
+/// Reserves capacity for all frames of a message in one step.
 #[inline]
 fn reserve(tail: &mut BytesMut, text_len: usize, message: &Message) {
-    let body = message.body().len();
-    let body = if body <= COPY_MAX { body } else { 0 };
-    tail.reserve(FIXED + text_len + message.route().len() + message.properties().len() + body);
+    let body_len = message.body().len();
+    let body_len = if body_len <= MAX_COPY_LEN { body_len } else { 0 };
+    tail.reserve(
+        FRAMING_LEN + text_len + message.route().len() + message.properties().len() + body_len,
+    );
 }
 
 fn put_short_string(out: &mut BytesMut, text: &str) {
@@ -121,8 +120,8 @@ fn put_short_string(out: &mut BytesMut, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-/// Reads the payload of a `basic.deliver` method frame (for clients); the second value is the
-/// route. `None` if it is another method or malformed.
+/// Parses a `basic.deliver` payload into its arguments and route, for use by clients. Returns
+/// `None` for another method or a malformed payload.
 #[inline]
 pub fn parse_deliver(payload: &[u8]) -> Option<(Deliver<'_>, &[u8])> {
     if method::ids(payload)? != DELIVER {
@@ -131,16 +130,16 @@ pub fn parse_deliver(payload: &[u8]) -> Option<(Deliver<'_>, &[u8])> {
     read_deliver(payload.get(4..)?).ok()
 }
 
-fn read_deliver(arguments: &[u8]) -> Result<(Deliver<'_>, &[u8]), Malformed> {
+fn read_deliver(arguments: &[u8]) -> Result<(Deliver<'_>, &[u8]), ReadError> {
     let mut reader = Reader::new(arguments);
     let consumer_tag = reader.short_string()?;
     let delivery_tag = reader.u64()?;
     let redelivered = reader.u8()? & 1 != 0;
-    let route = arguments.get(arguments.len() - reader.remaining()..).ok_or(Malformed)?;
+    let route = arguments.get(arguments.len() - reader.remaining()..).ok_or(ReadError)?;
     reader.short_string()?;
     reader.short_string()?;
     if !reader.is_empty() {
-        return Err(Malformed);
+        return Err(ReadError);
     }
     Ok((Deliver { consumer_tag, delivery_tag, redelivered }, route))
 }

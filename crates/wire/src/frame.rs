@@ -1,4 +1,4 @@
-//! Frames: the unit in which AMQP bytes come and go.
+//! AMQP framing.
 //!
 //! ```text
 //!  0      1          3              7                 7+size
@@ -12,9 +12,9 @@
 //!    8 heartbeat, empty, on channel 0
 //! ```
 //!
-//! The negotiated `frame_max` covers the whole frame, so a sender splits bodies at
-//! `frame_max - 8`. A receiver takes a payload of up to `frame_max`, as RabbitMQ does, since some
-//! clients forget the eight bytes.
+//! The negotiated `frame_max` covers the whole frame, so the encoder splits bodies at
+//! `frame_max - 8`. Like RabbitMQ, the decoder accepts payloads of up to `frame_max`, because some
+//! clients do not account for the framing overhead.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -24,30 +24,29 @@ pub const HEADER_LEN: usize = 7;
 pub const OVERHEAD: usize = 8;
 /// The last byte of every frame.
 pub const END: u8 = 0xCE;
-/// A heartbeat, whole.
+/// A complete heartbeat frame.
 pub const HEARTBEAT: [u8; 8] = [8, 0, 0, 0, 0, 0, 0, END];
-/// The length of a protocol header.
 pub const PROTOCOL_HEADER_LEN: usize = 8;
-/// What a client sends first, and what a server answers to a header that it does not know.
+/// The AMQP 0.9.1 protocol header. A client sends it first; a server sends it in reply to an
+/// unsupported header.
 pub const PROTOCOL_HEADER: [u8; PROTOCOL_HEADER_LEN] = *b"AMQP\x00\x00\x09\x01";
 
-/// What a frame holds.
+/// The frame type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum FrameKind {
     /// A method with its arguments.
     Method = 1,
-    /// The size and properties of a content.
+    /// The body size and properties of a message.
     Header = 2,
-    /// A piece of a content's body.
+    /// A chunk of a message body.
     Body = 3,
-    /// A sign of life.
     Heartbeat = 8,
 }
 
-impl Kind {
+impl FrameKind {
     /// Reads the first byte of a frame.
-    pub fn of(byte: u8) -> Option<Self> {
+    pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             1 => Some(Self::Method),
             2 => Some(Self::Header),
@@ -61,23 +60,21 @@ impl Kind {
 /// One frame; the payload shares the buffer that it was read into.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// What the payload is.
-    pub kind: Kind,
+    pub kind: FrameKind,
     /// 0 for the connection itself.
     pub channel: u16,
     /// Without header and end byte.
     pub payload: Bytes,
 }
 
-/// The bytes are not a frame; the connection is to be closed with 501 `FRAME_ERROR` and this
-/// error's text, which is RabbitMQ's.
+/// A framing error. Close the connection with 501 `FRAME_ERROR` and the `Display` text, which
+/// matches RabbitMQ's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FrameError {
-    /// The payload is longer than `frame_max`. Found before the payload has arrived.
+    /// The payload is longer than `frame_max`. Detected from the header alone.
     TooLarge {
         /// First byte of the frame.
         kind: u8,
-        /// The frame's channel.
         channel: u16,
         /// Length of the payload.
         size: u32,
@@ -85,37 +82,35 @@ pub enum FrameError {
         max: u32,
     },
     /// The byte after the payload is not [`END`].
-    BadEnd {
+    InvalidEndMarker {
         /// First byte of the frame.
         kind: u8,
-        /// The frame's channel.
         channel: u16,
-        /// What stands in its place.
+        /// The byte found instead.
         end: u8,
         /// The first bytes of the payload, at most 16.
-        start: Vec<u8>,
-        /// Whether `start` is the whole payload.
-        whole: bool,
+        prefix: Vec<u8>,
+        /// Whether `prefix` is the whole payload.
+        is_complete: bool,
     },
-    /// The first byte is no [`Kind`].
+    /// The first byte is not a valid [`FrameKind`].
     UnknownType {
         /// First byte of the frame.
         kind: u8,
-        /// The frame's channel.
         channel: u16,
         /// The first bytes of the payload, at most 16.
-        start: Vec<u8>,
-        /// Whether `start` is the whole payload.
-        whole: bool,
+        prefix: Vec<u8>,
+        /// Whether `prefix` is the whole payload.
+        is_complete: bool,
     },
 }
 
 impl FrameError {
-    /// The channel that the bad frame names.
+    /// The channel of the invalid frame.
     pub fn channel(&self) -> u16 {
         match self {
             Self::TooLarge { channel, .. }
-            | Self::BadEnd { channel, .. }
+            | Self::InvalidEndMarker { channel, .. }
             | Self::UnknownType { channel, .. } => *channel,
         }
     }
@@ -123,16 +118,18 @@ impl FrameError {
 
 impl std::fmt::Display for FrameError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (kind, start, whole) = match self {
+        let (kind, prefix, is_complete) = match self {
             Self::TooLarge { kind, .. } => (kind, &[][..], true),
-            Self::BadEnd { kind, start, whole, .. }
-            | Self::UnknownType { kind, start, whole, .. } => (kind, &start[..], *whole),
+            Self::InvalidEndMarker { kind, prefix, is_complete, .. }
+            | Self::UnknownType { kind, prefix, is_complete, .. } => {
+                (kind, &prefix[..], *is_complete)
+            }
         };
-        let extent = if whole { "all" } else { "first 16" };
-        write!(out, "type {kind}, {extent} octets = {}: ", erlang_binary(start))?;
+        let extent = if is_complete { "all" } else { "first 16" };
+        write!(out, "type {kind}, {extent} octets = {}: ", erlang_binary(prefix))?;
         match self {
             Self::TooLarge { size, max, .. } => write!(out, "{{frame_too_large,{size},{max}}}"),
-            Self::BadEnd { end, .. } => write!(out, "{{invalid_frame_end_marker,{end}}}"),
+            Self::InvalidEndMarker { end, .. } => write!(out, "{{invalid_frame_end_marker,{end}}}"),
             Self::UnknownType { .. } => write!(out, "unknown_frame"),
         }
     }
@@ -140,7 +137,7 @@ impl std::fmt::Display for FrameError {
 
 impl std::error::Error for FrameError {}
 
-/// Writes bytes as RabbitMQ's error texts do: as text if all of them are printable.
+/// Formats bytes as an Erlang binary, as in RabbitMQ's error texts.
 fn erlang_binary(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return "<<>>".to_owned();
@@ -167,17 +164,16 @@ fn erlang_binary(bytes: &[u8]) -> String {
 
 /// The first seven bytes of a frame.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Head {
+pub(crate) struct FrameHeader {
     pub(crate) kind: u8,
     pub(crate) channel: u16,
     pub(crate) size: u32,
 }
 
-/// Reads the head of the frame that begins at `bytes[0]`.
 #[inline]
-pub(crate) fn head(bytes: &[u8]) -> Option<Head> {
+pub(crate) fn parse_header(bytes: &[u8]) -> Option<FrameHeader> {
     let &[kind, c0, c1, s0, s1, s2, s3] = bytes.first_chunk::<HEADER_LEN>()?;
-    Some(Head {
+    Some(FrameHeader {
         kind,
         channel: u16::from_be_bytes([c0, c1]),
         size: u32::from_be_bytes([s0, s1, s2, s3]),
@@ -187,8 +183,7 @@ pub(crate) fn head(bytes: &[u8]) -> Option<Head> {
 /// One frame, borrowed from the bytes that it was read into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameRef<'a> {
-    /// What the payload is.
-    pub kind: Kind,
+    pub kind: FrameKind,
     /// 0 for the connection itself.
     pub channel: u16,
     /// Without header and end byte.
@@ -203,15 +198,16 @@ impl FrameRef<'_> {
     }
 }
 
-/// Looks at the frame that begins at `bytes[0]`; `None` if it has not arrived whole.
+/// Parses the first frame in `bytes` without consuming it. Returns `None` if it is incomplete.
 ///
-/// `frame_max` is the negotiated value, 0 for no limit.
+/// `frame_max` is the negotiated value, or 0 for no limit.
 ///
 /// # Errors
-/// [`FrameError`]; no further frame can be found in the bytes.
+/// Returns an error if the frame is too large or has an invalid type or end marker. The stream
+/// cannot be decoded any further.
 #[inline]
 pub fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<FrameRef<'_>>, FrameError> {
-    let Some(Head { kind, channel, size }) = head(bytes) else { return Ok(None) };
+    let Some(FrameHeader { kind, channel, size }) = parse_header(bytes) else { return Ok(None) };
     if frame_max != 0 && size > frame_max {
         let max = frame_max.saturating_sub(8);
         return Err(FrameError::TooLarge { kind, channel, size, max });
@@ -221,27 +217,25 @@ pub fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<FrameRef<'_>>, FrameE
     };
     let Some(&last) = bytes.get(end) else { return Ok(None) };
     let payload = &bytes[HEADER_LEN..end];
-    match Kind::of(kind) {
+    match FrameKind::from_byte(kind) {
         Some(kind) if last == END => Ok(Some(FrameRef { kind, channel, payload })),
-        known => {
-            let start = payload[..payload.len().min(16)].to_vec();
-            let whole = payload.len() <= 16;
+        parsed_kind => {
+            let prefix = payload[..payload.len().min(16)].to_vec();
+            let is_complete = payload.len() <= 16;
             Err(if last == END {
-                debug_assert!(known.is_none(), "known kinds were dealt with");
-                FrameError::UnknownType { kind, channel, start, whole }
+                debug_assert!(parsed_kind.is_none(), "valid frames match the previous arm");
+                FrameError::UnknownType { kind, channel, prefix, is_complete }
             } else {
-                FrameError::BadEnd { kind, channel, end: last, start, whole }
+                FrameError::InvalidEndMarker { kind, channel, end: last, prefix, is_complete }
             })
         }
     }
 }
 
-/// Takes one frame off the front of `buffer`; `None` if it has not arrived whole.
-///
-/// Never allocates.
+/// Splits the first frame off `buffer` without copying. Returns `None` if it is incomplete.
 ///
 /// # Errors
-/// As for [`peek`]; `buffer` is left as it was.
+/// Fails like [`peek`], leaving `buffer` unchanged.
 pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, FrameError> {
     let Some(FrameRef { kind, channel, payload }) = peek(buffer, frame_max)? else {
         return Ok(None);
@@ -253,43 +247,43 @@ pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Fr
     Ok(Some(Frame { kind, channel, payload }))
 }
 
-/// Writes a frame whole.
+/// Writes a complete frame.
 ///
 /// # Panics
-/// If the payload is 4 GiB or longer.
-pub fn write(out: &mut impl BufMut, kind: Kind, channel: u16, payload: &[u8]) {
-    write_head(out, kind, channel, payload.len());
+/// Panics if the payload is 4 GiB or longer.
+pub fn write(out: &mut impl BufMut, kind: FrameKind, channel: u16, payload: &[u8]) {
+    write_header(out, kind, channel, payload.len());
     out.put_slice(payload);
     out.put_u8(END);
 }
 
 /// Writes the seven bytes before a payload of `size` bytes.
 #[inline]
-pub(crate) fn write_head(out: &mut impl BufMut, kind: Kind, channel: u16, size: usize) {
+pub(crate) fn write_header(out: &mut impl BufMut, kind: FrameKind, channel: u16, size: usize) {
     let size = u32::try_from(size).expect("a frame is shorter than 4 GiB");
     let [c0, c1] = channel.to_be_bytes();
     let [s0, s1, s2, s3] = size.to_be_bytes();
     out.put_slice(&[kind as u8, c0, c1, s0, s1, s2, s3]);
 }
 
-/// What the first eight bytes of a connection say.
+/// The protocol requested by the first eight bytes of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Greeting {
-    /// AMQP 0.9.1, or 0-9 in one of its two forms: go on with `connection.start`.
+pub enum ProtocolHeader {
+    /// AMQP 0.9.1 or either form of 0-9. Continue with `connection.start`.
     Amqp,
-    /// Anything else; the answer is [`PROTOCOL_HEADER`], then the end of the connection.
+    /// An unsupported protocol. Reply with [`PROTOCOL_HEADER`] and close the connection.
     Unknown([u8; PROTOCOL_HEADER_LEN]),
 }
 
-/// Takes the protocol header off the front of `buffer`; `None` if it has not arrived whole.
-pub fn decode_greeting(buffer: &mut BytesMut) -> Option<Greeting> {
+/// Consumes the protocol header from `buffer`. Returns `None` if it is incomplete.
+pub fn decode_protocol_header(buffer: &mut BytesMut) -> Option<ProtocolHeader> {
     let bytes = *buffer.first_chunk::<PROTOCOL_HEADER_LEN>()?;
     buffer.advance(PROTOCOL_HEADER_LEN);
     Some(match &bytes {
         b"AMQP\x00\x00\x09\x01" | b"AMQP\x01\x01\x00\x09" | b"AMQP\x01\x01\x09\x01" => {
-            Greeting::Amqp
+            ProtocolHeader::Amqp
         }
-        _ => Greeting::Unknown(bytes),
+        _ => ProtocolHeader::Unknown(bytes),
     })
 }
 

@@ -1,11 +1,11 @@
-//! AMQP 0.9.1: bytes ↔ frames ↔ methods, for the broker's sessions and for the load generator.
+//! AMQP 0.9.1 codec for the broker's sessions and the load generator.
 //!
-//! Methods, tables and properties are those of `amq-protocol`. What happens once per message
-//! (publish, deliver, acknowledge) has a hand-written path here that allocates nothing and copies
-//! no body; property tests prove each one equal to `amq-protocol`.
+//! General methods, tables and properties use the `amq-protocol` crate. Per-message operations
+//! (publish, deliver, acknowledge) have hand-written fast paths that avoid allocation and share
+//! large bodies. Property tests compare each fast path with `amq-protocol`.
 //!
-//! Nothing in this crate does I/O, and no input makes it panic or allocate more than a small
-//! multiple of the input's own size.
+//! This crate performs no I/O. No input causes a panic or an allocation of more than a small
+//! multiple of the input size.
 
 pub mod ack;
 pub mod content;

@@ -1,55 +1,43 @@
-//! Methods: the payload of a method frame.
+//! Encoding and parsing of method frame payloads.
 //!
 //! ```text
 //!  [class: u16][method: u16][arguments, packed as the method defines]
 //! ```
 //!
-//! Parsing and encoding are `amq-protocol`'s; before it sees a field table, [`table::check`] has
-//! seen it, so that deep nesting cannot overflow the stack and errors name the bad value.
+//! The work is delegated to `amq-protocol`. Field tables pass through [`table::validate`] first, so
+//! that deep nesting cannot overflow the stack and errors identify the invalid value.
 
-use crate::frame::{self, END, HEADER_LEN, Kind};
-use crate::reader::Reader;
-use crate::table::{self, TableError};
 use amq_protocol::frame::WriteContext;
 use amq_protocol::protocol::{self, AMQPClass};
 use bytes::{BufMut, BytesMut};
 
-/// The payload is not a method that we know.
+use crate::frame::{self, END, FrameKind, HEADER_LEN};
+use crate::reader::Reader;
+use crate::table::{self, TableError};
+
+/// An error parsing a method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MethodError {
-    /// No class of this number. RabbitMQ closes the connection with 503 `COMMAND_INVALID`.
-    UnknownClass {
-        /// The class.
-        class: u16,
-        /// The method.
-        method: u16,
-    },
-    /// The class has no such method. As above.
-    UnknownMethod {
-        /// The class.
-        class: u16,
-        /// The method.
-        method: u16,
-    },
-    /// The arguments are not what the method defines: 502 `SYNTAX_ERROR`.
+    /// Unknown class ID. RabbitMQ closes the connection with 503 `COMMAND_INVALID`.
+    UnknownClass { class: u16, method: u16 },
+    /// Unknown method ID in a known class: 503 `COMMAND_INVALID`.
+    UnknownMethod { class: u16, method: u16 },
+    /// The arguments are malformed: 502 `SYNTAX_ERROR`.
     Syntax {
-        /// The class; 0 if not even that was there.
+        /// 0 if the payload is too short to hold the IDs.
         class: u16,
-        /// The method.
         method: u16,
-        /// What is wrong.
-        reason: Reason,
+        reason: ArgumentsError,
     },
 }
 
-/// What is wrong with a method's arguments.
+/// The cause of a [`MethodError::Syntax`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reason {
-    /// They end too early, or a text is not UTF-8.
+pub enum ArgumentsError {
+    /// The arguments are truncated or a string is not UTF-8.
     Truncated,
-    /// Bytes are left over.
-    Trailing,
-    /// A field table is wrong.
+    TrailingBytes,
+    /// A field table is invalid.
     Table(TableError),
 }
 
@@ -60,11 +48,13 @@ impl std::fmt::Display for MethodError {
                 write!(out, "unknown method {class}.{method}")
             }
             Self::Syntax { class, method, reason } => match reason {
-                Reason::Truncated => write!(out, "arguments of method {class}.{method} malformed"),
-                Reason::Trailing => {
+                ArgumentsError::Truncated => {
+                    write!(out, "arguments of method {class}.{method} malformed")
+                }
+                ArgumentsError::TrailingBytes => {
                     write!(out, "arguments of method {class}.{method} followed by more bytes")
                 }
-                Reason::Table(error) => write!(out, "{error}"),
+                ArgumentsError::Table(error) => write!(out, "{error}"),
             },
         }
     }
@@ -79,13 +69,13 @@ pub fn ids(payload: &[u8]) -> Option<(u16, u16)> {
     Some((u16::from_be_bytes([c0, c1]), u16::from_be_bytes([m0, m1])))
 }
 
-/// Reads a method.
+/// Parses the payload of a method frame.
 ///
 /// # Errors
-/// [`MethodError`].
+/// Returns an error if the method is unknown or its arguments are malformed.
 pub fn parse(payload: &[u8]) -> Result<AMQPClass, MethodError> {
     let Some((class, method)) = ids(payload) else {
-        return Err(MethodError::Syntax { class: 0, method: 0, reason: Reason::Truncated });
+        return Err(MethodError::Syntax { class: 0, method: 0, reason: ArgumentsError::Truncated });
     };
     let syntax = |reason| MethodError::Syntax { class, method, reason };
     if let Some(layout) = layout_before_table(class, method) {
@@ -93,17 +83,17 @@ pub fn parse(payload: &[u8]) -> Result<AMQPClass, MethodError> {
     }
     match protocol::parse_class(payload) {
         Ok(([], parsed)) => Ok(parsed),
-        Ok(_) => Err(syntax(Reason::Trailing)),
-        Err(_) => Err(match known(class, method) {
-            Known::Method => syntax(Reason::Truncated),
-            Known::Class => MethodError::UnknownMethod { class, method },
-            Known::Nothing => MethodError::UnknownClass { class, method },
+        Ok(_) => Err(syntax(ArgumentsError::TrailingBytes)),
+        Err(_) => Err(match lookup_method(class, method) {
+            MethodLookup::Found => syntax(ArgumentsError::Truncated),
+            MethodLookup::UnknownMethod => MethodError::UnknownMethod { class, method },
+            MethodLookup::UnknownClass => MethodError::UnknownClass { class, method },
         }),
     }
 }
 
-/// What stands before the one field table of a method: `2` two bytes, `s` a short string, `b` a
-/// byte (of bits, or a number).
+/// The arguments that precede a method's field table: `2` is a `u16`, `s` a short string and `b` a
+/// byte. Returns `None` if the method has no table.
 fn layout_before_table(class: u16, method: u16) -> Option<&'static str> {
     Some(match (class, method) {
         (10, 10) => "bb",         // connection.start
@@ -118,27 +108,27 @@ fn layout_before_table(class: u16, method: u16) -> Option<&'static str> {
     })
 }
 
-fn check_table(arguments: &[u8], layout: &str) -> Result<(), Reason> {
+fn check_table(arguments: &[u8], layout: &str) -> Result<(), ArgumentsError> {
     let mut reader = Reader::new(arguments);
-    for part in layout.bytes() {
-        match part {
+    for field in layout.bytes() {
+        match field {
             b'2' => reader.u16().map(drop),
             b's' => reader.short_bytes().map(drop),
             _ => reader.u8().map(drop),
         }
-        .map_err(|_| Reason::Truncated)?;
+        .map_err(|_| ArgumentsError::Truncated)?;
     }
-    let table = reader.long_bytes().map_err(|_| Reason::Truncated)?;
-    table::check(table).map_err(Reason::Table)
+    let table = reader.long_bytes().map_err(|_| ArgumentsError::Truncated)?;
+    table::validate(table).map_err(ArgumentsError::Table)
 }
 
-enum Known {
-    Nothing,
-    Class,
-    Method,
+enum MethodLookup {
+    UnknownClass,
+    UnknownMethod,
+    Found,
 }
 
-fn known(class: u16, method: u16) -> Known {
+fn lookup_method(class: u16, method: u16) -> MethodLookup {
     let methods: &[u16] = match class {
         10 => &[10, 11, 20, 21, 30, 31, 40, 41, 50, 51, 60, 61, 70, 71],
         20 => &[10, 11, 20, 21, 40, 41],
@@ -148,20 +138,20 @@ fn known(class: u16, method: u16) -> Known {
         60 => &[10, 11, 20, 21, 30, 31, 40, 50, 60, 70, 71, 72, 80, 90, 100, 110, 111, 120],
         85 => &[10, 11],
         90 => &[10, 11, 20, 21, 30, 31],
-        _ => return Known::Nothing,
+        _ => return MethodLookup::UnknownClass,
     };
-    if methods.contains(&method) { Known::Method } else { Known::Class }
+    if methods.contains(&method) { MethodLookup::Found } else { MethodLookup::UnknownMethod }
 }
 
 /// Writes a method frame.
 pub fn write_method(out: &mut BytesMut, channel: u16, class: &AMQPClass) {
     let context = WriteContext { write: Vec::with_capacity(128), position: 0 };
-    let written = protocol::gen_class(class)(context).expect("writing to memory cannot fail").write;
-    out.reserve(written.len() + frame::OVERHEAD);
-    frame::write(out, Kind::Method, channel, &written);
+    let payload = protocol::gen_class(class)(context).expect("writing to memory cannot fail").write;
+    out.reserve(payload.len() + frame::OVERHEAD);
+    frame::write(out, FrameKind::Method, channel, &payload);
 }
 
-/// Writes a method frame whose arguments `write` appends by hand.
+/// Writes a method frame, calling `write` to append the arguments.
 #[inline]
 pub(crate) fn write_frame(
     out: &mut BytesMut,
@@ -170,7 +160,7 @@ pub(crate) fn write_frame(
     write: impl FnOnce(&mut BytesMut),
 ) {
     let start = out.len();
-    frame::write_head(out, Kind::Method, channel, 0);
+    frame::write_header(out, FrameKind::Method, channel, 0);
     out.put_u32(u32::from(class) << 16 | u32::from(method));
     write(out);
     let size = out.len() - start - HEADER_LEN;

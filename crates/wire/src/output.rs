@@ -1,51 +1,50 @@
-//! What is waiting to be sent: small pieces gathered in one buffer, large bodies as shared chunks.
+//! A write buffer that coalesces small writes and shares large bodies.
 //!
 //! ```text
-//!  chunks   [heads …][body, shared][end, heads …][body, shared]   tail [still being written]
+//!  chunks   [framing][shared body][framing][shared body]   tail [open for appends]
 //! ```
 
-use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-/// Bodies up to this length are copied: below it the copy is cheaper than one more element in a
-/// vectored write.
-pub const COPY_MAX: usize = 8 * 1024;
+use bytes::{Buf, Bytes, BytesMut};
 
-/// An output queue. Read it as a [`Buf`]; vectored writes see every chunk.
+/// Bodies up to this many bytes are copied, which is cheaper than another slice in a vectored
+/// write.
+pub const MAX_COPY_LEN: usize = 8 * 1024;
+
+/// Bytes waiting to be sent. Implements [`Buf`], including vectored access to all chunks.
 #[derive(Debug, Default)]
-pub struct Output {
+pub struct OutputBuffer {
     chunks: VecDeque<Bytes>,
     chunks_len: usize,
     tail: BytesMut,
 }
 
-impl Output {
-    /// An empty output.
+impl OutputBuffer {
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Bytes that are waiting.
+    /// Number of unsent bytes.
     pub fn len(&self) -> usize {
         self.chunks_len + self.tail.len()
     }
 
-    /// Whether nothing is waiting.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Where small things are appended.
+    /// The buffer to which small writes are appended.
     #[inline]
     pub fn tail(&mut self) -> &mut BytesMut {
         &mut self.tail
     }
 
-    /// Appends bytes: copied if short, shared if long.
+    /// Appends `bytes`, copying them if there are at most [`MAX_COPY_LEN`].
     #[inline]
     pub fn push(&mut self, bytes: Bytes) {
-        if bytes.len() <= COPY_MAX {
+        if bytes.len() <= MAX_COPY_LEN {
             self.tail.extend_from_slice(&bytes);
         } else {
             self.push_shared(bytes);
@@ -62,7 +61,6 @@ impl Output {
         self.chunks.push_back(bytes);
     }
 
-    /// Forgets everything that is waiting.
     pub fn clear(&mut self) {
         self.chunks.clear();
         self.chunks_len = 0;
@@ -70,7 +68,7 @@ impl Output {
     }
 }
 
-impl Buf for Output {
+impl Buf for OutputBuffer {
     fn remaining(&self) -> usize {
         self.len()
     }
@@ -81,9 +79,9 @@ impl Buf for Output {
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let tail = (!self.tail.is_empty()).then_some(&self.tail[..]);
-        let all = self.chunks.iter().map(|chunk| &chunk[..]).chain(tail);
+        let chunks = self.chunks.iter().map(|chunk| &chunk[..]).chain(tail);
         let mut count = 0;
-        for (slot, chunk) in slices.iter_mut().zip(all) {
+        for (slot, chunk) in slices.iter_mut().zip(chunks) {
             *slot = IoSlice::new(chunk);
             count += 1;
         }
@@ -91,7 +89,7 @@ impl Buf for Output {
     }
 
     fn advance(&mut self, mut count: usize) {
-        assert!(count <= self.len(), "more was sent than was waiting");
+        assert!(count <= self.len(), "cannot advance past the end of the output buffer");
         while let Some(front) = self.chunks.front_mut() {
             if count < front.len() {
                 front.advance(count);
@@ -103,7 +101,7 @@ impl Buf for Output {
             self.chunks.pop_front();
         }
         if count == self.tail.len() {
-            // keeps the buffer from its beginning, which `advance` would not
+            // Unlike `advance`, `clear` keeps the full capacity.
             self.tail.clear();
         } else {
             self.tail.advance(count);
@@ -113,26 +111,27 @@ impl Buf for Output {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
 
+    use super::*;
+
     proptest! {
-        /// Whatever the pieces and however they are sent, the bytes come out in order.
+        /// Covers arbitrary chunk sizes and partial writes.
         #[test]
-        fn bytes_come_out_in_order(
-            pieces in prop::collection::vec((0..3 * COPY_MAX, any::<bool>()), 0..12),
+        fn output_preserves_byte_order(
+            chunks in prop::collection::vec((0..3 * MAX_COPY_LEN, any::<bool>()), 0..12),
             steps in prop::collection::vec(1..40_000_usize, 1..8),
         ) {
-            let mut output = Output::new();
+            let mut output = OutputBuffer::new();
             let mut expected = Vec::new();
             let mut next = 0_u8;
-            for (length, small) in pieces {
-                let piece: Vec<u8> = (0..length).map(|_| { next = next.wrapping_add(31); next }).collect();
-                expected.extend_from_slice(&piece);
-                if small {
-                    output.tail().extend_from_slice(&piece);
+            for (length, use_tail) in chunks {
+                let chunk: Vec<u8> = (0..length).map(|_| { next = next.wrapping_add(31); next }).collect();
+                expected.extend_from_slice(&chunk);
+                if use_tail {
+                    output.tail().extend_from_slice(&chunk);
                 } else {
-                    output.push(piece.into());
+                    output.push(chunk.into());
                 }
             }
             prop_assert_eq!(output.len(), expected.len());

@@ -1,4 +1,4 @@
-//! The properties of a message, read where they lie.
+//! Zero-copy access to message properties.
 //!
 //! ```text
 //!  [flags: u16][field]*        a field for each set flag, from the highest bit down
@@ -8,53 +8,49 @@
 //!   12 delivery mode    u8      8 expiration        s     4 user id       s
 //! ```
 //!
-//! Short strings may hold any bytes: clients put binary ids there, and what a publisher wrote is
-//! what a consumer gets.
+//! Short strings (`s`) need not be UTF-8: clients store binary IDs in them, and consumers must
+//! receive them unchanged.
 
-use crate::reader::{Malformed, Reader};
+use crate::reader::{ReadError, Reader};
 use crate::table::{self, TableError, Value};
 
-/// All properties, borrowed. To change some: scan, assign, [`Properties::encode`].
+/// A borrowed view of the `basic` properties. To modify them, parse, assign fields and call
+/// [`Properties::encode`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Properties<'a> {
     /// MIME type.
     pub content_type: Option<&'a [u8]>,
     /// MIME encoding.
     pub content_encoding: Option<&'a [u8]>,
-    /// The entries of the header table, without the length before them; see [`table`].
+    /// The entries of the header table, without the length prefix; see [`table`].
     pub headers: Option<&'a [u8]>,
     /// 2 is persistent, 1 (or none) transient.
     pub delivery_mode: Option<u8>,
-    /// 0 to 255.
     pub priority: Option<u8>,
-    /// The publisher's.
     pub correlation_id: Option<&'a [u8]>,
-    /// The publisher's, but for direct reply-to.
+    /// Opaque to the broker, except for direct reply-to.
     pub reply_to: Option<&'a [u8]>,
     /// Time to live in milliseconds, as decimal text.
     pub expiration: Option<&'a [u8]>,
-    /// The publisher's.
     pub message_id: Option<&'a [u8]>,
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     pub timestamp: Option<u64>,
-    /// The publisher's.
+    /// The `type` property.
     pub kind: Option<&'a [u8]>,
-    /// Must be the publisher's login, if given.
+    /// Must match the publisher's user name, if set.
     pub user_id: Option<&'a [u8]>,
-    /// The publisher's.
     pub app_id: Option<&'a [u8]>,
-    /// Deprecated, passed on.
+    /// Deprecated; passed through unchanged.
     pub cluster_id: Option<&'a [u8]>,
 }
 
-/// Why bytes are not properties.
+/// An error parsing message properties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PropertiesError {
-    /// They end in the middle of a field, or announce more flags than there are.
+    /// A field is truncated, or the flag continuation bit is set.
     Truncated,
-    /// Bytes are left over.
-    Trailing,
-    /// The header table is wrong.
+    TrailingBytes,
+    /// The header table is invalid.
     Headers(TableError),
 }
 
@@ -62,7 +58,7 @@ impl std::fmt::Display for PropertiesError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Truncated => write!(out, "content properties malformed"),
-            Self::Trailing => write!(out, "content properties followed by more bytes"),
+            Self::TrailingBytes => write!(out, "content properties followed by more bytes"),
             Self::Headers(error) => write!(out, "headers: {error}"),
         }
     }
@@ -70,8 +66,8 @@ impl std::fmt::Display for PropertiesError {
 
 impl std::error::Error for PropertiesError {}
 
-impl From<Malformed> for PropertiesError {
-    fn from(_: Malformed) -> Self {
+impl From<ReadError> for PropertiesError {
+    fn from(_: ReadError) -> Self {
         Self::Truncated
     }
 }
@@ -97,27 +93,27 @@ macro_rules! fields {
 }
 
 impl<'a> Properties<'a> {
-    /// Reads flags and fields and checks that the whole is well formed, headers included.
+    /// Parses and validates the properties, including the header table.
     ///
     /// # Errors
-    /// [`PropertiesError`].
+    /// Returns an error if the input is truncated, has trailing bytes or has invalid headers.
     #[inline]
-    pub fn scan(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
-        // most messages of fast publishers have no properties, or just a delivery mode
+    pub fn parse(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
+        // Fast path: high-rate publishers usually set no properties, or only the delivery mode.
         match *bytes {
             [0, 0] => return Ok(Self::default()),
             [0x10, 0, mode] => return Ok(Self { delivery_mode: Some(mode), ..Self::default() }),
             _ => {}
         }
-        Self::scan_fields(bytes)
+        Self::parse_fields(bytes)
     }
 
-    fn scan_fields(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
+    fn parse_fields(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
         let mut reader = Reader::new(bytes);
         let flags = reader.u16()?;
         if flags & 1 != 0 {
-            // More flags would follow, and this class has none. As it stands, consumers would look for
-            // them in vain and break off.
+            // The continuation bit announces more flags, which class `basic` does not have.
+            // Consumers would fail to parse such a message.
             return Err(PropertiesError::Truncated);
         }
         let mut properties = Self::default();
@@ -142,10 +138,10 @@ impl<'a> Properties<'a> {
         }
         fields!(read);
         if !reader.is_empty() {
-            return Err(PropertiesError::Trailing);
+            return Err(PropertiesError::TrailingBytes);
         }
         if let Some(headers) = properties.headers {
-            table::check(headers).map_err(PropertiesError::Headers)?;
+            table::validate(headers).map_err(PropertiesError::Headers)?;
         }
         Ok(properties)
     }
@@ -181,18 +177,17 @@ impl<'a> Properties<'a> {
         out
     }
 
-    /// The header table alone, without a look at anything behind it; for properties that were
-    /// scanned before.
+    /// Extracts the header table from already validated properties without parsing later fields.
     #[inline]
-    pub fn headers_of(bytes: &'a [u8]) -> Option<&'a [u8]> {
+    pub fn find_headers(bytes: &'a [u8]) -> Option<&'a [u8]> {
         const HEADERS: u8 = 1 << (13 - 8);
         if bytes.first().is_none_or(|flags| flags & HEADERS == 0) {
             return None;
         }
         let mut reader = Reader::new(bytes);
         let flags = reader.u16().ok()?;
-        for before in [15, 14] {
-            if flags & 1 << before != 0 {
+        for bit in [15, 14] {
+            if flags & 1 << bit != 0 {
                 reader.short_bytes().ok()?;
             }
         }
@@ -209,14 +204,14 @@ impl<'a> Properties<'a> {
         table::get(self.headers?, name)
     }
 
-    /// The routing keys that the header `CC` or `BCC` adds. Items that are no strings do not count.
+    /// The additional routing keys in a `CC` or `BCC` header. Non-string items are ignored.
     ///
     /// # Errors
-    /// If the header is there but no array: RabbitMQ's name of its type.
+    /// Returns RabbitMQ's name for the header's type if it is not an array.
     pub fn recipients(&self, header: &str) -> Result<Vec<&'a [u8]>, &'static str> {
         let Some(value) = self.header(header) else { return Ok(Vec::new()) };
         let items = value.items().ok_or(value.type_name())?;
-        Ok(items.filter_map(|item| item.string()).collect())
+        Ok(items.filter_map(|item| item.as_string()).collect())
     }
 }
 

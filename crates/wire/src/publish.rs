@@ -1,5 +1,5 @@
-//! `basic.publish` without an allocation: its arguments, and the whole of method, header and a
-//! body of one frame as one [`Message`].
+//! Allocation-free parsing of `basic.publish`, with a fast path that turns the method, the header
+//! and a single body frame into one [`Message`].
 //!
 //! ```text
 //!  method   [60][40][reserved: u16][exchange: short string][routing key: short string][bits: u8]
@@ -7,91 +7,93 @@
 //!                                                                                    2 immediate
 //! ```
 
-use crate::content;
-use crate::frame::{self, Kind};
-use crate::method::{self, MethodError, Reason};
-use crate::reader::{Malformed, Reader};
+use std::ops::Range;
+
 use bytes::{BufMut, BytesMut};
 use model::message::Message;
-use std::ops::Range;
+
+use crate::content;
+use crate::frame::{self, FrameKind};
+use crate::method::{self, ArgumentsError, MethodError};
+use crate::reader::{ReadError, Reader};
 
 /// Class and method number.
 pub const IDS: (u16, u16) = (60, 40);
 
-/// Where the route begins in the payload of the method frame.
-const ROUTE: usize = 6;
+/// Offset of the route in the method payload.
+const ROUTE_OFFSET: usize = 6;
 
 /// The arguments of `basic.publish`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// Exchange and routing key as two short strings, both UTF-8; what
-    /// [`model::message::Message::route`] holds.
+    /// Exchange and routing key as two UTF-8 short strings, as in
+    /// [`model::message::Message::route`].
     pub route: &'a [u8],
     /// The exchange; empty for the default exchange.
     pub exchange: &'a str,
-    /// The routing key.
     pub routing_key: &'a str,
-    /// Return it if no queue takes it.
+    /// Return the message if it is unroutable.
     pub mandatory: bool,
-    /// Not implemented by anybody: 540.
+    /// Unsupported, as in RabbitMQ: 540 `NOT_IMPLEMENTED`.
     pub immediate: bool,
 }
 
-/// Reads the payload of a method frame that is known to be `basic.publish` ([`method::ids`]).
+/// Parses a method payload that [`method::ids`] has identified as `basic.publish`.
 ///
 /// # Errors
-/// [`MethodError::Syntax`].
+/// Returns [`MethodError::Syntax`] if the arguments are malformed.
 #[inline]
 pub fn parse(payload: &[u8]) -> Result<Publish<'_>, MethodError> {
     let (class, method) = IDS;
     let syntax = |reason| MethodError::Syntax { class, method, reason };
-    let (publish, rest) = read(payload).map_err(|_| syntax(Reason::Truncated))?;
-    if rest == 0 { Ok(publish) } else { Err(syntax(Reason::Trailing)) }
+    let (publish, trailing) =
+        read_arguments(payload).map_err(|_| syntax(ArgumentsError::Truncated))?;
+    if trailing == 0 { Ok(publish) } else { Err(syntax(ArgumentsError::TrailingBytes)) }
 }
 
-fn read(payload: &[u8]) -> Result<(Publish<'_>, usize), Malformed> {
+fn read_arguments(payload: &[u8]) -> Result<(Publish<'_>, usize), ReadError> {
     let mut reader = Reader::new(payload);
-    reader.take(ROUTE)?;
+    reader.take(ROUTE_OFFSET)?;
     let exchange = reader.short_string()?;
     let routing_key = reader.short_string()?;
-    let route = &payload[ROUTE..ROUTE + 2 + exchange.len() + routing_key.len()];
+    let route = &payload[ROUTE_OFFSET..ROUTE_OFFSET + 2 + exchange.len() + routing_key.len()];
     let bits = reader.u8()?;
     let (mandatory, immediate) = (bits & 1 != 0, bits & 2 != 0);
     Ok((Publish { route, exchange, routing_key, mandatory, immediate }, reader.remaining()))
 }
 
-/// A publish that was read in one go.
+/// A publish with its content, from [`decode_complete`].
 #[derive(Debug, Clone)]
-pub struct WholePublish {
-    /// The channel.
+pub struct CompletePublish {
     pub channel: u16,
-    /// Return it if no queue takes it.
+    /// Return the message if it is unroutable.
     pub mandatory: bool,
-    /// Not implemented by anybody: 540.
+    /// Unsupported, as in RabbitMQ: 540 `NOT_IMPLEMENTED`.
     pub immediate: bool,
-    /// Its properties have not been looked at.
+    /// The properties have not been validated.
     pub message: Message,
 }
 
-/// Takes a whole publish off the front of `buffer`: a method frame, a header frame and, if the body
-/// is not empty, one body frame, all of one channel. The message shares the buffer.
+/// Splits a complete publish off `buffer`: a method frame, a header frame and at most one body
+/// frame, all on the same channel. The message shares the buffer's memory.
 ///
-/// `None`, with the buffer left as it was, in **every** other case: another method, not all of it
-/// here yet, a body in several frames, or an error. [`frame::decode`] then finds out.
+/// Returns `None` and leaves `buffer` unchanged in **every** other case: another method, incomplete
+/// input, several body frames or invalid data. Fall back to [`frame::decode`] then.
 ///
-/// The caller has made sure that this channel expects a method next.
+/// The caller must ensure that the channel expects a method frame next.
 #[inline]
-pub fn decode_whole(buffer: &mut BytesMut, frame_max: u32) -> Option<WholePublish> {
-    let Whole { channel, bits, route, properties, body, end } = whole(buffer, frame_max)?;
+pub fn decode_complete(buffer: &mut BytesMut, frame_max: u32) -> Option<CompletePublish> {
+    let PublishSpans { channel, bits, route, properties, body, end } =
+        find_spans(buffer, frame_max)?;
     let bytes = buffer.split_to(end).freeze();
     let message = Message::from_spans(bytes, route, properties, body)
         .expect("the spans lie in the frames, and the route was read as two short strings");
     let (mandatory, immediate) = (bits & 1 != 0, bits & 2 != 0);
-    Some(WholePublish { channel, mandatory, immediate, message })
+    Some(CompletePublish { channel, mandatory, immediate, message })
 }
 
-/// Where the parts of a whole publish lie.
-struct Whole {
+/// Positions of the parts of a publish in the read buffer.
+struct PublishSpans {
     channel: u16,
     bits: u8,
     route: Range<usize>,
@@ -100,39 +102,47 @@ struct Whole {
     end: usize,
 }
 
-/// Finds the parts; the same checks as those of the slow path, in one pass and without errors to
-/// carry around, which makes it several times faster.
+/// Locates the parts of a publish. Applies the checks of the slow path, but in one pass and without
+/// building errors, which is several times faster.
 #[inline]
-fn whole(bytes: &[u8], frame_max: u32) -> Option<Whole> {
+fn find_spans(bytes: &[u8], frame_max: u32) -> Option<PublishSpans> {
     let channel = [*bytes.get(1)?, *bytes.get(2)?];
-    // the payload of a frame of this channel, and where it ends
-    let frame = |kind: Kind, at: usize| -> Option<(&[u8], usize)> {
-        let head = bytes.get(at..)?.first_chunk::<{ frame::HEADER_LEN }>()?;
-        let size = u32::from_be_bytes([head[3], head[4], head[5], head[6]]);
-        if head[0] != kind as u8 || head[1..3] != channel || frame_max != 0 && size > frame_max {
+    // Returns the payload and its end offset if a matching frame starts at `offset`.
+    let frame = |kind: FrameKind, offset: usize| -> Option<(&[u8], usize)> {
+        let frame_header = bytes.get(offset..)?.first_chunk::<{ frame::HEADER_LEN }>()?;
+        let size = u32::from_be_bytes([
+            frame_header[3],
+            frame_header[4],
+            frame_header[5],
+            frame_header[6],
+        ]);
+        if frame_header[0] != kind as u8
+            || frame_header[1..3] != channel
+            || frame_max != 0 && size > frame_max
+        {
             return None;
         }
-        let start = at + frame::HEADER_LEN;
+        let start = offset + frame::HEADER_LEN;
         let end = start.checked_add(usize::try_from(size).ok()?)?;
         (*bytes.get(end)? == frame::END).then(|| (&bytes[start..end], end))
     };
-    let (method, method_end) = frame(Kind::Method, 0)?;
-    let (ids, arguments) = method.split_at_checked(ROUTE)?;
+    let (method, method_end) = frame(FrameKind::Method, 0)?;
+    let (ids, arguments) = method.split_at_checked(ROUTE_OFFSET)?;
     if ids[..4] != [0, 60, 0, 40] {
         return None;
     }
     let exchange_len = usize::from(*arguments.first()?);
-    let key_at = 1 + exchange_len;
-    let key_len = usize::from(*arguments.get(key_at)?);
-    let route_len = key_at + 1 + key_len;
-    // nothing but the bits may follow
+    let key_offset = 1 + exchange_len;
+    let key_len = usize::from(*arguments.get(key_offset)?);
+    let route_len = key_offset + 1 + key_len;
+    // Only the flags byte may follow the route.
     let &[bits] = arguments.get(route_len..)? else { return None };
-    // names are ASCII nearly always, and one look at all of them is the cheapest
+    // Names are nearly always ASCII, and one check of the whole route is cheapest.
     if !arguments[..route_len].is_ascii() {
-        std::str::from_utf8(&arguments[1..key_at]).ok()?;
-        std::str::from_utf8(&arguments[key_at + 1..route_len]).ok()?;
+        std::str::from_utf8(&arguments[1..key_offset]).ok()?;
+        std::str::from_utf8(&arguments[key_offset + 1..route_len]).ok()?;
     }
-    let (header, header_end) = frame(Kind::Header, method_end + 1)?;
+    let (header, header_end) = frame(FrameKind::Header, method_end + 1)?;
     let (fixed, properties) = header.split_first_chunk::<{ content::FIXED_LEN }>()?;
     let &[0, 60, 0, 0, size @ ..] = fixed else { return None };
     if properties.len() < 2 {
@@ -142,28 +152,28 @@ fn whole(bytes: &[u8], frame_max: u32) -> Option<Whole> {
     let (body, end) = if body_len == 0 {
         (header_end + 1..header_end + 1, header_end + 1)
     } else {
-        let (body, body_end) = frame(Kind::Body, header_end + 1)?;
+        let (body, body_end) = frame(FrameKind::Body, header_end + 1)?;
         if body.len() != body_len {
             return None;
         }
         (body_end - body_len..body_end, body_end + 1)
     };
-    let route = frame::HEADER_LEN + ROUTE;
-    Some(Whole {
+    let route_start = frame::HEADER_LEN + ROUTE_OFFSET;
+    Some(PublishSpans {
         channel: u16::from_be_bytes(channel),
         bits,
-        route: route..route + route_len,
+        route: route_start..route_start + route_len,
         properties: header_end - properties.len()..header_end,
         body,
         end,
     })
 }
 
-/// Writes a publish with its content, the body in frames of at most `frame_max` bytes (0: one
-/// frame). `properties` are flags and fields as in a content header.
+/// Writes a publish with its content, splitting the body to fit `frame_max` (0 means no limit).
+/// `properties` are the flags and fields of the content header.
 ///
 /// # Panics
-/// If `exchange` or `routing_key` is longer than 255 bytes.
+/// Panics if `exchange` or `routing_key` is longer than 255 bytes.
 #[expect(clippy::too_many_arguments, reason = "one argument per field of three frames")]
 pub fn write(
     out: &mut BytesMut,
@@ -185,8 +195,8 @@ pub fn write(
         out.put_u8(u8::from(mandatory));
     });
     content::write_header(out, channel, body.len(), properties);
-    for piece in body.chunks(content::piece_max(frame_max)) {
-        frame::write(out, Kind::Body, channel, piece);
+    for chunk in body.chunks(content::max_payload_len(frame_max)) {
+        frame::write(out, FrameKind::Body, channel, chunk);
     }
 }
 

@@ -1,10 +1,10 @@
-//! A cursor over received bytes; every read is checked.
+//! Bounds-checked reading of AMQP primitive types.
 
-/// The bytes ended before the value did, or a text is not UTF-8.
+/// The input is truncated or a string is not UTF-8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Malformed;
+pub(crate) struct ReadError;
 
-/// What is left to be read.
+/// A cursor over received bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -27,57 +27,57 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(crate) fn take(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
-        let (taken, rest) = self.rest.split_at_checked(length).ok_or(Malformed)?;
+    pub(crate) fn take(&mut self, length: usize) -> Result<&'a [u8], ReadError> {
+        let (taken, rest) = self.rest.split_at_checked(length).ok_or(ReadError)?;
         self.rest = rest;
         Ok(taken)
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let (taken, rest) = self.rest.split_first_chunk::<N>().ok_or(Malformed)?;
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
+        let (taken, rest) = self.rest.split_first_chunk::<N>().ok_or(ReadError)?;
         self.rest = rest;
         Ok(*taken)
     }
 
     #[inline]
-    pub(crate) fn u8(&mut self) -> Result<u8, Malformed> {
+    pub(crate) fn u8(&mut self) -> Result<u8, ReadError> {
         Ok(u8::from_be_bytes(self.array()?))
     }
 
     #[inline]
-    pub(crate) fn u16(&mut self) -> Result<u16, Malformed> {
+    pub(crate) fn u16(&mut self) -> Result<u16, ReadError> {
         Ok(u16::from_be_bytes(self.array()?))
     }
 
     #[inline]
-    pub(crate) fn u32(&mut self) -> Result<u32, Malformed> {
+    pub(crate) fn u32(&mut self) -> Result<u32, ReadError> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
     #[inline]
-    pub(crate) fn u64(&mut self) -> Result<u64, Malformed> {
+    pub(crate) fn u64(&mut self) -> Result<u64, ReadError> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
     /// A short string: one length byte, then UTF-8.
     #[inline]
-    pub(crate) fn short_string(&mut self) -> Result<&'a str, Malformed> {
+    pub(crate) fn short_string(&mut self) -> Result<&'a str, ReadError> {
         let bytes = self.short_bytes()?;
-        std::str::from_utf8(bytes).map_err(|_| Malformed)
+        std::str::from_utf8(bytes).map_err(|_| ReadError)
     }
 
     /// A short string that may hold any bytes.
     #[inline]
-    pub(crate) fn short_bytes(&mut self) -> Result<&'a [u8], Malformed> {
+    pub(crate) fn short_bytes(&mut self) -> Result<&'a [u8], ReadError> {
         let length = self.u8()?;
         self.take(usize::from(length))
     }
 
-    /// A length of four bytes and as many bytes.
+    /// A byte string with a `u32` length prefix.
     #[inline]
-    pub(crate) fn long_bytes(&mut self) -> Result<&'a [u8], Malformed> {
+    pub(crate) fn long_bytes(&mut self) -> Result<&'a [u8], ReadError> {
         let length = self.u32()?;
-        self.take(usize::try_from(length).map_err(|_| Malformed)?)
+        self.take(usize::try_from(length).map_err(|_| ReadError)?)
     }
 }

@@ -1,37 +1,35 @@
-//! Field tables in RabbitMQ's dialect.
+//! Field tables, with RabbitMQ's type tags.
 //!
 //! ```text
 //!  table  [len: u32] ( [name: short string][value] )*
 //!  array  [len: u32] ( [value] )*
 //!  value  [tag: u8] …
 //!    t bool        b i8     s, U i16   I i32   l, L i64   f f32   S long string   A array
-//!    V nothing     B u8     u    u16   i u32   T    u64   d f64   x bytes         F table
+//!    V void        B u8     u    u16   i u32   T    u64   d f64   x bytes         F table
 //!                                                         D decimal (u8 scale, u32 value)
 //! ```
 //!
-//! The parser is `amq-protocol`'s and recursive, so [`check`] goes over the bytes first: it knows
-//! every tag, and refuses tables nested deeper than [`DEPTH_MAX`].
+//! The `amq-protocol` parser recurses without a limit, so [`validate`] runs first and rejects
+//! unknown tags and nesting deeper than [`MAX_DEPTH`].
 
-use crate::reader::{Malformed, Reader};
 use amq_protocol::frame::WriteContext;
 use amq_protocol::types::FieldTable;
 use amq_protocol::types::generation::gen_field_table;
 use amq_protocol::types::parsing::parse_field_table;
 
-/// How deep tables and arrays may be nested. No client that we know of goes beyond 10.
-pub const DEPTH_MAX: usize = 64;
+use crate::reader::{ReadError, Reader};
 
-/// Why bytes are not a field table.
+/// Maximum nesting depth of tables and arrays. No known client exceeds 10.
+pub const MAX_DEPTH: usize = 64;
+
+/// An error parsing a field table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TableError {
-    /// It ends in the middle of a value.
+    /// The table ends in the middle of an entry.
     Truncated,
-    /// A value of a type that AMQP 0.9.1 does not have.
-    UnknownTag {
-        /// The type's byte.
-        tag: u8,
-    },
-    /// Nested deeper than [`DEPTH_MAX`].
+    /// A value has an unknown type tag.
+    UnknownTag { tag: u8 },
+    /// Nested deeper than [`MAX_DEPTH`].
     TooDeep,
 }
 
@@ -42,46 +40,45 @@ impl std::fmt::Display for TableError {
             Self::UnknownTag { tag } => {
                 write!(out, "field table holds a value of unknown type '{}'", tag.escape_ascii())
             }
-            Self::TooDeep => write!(out, "field table nested deeper than {DEPTH_MAX}"),
+            Self::TooDeep => write!(out, "field table nested deeper than {MAX_DEPTH}"),
         }
     }
 }
 
 impl std::error::Error for TableError {}
 
-impl From<Malformed> for TableError {
-    fn from(_: Malformed) -> Self {
+impl From<ReadError> for TableError {
+    fn from(_: ReadError) -> Self {
         Self::Truncated
     }
 }
 
-/// Checks the entries of a table, given without the length before them. Takes time in proportion
-/// to the length, and allocates nothing.
+/// Validates table entries, given without the length prefix, in linear time and without allocating.
 ///
 /// # Errors
-/// [`TableError`].
-pub fn check(entries: &[u8]) -> Result<(), TableError> {
-    check_entries(entries, DEPTH_MAX)
+/// Returns an error if the table is truncated, nested too deeply or has an unknown type tag.
+pub fn validate(entries: &[u8]) -> Result<(), TableError> {
+    validate_entries(entries, MAX_DEPTH)
 }
 
-fn check_entries(entries: &[u8], depth: usize) -> Result<(), TableError> {
-    let depth = depth.checked_sub(1).ok_or(TableError::TooDeep)?;
+fn validate_entries(entries: &[u8], depth_left: usize) -> Result<(), TableError> {
+    let depth_left = depth_left.checked_sub(1).ok_or(TableError::TooDeep)?;
     let mut reader = Reader::new(entries);
     while !reader.is_empty() {
         reader.short_bytes()?;
-        check_value(read_value(&mut reader)?, depth)?;
+        validate_value(read_value(&mut reader)?, depth_left)?;
     }
     Ok(())
 }
 
-fn check_value(value: Value<'_>, depth: usize) -> Result<(), TableError> {
+fn validate_value(value: Value<'_>, depth_left: usize) -> Result<(), TableError> {
     match value.tag {
-        b'F' => check_entries(value.bytes, depth),
+        b'F' => validate_entries(value.bytes, depth_left),
         b'A' => {
-            let depth = depth.checked_sub(1).ok_or(TableError::TooDeep)?;
+            let depth_left = depth_left.checked_sub(1).ok_or(TableError::TooDeep)?;
             let mut reader = Reader::new(value.bytes);
             while !reader.is_empty() {
-                check_value(read_value(&mut reader)?, depth)?;
+                validate_value(read_value(&mut reader)?, depth_left)?;
             }
             Ok(())
         }
@@ -89,34 +86,34 @@ fn check_value(value: Value<'_>, depth: usize) -> Result<(), TableError> {
     }
 }
 
-/// One value, not taken apart.
+/// A borrowed field value that has not been decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Value<'a> {
-    /// Its type.
+    /// The type tag.
     pub tag: u8,
-    /// Its bytes, without the length that stands before strings, arrays and tables.
+    /// The encoded value, without the length prefix of strings, arrays and tables.
     pub bytes: &'a [u8],
 }
 
 impl<'a> Value<'a> {
     /// The content of a long string.
-    pub fn string(&self) -> Option<&'a [u8]> {
+    pub fn as_string(&self) -> Option<&'a [u8]> {
         (self.tag == b'S').then_some(self.bytes)
     }
 
-    /// A whole number of any width, as RabbitMQ reads it (`l` and `L` are both signed).
-    pub fn integer(&self) -> Option<i64> {
-        fn wide<const N: usize>(bytes: &[u8]) -> Option<[u8; N]> {
+    /// Decodes an integer of any width. As in RabbitMQ, `l` and `L` are both signed.
+    pub fn as_integer(&self) -> Option<i64> {
+        fn to_array<const N: usize>(bytes: &[u8]) -> Option<[u8; N]> {
             bytes.try_into().ok()
         }
         Some(match self.tag {
-            b'b' => i64::from(i8::from_be_bytes(wide(self.bytes)?)),
-            b'B' => i64::from(u8::from_be_bytes(wide(self.bytes)?)),
-            b's' | b'U' => i64::from(i16::from_be_bytes(wide(self.bytes)?)),
-            b'u' => i64::from(u16::from_be_bytes(wide(self.bytes)?)),
-            b'I' => i64::from(i32::from_be_bytes(wide(self.bytes)?)),
-            b'i' => i64::from(u32::from_be_bytes(wide(self.bytes)?)),
-            b'l' | b'L' => i64::from_be_bytes(wide(self.bytes)?),
+            b'b' => i64::from(i8::from_be_bytes(to_array(self.bytes)?)),
+            b'B' => i64::from(u8::from_be_bytes(to_array(self.bytes)?)),
+            b's' | b'U' => i64::from(i16::from_be_bytes(to_array(self.bytes)?)),
+            b'u' => i64::from(u16::from_be_bytes(to_array(self.bytes)?)),
+            b'I' => i64::from(i32::from_be_bytes(to_array(self.bytes)?)),
+            b'i' => i64::from(u32::from_be_bytes(to_array(self.bytes)?)),
+            b'l' | b'L' => i64::from_be_bytes(to_array(self.bytes)?),
             _ => return None,
         })
     }
@@ -129,7 +126,7 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// RabbitMQ's name of the type, as its error texts show it.
+    /// The name of the type in RabbitMQ's error texts.
     pub fn type_name(&self) -> &'static str {
         match self.tag {
             b't' => "bool",
@@ -168,7 +165,7 @@ fn read_value<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, TableError> {
     Ok(Value { tag, bytes })
 }
 
-/// The entries of a table, in order, up to the first malformed one; nothing is allocated.
+/// Iterates over table entries without allocating, stopping at the first malformed entry.
 pub fn entries(entries: &[u8]) -> impl Iterator<Item = (&[u8], Value<'_>)> {
     let mut reader = Reader::new(entries);
     std::iter::from_fn(move || {
@@ -178,44 +175,45 @@ pub fn entries(entries: &[u8]) -> impl Iterator<Item = (&[u8], Value<'_>)> {
     })
 }
 
-/// The value of the first entry of this name.
+/// The value of the first entry called `name`.
 pub fn get<'a>(table: &'a [u8], name: &str) -> Option<Value<'a>> {
-    entries(table).find(|(other, _)| *other == name.as_bytes()).map(|(_, value)| value)
+    entries(table).find(|(key, _)| *key == name.as_bytes()).map(|(_, value)| value)
 }
 
-/// The same entries without those of this name, byte for byte.
-pub fn without(table: &[u8], name: &str) -> Vec<u8> {
+/// Copies the entries verbatim, omitting those called `name`.
+pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
     let mut kept = Vec::with_capacity(table.len());
     let mut reader = Reader::new(table);
-    let mut start = table.len();
-    while let Ok(other) = reader.short_bytes() {
+    let mut remaining = table.len();
+    while let Ok(key) = reader.short_bytes() {
         if read_value(&mut reader).is_err() {
             break;
         }
         let end = table.len() - reader.remaining();
-        let begin = table.len() - start;
-        if other != name.as_bytes() {
+        let begin = table.len() - remaining;
+        if key != name.as_bytes() {
             kept.extend_from_slice(&table[begin..end]);
         }
-        start = reader.remaining();
+        remaining = reader.remaining();
     }
     kept
 }
 
-/// Reads a table, given without the length before it. Of entries with the same name the last one
-/// wins. In a name that is not UTF-8, each non-ASCII byte becomes the ASCII substitute character,
-/// so a message must never be rebuilt from its parsed headers.
+/// Parses table entries, given without the length prefix. For duplicate names the last entry wins.
+///
+/// In a name that is not UTF-8, each non-ASCII byte becomes the ASCII substitute character, so a
+/// message must never be rebuilt from its parsed headers.
 ///
 /// # Errors
-/// [`TableError`].
+/// Fails like [`validate`].
 pub fn parse(entries: &[u8]) -> Result<FieldTable, TableError> {
-    check(entries)?;
+    validate(entries)?;
     let length = u32::try_from(entries.len()).map_err(|_| TableError::Truncated)?;
-    let mut whole = Vec::with_capacity(4 + entries.len());
-    whole.extend_from_slice(&length.to_be_bytes());
-    whole.extend_from_slice(entries);
-    substitute_invalid_names(&mut whole[4..], true)?;
-    match parse_field_table(&whole[..]) {
+    let mut prefixed = Vec::with_capacity(4 + entries.len());
+    prefixed.extend_from_slice(&length.to_be_bytes());
+    prefixed.extend_from_slice(entries);
+    substitute_invalid_names(&mut prefixed[4..], true)?;
+    match parse_field_table(&prefixed[..]) {
         Ok(([], table)) => Ok(table),
         _ => Err(TableError::Truncated),
     }
@@ -245,10 +243,10 @@ fn substitute_invalid_names(mut rest: &mut [u8], is_table: bool) -> Result<(), T
     Ok(())
 }
 
-/// Writes a table with the length before it.
+/// Encodes a table, including the length prefix.
 ///
 /// # Panics
-/// If the table is 4 GiB or longer.
+/// Panics if the table is 4 GiB or longer.
 pub fn encode(table: &FieldTable) -> Vec<u8> {
     let context = WriteContext { write: Vec::with_capacity(128), position: 0 };
     gen_field_table(table)(context).expect("writing to memory cannot fail").write

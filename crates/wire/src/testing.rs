@@ -1,4 +1,6 @@
-//! What the property tests draw: tables, properties, routes, messages, and broken bytes.
+//! Proptest strategies and helpers for the codec tests.
+
+use std::collections::BTreeMap;
 
 use amq_protocol::frame::WriteContext;
 use amq_protocol::protocol::BasicProperties;
@@ -7,9 +9,8 @@ use amq_protocol::types::{AMQPValue, DecimalValue, FieldArray, FieldTable};
 use bytes::BytesMut;
 use model::message::Message;
 use proptest::prelude::*;
-use std::collections::BTreeMap;
 
-pub(crate) fn short() -> impl Strategy<Value = String> {
+pub(crate) fn short_string() -> impl Strategy<Value = String> {
     prop_oneof![4 => "[a-z.#*]{0,12}", 1 => "\\PC{0,60}", 1 => Just("x".repeat(255))]
 }
 
@@ -44,7 +45,7 @@ pub(crate) fn value() -> impl Strategy<Value = AMQPValue> {
 }
 
 fn entries(value: impl Strategy<Value = AMQPValue>) -> impl Strategy<Value = FieldTable> {
-    prop::collection::btree_map(short(), value, 0..4).prop_map(|map| {
+    prop::collection::btree_map(short_string(), value, 0..4).prop_map(|map| {
         let map: BTreeMap<_, _> =
             map.into_iter().map(|(name, value)| (name.as_str().into(), value)).collect();
         FieldTable::from(map)
@@ -55,17 +56,17 @@ pub(crate) fn field_table() -> impl Strategy<Value = FieldTable> {
     entries(value())
 }
 
-/// All fourteen properties, each there or not.
+/// Generates any subset of the fourteen properties.
 pub(crate) fn basic_properties() -> impl Strategy<Value = BasicProperties> {
-    let texts = prop::collection::vec(prop::option::of(short()), 10);
+    let strings = prop::collection::vec(prop::option::of(short_string()), 10);
     let numbers = (
         prop::option::of(any::<u8>()),
         prop::option::of(any::<u8>()),
         prop::option::of(any::<u64>()),
     );
-    (texts, numbers, prop::option::of(field_table())).prop_map(
-        |(texts, (mode, priority, timestamp), headers)| {
-            let mut all = BasicProperties::default();
+    (strings, numbers, prop::option::of(field_table())).prop_map(
+        |(strings, (mode, priority, timestamp), headers)| {
+            let mut properties = BasicProperties::default();
             let setters = [
                 BasicProperties::with_content_type,
                 BasicProperties::with_content_encoding,
@@ -78,24 +79,24 @@ pub(crate) fn basic_properties() -> impl Strategy<Value = BasicProperties> {
                 BasicProperties::with_app_id,
                 BasicProperties::with_cluster_id,
             ];
-            for (set, text) in setters.iter().zip(texts) {
+            for (set, text) in setters.iter().zip(strings) {
                 if let Some(text) = text {
-                    all = set(all, text.as_str().into());
+                    properties = set(properties, text.as_str().into());
                 }
             }
             if let Some(mode) = mode {
-                all = all.with_delivery_mode(mode);
+                properties = properties.with_delivery_mode(mode);
             }
             if let Some(priority) = priority {
-                all = all.with_priority(priority);
+                properties = properties.with_priority(priority);
             }
             if let Some(timestamp) = timestamp {
-                all = all.with_timestamp(timestamp);
+                properties = properties.with_timestamp(timestamp);
             }
             if let Some(headers) = headers {
-                all = all.with_headers(headers);
+                properties = properties.with_headers(headers);
             }
-            all
+            properties
         },
     )
 }
@@ -116,22 +117,24 @@ pub(crate) fn body() -> impl Strategy<Value = Vec<u8>> {
 }
 
 pub(crate) fn message() -> impl Strategy<Value = Message> {
-    (short(), short(), basic_properties(), body()).prop_map(|(exchange, key, properties, body)| {
-        Message::from_parts(&exchange, &key, &encode_properties(&properties), &body)
-    })
+    (short_string(), short_string(), basic_properties(), body()).prop_map(
+        |(exchange, key, properties, body)| {
+            Message::from_parts(&exchange, &key, &encode_properties(&properties), &body)
+        },
+    )
 }
 
 pub(crate) fn frame_max() -> impl Strategy<Value = u32> {
     prop_oneof![Just(0), Just(4096), Just(131_072), 40_u32..9000]
 }
 
-/// Changes bytes here and there, and cuts or repeats a part.
+/// Corrupts `bytes` by overwriting, flipping bits, truncating and inserting.
 pub(crate) fn mutate(bytes: &mut Vec<u8>, changes: &[(u16, u8)]) {
-    for &(place, value) in changes {
+    for &(index, value) in changes {
         if bytes.is_empty() {
             return;
         }
-        let at = usize::from(place) % bytes.len();
+        let at = usize::from(index) % bytes.len();
         match value % 4 {
             0 => bytes[at] = value,
             1 => bytes[at] ^= 1 << (value % 8),
@@ -141,15 +144,14 @@ pub(crate) fn mutate(bytes: &mut Vec<u8>, changes: &[(u16, u8)]) {
     }
 }
 
-/// Everything that `output` holds, in order.
-pub(crate) fn sent(output: &mut crate::output::Output) -> BytesMut {
+pub(crate) fn drain_output(output: &mut crate::output::OutputBuffer) -> BytesMut {
     use bytes::{Buf, BufMut};
-    let mut all = BytesMut::new();
+    let mut drained = BytesMut::new();
     while output.has_remaining() {
         let chunk = output.chunk();
         let length = chunk.len();
-        all.put_slice(chunk);
+        drained.put_slice(chunk);
         output.advance(length);
     }
-    all
+    drained
 }

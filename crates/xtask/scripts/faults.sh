@@ -48,7 +48,7 @@ fault BM-1 crates/membership/src/desired.rs '\[policy, operator_policy, argument
   '[policy, operator_policy, argument.map(|_| u64::MAX)]' membership bm_1_
 fault BM-3 $plan 'filter\(\|member\| !observed\.runs\(member\)\)\.collect' 'filter(|_| false).collect' \
   membership bm_3_
-fault BM-5 crates/membership/src/refusal.rs \
+fault BM-5 crates/membership/src/skip_reason.rs \
   '\| Self::Unconfirmed\n(\s+\| Self::Changing.*?)Self::Disabled\n' \
   '\n$1Self::Disabled | Self::Unconfirmed\n' membership bm_5_
 fault BM-6 $plan 'if observed\.nodes\.is_empty\(\)' 'if false' membership bm_6_
@@ -62,9 +62,9 @@ fault BM-12 $plan '(fn is_calm.*?)if let Some\(learner\) = self\.learner\(\)' \
 fault BM-13 $plan 'refusals\.push\(Refusal::Dangling \{ node \}\);' 'drop(node);' membership bm_13_
 fault BM-14 $plan 'if running \* 2 > left \{' 'if running <= left {' membership bm_14_
 fault BM-15 $schedule 'track\.not_before = now \+ span;' 'track.not_before = now;' membership bm_15_
-fault BO-6 crates/metadata/src/machine/members.rs \
+fault BO-6 crates/metadata/src/state_machine/members.rs \
   'self\.last_queue \+= 1;(\s+out\.records.*?\s+let mut changed = Queue::clone\(&queue\);\s+changed\.members\.retain)' \
-  '$1' metadata members_come_start_and_go
+  '$1' metadata members_are_added_started_and_removed
 }
 
 pairs() {
@@ -78,7 +78,7 @@ fault BA-4 $candidate 'Class::Held\(_\) => self\.read_linearizable\(out\)' \
   'Class::Held(held) => self.hold(held, view.register, out)' activation ba_4_
 fault BA-5 $class \
   '\(!rules::broken\(Rule::AheadIsHeld\)\)\.then_some\(Held::LocalAhead\)(.*)=> Class::Held\(Held::LocalAhead\),\n(\s+\}\n\}\n\nimpl fmt)' \
-  'None$1=> Class::Stale,\n$2' activation a8_9_forced_values
+  'None$1=> Class::Stale,\n$2' activation forced_value_selects_matching_copy
 fault BA-6 $class 'let Some\(register\) = view\.register else \{[^}]*\};' \
   'let register = view.register.unwrap_or(Register::Committed(Age::ZERO));' activation row_8_
 fault BA-8 $receiver 'if self\.phase == Phase::Ready \{\n(\s+self\.early)' 'if false {\n$1' \
@@ -93,9 +93,9 @@ fault BA-13 $machine 'Some\(_\) => Phase::Closing \{[^}]*then: Then::Written \{ 
   'Some(_) => Phase::Stopped' activation ba_13_
 fault BR-1 $receiver 'out\.push\(Effect::Store\(number, request\)\);' \
   'out.push(Effect::Store(number, request));\nself.durable = number;\nself.answer(out);' \
-  replication answers_follow_the_disk
+  replication acks_follow_durability
 fault BR-3 crates/replication/src/sender.rs '\|deadline\| now >= deadline' '|deadline| now > deadline.max(now)' \
-  replication a_slow_replica_is_lost
+  replication slow_backup_times_out
 fault BR-12 crates/replication/src/confirms.rs 'let dropped = self\.appended - self\.confirmed;\n\s+self\.confirmed = self\.appended;' \
   'let dropped = self.appended - self.confirmed;' replication br_12_
 }

@@ -1,30 +1,31 @@
-//! Random operations on two brokers: do they give the same answers, to the letter?
+//! Differential test: runs random operations on two brokers and compares the responses.
 //!
-//! `differ URI HTTP PEER_URI PEER_HTTP [SEEDS] [FIRST]`, addresses as `127.0.0.1:5672`. Each seed
-//! gets a virtual host of its own on both. A difference in text alone is printed once; any other one
-//! ends its seed. What the two do differently on purpose is not generated. With `DIFFER_TRACE` set,
-//! every operation is printed with the first broker's answer.
+//! Usage: `differ ADDRESS HTTP PEER_ADDRESS PEER_HTTP [SEEDS]
+//! [FIRST]`, with addresses such as `127.0.0.1:5672`. Each seed gets a fresh virtual host on both
+//! brokers. A difference in reply text only is printed once; any other difference ends the seed.
+//! Operations on which the brokers differ intentionally are not generated. Set `DIFFER_TRACE` to
+//! print every operation with the first broker's response.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use e2e::client::basic::MANDATORY;
-use e2e::client::connect::Options;
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::{AUTO_DELETE, DURABLE, EXCLUSIVE, INTERNAL, PASSIVE};
-use e2e::client::{Client, Failure, Outcome};
+use e2e::client::{Client, ClientError, ClientResult};
 use e2e::codec::{Table, Value};
 use e2e::content::Properties;
-use e2e::http::{Api, segment};
-use e2e::load::Dice;
+use e2e::http::{Api, encode_segment};
+use e2e::load::Rng;
 use e2e::table;
 use serde_json::json;
 
-/// One operation, made up once and done on both.
+/// An operation that is generated once and run on both brokers.
 #[derive(Debug, Clone)]
 enum Operation {
-    Queue(&'static str, u8, Table),
-    Exchange(&'static str, &'static str, u8, Table),
+    DeclareQueue(&'static str, u8, Table),
+    DeclareExchange(&'static str, &'static str, u8, Table),
     Bind(&'static str, &'static str, &'static str, Table),
     Unbind(&'static str, &'static str, &'static str, Table),
     BindExchange(&'static str, &'static str, &'static str),
@@ -36,15 +37,15 @@ enum Operation {
     Settle(usize, u8),
     Purge(&'static str),
     Consume(&'static str, u8, Table),
-    Take(&'static str, usize),
+    ConsumeReady(&'static str, usize),
     Cancel,
     Qos(u16),
     Recover,
     Reopen,
 }
 
-fn pick<T: Clone>(dice: &mut Dice, from: &[T]) -> T {
-    from[dice.below(from.len())].clone()
+fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.below(choices.len())].clone()
 }
 
 const QUEUES: [&str; 5] = ["q0", "q1", "q2", "missing", "amq.own"];
@@ -52,10 +53,10 @@ const EXCHANGES: [&str; 8] =
     ["", "x0", "x1", "x2", "amq.direct", "amq.topic", "missing", "amq.own"];
 const KEYS: [&str; 9] = ["", "a", "a.b", "a.*", "#", "a.#", "q0", "q1", "q2"];
 
-fn queue_arguments(dice: &mut Dice) -> Table {
+fn random_queue_arguments(rng: &mut Rng) -> Table {
     let mut arguments = Table::default();
-    for _ in 0..[0, 0, 1, 1, 2][dice.below(5)] {
-        let (name, values): (&str, Vec<Value>) = match dice.below(15) {
+    for _ in 0..[0, 0, 1, 1, 2][rng.below(5)] {
+        let (name, values): (&str, Vec<Value>) = match rng.below(15) {
             0 => ("x-max-length", vec![3.into(), 0.into(), (-1).into(), "x".into(), true.into()]),
             1 => ("x-max-length-bytes", vec![50.into(), (-1).into(), Value::F64(1.5)]),
             2 => ("x-message-ttl", vec![600_000.into(), (-1).into(), "1".into(), Value::Void]),
@@ -76,149 +77,149 @@ fn queue_arguments(dice: &mut Dice) -> Table {
             _ => ("x-expires", vec![4_294_967_296_i64.into(), i64::MAX.into()]),
         };
         if arguments.get(name).is_none() {
-            arguments.insert(name, pick(dice, &values));
+            arguments.insert(name, pick(rng, &values));
         }
     }
     arguments
 }
 
-fn properties(dice: &mut Dice) -> Properties {
+fn random_properties(rng: &mut Rng) -> Properties {
     let mut properties = Properties::persistent();
-    match dice.below(12) {
-        0 => properties.priority = Some(pick(dice, &[0, 3, 9, 255])),
+    match rng.below(12) {
+        0 => properties.priority = Some(pick(rng, &[0, 3, 9, 255])),
         1 => {
             let texts = ["600000", "-1", "x", "", "1.5", "99999999999", " 5"];
-            properties.expiration = Some(pick(dice, &texts).into());
+            properties.expiration = Some(pick(rng, &texts).into());
         }
-        2 => properties.user_id = Some(pick(dice, &["guest", "other"]).into()),
+        2 => properties.user_id = Some(pick(rng, &["guest", "other"]).into()),
         3 => {
             let values: [Value; 4] = [vec!["q1"].into(), "q1".into(), vec![1].into(), Value::Void];
-            let name = pick(dice, &["CC", "BCC"]);
-            properties.headers = Some(table! { name => pick(dice, &values) });
+            let name = pick(rng, &["CC", "BCC"]);
+            properties.headers = Some(table! { name => pick(rng, &values) });
         }
         4 => properties.headers = Some(table! { "a" => 1, "b" => "z" }),
-        5 => properties.delivery_mode = Some(pick(dice, &[0, 1, 3])),
+        5 => properties.delivery_mode = Some(pick(rng, &[0, 1, 3])),
         6 => properties.reply_to = Some("amq.rabbitmq.reply-to".into()),
         _ => {}
     }
     properties
 }
 
-fn operation(dice: &mut Dice) -> Operation {
-    let queue = pick(dice, &QUEUES);
-    let exchange = pick(dice, &EXCHANGES);
-    let key = pick(dice, &KEYS);
-    match dice.below(40) {
+fn random_operation(rng: &mut Rng) -> Operation {
+    let queue = pick(rng, &QUEUES);
+    let exchange = pick(rng, &EXCHANGES);
+    let key = pick(rng, &KEYS);
+    match rng.below(40) {
         0..8 => {
             let flags = pick(
-                dice,
+                rng,
                 &[DURABLE, DURABLE, DURABLE | AUTO_DELETE, PASSIVE, EXCLUSIVE, DURABLE | EXCLUSIVE],
             );
-            Operation::Queue(queue, flags, queue_arguments(dice))
+            Operation::DeclareQueue(queue, flags, random_queue_arguments(rng))
         }
         8..12 => {
-            let kind = pick(dice, &["direct", "fanout", "topic", "headers", "bogus", "topic"]);
+            let kind = pick(rng, &["direct", "fanout", "topic", "headers", "bogus", "topic"]);
             let flags = pick(
-                dice,
+                rng,
                 &[DURABLE, DURABLE, DURABLE | AUTO_DELETE, PASSIVE, 0, DURABLE | INTERNAL],
             );
-            let arguments = match dice.below(5) {
-                0 => table! { "alternate-exchange" => pick(dice, &["x1", "missing"]) },
+            let arguments = match rng.below(5) {
+                0 => table! { "alternate-exchange" => pick(rng, &["x1", "missing"]) },
                 1 => table! { "alternate-exchange" => 5 },
                 _ => Table::default(),
             };
-            Operation::Exchange(exchange, kind, flags, arguments)
+            Operation::DeclareExchange(exchange, kind, flags, arguments)
         }
         12..16 => {
-            let arguments = match dice.below(6) {
+            let arguments = match rng.below(6) {
                 0 => table! { "x-match" => "any", "a" => 1 },
                 1 => table! { "x-match" => "all", "a" => 1, "b" => "z" },
                 2 => table! { "x-match" => "bogus" },
                 3 => table! { "x-match" => 3 },
                 _ => Table::default(),
             };
-            if dice.below(3) == 0 {
+            if rng.below(3) == 0 {
                 Operation::Unbind(queue, exchange, key, arguments)
             } else {
                 Operation::Bind(queue, exchange, key, arguments)
             }
         }
-        16 => Operation::BindExchange(pick(dice, &EXCHANGES), exchange, key),
-        17 => Operation::UnbindExchange(pick(dice, &EXCHANGES), exchange, key),
-        18 => Operation::DeleteQueue(queue, dice.below(2) == 0, dice.below(2) == 0),
-        19 => Operation::DeleteExchange(exchange, dice.below(2) == 0),
-        20..27 => Operation::Publish(exchange, key, Box::new(properties(dice))),
-        27..31 => Operation::Get(queue, dice.below(3) == 0),
-        31..34 => Operation::Settle(dice.below(4), pick(dice, &[0, 1, 2, 3, 4, 5])),
+        16 => Operation::BindExchange(pick(rng, &EXCHANGES), exchange, key),
+        17 => Operation::UnbindExchange(pick(rng, &EXCHANGES), exchange, key),
+        18 => Operation::DeleteQueue(queue, rng.below(2) == 0, rng.below(2) == 0),
+        19 => Operation::DeleteExchange(exchange, rng.below(2) == 0),
+        20..27 => Operation::Publish(exchange, key, Box::new(random_properties(rng))),
+        27..31 => Operation::Get(queue, rng.below(3) == 0),
+        31..34 => Operation::Settle(rng.below(4), pick(rng, &[0, 1, 2, 3, 4, 5])),
         34 => Operation::Purge(queue),
         35 | 36 => {
-            let arguments = match dice.below(5) {
-                0 => table! { "x-priority" => pick::<Value>(dice, &[5.into(), "high".into()]) },
+            let arguments = match rng.below(5) {
+                0 => table! { "x-priority" => pick::<Value>(rng, &[5.into(), "high".into()]) },
                 _ => Table::default(),
             };
-            Operation::Consume(queue, pick(dice, &[0, 4, 2]), arguments)
+            Operation::Consume(queue, pick(rng, &[0, 4, 2]), arguments)
         }
-        37 if dice.below(4) > 0 => Operation::Take(queue, dice.below(100)),
+        37 if rng.below(4) > 0 => Operation::ConsumeReady(queue, rng.below(100)),
         37 => Operation::Cancel,
-        38 => Operation::Qos(pick(dice, &[1, 10])),
-        _ => pick(dice, &[Operation::Recover, Operation::Reopen]),
+        38 => Operation::Qos(pick(rng, &[1, 10])),
+        _ => pick(rng, &[Operation::Recover, Operation::Reopen]),
     }
 }
 
-/// One broker and what this run holds there.
-struct Side {
+/// The connection to one of the brokers, with its channel state.
+struct Target {
     client: Client,
-    options: Options,
-    held: Vec<u64>,
+    options: ConnectOptions,
+    unacked: Vec<u64>,
     consuming: bool,
 }
 
-impl Side {
+impl Target {
     fn open(address: SocketAddr, api: &Api, vhost: &str) -> Self {
-        api.delete(&format!("vhosts/{}", segment(vhost)));
-        api.put(&format!("vhosts/{}", segment(vhost)), &json!({}));
-        let everything = json!({ "configure": ".*", "write": ".*", "read": ".*" });
-        api.put(&format!("permissions/{}/guest", segment(vhost)), &everything);
-        let options = Options::new(address).vhost(vhost);
-        let client = options.connect().expect("connects");
-        let mut side = Self { client, options, held: Vec::new(), consuming: false };
-        side.channel();
-        side
+        api.delete(&format!("vhosts/{}", encode_segment(vhost)));
+        api.put(&format!("vhosts/{}", encode_segment(vhost)), &json!({}));
+        let full_access = json!({ "configure": ".*", "write": ".*", "read": ".*" });
+        api.put(&format!("permissions/{}/guest", encode_segment(vhost)), &full_access);
+        let options = ConnectOptions::new(address).vhost(vhost);
+        let client = options.connect().expect("connect");
+        let mut target = Self { client, options, unacked: Vec::new(), consuming: false };
+        target.open_channel();
+        target
     }
 
-    fn channel(&mut self) {
-        self.held.clear();
+    fn open_channel(&mut self) {
+        self.unacked.clear();
         self.consuming = false;
-        self.client.open(1).expect("a channel opens");
-        self.client.confirm_select(1).expect("confirms");
+        self.client.open_channel(1).expect("open channel");
+        self.client.confirm_select(1).expect("enable confirms");
     }
 
-    /// Does it, and describes the answer. Errors reopen what they closed.
-    fn perform(&mut self, operation: &Operation) -> String {
-        let outcome = self.attempt(operation).and_then(|answer| {
+    /// Runs `operation` and formats the response. Reopens the channel or connection after an error.
+    fn execute(&mut self, operation: &Operation) -> String {
+        let result = self.try_execute(operation).and_then(|response| {
             self.client.sync(1)?;
-            Ok(answer)
+            Ok(response)
         });
-        match outcome {
-            Ok(answer) => answer,
+        match result {
+            Ok(response) => response,
             Err(failure) => {
-                if !matches!(failure, Failure::Channel { .. }) {
-                    self.client = self.options.connect().expect("connects again");
+                if !matches!(failure, ClientError::Channel { .. }) {
+                    self.client = self.options.connect().expect("reconnect");
                 }
-                self.channel();
+                self.open_channel();
                 format!("{failure:?}")
             }
         }
     }
 
-    fn attempt(&mut self, operation: &Operation) -> Outcome<String> {
+    fn try_execute(&mut self, operation: &Operation) -> ClientResult<String> {
         let client = &mut self.client;
         Ok(match operation {
-            Operation::Queue(name, flags, arguments) => {
-                format!("{:?}", client.queue(1, name, *flags, arguments)?)
+            Operation::DeclareQueue(name, flags, arguments) => {
+                format!("{:?}", client.declare_queue(1, name, *flags, arguments)?)
             }
-            Operation::Exchange(name, kind, flags, arguments) => {
-                format!("{:?}", client.exchange(1, name, kind, *flags, arguments)?)
+            Operation::DeclareExchange(name, kind, flags, arguments) => {
+                format!("{:?}", client.declare_exchange(1, name, kind, *flags, arguments)?)
             }
             Operation::Bind(queue, exchange, key, arguments) => {
                 format!("{:?}", client.bind(1, queue, exchange, key, arguments)?)
@@ -240,27 +241,27 @@ impl Side {
             }
             Operation::Publish(exchange, key, properties) => {
                 client.publish_with(1, exchange, key, MANDATORY, properties, b"body")?;
-                let answer = client.await_event(1, |event| matches!(event.id, (60, 80 | 120)))?;
+                let response = client.await_event(1, |event| matches!(event.id, (60, 80 | 120)))?;
                 let returned = client.take_event(1, |event| event.id == (60, 50));
-                format!("{:?} {:?}", answer.id, returned.map(|event| event.arguments))
+                format!("{:?} {:?}", response.id, returned.map(|event| event.arguments))
             }
             Operation::Get(queue, no_ack) => match client.get(1, queue, *no_ack)? {
                 None => "empty".into(),
                 Some(mut message) => {
                     if !no_ack {
-                        self.held.push(message.tag);
+                        self.unacked.push(message.tag);
                     }
-                    shown(&mut message.properties);
+                    normalize_headers(&mut message.properties);
                     format!("{message:?}")
                 }
             },
-            Operation::Settle(index, how) => {
-                let tag = if self.held.is_empty() {
-                    return Ok("nothing held".into());
+            Operation::Settle(index, method) => {
+                let tag = if self.unacked.is_empty() {
+                    return Ok("no unacked deliveries".into());
                 } else {
-                    self.held.remove(index % self.held.len())
+                    self.unacked.remove(index % self.unacked.len())
                 };
-                match how {
+                match method {
                     0 | 1 => client.ack(1, tag, false)?,
                     2 => client.nack(1, tag, false, true)?,
                     3 => client.nack(1, tag, false, false)?,
@@ -273,51 +274,52 @@ impl Side {
             Operation::Purge(queue) => format!("{:?}", client.purge(1, queue)?),
             Operation::Consume(queue, flags, arguments) => {
                 let tag = if self.consuming { "other" } else { "tag" };
-                let answer = client.consume_with(1, queue, tag, *flags, arguments)?;
-                // Deliveries come when they come; what they hold goes back with the channel.
+                let response = client.consume_with(1, queue, tag, *flags, arguments)?;
+                // Delivery timing is nondeterministic, so close the channel to requeue any
+                // deliveries.
                 client.close_channel(1)?;
-                self.channel();
-                answer
+                self.open_channel();
+                response
             }
-            Operation::Take(queue, pattern) => {
-                // All that is ready, delivered, and settled in one way or another.
-                let ready = client.depth(1, queue)?.messages as usize;
+            Operation::ConsumeReady(queue, pattern) => {
+                // Consume all ready messages, and ack, nack or requeue each according to `pattern`.
+                let ready = client.inspect_queue(1, queue)?.messages as usize;
                 client.consume(1, queue, "taker")?;
-                let mut messages = client.deliveries(1, ready)?;
+                let mut messages = client.await_deliveries(1, ready)?;
                 for (index, message) in messages.iter_mut().enumerate() {
                     match (pattern + index) % 5 {
                         0 | 1 => client.ack(1, message.tag, false)?,
                         2 => client.nack(1, message.tag, false, false)?,
                         _ => {}
                     }
-                    shown(&mut message.properties);
+                    normalize_headers(&mut message.properties);
                 }
                 client.close_channel(1)?;
-                self.channel();
+                self.open_channel();
                 format!("{messages:?}")
             }
             Operation::Cancel => format!("{:?}", client.cancel(1, "tag")?),
             Operation::Qos(count) => format!("{:?}", client.qos(1, *count, false)?),
             Operation::Recover => {
-                self.held.clear();
+                self.unacked.clear();
                 format!("{:?}", client.recover(1, true)?)
             }
             Operation::Reopen => {
                 client.close_channel(1)?;
-                self.channel();
+                self.open_channel();
                 "reopened".into()
             }
         })
     }
 }
 
-/// What an error has before its text: kind and code.
-fn code(answer: &str) -> Option<&str> {
-    answer.split_once(", text").map(|(head, _)| head)
+/// Returns the part of a formatted error before the reply text: its kind and code.
+fn error_prefix(response: &str) -> Option<&str> {
+    response.split_once(", text").map(|(prefix, _)| prefix)
 }
 
-/// Headers in an order of ours, without times.
-fn shown(properties: &mut Properties) {
+/// Sorts the headers and zeroes timestamps so that they can be compared.
+fn normalize_headers(properties: &mut Properties) {
     if let Some(headers) = &mut properties.headers {
         headers.0.sort_by(|left, right| left.0.cmp(&right.0));
         headers.0.iter_mut().for_each(|(_, value)| hide_times(value));
@@ -347,30 +349,31 @@ fn main() -> ExitCode {
     let number = |index: usize, default: u64| {
         arguments.get(index).and_then(|text| text.parse().ok()).unwrap_or(default)
     };
-    let (ours, api) = (address(0), Api::new(address(1)));
+    let (amqp, api) = (address(0), Api::new(address(1)));
     let (peer, peer_api) = (address(2), Api::new(address(3)));
-    let (seeds, first) = (number(4, 50), number(5, 1));
+    let (seeds, first_seed) = (number(4, 50), number(5, 1));
     let trace = std::env::var_os("DIFFER_TRACE").is_some();
     let mut differences = 0;
-    let mut texts = BTreeSet::new();
-    for seed in first..first + seeds {
+    let mut reported_texts = BTreeSet::new();
+    for seed in first_seed..first_seed + seeds {
         let vhost = "differ";
-        let mut dice = Dice::new(seed);
-        let mut sides = [Side::open(ours, &api, vhost), Side::open(peer, &peer_api, vhost)];
+        let mut rng = Rng::new(seed);
+        let mut targets = [Target::open(amqp, &api, vhost), Target::open(peer, &peer_api, vhost)];
         for step in 0..120 {
-            let operation = operation(&mut dice);
-            let [left, right] = sides.each_mut().map(|side| side.perform(&operation));
+            let operation = random_operation(&mut rng);
+            let [left, right] = targets.each_mut().map(|target| target.execute(&operation));
             if trace {
                 eprintln!("{step}: {operation:?}\n  {left}");
             }
             if left != right {
-                let text_only = code(&left).is_some() && code(&left) == code(&right);
-                if text_only && !texts.insert((left.clone(), right.clone())) {
+                let text_only =
+                    error_prefix(&left).is_some() && error_prefix(&left) == error_prefix(&right);
+                if text_only && !reported_texts.insert((left.clone(), right.clone())) {
                     continue;
                 }
                 differences += 1;
                 eprintln!(
-                    "seed {seed}, step {step}: {operation:?}\n  one:   {left}\n  other: {right}"
+                    "seed {seed}, step {step}: {operation:?}\n  broker: {left}\n  peer:   {right}"
                 );
                 if !text_only {
                     break;

@@ -1,136 +1,136 @@
-//! The broker that a case talks to: a node of its own, or an external one.
+//! The broker under test: a local Leveret node or an external broker.
 //!
-//! `E2E_BROKER_URI=amqp://HOST:PORT` and `E2E_BROKER_HTTP=http://HOST:PORT` point the cases at a
-//! running RabbitMQ 4.3, to see whether what they demand is what it does. Each case then gets a
-//! virtual host of its own. Where we differ on purpose a case asks [`Broker::is_ours`].
+//! Set `E2E_BROKER_URI=amqp://HOST:PORT` and `E2E_BROKER_HTTP=http://HOST:PORT` to validate the
+//! tests' expectations against a running RabbitMQ 4.3. Each test then gets its own virtual host.
+//! Tests check [`Broker::is_leveret`] where Leveret differs intentionally.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use serde_json::json;
 
 use crate::client::Client;
-use crate::client::connect::Options;
-use crate::http::{Api, segment};
-use crate::node::{Node, Setup};
+use crate::client::connect::ConnectOptions;
+use crate::http::{Api, encode_segment};
+use crate::node::{Node, NodeBuilder};
 
-/// A broker to test.
+/// A handle to the broker under test.
 #[derive(Debug)]
 pub struct Broker {
-    /// Its AMQP listener.
     pub amqp: SocketAddr,
-    /// Its management API, as `guest`.
+    /// Management API client, authenticated as `guest`.
     pub api: Api,
-    /// The virtual host of this case.
     pub vhost: String,
-    /// The node, if it is ours.
+    /// The local node; `None` for an external broker.
     pub node: Option<Node>,
 }
 
 impl Broker {
-    /// The external broker if there is one, else a new node.
+    /// Uses the external broker if one is configured, and otherwise starts a local node.
     pub fn start() -> Self {
-        Self::start_with(Setup::new())
+        Self::start_with(NodeBuilder::new())
     }
 
-    /// The external broker if there is one, else a new node with these settings.
-    pub fn start_with(setup: Setup) -> Self {
-        Self::external().unwrap_or_else(|| Self::with(setup))
+    /// Like [`start`](Self::start). `setup` applies only to a local node.
+    pub fn start_with(setup: NodeBuilder) -> Self {
+        Self::external().unwrap_or_else(|| Self::spawn_local(setup))
     }
 
-    /// A new node with settings of its own, or `None` if the tests run against an external broker.
-    pub fn own(setup: Setup) -> Option<Self> {
-        if external_uri().is_some() {
-            eprintln!("skipped: needs a node of its own");
+    /// Starts a local node, or returns `None` if the tests run against an external broker.
+    pub fn start_local(setup: NodeBuilder) -> Option<Self> {
+        if external_address().is_some() {
+            eprintln!("skipped: requires a local node");
             return None;
         }
-        Some(Self::with(setup))
+        Some(Self::spawn_local(setup))
     }
 
-    fn with(setup: Setup) -> Self {
+    fn spawn_local(setup: NodeBuilder) -> Self {
         let node = setup.start();
         Self { amqp: node.amqp, api: Api::new(node.http), vhost: "/".into(), node: Some(node) }
     }
 
     fn external() -> Option<Self> {
-        let amqp = external_uri()?;
-        let http = std::env::var("E2E_BROKER_HTTP").expect("E2E_BROKER_HTTP goes with the URI");
-        let api = Api::new(address(&http));
+        let amqp = external_address()?;
+        let http =
+            std::env::var("E2E_BROKER_HTTP").expect("E2E_BROKER_URI requires E2E_BROKER_HTTP");
+        let api = Api::new(resolve_uri(&http));
         let name = std::thread::current().name().unwrap_or("case").replace("::", "-");
         let vhost = format!("e2e-{name}");
-        api.delete(&format!("vhosts/{}", segment(&vhost)));
-        let answer = api.put(&format!("vhosts/{}", segment(&vhost)), &json!({}));
-        assert!(answer.status < 300, "the virtual host can be made: {}", answer.text());
-        let everything = json!({ "configure": ".*", "write": ".*", "read": ".*" });
-        api.put(&format!("permissions/{}/guest", segment(&vhost)), &everything);
+        api.delete(&format!("vhosts/{}", encode_segment(&vhost)));
+        let response = api.put(&format!("vhosts/{}", encode_segment(&vhost)), &json!({}));
+        assert!(response.status < 300, "failed to create the virtual host: {}", response.text());
+        let full_access = json!({ "configure": ".*", "write": ".*", "read": ".*" });
+        api.put(&format!("permissions/{}/guest", encode_segment(&vhost)), &full_access);
         Some(Self { amqp, api, vhost, node: None })
     }
 
-    /// Whether this is our node, so that what we do differently applies.
-    pub fn is_ours(&self) -> bool {
+    /// Returns whether this is a local Leveret node, to which the intentional differences from
+    /// RabbitMQ apply.
+    pub fn is_leveret(&self) -> bool {
         self.node.is_some()
     }
 
-    /// Our node.
+    /// Returns the local node. Panics for an external broker.
     pub fn node(&mut self) -> &mut Node {
-        self.node.as_mut().expect("the case made sure that the node is ours")
+        self.node.as_mut().expect("this test requires a local node")
     }
 
-    /// How `guest` connects to this case's virtual host.
-    pub fn options(&self) -> Options {
-        Options::new(self.amqp).vhost(&self.vhost)
+    /// Returns connection options for `guest` on the test's virtual host.
+    pub fn options(&self) -> ConnectOptions {
+        ConnectOptions::new(self.amqp).vhost(&self.vhost)
     }
 
-    /// A connection.
+    /// Connects as `guest`.
     pub fn connect(&self) -> Client {
-        self.options().connect().expect("guest may connect")
+        self.options().connect().expect("connect as guest")
     }
 
-    /// A connection with channel 1 open.
+    /// Connects and opens channel 1.
     pub fn channel(&self) -> Client {
         let mut client = self.connect();
-        client.open(1).expect("a channel can be opened");
+        client.open_channel(1).expect("open channel");
         client
     }
 
-    /// The virtual host as a path segment.
+    /// Returns the percent-encoded virtual host name.
     pub fn vhost_segment(&self) -> String {
-        segment(&self.vhost)
+        encode_segment(&self.vhost)
     }
 
-    /// The path of a queue in the API.
+    /// Returns the API path of a queue.
     pub fn queue_path(&self, queue: &str) -> String {
-        format!("queues/{}/{}", self.vhost_segment(), segment(queue))
+        format!("queues/{}/{}", self.vhost_segment(), encode_segment(queue))
     }
 
-    /// The path of an exchange in the API.
+    /// Returns the API path of an exchange.
     pub fn exchange_path(&self, exchange: &str) -> String {
-        format!("exchanges/{}/{}", self.vhost_segment(), segment(exchange))
+        format!("exchanges/{}/{}", self.vhost_segment(), encode_segment(exchange))
     }
 
-    /// Makes a user with these permissions on this case's virtual host.
-    pub fn user(&self, name: &str, configure: &str, write: &str, read: &str) {
-        let user = self.api.put(
-            &format!("users/{}", segment(name)),
+    /// Creates a management user with the password `secret` and the given permissions.
+    pub fn add_user(&self, name: &str, configure: &str, write: &str, read: &str) {
+        let response = self.api.put(
+            &format!("users/{}", encode_segment(name)),
             &json!({ "password": "secret", "tags": "management" }),
         );
-        assert!(user.status < 300, "user {name}: {}", user.text());
-        self.permit(name, configure, write, read);
+        assert!(response.status < 300, "user {name}: {}", response.text());
+        self.set_permissions(name, configure, write, read);
     }
 
-    /// Sets a user's permissions on this case's virtual host.
-    pub fn permit(&self, name: &str, configure: &str, write: &str, read: &str) {
-        let path = format!("permissions/{}/{}", self.vhost_segment(), segment(name));
+    /// Sets a user's permissions on the test's virtual host.
+    pub fn set_permissions(&self, name: &str, configure: &str, write: &str, read: &str) {
+        let path = format!("permissions/{}/{}", self.vhost_segment(), encode_segment(name));
         let body = json!({ "configure": configure, "write": write, "read": read });
-        let answer = self.api.put(&path, &body);
-        assert!(answer.status < 300, "permissions of {name}: {}", answer.text());
+        let response = self.api.put(&path, &body);
+        assert!(response.status < 300, "permissions of {name}: {}", response.text());
     }
 
-    /// Sets a policy on this case's virtual host.
-    pub fn policy(&self, name: &str, pattern: &str, definition: &serde_json::Value) {
+    /// Sets a policy on the test's virtual host.
+    pub fn set_policy(&self, name: &str, pattern: &str, definition: &serde_json::Value) {
         let path = format!("policies/{}/{name}", self.vhost_segment());
         let body = json!({ "pattern": pattern, "definition": definition, "apply-to": "all" });
-        let answer = self.api.put(&path, &body);
-        assert!(answer.status < 300, "policy {name}: {}", answer.text());
+        let response = self.api.put(&path, &body);
+        assert!(response.status < 300, "policy {name}: {}", response.text());
     }
 }
 
@@ -142,16 +142,16 @@ impl Drop for Broker {
     }
 }
 
-fn external_uri() -> Option<SocketAddr> {
-    std::env::var("E2E_BROKER_URI").ok().map(|uri| address(&uri))
+fn external_address() -> Option<SocketAddr> {
+    std::env::var("E2E_BROKER_URI").ok().map(|uri| resolve_uri(&uri))
 }
 
-fn address(uri: &str) -> SocketAddr {
+fn resolve_uri(uri: &str) -> SocketAddr {
     let host = uri.split_once("://").map_or(uri, |(_, rest)| rest);
     let host = host.rsplit('@').next().unwrap_or_default();
     let host = host.split('/').next().unwrap_or_default();
     host.to_socket_addrs()
         .ok()
         .and_then(|mut addresses| addresses.next())
-        .unwrap_or_else(|| panic!("no address in {uri:?}"))
+        .unwrap_or_else(|| panic!("failed to resolve {uri:?}"))
 }

@@ -1,7 +1,7 @@
-//! A blocking AMQP client that hides nothing.
+//! A blocking, low-level AMQP client.
 //!
-//! It reads frames only while a call waits. What is not awaited stays in the inbox of its channel,
-//! in order, so a test may look at answers, deliveries and confirms in the order it likes.
+//! Frames are read only while a call is waiting. Events that the call does not match stay in their
+//! channel's inbox, in order, so a test can inspect replies, deliveries and confirms in any order.
 
 pub mod basic;
 pub mod confirms;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crate::codec::{Reader, Writer, frame};
 use crate::content::Properties;
-use crate::wait::PATIENCE;
+use crate::wait::DEFAULT_TIMEOUT;
 
 /// A method frame.
 pub const METHOD: u8 = 1;
@@ -26,37 +26,33 @@ pub const BODY: u8 = 3;
 /// A heartbeat frame.
 pub const HEARTBEAT: u8 = 8;
 
-/// Why a call has no result.
+/// The reason a client call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Failure {
-    /// `channel.close`, as received.
+pub enum ClientError {
+    /// The broker sent `channel.close`.
     Channel {
-        /// Reply code.
         code: u16,
-        /// Reply text.
         text: String,
-        /// Class and method that caused it.
+        /// Class and method ID of the failing method.
         cause: (u16, u16),
     },
-    /// `connection.close`, as received.
+    /// The broker sent `connection.close`.
     Connection {
-        /// Reply code.
         code: u16,
-        /// Reply text.
         text: String,
-        /// Class and method that caused it.
+        /// Class and method ID of the failing method.
         cause: (u16, u16),
     },
-    /// The socket was closed without a word.
+    /// The socket was closed without `connection.close`.
     Disconnected,
-    /// Nothing of the kind came in time.
+    /// The expected event did not arrive in time.
     Timeout,
-    /// Bytes that are no frames.
+    /// The received bytes are not valid frames.
     Malformed(String),
 }
 
-impl Failure {
-    /// Reply code and text, if there are any.
+impl ClientError {
+    /// Returns the reply code and text of a channel or connection error.
     pub fn reply(&self) -> Option<(u16, &str)> {
         match self {
             Self::Channel { code, text, .. } | Self::Connection { code, text, .. } => {
@@ -67,34 +63,33 @@ impl Failure {
     }
 }
 
-impl From<crate::codec::Malformed> for Failure {
+impl From<crate::codec::Malformed> for ClientError {
     fn from(malformed: crate::codec::Malformed) -> Self {
         Self::Malformed(malformed.to_string())
     }
 }
 
-/// Result of a call.
-pub type Outcome<T> = Result<T, Failure>;
+/// The result of a client call.
+pub type ClientResult<T> = Result<T, ClientError>;
 
-/// A method that came in, with its content if it has any.
+/// A received method, with its content if any.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Event {
-    /// Class and method number.
+    /// Class and method ID.
     pub id: (u16, u16),
-    /// The arguments after the two numbers.
+    /// The encoded arguments, without the IDs.
     pub arguments: Vec<u8>,
     /// Properties and body.
     pub content: Option<(Properties, Vec<u8>)>,
 }
 
-/// A frame as it came.
+/// A raw received frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     /// 1 method, 2 header, 3 body, 8 heartbeat.
     pub kind: u8,
-    /// Channel number.
     pub channel: u16,
-    /// Without header and end octet.
+    /// Excludes the frame header and the end octet.
     pub payload: Vec<u8>,
 }
 
@@ -107,24 +102,24 @@ pub struct Client {
     output: Vec<u8>,
     inbox: BTreeMap<u16, VecDeque<Event>>,
     partial: BTreeMap<u16, (Event, u64)>,
-    channel_failures: BTreeMap<u16, Failure>,
-    failure: Option<Failure>,
-    /// How long a call waits for its answer.
-    pub patience: Duration,
-    /// Whether `close` methods of the broker are answered at once (they are by default).
-    pub answers_close: bool,
-    /// The frame size agreed on.
+    channel_failures: BTreeMap<u16, ClientError>,
+    failure: Option<ClientError>,
+    /// How long a call waits for its reply.
+    pub timeout: Duration,
+    /// Whether to reply to the broker's `close` methods automatically. Defaults to `true`.
+    pub auto_close_ok: bool,
+    /// The negotiated maximum frame size.
     pub frame_max: u32,
-    /// The largest frame that came in, header and end octet included.
+    /// Size of the largest frame received, including the header and the end octet.
     pub largest_frame: usize,
     /// `server_properties` of `connection.start`.
     pub server_properties: crate::codec::Table,
-    /// Heartbeat frames that came in.
+    /// Number of heartbeat frames received.
     pub heartbeats: usize,
 }
 
 impl Client {
-    fn over(stream: TcpStream) -> Self {
+    fn from_stream(stream: TcpStream) -> Self {
         Self {
             stream,
             input: Vec::new(),
@@ -134,8 +129,8 @@ impl Client {
             partial: BTreeMap::new(),
             channel_failures: BTreeMap::new(),
             failure: None,
-            patience: PATIENCE,
-            answers_close: true,
+            timeout: DEFAULT_TIMEOUT,
+            auto_close_ok: true,
             frame_max: 8192,
             largest_frame: 0,
             server_properties: crate::codec::Table::default(),
@@ -143,19 +138,19 @@ impl Client {
         }
     }
 
-    /// The socket, for tests that break it.
+    /// Returns the socket, for tests that manipulate it directly.
     pub fn stream(&self) -> &TcpStream {
         &self.stream
     }
 
-    /// Writes bytes now, whatever they are.
-    pub fn write(&mut self, bytes: &[u8]) -> Outcome<()> {
+    /// Writes arbitrary bytes and flushes.
+    pub fn write(&mut self, bytes: &[u8]) -> ClientResult<()> {
         self.output.extend_from_slice(bytes);
         self.flush()
     }
 
-    /// Writes what is buffered.
-    pub fn flush(&mut self) -> Outcome<()> {
+    /// Writes the buffered output.
+    pub fn flush(&mut self) -> ClientResult<()> {
         let output = std::mem::take(&mut self.output);
         if output.is_empty() {
             return Ok(());
@@ -165,103 +160,115 @@ impl Client {
             Err(error) => error,
         };
         if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
-            // A part of it is gone, so nothing that follows would be understood.
-            self.failure = Some(Failure::Timeout);
-            return Err(Failure::Timeout);
+            // After a partial write the stream is no longer at a frame boundary.
+            self.failure = Some(ClientError::Timeout);
+            return Err(ClientError::Timeout);
         }
-        // The broker may have said why before it closed; the next read will tell.
+        // The broker may have sent a close reason, which the next read reports.
         if let Some(failure) = &self.failure { Err(failure.clone()) } else { Ok(()) }
     }
 
-    /// Buffers bytes; they leave with the next call that waits, or when there are many.
-    pub fn buffer(&mut self, bytes: &[u8]) -> Outcome<()> {
+    /// Buffers bytes until the next blocking call, or until 64 KiB have accumulated.
+    pub fn buffer(&mut self, bytes: &[u8]) -> ClientResult<()> {
         self.output.extend_from_slice(bytes);
         if self.output.len() >= 64 * 1024 { self.flush() } else { Ok(()) }
     }
 
-    /// Sends a method without waiting for anything.
-    pub fn send(&mut self, channel: u16, method: &Writer) -> Outcome<()> {
+    /// Buffers a method without waiting for a reply.
+    pub fn send(&mut self, channel: u16, method: &Writer) -> ClientResult<()> {
         self.buffer(&method.frame(METHOD, channel))
     }
 
-    /// Sends a method and waits for the answer `wanted`.
-    pub fn call(&mut self, channel: u16, method: &Writer, wanted: (u16, u16)) -> Outcome<Event> {
+    /// Sends a method and waits for the method `reply_id`.
+    pub fn call(
+        &mut self,
+        channel: u16,
+        method: &Writer,
+        reply_id: (u16, u16),
+    ) -> ClientResult<Event> {
         self.send(channel, method)?;
-        self.await_event(channel, |event| event.id == wanted)
+        self.await_event(channel, |event| event.id == reply_id)
     }
 
-    /// Waits for the first event of the channel that `wanted` accepts; others stay.
-    pub fn await_event(&mut self, channel: u16, wanted: impl Fn(&Event) -> bool) -> Outcome<Event> {
-        let deadline = Instant::now() + self.patience;
+    /// Waits for the first event on `channel` that matches `predicate`. Other events stay queued.
+    pub fn await_event(
+        &mut self,
+        channel: u16,
+        predicate: impl Fn(&Event) -> bool,
+    ) -> ClientResult<Event> {
+        let deadline = Instant::now() + self.timeout;
         self.flush()?;
-        let mut seen = 0;
+        let mut scanned = 0;
         loop {
             let inbox = self.inbox.entry(channel).or_default();
-            if let Some(index) = inbox.iter().skip(seen).position(&wanted) {
-                return Ok(inbox.remove(seen + index).expect("position found it"));
+            if let Some(index) = inbox.iter().skip(scanned).position(&predicate) {
+                return Ok(inbox.remove(scanned + index).expect("index is in bounds"));
             }
-            seen = inbox.len();
+            scanned = inbox.len();
             if let Some(failure) = self.channel_failures.remove(&channel) {
                 return Err(failure);
             }
             if let Some(failure) = &self.failure {
                 return Err(failure.clone());
             }
-            self.step(deadline)?;
+            self.process_next_frame(deadline)?;
         }
     }
 
-    /// Takes from the inbox without reading more.
-    pub fn take_event(&mut self, channel: u16, wanted: impl Fn(&Event) -> bool) -> Option<Event> {
+    /// Removes the first matching event from the inbox without reading from the socket.
+    pub fn take_event(
+        &mut self,
+        channel: u16,
+        predicate: impl Fn(&Event) -> bool,
+    ) -> Option<Event> {
         let inbox = self.inbox.entry(channel).or_default();
-        let index = inbox.iter().position(wanted)?;
+        let index = inbox.iter().position(predicate)?;
         inbox.remove(index)
     }
 
-    /// The ids of the events that wait for channel, in order.
-    pub fn waiting(&self, channel: u16) -> Vec<(u16, u16)> {
+    /// Returns the IDs of the events queued on `channel`, in order.
+    pub fn pending_methods(&self, channel: u16) -> Vec<(u16, u16)> {
         self.inbox.get(&channel).map(|q| q.iter().map(|e| e.id).collect()).unwrap_or_default()
     }
 
-    /// Reads until the broker closes the connection or the channel, and says how.
-    pub fn await_failure(&mut self, channel: u16) -> Failure {
+    /// Reads until the broker closes the channel or the connection, and returns the error.
+    pub fn await_failure(&mut self, channel: u16) -> ClientError {
         match self.await_event(channel, |_| false) {
             Err(failure) => failure,
-            Ok(event) => unreachable!("no event is accepted, got {event:?}"),
+            Ok(event) => unreachable!("the predicate matches no event, got {event:?}"),
         }
     }
 
-    /// How the broker closed this channel, if it did; does not read.
-    pub fn channel_failure(&mut self, channel: u16) -> Option<Failure> {
+    /// Takes the error with which the broker closed `channel`, without reading from the socket.
+    pub fn take_channel_failure(&mut self, channel: u16) -> Option<ClientError> {
         self.channel_failures.remove(&channel)
     }
 
-    /// Reads for as long as bytes come at once; for tests that must not wait.
-    pub fn drain(&mut self) {
+    /// Flushes, then reads frames until none arrives within a millisecond.
+    pub fn read_available(&mut self) {
         self.flush().ok();
-        let soon = || Instant::now() + Duration::from_millis(1);
-        while self.failure.is_none() && self.step(soon()).is_ok() {}
+        let deadline = || Instant::now() + Duration::from_millis(1);
+        while self.failure.is_none() && self.process_next_frame(deadline()).is_ok() {}
     }
 
-    /// Reads one frame and files it.
-    fn step(&mut self, deadline: Instant) -> Outcome<()> {
+    fn process_next_frame(&mut self, deadline: Instant) -> ClientResult<()> {
         let frame = match self.read_frame(deadline) {
             Ok(frame) => frame,
-            Err(Failure::Timeout) => return Err(Failure::Timeout),
+            Err(ClientError::Timeout) => return Err(ClientError::Timeout),
             Err(failure) => {
                 self.failure = Some(failure.clone());
                 return Err(failure);
             }
         };
-        if let Err(malformed) = self.file(&frame) {
-            let failure = Failure::from(malformed);
+        if let Err(malformed) = self.dispatch_frame(&frame) {
+            let failure = ClientError::from(malformed);
             self.failure = Some(failure.clone());
             return Err(failure);
         }
         Ok(())
     }
 
-    fn file(&mut self, frame: &Frame) -> Result<(), crate::codec::Malformed> {
+    fn dispatch_frame(&mut self, frame: &Frame) -> Result<(), crate::codec::Malformed> {
         let channel = frame.channel;
         match frame.kind {
             METHOD => {
@@ -270,14 +277,15 @@ impl Client {
                 let event = Event { id, arguments: reader.0.to_vec(), content: None };
                 match id {
                     (10, 50) => {
-                        self.failure = Some(closed(&event.arguments, true)?);
-                        if self.answers_close {
+                        self.failure = Some(parse_close(&event.arguments, true)?);
+                        if self.auto_close_ok {
                             self.write(&Writer::method(10, 51).frame(METHOD, 0)).ok();
                         }
                     }
                     (20, 40) => {
-                        self.channel_failures.insert(channel, closed(&event.arguments, false)?);
-                        if self.answers_close {
+                        self.channel_failures
+                            .insert(channel, parse_close(&event.arguments, false)?);
+                        if self.auto_close_ok {
                             self.write(&Writer::method(20, 41).frame(METHOD, channel)).ok();
                         }
                     }
@@ -292,24 +300,26 @@ impl Client {
                 reader.raw(4)?;
                 let size = reader.u64()?;
                 let properties = Properties::decode(&mut reader)?;
-                let (event, missing) = self
+                let (event, remaining) = self
                     .partial
                     .get_mut(&channel)
-                    .ok_or(crate::codec::Malformed("stray header"))?;
+                    .ok_or(crate::codec::Malformed("unexpected content header"))?;
                 event.content = Some((properties, Vec::new()));
-                *missing = size;
-                self.finish(channel);
+                *remaining = size;
+                self.complete_content(channel);
             }
             BODY => {
-                let (event, missing) =
-                    self.partial.get_mut(&channel).ok_or(crate::codec::Malformed("stray body"))?;
+                let (event, remaining) = self
+                    .partial
+                    .get_mut(&channel)
+                    .ok_or(crate::codec::Malformed("unexpected body frame"))?;
                 let (_, body) =
                     event.content.as_mut().ok_or(crate::codec::Malformed("body before header"))?;
                 body.extend_from_slice(&frame.payload);
-                *missing = missing
+                *remaining = remaining
                     .checked_sub(frame.payload.len() as u64)
-                    .ok_or(crate::codec::Malformed("body longer than its header says"))?;
-                self.finish(channel);
+                    .ok_or(crate::codec::Malformed("body exceeds the declared size"))?;
+                self.complete_content(channel);
             }
             HEARTBEAT => self.heartbeats += 1,
             _ => return Err(crate::codec::Malformed("unknown frame type")),
@@ -317,71 +327,79 @@ impl Client {
         Ok(())
     }
 
-    fn finish(&mut self, channel: u16) {
-        if self.partial.get(&channel).is_some_and(|(_, missing)| *missing == 0)
+    fn complete_content(&mut self, channel: u16) {
+        if self.partial.get(&channel).is_some_and(|(_, remaining)| *remaining == 0)
             && let Some((event, _)) = self.partial.remove(&channel)
         {
             self.inbox.entry(channel).or_default().push_back(event);
         }
     }
 
-    /// Reads one frame, past everything this client usually does with it.
-    pub fn read_frame(&mut self, deadline: Instant) -> Outcome<Frame> {
+    /// Reads one raw frame, bypassing the inbox and the automatic replies.
+    pub fn read_frame(&mut self, deadline: Instant) -> ClientResult<Frame> {
         self.fill(7, deadline)?;
-        let head = self.input.get(self.consumed..self.consumed + 7).expect("filled");
-        let mut reader = Reader(head);
+        let header =
+            self.input.get(self.consumed..self.consumed + 7).expect("buffer was filled above");
+        let mut reader = Reader(header);
         let kind = reader.u8()?;
         let channel = reader.u16()?;
         let size = reader.u32()? as usize;
         self.fill(size + 8, deadline)?;
         let start = self.consumed + 7;
-        let payload = self.input.get(start..start + size).expect("filled").to_vec();
+        let payload =
+            self.input.get(start..start + size).expect("buffer was filled above").to_vec();
         if self.input.get(start + size) != Some(&0xCE) {
-            return Err(Failure::Malformed("frame end octet is missing".into()));
+            return Err(ClientError::Malformed("frame end octet is missing".into()));
         }
         self.consumed += size + 8;
         self.largest_frame = self.largest_frame.max(size + 8);
         Ok(Frame { kind, channel, payload })
     }
 
-    /// Reads raw bytes, for what comes before frames or instead of them.
-    pub fn read_bytes(&mut self, count: usize) -> Outcome<Vec<u8>> {
+    /// Reads unframed bytes, such as a protocol header.
+    pub fn read_bytes(&mut self, count: usize) -> ClientResult<Vec<u8>> {
         self.flush()?;
-        self.fill(count, Instant::now() + self.patience)?;
-        let bytes = self.input.get(self.consumed..self.consumed + count).expect("filled").to_vec();
+        self.fill(count, Instant::now() + self.timeout)?;
+        let bytes = self
+            .input
+            .get(self.consumed..self.consumed + count)
+            .expect("buffer was filled above")
+            .to_vec();
         self.consumed += count;
         Ok(bytes)
     }
 
     /// Makes `count` unread bytes available.
-    fn fill(&mut self, count: usize, deadline: Instant) -> Outcome<()> {
+    fn fill(&mut self, count: usize, deadline: Instant) -> ClientResult<()> {
         if self.consumed > 256 * 1024 {
             self.input.drain(..self.consumed);
             self.consumed = 0;
         }
         while self.input.len() - self.consumed < count {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(Failure::Timeout);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(ClientError::Timeout);
             }
-            self.stream.set_read_timeout(Some(left)).map_err(|_| Failure::Disconnected)?;
+            self.stream.set_read_timeout(Some(remaining)).map_err(|_| ClientError::Disconnected)?;
             let mut buffer = [0; 16 * 1024];
             match self.stream.read(&mut buffer) {
-                Ok(0) => return Err(Failure::Disconnected),
-                Ok(read) => self.input.extend_from_slice(buffer.get(..read).expect("within")),
+                Ok(0) => return Err(ClientError::Disconnected),
+                Ok(read) => self
+                    .input
+                    .extend_from_slice(buffer.get(..read).expect("read length is in bounds")),
                 Err(error)
                     if matches!(
                         error.kind(),
                         ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
                     ) => {}
-                Err(_) => return Err(Failure::Disconnected),
+                Err(_) => return Err(ClientError::Disconnected),
             }
         }
         Ok(())
     }
 
-    /// A content of one message as frames: header, then bodies of at most `frame_max`.
-    pub fn content_frames(
+    /// Appends a content header and body frames of at most `frame_max` bytes to `out`.
+    pub fn encode_content(
         &self,
         channel: u16,
         properties: &Properties,
@@ -391,25 +409,28 @@ impl Client {
         let header =
             Writer::default().u16(60).u16(0).u64(body.len() as u64).raw(&properties.encode());
         out.extend(header.frame(HEADER, channel));
-        for piece in body.chunks(self.frame_max as usize - 8) {
-            out.extend(frame(BODY, channel, piece));
+        for chunk in body.chunks(self.frame_max as usize - 8) {
+            out.extend(frame(BODY, channel, chunk));
         }
     }
 }
 
-fn closed(arguments: &[u8], connection: bool) -> Result<Failure, crate::codec::Malformed> {
+fn parse_close(
+    arguments: &[u8],
+    is_connection: bool,
+) -> Result<ClientError, crate::codec::Malformed> {
     let mut reader = Reader(arguments);
-    let (code, text) = (reader.u16()?, reader.short()?);
+    let (code, text) = (reader.u16()?, reader.short_str()?);
     let cause = (reader.u16()?, reader.u16()?);
-    Ok(if connection {
-        Failure::Connection { code, text, cause }
+    Ok(if is_connection {
+        ClientError::Connection { code, text, cause }
     } else {
-        Failure::Channel { code, text, cause }
+        ClientError::Channel { code, text, cause }
     })
 }
 
-/// A reply text as it arrives: a short string of at most 255 bytes, its end cut off with dots.
-pub fn reply_text(text: &str) -> String {
+/// Truncates a reply text as the broker does: to 255 bytes, ending in `...`.
+pub fn truncate_reply_text(text: &str) -> String {
     if text.len() <= 255 {
         text.to_owned()
     } else {
@@ -419,10 +440,10 @@ pub fn reply_text(text: &str) -> String {
 
 /// Asserts that the call was refused with `channel.close`, this code and this text.
 #[track_caller]
-pub fn assert_channel_error<T: std::fmt::Debug>(outcome: Outcome<T>, code: u16, text: &str) {
-    match outcome {
-        Err(Failure::Channel { code: seen_code, text: seen, .. }) => {
-            assert_eq!((seen_code, seen.as_str()), (code, text));
+pub fn assert_channel_error<T: std::fmt::Debug>(result: ClientResult<T>, code: u16, text: &str) {
+    match result {
+        Err(ClientError::Channel { code: actual_code, text: actual_text, .. }) => {
+            assert_eq!((actual_code, actual_text.as_str()), (code, text));
         }
         other => panic!("expected channel error {code} {text:?}, got {other:?}"),
     }
@@ -430,10 +451,10 @@ pub fn assert_channel_error<T: std::fmt::Debug>(outcome: Outcome<T>, code: u16, 
 
 /// Asserts that the call was refused with `connection.close`, this code and this text.
 #[track_caller]
-pub fn assert_connection_error<T: std::fmt::Debug>(outcome: Outcome<T>, code: u16, text: &str) {
-    match outcome {
-        Err(Failure::Connection { code: seen_code, text: seen, .. }) => {
-            assert_eq!((seen_code, seen.as_str()), (code, text));
+pub fn assert_connection_error<T: std::fmt::Debug>(result: ClientResult<T>, code: u16, text: &str) {
+    match result {
+        Err(ClientError::Connection { code: actual_code, text: actual_text, .. }) => {
+            assert_eq!((actual_code, actual_text.as_str()), (code, text));
         }
         other => panic!("expected connection error {code} {text:?}, got {other:?}"),
     }

@@ -1,8 +1,8 @@
-//! Several broker processes on loopback that form a cluster.
+//! A cluster of broker processes on loopback.
 //!
-//! Nodes are named `n0`, `n1`, … and started in any order. With [`Setup::proxied`] every node dials
-//! every other one through a [`Proxy`] of its own, so that the way between any two can be cut in
-//! either direction.
+//! Nodes are named `n0`, `n1`, … and can start in any order. With [`ClusterBuilder::proxied`], each
+//! node dials each peer through a dedicated [`Proxy`], so that any link can be cut in either
+//! direction.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,54 +11,54 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::client::connect::Options;
+use crate::client::connect::ConnectOptions;
 use crate::client::topology::DURABLE;
-use crate::client::{Client, Failure, Outcome};
+use crate::client::{Client, ClientError, ClientResult};
 use crate::codec::Table;
-use crate::http::{Api, segment};
+use crate::http::{Api, encode_segment};
 use crate::node::{self, Node, free_port};
-use crate::proxy::{Proxy, Way};
+use crate::proxy::{Direction, Proxy};
 use crate::table;
-use crate::wait::{PATIENCE, until_some, until_some_for};
+use crate::wait::{DEFAULT_TIMEOUT, until_some, until_some_within};
 
-/// What all nodes know, unless a test says otherwise.
+/// The default cluster secret.
 pub const SECRET: &str = "known-to-all-nodes-of-this-test";
-/// What a node says of its own address when nobody may reach it past the proxies: connecting there
-/// fails at once, and not as it does where nobody listens.
-const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BROADCAST), 1);
-/// How long a single attempt may take while somebody polls.
-const ATTEMPT: Duration = Duration::from_secs(3);
+/// The address that proxied nodes advertise, so that peers cannot bypass the proxies. Connecting to
+/// it fails immediately, with an error other than "connection refused".
+const UNROUTABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BROADCAST), 1);
+/// Timeout of a single attempt while polling.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a cluster is started.
+/// Configures and starts a [`Cluster`].
 #[derive(Debug)]
-pub struct Setup {
+pub struct ClusterBuilder {
     size: usize,
     proxied: bool,
     settings: Vec<(String, String)>,
-    own: Vec<(usize, String, String)>,
-    newcomers: Vec<(usize, usize)>,
+    node_settings: Vec<(usize, String, String)>,
+    joining_nodes: Vec<(usize, usize)>,
 }
 
-impl Setup {
-    /// Three nodes, defaults for the rest.
+impl ClusterBuilder {
+    /// Returns a builder for three nodes with default settings.
     pub fn new() -> Self {
         Self {
             size: 3,
             proxied: false,
             settings: Vec::new(),
-            own: Vec::new(),
-            newcomers: Vec::new(),
+            node_settings: Vec::new(),
+            joining_nodes: Vec::new(),
         }
     }
 
-    /// Another number of nodes.
+    /// Sets the number of nodes.
     #[must_use]
     pub fn size(mut self, size: usize) -> Self {
         self.size = size;
         self
     }
 
-    /// Peers reach each other through proxies.
+    /// Routes peer connections through proxies.
     #[must_use]
     pub fn proxied(mut self) -> Self {
         self.proxied = true;
@@ -75,278 +75,291 @@ impl Setup {
     /// Sets a configuration key on one node.
     #[must_use]
     pub fn set_on(mut self, node: usize, key: &str, value: impl Into<String>) -> Self {
-        self.own.push((node, key.to_owned(), value.into()));
+        self.node_settings.push((node, key.to_owned(), value.into()));
         self
     }
 
-    /// A node that nobody lists, and that lists no other but `known`.
+    /// Omits `node` from the other nodes' peer lists and gives it `seed` as its only peer.
     #[must_use]
-    pub fn newcomer(mut self, node: usize, known: usize) -> Self {
-        self.newcomers.push((node, known));
+    pub fn joining_node(mut self, node: usize, seed: usize) -> Self {
+        self.joining_nodes.push((node, seed));
         self
     }
 
-    fn lists(&self, node: usize, other: usize) -> bool {
-        let known = |one: usize| self.newcomers.iter().find(|(newcomer, _)| *newcomer == one);
-        let lists = known(node).map_or(known(other).is_none(), |(_, known)| *known == other);
-        node == other || lists
+    fn lists_peer(&self, node: usize, other: usize) -> bool {
+        let find_joining = |index: usize| {
+            self.joining_nodes.iter().find(|(joining_node, _)| *joining_node == index)
+        };
+        let lists_peer =
+            find_joining(node).map_or(find_joining(other).is_none(), |(_, seed)| *seed == other);
+        node == other || lists_peer
     }
 
-    /// Starts all nodes and waits until they are a cluster.
+    /// Starts all nodes and waits until the cluster has formed.
     pub fn start(self) -> Cluster {
         let mut cluster = self.prepare();
         for node in 0..cluster.nodes.len() {
-            cluster.run(node);
+            cluster.spawn(node);
         }
         cluster.await_formed();
         cluster
     }
 
-    /// Chooses ports and directories and starts nothing.
+    /// Allocates ports and directories without starting any node.
     pub fn prepare(self) -> Cluster {
         let ports: Vec<u16> = (0..self.size).map(|_| free_port()).collect();
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let mut proxies = BTreeMap::new();
         let mut nodes = Vec::new();
-        for (index, own) in ports.iter().enumerate() {
+        for (index, local_port) in ports.iter().enumerate() {
             let mut peers = Vec::new();
-            let listed = ports.iter().enumerate().filter(|(other, _)| self.lists(index, *other));
+            let listed =
+                ports.iter().enumerate().filter(|(other, _)| self.lists_peer(index, *other));
             for (other, port) in listed {
-                let dialled = match (self.proxied, other == index) {
+                let dial_address = match (self.proxied, other == index) {
                     (false, _) => local(*port),
-                    (true, true) => NOWHERE,
+                    (true, true) => UNROUTABLE_ADDRESS,
                     (true, false) => {
                         let proxy = free_port();
                         proxies.insert((index, other), Proxy::start(proxy, local(*port)));
                         local(proxy)
                     }
                 };
-                peers.push(format!("\"{}@{dialled}\"", name(other)));
+                peers.push(format!("\"{}@{dial_address}\"", node_name(other)));
             }
-            let mut setup = node::Setup::new()
-                .set("node.name", name(index))
-                .set("listeners.peer", local(*own).to_string())
+            let mut setup = node::NodeBuilder::new()
+                .set("node.name", node_name(index))
+                .set("listeners.peer", local(*local_port).to_string())
                 .set("cluster.peers", format!("[{}]", peers.join(",")));
-            let own = self.own.iter().filter(|(node, ..)| *node == index);
+            let node_settings = self.node_settings.iter().filter(|(node, ..)| *node == index);
             let mut settings: Vec<(&str, &str)> = vec![("cluster.secret", SECRET)];
             settings.extend(self.settings.iter().map(|(key, value)| (&**key, &**value)));
-            settings.extend(own.map(|(_, key, value)| (&**key, &**value)));
-            for (place, (key, value)) in settings.iter().enumerate() {
-                // The last word counts.
-                if !settings.iter().skip(place + 1).any(|(later, _)| later == key) {
+            settings.extend(node_settings.map(|(_, key, value)| (&**key, &**value)));
+            for (position, (key, value)) in settings.iter().enumerate() {
+                // Later settings override earlier ones.
+                if !settings.iter().skip(position + 1).any(|(later, _)| later == key) {
                     setup = setup.set(key, *value);
                 }
             }
             nodes.push(setup.prepare());
         }
-        Cluster { nodes, proxies, frozen: vec![false; self.size], away: vec![false; self.size] }
+        Cluster { nodes, proxies, frozen: vec![false; self.size], isolated: vec![false; self.size] }
     }
 }
 
-impl Default for Setup {
+impl Default for ClusterBuilder {
     fn default() -> Self {
         Self::new()
     }
 }
 
-/// The name of a node.
-pub fn name(node: usize) -> String {
+pub fn node_name(node: usize) -> String {
     format!("n{node}")
 }
 
-/// `x-queue-type: quorum`.
-pub fn quorum() -> Table {
+/// Returns the queue arguments `x-queue-type: quorum`.
+pub fn quorum_arguments() -> Table {
     table! { "x-queue-type" => "quorum" }
 }
 
-/// A connection with channel 1 open.
-pub fn channel(address: SocketAddr) -> Outcome<Client> {
-    channel_within(address, PATIENCE)
+/// Connects and opens channel 1.
+pub fn channel(address: SocketAddr) -> ClientResult<Client> {
+    channel_with_timeout(address, DEFAULT_TIMEOUT)
 }
 
-/// A connection with channel 1 open, which waits so long for each answer.
-pub fn channel_within(address: SocketAddr, patience: Duration) -> Outcome<Client> {
-    let mut client = Options::new(address).patience(patience).connect()?;
-    client.open(1)?;
+/// Connects and opens channel 1, waiting up to `timeout` for each reply.
+pub fn channel_with_timeout(address: SocketAddr, timeout: Duration) -> ClientResult<Client> {
+    let mut client = ConnectOptions::new(address).timeout(timeout).connect()?;
+    client.open_channel(1)?;
     Ok(client)
 }
 
-/// The processes, and what lies between them. Killed when dropped; their logs are printed if the
-/// test fails, and kept in the folder that `E2E_LOGS` names.
+/// Broker processes and the proxies between them.
+///
+/// The processes are killed on drop. If the test fails, their logs are printed, or saved to the
+/// directory named by `E2E_LOGS` if it is set.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The processes, some of which may not run.
+    /// All nodes, including those that are not running.
     pub nodes: Vec<Node>,
-    /// By who dials and who is dialled.
+    /// Keyed by `(dialling node, target node)`.
     proxies: BTreeMap<(usize, usize), Proxy>,
     frozen: Vec<bool>,
-    away: Vec<bool>,
+    isolated: Vec<bool>,
 }
 
 impl Cluster {
-    /// A node.
+    /// Returns a node by index.
     ///
     /// # Panics
-    /// If there is none with this number.
+    /// Panics if the index is out of range.
     pub fn node(&mut self, node: usize) -> &mut Node {
-        self.nodes.get_mut(node).expect("there is such a node")
+        self.nodes.get_mut(node).expect("node index out of range")
     }
 
-    /// Where a node serves AMQP.
+    /// Returns a node's AMQP address.
     pub fn amqp(&self, node: usize) -> SocketAddr {
-        self.nodes.get(node).expect("there is such a node").amqp
+        self.nodes.get(node).expect("node index out of range").amqp
     }
 
-    /// Where all nodes serve AMQP.
+    /// Returns the AMQP addresses of all nodes.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| node.amqp).collect()
     }
 
-    /// The management API of a node.
+    /// Returns a management API client for a node.
     pub fn api(&self, node: usize) -> Api {
-        Api::new(self.nodes.get(node).expect("there is such a node").http)
+        Api::new(self.nodes.get(node).expect("node index out of range").http)
     }
 
-    /// A connection to a node, with channel 1 open.
+    /// Connects to a node and opens channel 1.
     pub fn channel(&self, node: usize) -> Client {
-        channel(self.amqp(node)).expect("the node serves")
+        channel(self.amqp(node)).expect("connect to node")
     }
 
-    /// Starts a node's process and does not wait.
-    pub fn run(&mut self, node: usize) {
-        self.node(node).run();
+    /// Starts a node's process without waiting for it to be ready.
+    pub fn spawn(&mut self, node: usize) {
+        self.node(node).spawn();
     }
 
-    /// Starts a node again on the data it has, and waits until all that run are one cluster.
+    /// Starts a node on its existing data and waits until the cluster has formed.
     pub fn start(&mut self, node: usize) {
-        self.run(node);
+        self.spawn(node);
         self.await_formed();
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL to a node.
     pub fn kill(&mut self, node: usize) {
         self.node(node).kill();
-        self.mark(node, false);
+        self.set_frozen(node, false);
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP to a node.
     pub fn freeze(&mut self, node: usize) {
         self.node(node).freeze();
-        self.mark(node, true);
+        self.set_frozen(node, true);
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT to a node.
     pub fn thaw(&mut self, node: usize) {
         self.node(node).thaw();
-        self.mark(node, false);
+        self.set_frozen(node, false);
     }
 
-    fn mark(&mut self, node: usize, frozen: bool) {
-        *self.frozen.get_mut(node).expect("there is such a node") = frozen;
+    fn set_frozen(&mut self, node: usize, frozen: bool) {
+        *self.frozen.get_mut(node).expect("node index out of range") = frozen;
     }
 
-    /// Cuts what goes from one node to another, or lets it flow again. Needs [`Setup::proxied`].
+    /// Blocks or unblocks traffic in one direction. Requires [`ClusterBuilder::proxied`].
     pub fn cut(&self, from: usize, to: usize, cut: bool) {
-        let proxy = |pair| self.proxies.get(&pair).expect("the cluster has proxies");
-        proxy((from, to)).cut(Way::Forth, cut);
-        proxy((to, from)).cut(Way::Back, cut);
+        let proxy = |pair| self.proxies.get(&pair).expect("requires a proxied cluster");
+        proxy((from, to)).cut(Direction::Upstream, cut);
+        proxy((to, from)).cut(Direction::Downstream, cut);
     }
 
-    /// Cuts a node off from all others, in both directions.
+    /// Partitions a node from all others, in both directions.
     pub fn isolate(&mut self, node: usize) {
-        self.set_away(node, true);
+        self.set_isolated(node, true);
     }
 
-    /// Ends what [`isolate`](Self::isolate) has done.
+    /// Heals the partition created by [`isolate`](Self::isolate).
     pub fn rejoin(&mut self, node: usize) {
-        self.set_away(node, false);
+        self.set_isolated(node, false);
     }
 
-    fn set_away(&mut self, node: usize, away: bool) {
-        *self.away.get_mut(node).expect("there is such a node") = away;
+    fn set_isolated(&mut self, node: usize, isolated: bool) {
+        *self.isolated.get_mut(node).expect("node index out of range") = isolated;
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
-            self.cut(node, other, away);
-            self.cut(other, node, away);
+            self.cut(node, other, isolated);
+            self.cut(other, node, isolated);
         }
     }
 
-    /// Breaks the connections between two nodes; they can be made anew at once.
-    pub fn reset(&self, one: usize, other: usize) {
-        for pair in [(one, other), (other, one)] {
-            self.proxies.get(&pair).expect("the cluster has proxies").reset();
+    /// Closes the connections between two nodes, which can reconnect immediately.
+    pub fn reset_connections(&self, node: usize, other: usize) {
+        for pair in [(node, other), (other, node)] {
+            self.proxies.get(&pair).expect("requires a proxied cluster").reset();
         }
     }
 
-    /// The nodes that run, are not stopped and not cut off.
+    /// Returns the nodes that are running and neither frozen nor isolated.
     pub fn reachable(&self) -> Vec<usize> {
         let flag = |list: &[bool], node: usize| list.get(node).copied().unwrap_or_default();
         (0..self.nodes.len())
-            .filter(|node| self.nodes.get(*node).is_some_and(Node::runs))
-            .filter(|node| !flag(&self.frozen, *node) && !flag(&self.away, *node))
+            .filter(|node| self.nodes.get(*node).is_some_and(Node::is_running))
+            .filter(|node| !flag(&self.frozen, *node) && !flag(&self.isolated, *node))
             .collect()
     }
 
-    /// Waits until every reachable node serves, changes topology, and sees what the others change.
+    /// Waits until every reachable node accepts clients, can change metadata and sees the other
+    /// nodes' changes.
     ///
     /// # Panics
-    /// If a process exits, or they are no cluster in time.
+    /// Panics if a process exits or the cluster does not form in time.
     pub fn await_formed(&mut self) {
         for node in self.reachable() {
             self.node(node).await_ready();
         }
         for node in self.reachable() {
             let queue = format!("formed-{node}");
-            let what = format!("{} changes topology", name(node));
+            let description = format!("{} accepts metadata changes", node_name(node));
             let change = |delete: bool| {
-                let mut client = channel_within(self.amqp(node), ATTEMPT).ok()?;
+                let mut client = channel_with_timeout(self.amqp(node), ATTEMPT_TIMEOUT).ok()?;
                 if delete {
                     client.delete_queue(1, &queue).ok().map(drop)
                 } else {
-                    client.queue(1, &queue, DURABLE, &table! {}).ok().map(drop)
+                    client.declare_queue(1, &queue, DURABLE, &table! {}).ok().map(drop)
                 }
             };
-            until_some_for(Duration::from_mins(1), &what, || change(false));
+            until_some_within(Duration::from_mins(1), &description, || change(false));
             for other in self.reachable() {
-                until_some("all nodes see the same topology", || {
-                    channel_within(self.amqp(other), ATTEMPT).ok()?.depth(1, &queue).ok()
+                until_some("all nodes see the new queue", || {
+                    channel_with_timeout(self.amqp(other), ATTEMPT_TIMEOUT)
+                        .ok()?
+                        .inspect_queue(1, &queue)
+                        .ok()
                 });
             }
-            until_some(&what, || change(true));
+            until_some(&description, || change(true));
         }
     }
 
-    /// Waits until a quorum queue takes and gives a message through a node; how long that took.
+    /// Waits until a quorum queue accepts and returns a message through `node`, and returns the
+    /// elapsed time.
     ///
-    /// The queue must be empty and without consumers.
-    pub fn await_served(&self, node: usize, queue: &str) -> Duration {
-        let begin = Instant::now();
-        until_some(&format!("{queue} is served through {}", name(node)), || {
+    /// The queue must be empty and have no consumers.
+    pub fn await_available(&self, node: usize, queue: &str) -> Duration {
+        let started = Instant::now();
+        until_some(&format!("{queue} is available through {}", node_name(node)), || {
             probe(self.amqp(node), queue).ok()
         });
-        begin.elapsed()
+        started.elapsed()
     }
 
-    /// Waits until a queue has so many ready messages at least, seen through a node.
+    /// Waits until `node` reports at least `messages` ready messages in the queue.
     pub fn await_depth(&self, node: usize, queue: &str, messages: u32) {
-        until_some(&format!("{queue} has {messages} messages, through {}", name(node)), || {
-            let mut client = channel_within(self.amqp(node), ATTEMPT).ok()?;
-            client.depth(1, queue).ok().filter(|queue| queue.messages >= messages)
-        });
+        until_some(
+            &format!("{queue} has {messages} messages, through {}", node_name(node)),
+            || {
+                let mut client = channel_with_timeout(self.amqp(node), ATTEMPT_TIMEOUT).ok()?;
+                client.inspect_queue(1, queue).ok().filter(|queue| queue.messages >= messages)
+            },
+        );
     }
 
-    /// What the API of a node says of a queue of virtual host `/`.
-    pub fn view(&self, node: usize, queue: &str) -> Value {
-        self.api(node).json(&format!("queues/%2F/{}", segment(queue)))
+    /// Fetches a queue of the virtual host `/` from a node's management API.
+    pub fn queue_info(&self, node: usize, queue: &str) -> Value {
+        self.api(node).get_json(&format!("queues/%2F/{}", encode_segment(queue)))
     }
 
-    /// Resident memory of all nodes that run, in bytes.
-    pub fn resident(&self) -> u64 {
-        self.nodes.iter().filter(|node| node.runs()).map(Node::resident).sum()
+    /// Returns the total resident memory of the running nodes.
+    pub fn resident_bytes(&self) -> u64 {
+        self.nodes.iter().filter(|node| node.is_running()).map(Node::resident_bytes).sum()
     }
 
-    /// CPU time that the nodes that run have used.
-    pub fn cpu(&self) -> Duration {
-        self.nodes.iter().filter(|node| node.runs()).map(Node::cpu).sum()
+    /// Returns the total CPU time of the running nodes.
+    pub fn cpu_time(&self) -> Duration {
+        self.nodes.iter().filter(|node| node.is_running()).map(Node::cpu_time).sum()
     }
 }
 
@@ -357,16 +370,18 @@ impl Drop for Cluster {
         }
         let mut text = String::new();
         for (index, node) in self.nodes.iter().enumerate() {
-            let state = match (node.runs(), self.frozen.get(index), self.away.get(index)) {
-                (false, ..) => "does not run",
-                (_, Some(true), _) => "is stopped",
-                (_, _, Some(true)) => "is cut off",
-                _ => "runs",
+            let state = match (node.is_running(), self.frozen.get(index), self.isolated.get(index))
+            {
+                (false, ..) => "is not running",
+                (_, Some(true), _) => "is frozen",
+                (_, _, Some(true)) => "is isolated",
+                _ => "is running",
             };
-            write!(text, " {} {state};", name(index)).expect("writing to a string works");
+            write!(text, " {} {state};", node_name(index))
+                .expect("writing to a String cannot fail");
         }
         eprintln!("--- the cluster:{text} AMQP at {:?}", self.addresses());
-        self.keep_logs();
+        self.save_logs();
         if std::env::var_os("E2E_LOGS").is_some() {
             self.nodes.iter_mut().for_each(|node| node.quiet = true);
         }
@@ -374,28 +389,28 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// Copies the logs to the folder that `E2E_LOGS` names, where they outlive the test.
-    pub fn keep_logs(&self) {
-        let Some(folder) = std::env::var_os("E2E_LOGS").map(std::path::PathBuf::from) else {
+    /// Copies the logs to the directory named by `E2E_LOGS`, if it is set.
+    pub fn save_logs(&self) {
+        let Some(directory) = std::env::var_os("E2E_LOGS").map(std::path::PathBuf::from) else {
             return;
         };
         let test = std::thread::current().name().unwrap_or("main").replace("::", "-");
         for (index, node) in self.nodes.iter().enumerate() {
-            let path = folder.join(format!("{test}-{}.log", name(index)));
+            let path = directory.join(format!("{test}-{}.log", node_name(index)));
             if std::fs::write(&path, node.log()).is_ok() {
-                eprintln!("kept {}", path.display());
+                eprintln!("saved {}", path.display());
             }
         }
     }
 }
 
-/// Publishes a message and takes it out again.
-fn probe(address: SocketAddr, queue: &str) -> Outcome<()> {
-    let mut client = channel_within(address, ATTEMPT)?;
+/// Publishes a message, waits for the confirm and drains the queue.
+fn probe(address: SocketAddr, queue: &str) -> ClientResult<()> {
+    let mut client = channel_with_timeout(address, ATTEMPT_TIMEOUT)?;
     client.confirm_select(1)?;
-    client.put(1, queue, "probe")?;
-    if client.confirms(1, 1)?.acked().is_empty() {
-        return Err(Failure::Timeout);
+    client.publish_to_queue(1, queue, "probe")?;
+    if client.collect_confirms(1, 1)?.acked().is_empty() {
+        return Err(ClientError::Timeout);
     }
     while client.get(1, queue, true)?.is_some() {}
     Ok(())

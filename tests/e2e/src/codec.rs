@@ -1,8 +1,8 @@
-//! Bytes of AMQP 0.9.1: a writer of method arguments, a reader of them, and field tables.
+//! Encoding and decoding of AMQP 0.9.1 method arguments and field tables.
 
 use std::fmt;
 
-/// One value of a field table, in RabbitMQ's dialect.
+/// A field table value, with RabbitMQ's type tags.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     /// `t`
@@ -42,7 +42,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// The number in any integer type.
+    /// Returns the value if it has any integer type.
     pub fn as_i64(&self) -> Option<i64> {
         Some(match *self {
             Self::I8(value) => value.into(),
@@ -56,17 +56,14 @@ impl Value {
         })
     }
 
-    /// The text of a string.
     pub fn as_str(&self) -> Option<&str> {
         if let Self::Str(text) = self { Some(text) } else { None }
     }
 
-    /// The elements of an array.
     pub fn as_array(&self) -> Option<&[Value]> {
         if let Self::Array(values) = self { Some(values) } else { None }
     }
 
-    /// The table.
     pub fn as_table(&self) -> Option<&Table> {
         if let Self::Table(table) = self { Some(table) } else { None }
     }
@@ -108,17 +105,17 @@ impl<T: Into<Value>> From<Vec<T>> for Value {
     }
 }
 
-/// A field table, in the order in which it was written.
+/// A field table that preserves the order of its entries.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Table(pub Vec<(String, Value)>);
 
 impl Table {
-    /// The first value of this name.
+    /// Returns the first value with this name.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value)
     }
 
-    /// Adds a pair.
+    /// Appends an entry, even if the name is already present.
     pub fn insert(&mut self, name: &str, value: impl Into<Value>) {
         self.0.push((name.to_owned(), value.into()));
     }
@@ -137,73 +134,68 @@ macro_rules! table {
 pub struct Writer(pub Vec<u8>);
 
 impl Writer {
-    /// The arguments of method `class.method`, the two numbers first.
+    /// Starts a method payload with its class and method ID.
     pub fn method(class: u16, method: u16) -> Self {
         Self::default().u16(class).u16(method)
     }
 
-    /// One octet.
     #[must_use]
     pub fn u8(mut self, value: u8) -> Self {
         self.0.push(value);
         self
     }
 
-    /// Two octets.
     #[must_use]
     pub fn u16(mut self, value: u16) -> Self {
         self.0.extend(value.to_be_bytes());
         self
     }
 
-    /// Four octets.
     #[must_use]
     pub fn u32(mut self, value: u32) -> Self {
         self.0.extend(value.to_be_bytes());
         self
     }
 
-    /// Eight octets.
     #[must_use]
     pub fn u64(mut self, value: u64) -> Self {
         self.0.extend(value.to_be_bytes());
         self
     }
 
-    /// Bytes as they are.
+    /// Appends bytes without a length prefix.
     #[must_use]
     pub fn raw(mut self, bytes: &[u8]) -> Self {
         self.0.extend(bytes);
         self
     }
 
-    /// A short string, at most 255 bytes; need not be UTF-8.
+    /// Appends a short string of at most 255 bytes, which need not be UTF-8.
     #[must_use]
-    pub fn short(mut self, bytes: impl AsRef<[u8]>) -> Self {
+    pub fn short_str(mut self, bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref();
         self.0.push(u8::try_from(bytes.len()).expect("a short string has at most 255 bytes"));
         self.0.extend(bytes);
         self
     }
 
-    /// A long string.
     #[must_use]
-    pub fn long(self, bytes: impl AsRef<[u8]>) -> Self {
+    pub fn long_str(self, bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref();
-        self.u32(u32::try_from(bytes.len()).expect("tests write short texts")).raw(bytes)
+        self.u32(u32::try_from(bytes.len()).expect("length fits in u32")).raw(bytes)
     }
 
-    /// A field table with its length.
+    /// Appends a length-prefixed field table.
     #[must_use]
     pub fn table(self, table: &Table) -> Self {
         let mut body = Self::default();
         for (name, value) in &table.0 {
-            body = body.short(name).value(value);
+            body = body.short_str(name).value(value);
         }
-        self.long(body.0)
+        self.long_str(body.0)
     }
 
-    /// A table value with its type octet.
+    /// Appends a field value with its type tag.
     #[must_use]
     pub fn value(self, value: &Value) -> Self {
         match value {
@@ -218,31 +210,31 @@ impl Writer {
             Value::F32(value) => self.u8(b'f').raw(&value.to_be_bytes()),
             Value::F64(value) => self.u8(b'd').raw(&value.to_be_bytes()),
             Value::Decimal(scale, value) => self.u8(b'D').u8(*scale).u32(*value),
-            Value::Str(text) => self.u8(b'S').long(text),
+            Value::Str(text) => self.u8(b'S').long_str(text),
             Value::Array(values) => {
                 let body = values.iter().fold(Self::default(), Self::value);
-                self.u8(b'A').long(body.0)
+                self.u8(b'A').long_str(body.0)
             }
             Value::Time(seconds) => self.u8(b'T').u64(*seconds),
             Value::Table(table) => self.u8(b'F').table(table),
-            Value::Bytes(bytes) => self.u8(b'x').long(bytes),
+            Value::Bytes(bytes) => self.u8(b'x').long_str(bytes),
             Value::Void => self.u8(b'V'),
         }
     }
 
-    /// This, as the payload of a frame.
+    /// Wraps the written bytes in a frame.
     pub fn frame(&self, kind: u8, channel: u16) -> Vec<u8> {
         frame(kind, channel, &self.0)
     }
 }
 
-/// A whole frame.
+/// Encodes a complete frame.
 pub fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
-    let size = u32::try_from(payload.len()).expect("tests write small frames");
+    let size = u32::try_from(payload.len()).expect("frame size fits in u32");
     Writer::default().u8(kind).u16(channel).u32(size).raw(payload).u8(0xCE).0
 }
 
-/// Bytes that do not follow the protocol: the broker's fault, or the test's.
+/// A decoding error: the bytes violate the protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
@@ -254,65 +246,59 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-/// Reads what [`Writer`] writes.
+/// Decodes the format written by [`Writer`].
 #[derive(Debug, Clone)]
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// The next `count` bytes.
+    /// Reads the next `count` bytes.
     pub fn raw(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
-        let (head, tail) = self.0.split_at_checked(count).ok_or(Malformed("cut short"))?;
+        let (head, tail) = self.0.split_at_checked(count).ok_or(Malformed("truncated input"))?;
         self.0 = tail;
         Ok(head)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        Ok(self.raw(N)?.try_into().expect("raw gives the count asked for"))
+        Ok(self.raw(N)?.try_into().expect("slice has N bytes"))
     }
 
-    /// One octet.
     pub fn u8(&mut self) -> Result<u8, Malformed> {
         Ok(self.array::<1>()?[0])
     }
 
-    /// Two octets.
     pub fn u16(&mut self) -> Result<u16, Malformed> {
         Ok(u16::from_be_bytes(self.array()?))
     }
 
-    /// Four octets.
     pub fn u32(&mut self) -> Result<u32, Malformed> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
-    /// Eight octets.
     pub fn u64(&mut self) -> Result<u64, Malformed> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    /// A short string.
-    pub fn short(&mut self) -> Result<String, Malformed> {
+    /// Reads a short string, replacing invalid UTF-8.
+    pub fn short_str(&mut self) -> Result<String, Malformed> {
         let count = self.u8()?;
         Ok(String::from_utf8_lossy(self.raw(count.into())?).into_owned())
     }
 
-    /// A long string.
-    pub fn long(&mut self) -> Result<&'a [u8], Malformed> {
+    pub fn long_str(&mut self) -> Result<&'a [u8], Malformed> {
         let count = self.u32()?;
         self.raw(count as usize)
     }
 
-    /// A field table.
     pub fn table(&mut self) -> Result<Table, Malformed> {
-        let mut body = Reader(self.long()?);
+        let mut body = Reader(self.long_str()?);
         let mut table = Table::default();
         while !body.0.is_empty() {
-            table.0.push((body.short()?, body.value()?));
+            table.0.push((body.short_str()?, body.value()?));
         }
         Ok(table)
     }
 
-    /// A table value.
+    /// Reads a field value with its type tag.
     pub fn value(&mut self) -> Result<Value, Malformed> {
         Ok(match self.u8()? {
             b't' => Value::Bool(self.u8()? != 0),
@@ -326,9 +312,9 @@ impl<'a> Reader<'a> {
             b'f' => Value::F32(f32::from_be_bytes(self.array()?)),
             b'd' => Value::F64(f64::from_be_bytes(self.array()?)),
             b'D' => Value::Decimal(self.u8()?, self.u32()?),
-            b'S' => Value::Str(String::from_utf8_lossy(self.long()?).into_owned()),
+            b'S' => Value::Str(String::from_utf8_lossy(self.long_str()?).into_owned()),
             b'A' => {
-                let mut body = Reader(self.long()?);
+                let mut body = Reader(self.long_str()?);
                 let mut values = Vec::new();
                 while !body.0.is_empty() {
                     values.push(body.value()?);
@@ -337,9 +323,9 @@ impl<'a> Reader<'a> {
             }
             b'T' => Value::Time(self.u64()?),
             b'F' => Value::Table(self.table()?),
-            b'x' => Value::Bytes(self.long()?.to_vec()),
+            b'x' => Value::Bytes(self.long_str()?.to_vec()),
             b'V' => Value::Void,
-            _ => return Err(Malformed("unknown type of a table value")),
+            _ => return Err(Malformed("unknown field type")),
         })
     }
 }
@@ -349,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_survives_the_round_trip() {
+    fn all_value_types_round_trip() {
         let inner = table! { "k" => "v", "n" => 7 };
         let values = vec![
             Value::Bool(true),

@@ -1,57 +1,49 @@
-//! Message properties, and what the broker hands out.
+//! Message properties, deliveries and returned messages.
 
 use crate::codec::{Malformed, Reader, Table, Value, Writer};
 
 /// The fourteen properties of a message.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Properties {
-    /// MIME type.
     pub content_type: Option<String>,
-    /// MIME encoding.
     pub content_encoding: Option<String>,
-    /// Application headers.
     pub headers: Option<Table>,
     /// 1 transient, 2 persistent.
     pub delivery_mode: Option<u8>,
     /// 0 to 255.
     pub priority: Option<u8>,
-    /// Of the request.
     pub correlation_id: Option<String>,
-    /// Where to answer.
     pub reply_to: Option<String>,
     /// Milliseconds, as decimal text.
     pub expiration: Option<String>,
-    /// Of the application.
     pub message_id: Option<String>,
-    /// Seconds.
+    /// Seconds since the Unix epoch.
     pub timestamp: Option<u64>,
-    /// Of the application.
+    /// The `type` property.
     pub kind: Option<String>,
-    /// Must be the login.
+    /// Must match the authenticated user.
     pub user_id: Option<String>,
-    /// Of the application.
     pub app_id: Option<String>,
-    /// Of no use, but echoed.
+    /// Deprecated; the broker passes it through.
     pub cluster_id: Option<String>,
 }
 
 impl Properties {
-    /// `delivery_mode` 2 and nothing else.
+    /// Returns properties with only `delivery_mode` set, to 2.
     pub fn persistent() -> Self {
         Self { delivery_mode: Some(2), ..Self::default() }
     }
 
-    /// Headers and nothing else.
+    /// Returns properties with only `headers` set.
     pub fn with_headers(headers: Table) -> Self {
         Self { headers: Some(headers), ..Self::default() }
     }
 
-    /// A header's value.
     pub fn header(&self, name: &str) -> Option<&Value> {
         self.headers.as_ref().and_then(|headers| headers.get(name))
     }
 
-    /// The newest entry of `x-death`, and all of them.
+    /// Returns the entries of the `x-death` header, newest first.
     pub fn deaths(&self) -> Vec<&Table> {
         self.header("x-death")
             .and_then(Value::as_array)
@@ -59,14 +51,14 @@ impl Properties {
             .unwrap_or_default()
     }
 
-    /// Flags and values, as they stand in a content header.
+    /// Encodes the property flags and values of a content header.
     pub fn encode(&self) -> Vec<u8> {
         let mut flags = 0_u16;
         let mut values = Writer::default();
         let text = |bit: u16, value: &Option<String>, flags: &mut u16, out: Writer| match value {
             Some(value) => {
                 *flags |= 1 << bit;
-                out.short(value)
+                out.short_str(value)
             }
             None => out,
         };
@@ -99,12 +91,12 @@ impl Properties {
         Writer::default().u16(flags).raw(&values.0).0
     }
 
-    /// Reads what [`encode`](Self::encode) writes.
+    /// Decodes the property flags and values of a content header.
     pub fn decode(input: &mut Reader<'_>) -> Result<Self, Malformed> {
         let flags = input.u16()?;
         let has = |bit: u16| flags & (1 << bit) != 0;
         let text = |bit: u16, input: &mut Reader<'_>| {
-            if has(bit) { input.short().map(Some) } else { Ok(None) }
+            if has(bit) { input.short_str().map(Some) } else { Ok(None) }
         };
         Ok(Self {
             content_type: text(15, input)?,
@@ -125,24 +117,19 @@ impl Properties {
     }
 }
 
-/// A message that the broker handed out: `basic.deliver` or `basic.get-ok`.
+/// A message received in `basic.deliver` or `basic.get-ok`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Delivery {
-    /// Names it on its channel.
+    /// The delivery tag.
     pub tag: u64,
-    /// Whose it is; empty for `basic.get`.
+    /// The consumer tag; empty for `basic.get`.
     pub consumer: String,
-    /// Was handed out before.
     pub redelivered: bool,
-    /// Where it was published.
     pub exchange: String,
-    /// With which key.
     pub routing_key: String,
-    /// What remains ready (`basic.get` only).
+    /// Number of ready messages left in the queue (`basic.get` only).
     pub remaining: u32,
-    /// Its properties.
     pub properties: Properties,
-    /// Its body.
     pub body: Vec<u8>,
 }
 
@@ -153,19 +140,15 @@ impl Delivery {
     }
 }
 
-/// A message that came back: `basic.return`.
+/// A message received in `basic.return`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Returned {
-    /// 312 or 313.
+pub struct ReturnedMessage {
+    /// The reply code: 312 or 313.
     pub code: u16,
-    /// Such as `NO_ROUTE`.
+    /// The reply text, such as `NO_ROUTE`.
     pub text: String,
-    /// Where it was published.
     pub exchange: String,
-    /// With which key.
     pub routing_key: String,
-    /// Its properties.
     pub properties: Properties,
-    /// Its body.
     pub body: Vec<u8>,
 }

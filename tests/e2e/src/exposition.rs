@@ -1,77 +1,79 @@
-//! Reads what Prometheus scrapes, as strictly as its own checker.
+//! A strict validator for the Prometheus text exposition format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A family of samples.
+/// The parse state of a metric family.
 #[derive(Debug, Default)]
 struct Family {
-    help: bool,
+    has_help: bool,
     kind: Option<String>,
     series: BTreeSet<String>,
 }
 
-/// Samples by family: what is wrong with a text in the exposition format, if anything is.
+/// Validates `text` and returns the number of series in each family.
 ///
-/// Every family has one HELP and one TYPE, both before its samples, which stand together; no series
-/// comes twice; values are numbers; counters, and nothing else, end in `_total`.
+/// Every family must have exactly one HELP and one TYPE line, followed by all its samples. Series
+/// must be unique and values must be numbers. A name ends in `_total` if and only if it is a
+/// counter.
 ///
 /// # Errors
-/// The first line that breaks a rule, and which.
+/// Returns the first invalid line and the rule that it violates.
 pub fn check(text: &str) -> Result<BTreeMap<String, usize>, String> {
     let mut families: BTreeMap<String, Family> = BTreeMap::new();
     let mut current = String::new();
     for (number, line) in (1..).zip(text.lines()) {
-        let wrong = |what: &str| Err(format!("line {number}: {what}: {line}"));
+        let fail = |reason: &str| Err(format!("line {number}: {reason}: {line}"));
         if let Some(rest) = line.strip_prefix("# ") {
-            let mut words = rest.splitn(3, ' ');
-            let (Some(word), Some(name), Some(value)) = (words.next(), words.next(), words.next())
+            let mut fields = rest.splitn(3, ' ');
+            let (Some(keyword), Some(name), Some(value)) =
+                (fields.next(), fields.next(), fields.next())
             else {
-                return wrong("a comment without a name and a text");
+                return fail("comment has no name or text");
             };
             if current != name && families.contains_key(name) {
-                return wrong("its family was there before");
+                return fail("duplicate family");
             }
             name.clone_into(&mut current);
             let family = families.entry(current.clone()).or_default();
             if !family.series.is_empty() {
-                return wrong("samples stand before it");
+                return fail("HELP or TYPE after samples");
             }
-            match word {
-                "HELP" if !family.help => family.help = true,
+            match keyword {
+                "HELP" if !family.has_help => family.has_help = true,
                 "TYPE" if family.kind.is_none() => family.kind = Some(value.to_owned()),
-                "HELP" | "TYPE" => return wrong("it comes twice"),
-                _ => return wrong("an unknown comment"),
+                "HELP" | "TYPE" => return fail("duplicate HELP or TYPE"),
+                _ => return fail("unknown comment type"),
             }
             continue;
         }
         let Some((series, value)) = line.rsplit_once(' ') else {
-            return wrong("a sample without a value");
+            return fail("sample has no value");
         };
         if value.parse::<f64>().is_err() {
-            return wrong("its value is no number");
+            return fail("value is not a number");
         }
         let name = series.split('{').next().unwrap_or_default();
         let Some(family) = families.get_mut(&current) else {
-            return wrong("a sample before any family");
+            return fail("sample precedes the first family");
         };
         let kind = family.kind.as_deref().unwrap_or_default();
         let suffixes: &[&str] = match kind {
             "histogram" => &["_bucket", "_sum", "_count"],
             "summary" => &["", "_sum", "_count"],
             "counter" | "gauge" | "untyped" => &[""],
-            _ => return wrong("its family has no type that is known"),
+            _ => return fail("missing or unknown TYPE"),
         };
-        if !family.help {
-            return wrong("its family has no HELP");
+        if !family.has_help {
+            return fail("missing HELP");
         }
         if !suffixes.iter().any(|suffix| name.strip_suffix(suffix) == Some(&*current)) {
-            return wrong("it is not of the family before it");
+            return fail("sample does not belong to the current family");
         }
         if (kind == "counter") != current.ends_with("_total") {
-            return wrong("counters, and only they, end in _total");
+            return fail("a name must end in _total if and only if it is a counter");
         }
         if !family.series.insert(series.to_owned()) {
-            return wrong("a series comes twice");
+            return fail("duplicate series");
         }
     }
     Ok(families.into_iter().map(|(name, family)| (name, family.series.len())).collect())
@@ -81,13 +83,13 @@ pub fn check(text: &str) -> Result<BTreeMap<String, usize>, String> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "# HELP a_total x\n# TYPE a_total counter\na_total 1\na_total{b=\"c d\"} 2\n\
+    const VALID: &str = "# HELP a_total x\n# TYPE a_total counter\na_total 1\na_total{b=\"c d\"} 2\n\
                         # TYPE h histogram\n# HELP h y z\nh_bucket{le=\"+Inf\"} 3\nh_sum 1e3\n\
                         h_count 3\n";
 
     #[test]
-    fn every_rule_is_looked_after() {
-        let counts = check(GOOD).unwrap();
+    fn rejects_each_rule_violation() {
+        let counts = check(VALID).unwrap();
         assert_eq!(counts, [("a_total".into(), 2), ("h".into(), 3)].into());
         for (from, to) in [
             ("# HELP a_total x\n", ""),
@@ -104,9 +106,9 @@ mod tests {
             ("h_sum", "h_total"),
             ("counter", "gauge"),
         ] {
-            let bad = GOOD.replacen(from, to, 1);
-            assert_ne!(bad, GOOD);
-            assert!(check(&bad).is_err(), "{from:?} to {to:?} passes");
+            let invalid = VALID.replacen(from, to, 1);
+            assert_ne!(invalid, VALID);
+            assert!(check(&invalid).is_err(), "replacing {from:?} with {to:?} was accepted");
         }
         assert!(check("a 1\n").is_err());
     }

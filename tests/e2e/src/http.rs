@@ -8,28 +8,25 @@ use std::time::Duration;
 use base64::Engine;
 use serde_json::Value;
 
-/// Where the API is and as whom to call it.
+/// A management API client.
 #[derive(Debug, Clone)]
 pub struct Api {
-    /// Its listener.
     pub address: SocketAddr,
-    /// Login and password; none sends no credentials.
-    pub login: Option<(String, String)>,
+    /// User name and password; `None` for anonymous requests.
+    pub credentials: Option<(String, String)>,
 }
 
-/// An answer.
+/// A fully buffered HTTP response.
 #[derive(Debug, Clone)]
-pub struct Answer {
-    /// HTTP status.
+pub struct HttpResponse {
     pub status: u16,
-    /// Header names in lower case, with values.
+    /// Name and value pairs, with lower-case names.
     pub headers: Vec<(String, String)>,
-    /// The body.
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// The body as JSON; null if it is none.
+impl HttpResponse {
+    /// Parses the body as JSON. Returns `Null` if it is invalid.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or(Value::Null)
     }
@@ -39,7 +36,7 @@ impl Answer {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The value of a header, by its name in lower case.
+    /// Returns the value of a header. `name` must be in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
@@ -51,73 +48,78 @@ impl Answer {
 }
 
 /// Percent-encodes one path segment.
-pub fn segment(text: &str) -> String {
+pub fn encode_segment(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             out.push(char::from(byte));
         } else {
-            write!(out, "%{byte:02X}").expect("writing to a string works");
+            write!(out, "%{byte:02X}").expect("writing to a String cannot fail");
         }
     }
     out
 }
 
 impl Api {
-    /// As `guest`.
+    /// Returns a client that authenticates as `guest`.
     pub fn new(address: SocketAddr) -> Self {
-        Self { address, login: Some(("guest".into(), "guest".into())) }
+        Self { address, credentials: Some(("guest".into(), "guest".into())) }
     }
 
-    /// As somebody else.
+    /// Returns a client that authenticates as another user.
     #[must_use]
     pub fn login(&self, user: &str, password: &str) -> Self {
-        Self { address: self.address, login: Some((user.into(), password.into())) }
+        Self { address: self.address, credentials: Some((user.into(), password.into())) }
     }
 
-    /// Without credentials.
+    /// Returns a client that sends no credentials.
     #[must_use]
     pub fn anonymous(&self) -> Self {
-        Self { address: self.address, login: None }
+        Self { address: self.address, credentials: None }
     }
 
     /// `GET /api/PATH`.
-    pub fn get(&self, path: &str) -> Answer {
+    pub fn get(&self, path: &str) -> HttpResponse {
         self.call("GET", path, None)
     }
 
-    /// `GET /api/PATH`, which must answer 200 with JSON.
-    pub fn json(&self, path: &str) -> Value {
-        let answer = self.get(path);
-        assert_eq!(answer.status, 200, "GET {path}: {}", answer.text());
-        answer.json()
+    /// Sends `GET /api/PATH`, asserts status 200 and returns the JSON body.
+    pub fn get_json(&self, path: &str) -> Value {
+        let response = self.get(path);
+        assert_eq!(response.status, 200, "GET {path}: {}", response.text());
+        response.json()
     }
 
     /// `PUT /api/PATH`.
-    pub fn put(&self, path: &str, body: &Value) -> Answer {
+    pub fn put(&self, path: &str, body: &Value) -> HttpResponse {
         self.call("PUT", path, Some(&body.to_string()))
     }
 
     /// `POST /api/PATH`.
-    pub fn post(&self, path: &str, body: &Value) -> Answer {
+    pub fn post(&self, path: &str, body: &Value) -> HttpResponse {
         self.call("POST", path, Some(&body.to_string()))
     }
 
     /// `DELETE /api/PATH`.
-    pub fn delete(&self, path: &str) -> Answer {
+    pub fn delete(&self, path: &str) -> HttpResponse {
         self.call("DELETE", path, None)
     }
 
-    /// Any request below `/api/`.
-    pub fn call(&self, verb: &str, path: &str, body: Option<&str>) -> Answer {
-        self.request(verb, &format!("/api/{path}"), body)
-            .unwrap_or_else(|error| panic!("{verb} /api/{path}: {error}"))
+    /// Sends a request to a path under `/api/`. Panics on I/O errors.
+    pub fn call(&self, method: &str, path: &str, body: Option<&str>) -> HttpResponse {
+        self.request(method, &format!("/api/{path}"), body)
+            .unwrap_or_else(|error| panic!("{method} /api/{path}: {error}"))
     }
 
-    /// Any request to any path.
-    pub fn request(&self, verb: &str, path: &str, body: Option<&str>) -> std::io::Result<Answer> {
-        let mut head = format!("{verb} {path} HTTP/1.1\r\nhost: {}\r\n", self.address);
-        if let Some((user, password)) = &self.login {
+    /// Sends a request to an absolute path.
+    pub fn request(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&str>,
+    ) -> std::io::Result<HttpResponse> {
+        let mut head = format!("{method} {path} HTTP/1.1\r\nhost: {}\r\n", self.address);
+        if let Some((user, password)) = &self.credentials {
             let token =
                 base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"));
             let _ = write!(head, "authorization: Basic {token}\r\n");
@@ -136,13 +138,16 @@ impl Api {
         stream.write_all(body.unwrap_or_default().as_bytes())?;
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes)?;
-        parse(&bytes).ok_or_else(|| {
-            std::io::Error::other(format!("no HTTP: {:?}", String::from_utf8_lossy(&bytes)))
+        parse_response(&bytes).ok_or_else(|| {
+            std::io::Error::other(format!(
+                "invalid HTTP response: {:?}",
+                String::from_utf8_lossy(&bytes)
+            ))
         })
     }
 }
 
-fn parse(bytes: &[u8]) -> Option<Answer> {
+fn parse_response(bytes: &[u8]) -> Option<HttpResponse> {
     let end = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
     let head = String::from_utf8_lossy(bytes.get(..end)?).into_owned();
     let mut rest = bytes.get(end + 4..)?;
@@ -170,5 +175,5 @@ fn parse(bytes: &[u8]) -> Option<Answer> {
     } else {
         body.extend_from_slice(rest);
     }
-    Some(Answer { status, headers, body })
+    Some(HttpResponse { status, headers, body })
 }

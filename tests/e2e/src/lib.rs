@@ -1,16 +1,12 @@
-//! Real processes with real clients: the harness of the end-to-end tests.
+//! End-to-end test harness: runs broker processes and drives them over AMQP and HTTP.
 //!
-//! The cases stand in `tests/`, one function per promise; the longer measurements are the binary
-//! `acceptance`. `README.md` says which cases exist and how to point them at another broker.
+//! The tests are in `tests/`, and long-running measurements are in the `acceptance` binary.
+//! `README.md` lists them and explains how to run the tests against another broker.
 //!
-//! The client here is written by hand on purpose: it shares no codec with the broker, so that an
-//! error in one is not hidden by the same error in the other, and it can send what no library
-//! would.
+//! The AMQP client deliberately shares no codec with the broker, so that the same bug on both sides
+//! cannot cancel out. It can also send invalid frames that a client library would reject.
 
-#![allow(
-    clippy::missing_errors_doc,
-    reason = "the error is always the broker's answer, which the test looks at"
-)]
+#![allow(clippy::missing_errors_doc, reason = "errors are broker responses that the tests inspect")]
 
 pub mod broker;
 pub mod client;
@@ -19,12 +15,12 @@ pub mod codec;
 pub mod content;
 pub mod ctl;
 pub mod exposition;
+pub mod hanging_disk;
+pub mod hibernation;
 pub mod http;
-pub mod hung;
 pub mod load;
 pub mod node;
-pub mod numbered;
 pub mod pair;
 pub mod proxy;
-pub mod sleepers;
 pub mod wait;
+pub mod workload;

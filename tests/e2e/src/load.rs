@@ -1,16 +1,17 @@
-//! Persistent confirmed load, a SIGKILL at a random moment, and what must be true afterwards.
+//! Crash test: kills a node at a random time under persistent, confirmed load and checks the
+//! recovered queues.
 //!
-//! Two queues, each with one consumer, and two publishers: each with a queue of its own, or both
-//! through a fanout exchange to both queues (one body for two queues). Bodies carry round, number
-//! and publisher, so after the restart every message can be accounted for:
+//! There are two queues with one consumer each, and two publishers. Either each publisher has its
+//! own queue, or both publish to a fanout exchange so that the queues share bodies. Each body
+//! carries its round, number and publisher, so these violations can be detected after the restart:
 //!
-//! - *lost*: confirmed, no ack sent, and not there. Never.
-//! - *reordered*: numbers of one publisher in one queue that do not rise. Never.
-//! - *twice*: one number in the queue more than once. Never.
-//! - *again*: received before and there again. Allowed without an ack; with an ack only if no later
-//!   publish to the same queue was confirmed, since that confirm's group commit covers the ack.
-//! - *unmarked*: received before, there again, but not `redelivered`. Never.
-//! - *risen*: a message of an earlier round, settled and covered by a confirm. Never.
+//! - *lost*: confirmed and not acked by the consumer, but missing.
+//! - *reordered*: a publisher's numbers decrease within a queue.
+//! - *duplicated*: present in a queue more than once.
+//! - *redelivered after a durable ack*: acked but present, although a later publish to the queue
+//!   was confirmed, whose group commit covers the ack. Other redeliveries are allowed.
+//! - *unmarked*: delivered again without the `redelivered` flag.
+//! - *resurrected*: present although it was durably settled in an earlier round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
@@ -19,31 +20,30 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::client::confirms::Confirms;
-use crate::client::connect::Options;
+use crate::client::connect::ConnectOptions;
 use crate::client::topology::DURABLE;
-use crate::client::{Client, Outcome};
+use crate::client::{Client, ClientResult};
 use crate::content::{Delivery, Properties};
 use crate::node::Node;
 use crate::table;
 
 /// Publishes in flight per publisher.
 const WINDOW: usize = 300;
-/// Queues, and publishers.
+/// Number of queues, and also of publishers.
 const QUEUES: usize = 2;
 /// The fanout exchange.
 const EXCHANGE: &str = "load";
 
-/// A small generator, so that a run can be repeated by its seed.
+/// A seeded xorshift generator for reproducible runs.
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
-    /// From a seed.
+impl Rng {
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
 
-    /// A number below `bound`, which must not be 0.
+    /// Returns a number in `0..bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -52,213 +52,221 @@ impl Dice {
     }
 }
 
-/// Publisher and number.
-type Name = (usize, usize);
+/// Publisher index and message number.
+type MessageKey = (usize, usize);
 
-/// What one publisher knows at the end.
+/// The sends and confirms of one publisher in a round.
 #[derive(Debug, Default)]
-struct Published {
-    /// When each number, from 1 on, was sent.
-    sent: Vec<Instant>,
+struct PublisherHistory {
+    /// Send times, indexed by message number minus one.
+    sent_at: Vec<Instant>,
     confirms: Confirms,
 }
 
-/// What the consumer of one queue knows at the end.
+/// The deliveries and acks of one consumer in a round.
 #[derive(Debug, Default)]
-struct Consumed {
-    received: BTreeSet<Name>,
-    /// Messages whose ack was sent; since when the broker is known to have it, if it is.
-    acked: BTreeMap<Name, Option<Instant>>,
+struct ConsumerHistory {
+    received: BTreeSet<MessageKey>,
+    /// Acks sent, each with the time by which the broker had received it, if known.
+    acked: BTreeMap<MessageKey, Option<Instant>>,
 }
 
-/// Figures over all rounds.
+/// Runs crash rounds and accumulates their statistics and violations.
 #[derive(Debug)]
-pub struct Round {
-    dice: Dice,
+pub struct CrashTest {
+    rng: Rng,
     fanout: bool,
     rounds: usize,
-    kept: usize,
+    retained: usize,
     published: usize,
     confirmed: usize,
     received: usize,
     lost: Vec<String>,
     reordered: Vec<String>,
-    twice: Vec<String>,
-    again_unacked: usize,
-    again_acked: usize,
-    again_covered: Vec<String>,
+    duplicated: Vec<String>,
+    redelivered_unacked: usize,
+    redelivered_acked: usize,
+    redelivered_after_durable_ack: Vec<String>,
     unmarked: Vec<String>,
-    risen: Vec<String>,
-    slowest: Duration,
+    resurrected: Vec<String>,
+    slowest_restart: Duration,
 }
 
-impl Round {
-    /// Nothing has happened yet. With `fanout` both publishers reach both queues.
+impl CrashTest {
+    /// Creates a test. With `fanout`, both publishers publish to both queues.
     pub fn new(seed: u64, fanout: bool) -> Self {
         Self {
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             fanout,
             rounds: 0,
-            kept: 0,
+            retained: 0,
             published: 0,
             confirmed: 0,
             received: 0,
             lost: Vec::new(),
             reordered: Vec::new(),
-            twice: Vec::new(),
-            again_unacked: 0,
-            again_acked: 0,
-            again_covered: Vec::new(),
+            duplicated: Vec::new(),
+            redelivered_unacked: 0,
+            redelivered_acked: 0,
+            redelivered_after_durable_ack: Vec::new(),
             unmarked: Vec::new(),
-            risen: Vec::new(),
-            slowest: Duration::ZERO,
+            resurrected: Vec::new(),
+            slowest_restart: Duration::ZERO,
         }
     }
 
-    /// One round: load, SIGKILL, restart, account.
+    /// Applies load, kills and restarts the node, and checks the queues.
     ///
     /// # Panics
-    /// If the node does not come back; what is wrong with messages is only written down.
-    pub fn run(&mut self, node: &mut Node) {
+    /// Panics if the node does not restart. Violations are only recorded.
+    pub fn run_round(&mut self, node: &mut Node) {
         self.rounds += 1;
         let round = self.rounds;
-        let mut client = connect(node.amqp).expect("the node serves");
+        let mut client = connect(node.amqp).expect("connect");
         for queue in 0..QUEUES {
-            client.queue(1, name(queue), DURABLE, &table! {}).expect("queues can be declared");
+            client.declare_queue(1, queue_name(queue), DURABLE, &table! {}).expect("declare queue");
         }
         if self.fanout {
-            client.exchange(1, EXCHANGE, "fanout", DURABLE, &table! {}).expect("declared");
+            client.declare_exchange(1, EXCHANGE, "fanout", DURABLE, &table! {}).expect("declare");
             for queue in 0..QUEUES {
-                client.bind(1, &name(queue), EXCHANGE, "", &table! {}).expect("bound");
+                client.bind(1, &queue_name(queue), EXCHANGE, "", &table! {}).expect("bind");
             }
         }
-        // One message per round stays for good, so that the journal has to carry it along.
-        client.queue(1, "kept", DURABLE, &table! {}).expect("queues can be declared");
-        client.confirm_select(1).expect("confirms work");
-        client.put(1, "kept", round.to_string()).expect("publishing works");
-        client.confirms(1, 1).expect("confirms work");
-        self.kept += 1;
+        // One message per round is never consumed, which forces the journal to relocate it.
+        client.declare_queue(1, "kept", DURABLE, &table! {}).expect("declare queue");
+        client.confirm_select(1).expect("publisher confirms");
+        client.publish_to_queue(1, "kept", round.to_string()).expect("publish");
+        client.collect_confirms(1, 1).expect("publisher confirms");
+        self.retained += 1;
         drop(client);
 
-        let goal = 50 + self.dice.below(4000);
+        let kill_after = 50 + self.rng.below(4000);
         let confirmed = AtomicUsize::new(0);
-        let over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let address = node.amqp;
         let fanout = self.fanout;
-        let seeds: Vec<u64> = (0..QUEUES * 2).map(|_| self.dice.below(1 << 30) as u64).collect();
-        let records = std::thread::scope(|scope| {
+        let seeds: Vec<u64> = (0..QUEUES * 2).map(|_| self.rng.below(1 << 30) as u64).collect();
+        let histories = std::thread::scope(|scope| {
             let pairs: Vec<_> = (0..QUEUES)
                 .map(|queue| {
-                    let (counter, over) = (&confirmed, &over);
-                    let dice = Dice::new(seeds.get(queue * 2).copied().unwrap_or(1));
+                    let (counter, stop) = (&confirmed, &stop);
+                    let rng = Rng::new(seeds.get(queue * 2).copied().unwrap_or(1));
                     let target = if fanout {
                         (EXCHANGE.to_owned(), String::new())
                     } else {
-                        (String::new(), name(queue))
+                        (String::new(), queue_name(queue))
                     };
                     let publisher = scope.spawn(move || {
-                        publish(address, (round, queue), &target, dice, counter, over)
+                        publish(address, (round, queue), &target, rng, counter, stop)
                     });
-                    let dice = Dice::new(seeds.get(queue * 2 + 1).copied().unwrap_or(2));
-                    let consumer = scope.spawn(move || consume(address, queue, dice));
+                    let rng = Rng::new(seeds.get(queue * 2 + 1).copied().unwrap_or(2));
+                    let consumer = scope.spawn(move || consume(address, queue, rng));
                     (publisher, consumer)
                 })
                 .collect();
             let deadline = Instant::now() + Duration::from_secs(30);
-            while confirmed.load(Ordering::Relaxed) < goal && Instant::now() < deadline {
+            while confirmed.load(Ordering::Relaxed) < kill_after && Instant::now() < deadline {
                 std::thread::yield_now();
             }
             node.kill();
-            over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             pairs
                 .into_iter()
                 .map(|(publisher, consumer)| {
-                    let published = publisher.join().expect("the publisher does not panic");
-                    (published, consumer.join().expect("the consumer does not panic"))
+                    let published = publisher.join().expect("publisher thread panicked");
+                    (published, consumer.join().expect("consumer thread panicked"))
                 })
                 .collect::<Vec<_>>()
         });
 
-        self.slowest = self.slowest.max(node.start_again());
-        let mut client = connect(node.amqp).expect("the node serves again");
-        client.confirm_select(1).expect("confirms work");
-        let kept = client.depth(1, "kept").map(|queue| queue.messages as usize);
-        if kept.as_ref() != Ok(&self.kept) {
-            self.lost.push(format!("round {round}: {kept:?} of {} kept ones", self.kept));
+        self.slowest_restart = self.slowest_restart.max(node.start());
+        let mut client = connect(node.amqp).expect("connect after restart");
+        client.confirm_select(1).expect("publisher confirms");
+        let retained = client.inspect_queue(1, "kept").map(|queue| queue.messages as usize);
+        if retained.as_ref() != Ok(&self.retained) {
+            self.lost.push(format!(
+                "round {round}: found {retained:?} of {} retained messages",
+                self.retained
+            ));
         }
-        for (published, consumed) in &records {
-            self.published += published.sent.len();
+        for (published, consumed) in &histories {
+            self.published += published.sent_at.len();
             self.confirmed += published.confirms.acked().len();
             self.received += consumed.received.len();
         }
-        for (queue, (_, consumed)) in records.iter().enumerate() {
-            let publishers: BTreeMap<usize, &Published> = records
+        for (queue, (_, consumed)) in histories.iter().enumerate() {
+            let publishers: BTreeMap<usize, &PublisherHistory> = histories
                 .iter()
                 .enumerate()
                 .filter(|(publisher, _)| fanout || *publisher == queue)
                 .map(|(publisher, (published, _))| (publisher, published))
                 .collect();
-            let found = client.take_ready(1, &name(queue)).expect("the queue can be read");
-            self.account(queue, &publishers, consumed, &found);
-            // A confirm after this settles the reading: nothing of it may rise again.
-            client.sync(1).expect("the channel lives");
-            client.put(1, &name(queue), "barrier").expect("publishing works");
+            let recovered =
+                client.consume_ready(1, &queue_name(queue)).expect("consume recovered messages");
+            self.check_queue(queue, &publishers, consumed, &recovered);
+            // The barrier's confirm makes these settlements durable, so the messages must not
+            // reappear.
+            client.sync(1).expect("sync channel");
+            client.publish_to_queue(1, &queue_name(queue), "barrier").expect("publish");
         }
-        client.confirms(1, QUEUES).expect("confirms work");
+        client.collect_confirms(1, QUEUES).expect("publisher confirms");
     }
 
-    fn account(
+    fn check_queue(
         &mut self,
         queue: usize,
-        publishers: &BTreeMap<usize, &Published>,
-        consumed: &Consumed,
-        found: &[Delivery],
+        publishers: &BTreeMap<usize, &PublisherHistory>,
+        consumed: &ConsumerHistory,
+        recovered: &[Delivery],
     ) {
         let round = self.rounds;
-        // The latest send whose confirm came: its group commit covers all that went before.
-        let covered = publishers
+        // Send time of the last confirmed publish, whose group commit covers all earlier
+        // operations.
+        let durable_until = publishers
             .values()
             .flat_map(|published| {
                 let acked = published.confirms.acked();
-                acked.into_iter().filter_map(|number| published.sent.get(place(number) - 1))
+                acked.into_iter().filter_map(|number| published.sent_at.get(to_usize(number) - 1))
             })
             .max()
             .copied();
-        let mut there = BTreeSet::new();
-        let mut before: BTreeMap<usize, usize> = BTreeMap::new();
-        for message in found {
+        let mut present = BTreeSet::new();
+        let mut previous: BTreeMap<usize, usize> = BTreeMap::new();
+        for message in recovered {
             let text = message.text();
-            let mut words = text.split('-');
+            let mut fields = text.split('-');
             let mut number =
-                || words.next().and_then(|word| word.parse::<usize>().ok()).unwrap_or_default();
-            let (of_round, number, publisher) = (number(), number(), number());
+                || fields.next().and_then(|field| field.parse::<usize>().ok()).unwrap_or_default();
+            let (message_round, number, publisher) = (number(), number(), number());
             let key = (publisher, number);
-            let what = format!("round {round}, queue {queue}, message {key:?}");
-            if of_round == 0 {
-                continue; // A barrier of the round before.
+            let description = format!("round {round}, queue {queue}, message {key:?}");
+            if message_round == 0 {
+                continue; // The previous round's barrier.
             }
-            if of_round != round {
-                self.risen.push(format!("{what} of round {of_round}"));
+            if message_round != round {
+                self.resurrected.push(format!("{description} of round {message_round}"));
                 continue;
             }
-            if !there.insert(key) {
-                self.twice.push(what.clone());
+            if !present.insert(key) {
+                self.duplicated.push(description.clone());
             }
-            let before = before.entry(publisher).or_default();
-            if number < *before {
-                self.reordered.push(format!("{what} after {before}"));
+            let previous = previous.entry(publisher).or_default();
+            if number < *previous {
+                self.reordered.push(format!("{description} after {previous}"));
             }
-            *before = number;
+            *previous = number;
             if consumed.received.contains(&key) {
                 if !message.redelivered {
-                    self.unmarked.push(what.clone());
+                    self.unmarked.push(description.clone());
                 }
                 match consumed.acked.get(&key) {
-                    None => self.again_unacked += 1,
-                    Some(known) => {
-                        self.again_acked += 1;
-                        if known.is_some_and(|known| covered.is_some_and(|sent| sent > known)) {
-                            self.again_covered.push(what);
+                    None => self.redelivered_unacked += 1,
+                    Some(acked_at) => {
+                        self.redelivered_acked += 1;
+                        if acked_at.is_some_and(|acked_at| {
+                            durable_until.is_some_and(|sent_at| sent_at > acked_at)
+                        }) {
+                            self.redelivered_after_durable_ack.push(description);
                         }
                     }
                 }
@@ -266,8 +274,8 @@ impl Round {
         }
         for (publisher, published) in publishers {
             for number in published.confirms.acked() {
-                let key = (*publisher, place(number));
-                if !there.contains(&key) && !consumed.acked.contains_key(&key) {
+                let key = (*publisher, to_usize(number));
+                if !present.contains(&key) && !consumed.acked.contains_key(&key) {
                     self.lost.push(format!("round {round}, queue {queue}, message {key:?}"));
                 }
             }
@@ -275,85 +283,86 @@ impl Round {
     }
 
     /// # Panics
-    /// If anything happened that may never happen.
-    pub fn judge(&self) {
-        assert!(self.passes(), "{self}{}", self.details());
+    /// Panics if any violation was recorded.
+    pub fn assert_valid(&self) {
+        assert!(self.is_valid(), "{self}{}", self.details());
     }
 
-    /// The first few messages of each kind that may not happen.
+    /// Formats the first five violations of each kind.
     pub fn details(&self) -> String {
         let mut text = String::new();
-        for (what, list) in [
+        for (description, list) in [
             ("lost", &self.lost),
             ("reordered", &self.reordered),
-            ("twice", &self.twice),
-            ("again although covered", &self.again_covered),
+            ("duplicated", &self.duplicated),
+            ("redelivered after a durable ack", &self.redelivered_after_durable_ack),
             ("unmarked", &self.unmarked),
-            ("risen", &self.risen),
+            ("resurrected", &self.resurrected),
         ] {
             if !list.is_empty() {
                 let first: Vec<_> = list.iter().take(5).collect();
-                write!(text, "\n  {what}: {first:?}").expect("writing to a string works");
+                write!(text, "\n  {description}: {first:?}")
+                    .expect("writing to a String cannot fail");
             }
         }
         text
     }
 
-    /// Whether [`judge`](Self::judge) would pass.
-    pub fn passes(&self) -> bool {
+    /// Returns `true` if no violation was recorded.
+    pub fn is_valid(&self) -> bool {
         self.lost.is_empty()
             && self.reordered.is_empty()
-            && self.twice.is_empty()
-            && self.again_covered.is_empty()
+            && self.duplicated.is_empty()
+            && self.redelivered_after_durable_ack.is_empty()
             && self.unmarked.is_empty()
-            && self.risen.is_empty()
+            && self.resurrected.is_empty()
     }
 }
 
-impl fmt::Display for Round {
+impl fmt::Display for CrashTest {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,
-            "{} rounds: {} published, {} confirmed, {} received; lost {}, reordered {}, twice {}, \
-             again without ack {}, again with an ack later than the last group commit {}, again \
-             although covered {}, not marked redelivered {}, risen {}; slowest restart {:?}",
+            "{} rounds: {} published, {} confirmed, {} received; lost {}, reordered {}, \
+             duplicated {}, redelivered without an ack {}, after a non-durable ack {}, after a \
+             durable ack {}, not marked redelivered {}, resurrected {}; slowest restart {:?}",
             self.rounds,
             self.published,
             self.confirmed,
             self.received,
             self.lost.len(),
             self.reordered.len(),
-            self.twice.len(),
-            self.again_unacked,
-            self.again_acked - self.again_covered.len(),
-            self.again_covered.len(),
+            self.duplicated.len(),
+            self.redelivered_unacked,
+            self.redelivered_acked - self.redelivered_after_durable_ack.len(),
+            self.redelivered_after_durable_ack.len(),
             self.unmarked.len(),
-            self.risen.len(),
-            self.slowest,
+            self.resurrected.len(),
+            self.slowest_restart,
         )
     }
 }
 
-fn place(number: u64) -> usize {
-    usize::try_from(number).expect("far below the largest")
+fn to_usize(number: u64) -> usize {
+    usize::try_from(number).expect("sequence number fits in usize")
 }
 
-fn name(queue: usize) -> String {
+fn queue_name(queue: usize) -> String {
     format!("load-{queue}")
 }
 
-fn connect(address: SocketAddr) -> Outcome<Client> {
-    let mut client = Options::new(address).connect()?;
-    client.open(1)?;
+fn connect(address: SocketAddr) -> ClientResult<Client> {
+    let mut client = ConnectOptions::new(address).connect()?;
+    client.open_channel(1)?;
     Ok(client)
 }
 
-/// Mostly small, some larger than a frame.
-fn size(dice: &mut Dice) -> usize {
-    match dice.below(200) {
-        0 => 100_000 + dice.below(900_000),
-        1..20 => 4_000 + dice.below(60_000),
-        _ => 20 + dice.below(2_000),
+/// Most bodies are small; a few span several frames.
+fn random_body_size(rng: &mut Rng) -> usize {
+    match rng.below(200) {
+        0 => 100_000 + rng.below(900_000),
+        1..20 => 4_000 + rng.below(60_000),
+        _ => 20 + rng.below(2_000),
     }
 }
 
@@ -361,78 +370,78 @@ fn publish(
     address: SocketAddr,
     (round, publisher): (usize, usize),
     (exchange, key): &(String, String),
-    mut dice: Dice,
+    mut rng: Rng,
     counter: &AtomicUsize,
-    over: &AtomicBool,
-) -> Published {
-    let mut record = Published::default();
+    stop: &AtomicBool,
+) -> PublisherHistory {
+    let mut history = PublisherHistory::default();
     let filler = vec![b'x'; 1_000_000];
-    let mut run = || -> Outcome<()> {
+    let mut run = || -> ClientResult<()> {
         let mut client = connect(address)?;
         client.confirm_select(1)?;
-        let mut answered = 0;
-        let mut outcome = Ok(());
-        while outcome.is_ok() && !over.load(Ordering::Relaxed) {
-            let number = record.sent.len() + 1;
+        let mut counted = 0;
+        let mut result = Ok(());
+        while result.is_ok() && !stop.load(Ordering::Relaxed) {
+            let number = history.sent_at.len() + 1;
             let mut body = format!("{round}-{number}-{publisher}-").into_bytes();
-            body.extend_from_slice(filler.get(..size(&mut dice)).unwrap_or_default());
-            record.sent.push(Instant::now());
-            outcome = client.publish(1, exchange, key, &Properties::persistent(), body);
-            if outcome.is_ok() && number > WINDOW {
-                outcome = client.await_confirms(1, &mut record.confirms, number - WINDOW);
+            body.extend_from_slice(filler.get(..random_body_size(&mut rng)).unwrap_or_default());
+            history.sent_at.push(Instant::now());
+            result = client.publish(1, exchange, key, &Properties::persistent(), body);
+            if result.is_ok() && number > WINDOW {
+                result = client.await_confirms(1, &mut history.confirms, number - WINDOW);
             } else if number.is_multiple_of(32) {
-                client.drain();
-                client.take_confirms(1, &mut record.confirms);
+                client.read_available();
+                client.take_confirms(1, &mut history.confirms);
             }
-            let now = record.confirms.answers.len();
-            counter.fetch_add(now - answered, Ordering::Relaxed);
-            answered = now;
+            let confirmed = history.confirms.results.len();
+            counter.fetch_add(confirmed - counted, Ordering::Relaxed);
+            counted = confirmed;
         }
-        // What the broker had sent before it died.
-        let all = record.sent.len();
-        client.await_confirms(1, &mut record.confirms, all)
+        // Read the confirms that the broker sent before it was killed.
+        let total = history.sent_at.len();
+        client.await_confirms(1, &mut history.confirms, total)
     };
-    // The end of the connection is how this always ends.
+    // A disconnect is expected, because the broker is killed.
     run().err();
-    record
+    history
 }
 
-fn consume(address: SocketAddr, queue: usize, mut dice: Dice) -> Consumed {
-    let mut record = Consumed::default();
-    let mut run = || -> Outcome<()> {
+fn consume(address: SocketAddr, queue: usize, mut rng: Rng) -> ConsumerHistory {
+    let mut history = ConsumerHistory::default();
+    let mut run = || -> ClientResult<()> {
         let mut client = connect(address)?;
         client.qos(1, 200, false)?;
-        client.consume(1, &name(queue), "c")?;
+        client.consume(1, &queue_name(queue), "c")?;
         let mut batch = Vec::new();
         let mut limit = 10;
         loop {
-            let message = client.delivery(1)?;
+            let message = client.await_delivery(1)?;
             let text = message.text();
-            let mut words = text.split('-').skip(1).map_while(|word| word.parse().ok());
-            let (Some(number), Some(publisher)) = (words.next(), words.next()) else {
+            let mut fields = text.split('-').skip(1).map_while(|field| field.parse().ok());
+            let (Some(number), Some(publisher)) = (fields.next(), fields.next()) else {
                 client.ack(1, message.tag, false)?;
                 continue;
             };
-            let key: Name = (publisher, number);
-            record.received.insert(key);
-            // Some are held until the end.
+            let key: MessageKey = (publisher, number);
+            history.received.insert(key);
+            // Leave some messages unacknowledged.
             if !number.is_multiple_of(50) {
                 batch.push((key, message.tag));
             }
             if batch.len() >= limit {
-                limit = 1 + dice.below(40);
+                limit = 1 + rng.below(40);
                 for (key, tag) in &batch {
-                    record.acked.insert(*key, None);
+                    history.acked.insert(*key, None);
                     client.ack(1, *tag, false)?;
                 }
                 client.sync(1)?;
                 let now = Instant::now();
                 for (key, _) in batch.drain(..) {
-                    record.acked.insert(key, Some(now));
+                    history.acked.insert(key, Some(now));
                 }
             }
         }
     };
     run().err();
-    record
+    history
 }

@@ -1,4 +1,4 @@
-//! A broker process of our own: started, killed and restarted by the test that owns it.
+//! A broker process that a test starts, kills and restarts.
 
 use std::collections::hash_map::RandomState;
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::client::connect::Options;
+use crate::client::connect::ConnectOptions;
 use crate::http::Api;
 use crate::wait;
 
@@ -29,13 +29,13 @@ pub fn python() -> std::ffi::OsString {
     std::env::var_os("E2E_PYTHON").expect("E2E_PYTHON is not set; run the tests with `make test`")
 }
 
-/// A port on loopback that nobody listens on now.
+/// Reserves an unused loopback port.
 ///
-/// Taken at random from below the range of outgoing connections, so that no client takes it before
-/// the node does, or while the node restarts. No other test takes it either: the UDP socket of the
-/// same number, held until this process ends, says that it is given away.
+/// The port is chosen at random below the ephemeral range, so that no outgoing connection takes it
+/// while the node is down. A UDP socket with the same number, held until this process exits,
+/// reserves it against other tests.
 pub fn free_port() -> u16 {
-    static GIVEN: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     loop {
         let number = RandomState::new().build_hasher().finish() % 20_000;
         let port = 10_000 + u16::try_from(number).expect("below 20,000");
@@ -43,24 +43,24 @@ pub fn free_port() -> u16 {
         if [15_672, 15_692, 25_672].contains(&port) {
             continue;
         }
-        let Ok(given) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) else { continue };
+        let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) else { continue };
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            GIVEN.lock().unwrap_or_else(PoisonError::into_inner).push(given);
+            RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner).push(reservation);
             return port;
         }
     }
 }
 
-/// How a node is started.
+/// Configures and starts a [`Node`].
 #[derive(Debug)]
-pub struct Setup {
+pub struct NodeBuilder {
     settings: Vec<(String, String)>,
     directory: Option<PathBuf>,
     environment: Vec<(String, String)>,
 }
 
-impl Setup {
-    /// Three listeners on loopback, a data directory of its own, defaults for the rest.
+impl NodeBuilder {
+    /// Returns a builder with loopback listeners, a temporary data directory and default settings.
     pub fn new() -> Self {
         Self { settings: Vec::new(), directory: None, environment: Vec::new() }
     }
@@ -86,24 +86,24 @@ impl Setup {
         self
     }
 
-    /// Starts the node and waits until it serves.
+    /// Starts the node and waits until it is ready.
     pub fn start(self) -> Node {
         let mut node = self.spawn();
         node.await_ready();
         node
     }
 
-    /// Starts the process and does not wait.
+    /// Starts the process without waiting for it to be ready.
     pub fn spawn(self) -> Node {
         let mut node = self.prepare();
-        node.run();
+        node.spawn();
         node
     }
 
-    /// Chooses ports and a data directory, and does not start the process.
+    /// Allocates ports and a data directory without starting the process.
     pub fn prepare(self) -> Node {
-        let scratch = TempDir::new().expect("temporary directories can be made");
-        let directory = self.directory.unwrap_or_else(|| scratch.path().join("data"));
+        let temp_dir = TempDir::new().expect("create temporary directory");
+        let directory = self.directory.unwrap_or_else(|| temp_dir.path().join("data"));
         let listener = |key: &str| {
             let setting = self.settings.iter().find(|(name, _)| name == key);
             let port = setting
@@ -118,16 +118,16 @@ impl Setup {
             format!("listeners.amqp={amqp}"),
             format!("listeners.http={http}"),
             format!("listeners.metrics={metrics}"),
-            // Segments are written in full when they are made; a test has no use for large ones.
+            // Segments are written in full on creation, so keep them small.
             "journal.segment_size=4MiB".to_owned(),
-            // A test's own idle client would hold up every stop.
+            // Otherwise a test's idle clients would delay every shutdown.
             "shutdown_timeout=1s".to_owned(),
         ];
         arguments.extend(self.settings.iter().map(|(key, value)| format!("{key}={value}")));
-        let log = scratch.path().join("log");
+        let log = temp_dir.path().join("log");
         Node {
             child: None,
-            scratch,
+            temp_dir,
             directory,
             log,
             arguments,
@@ -140,7 +140,7 @@ impl Setup {
     }
 }
 
-impl Default for Setup {
+impl Default for NodeBuilder {
     fn default() -> Self {
         Self::new()
     }
@@ -150,51 +150,48 @@ impl Default for Setup {
 #[derive(Debug)]
 pub struct Node {
     child: Option<Child>,
-    scratch: TempDir,
-    /// Its data directory.
+    temp_dir: TempDir,
+    /// The data directory.
     pub directory: PathBuf,
     log: PathBuf,
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
-    /// Its AMQP listener.
     pub amqp: SocketAddr,
-    /// Its HTTP listener.
     pub http: SocketAddr,
-    /// Its metrics listener.
     pub metrics: SocketAddr,
-    /// Whether the log is kept to ourselves when the test fails.
+    /// Suppresses printing the log when the test fails.
     pub quiet: bool,
 }
 
 impl Node {
-    /// What its configuration says under a key.
+    /// Returns the value passed with `--set` for `key`.
     ///
     /// # Panics
-    /// If it says nothing.
+    /// Panics if the key is not set.
     pub fn setting(&self, key: &str) -> &str {
-        let said = |argument: &'_ String| -> Option<usize> {
+        let value_offset = |argument: &'_ String| -> Option<usize> {
             argument.strip_prefix(key)?.starts_with('=').then_some(key.len() + 1)
         };
-        let found = self.arguments.iter().rev().find_map(|one| one.get(said(one)?..));
-        found.expect("the key is set")
+        let found = self
+            .arguments
+            .iter()
+            .rev()
+            .find_map(|argument| argument.get(value_offset(argument)?..));
+        found.expect("setting not found")
     }
 
     /// Starts the process on the same data directory and ports.
-    pub fn run(&mut self) {
-        assert!(self.child.is_none(), "the node already runs");
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .expect("the log file can be written");
-        let errors = log.try_clone().expect("a file handle can be cloned");
+    pub fn spawn(&mut self) {
+        assert!(self.child.is_none(), "the node is already running");
+        let log = File::options().create(true).append(true).open(&self.log).expect("open log file");
+        let stderr = log.try_clone().expect("clone log file handle");
         let mut command = Command::new(binary());
         for argument in &self.arguments {
             command.arg("--set").arg(argument);
         }
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        command.stdin(Stdio::null()).stdout(log).stderr(errors);
-        self.child = Some(command.spawn().expect("the broker's binary can be started"));
+        command.stdin(Stdio::null()).stdout(log).stderr(stderr);
+        self.child = Some(command.spawn().expect("spawn broker"));
     }
 
     /// Changes settings for the next start.
@@ -204,60 +201,63 @@ impl Node {
         self.arguments.push(format!("{prefix}{value}"));
     }
 
-    /// Waits until AMQP and HTTP serve.
+    /// Waits until the node accepts AMQP and HTTP clients.
     ///
     /// # Panics
-    /// If the process exits, or does not serve in time.
+    /// Panics if the process exits or is not ready within a minute.
     pub fn await_ready(&mut self) {
         let deadline = Instant::now() + Duration::from_mins(1);
         loop {
-            if self.serves() {
+            if self.is_ready() {
                 return;
             }
-            if let Some(status) = self.exited() {
-                panic!("the broker exited with {status} instead of serving:\n{}", self.log());
+            if let Some(status) = self.try_wait() {
+                panic!("the broker exited with {status} during startup:\n{}", self.log());
             }
-            assert!(Instant::now() < deadline, "the broker does not serve:\n{}", self.log());
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for the broker to start:\n{}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Whether AMQP and HTTP serve now.
-    pub fn serves(&self) -> bool {
+    /// Returns whether the readiness check passes and an AMQP handshake succeeds.
+    pub fn is_ready(&self) -> bool {
         let ready = Api::new(self.http)
             .anonymous()
             .request("GET", "/api/health/checks/ready-to-serve-clients", None)
-            .is_ok_and(|answer| answer.status == 200);
-        ready && Options::new(self.amqp).connect().is_ok_and(|client| client.close().is_ok())
+            .is_ok_and(|response| response.status == 200);
+        ready && ConnectOptions::new(self.amqp).connect().is_ok_and(|client| client.close().is_ok())
     }
 
-    /// Whether a handshake over AMQP succeeds now.
-    pub fn serves_amqp(&self) -> bool {
-        Options::new(self.amqp).connect().is_ok()
+    /// Returns whether an AMQP handshake succeeds.
+    pub fn accepts_amqp(&self) -> bool {
+        ConnectOptions::new(self.amqp).connect().is_ok()
     }
 
-    /// How the process ended, if it did.
-    pub fn exited(&mut self) -> Option<ExitStatus> {
-        let status = self.child.as_mut()?.try_wait().expect("our own child can be waited for")?;
+    /// Reaps the process if it has exited. The status is returned only once.
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
+        let status = self.child.as_mut()?.try_wait().expect("poll broker process")?;
         self.child = None;
         Some(status)
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit.
     pub fn await_exit(&mut self) -> ExitStatus {
-        wait::until_some("the broker exits", || self.exited())
+        wait::until_some("the broker exits", || self.try_wait())
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the node runs").id()
+        self.child.as_ref().expect("the node is not running").id()
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("our own child can be killed");
-            child.wait().expect("our own child can be waited for");
+            child.kill().expect("kill broker process");
+            child.wait().expect("wait for broker process");
         }
     }
 
@@ -266,29 +266,29 @@ impl Node {
         self.signal("TERM");
     }
 
-    /// SIGHUP: the process reads its configuration again.
+    /// Sends SIGHUP, which reloads the configuration.
     pub fn reload(&self) {
         self.signal("HUP");
     }
 
-    /// Writes a configuration file, which is read from the next start on.
+    /// Writes the configuration file and passes it to processes started from now on.
     ///
     /// # Panics
-    /// If it cannot be written.
-    pub fn configure(&mut self, text: &str) {
+    /// Panics if the file cannot be written.
+    pub fn write_config(&mut self, text: &str) {
         let path = self.log.with_extension("toml");
-        fs::write(&path, text).expect("a configuration can be written");
+        fs::write(&path, text).expect("write configuration file");
         let name = "LEVERET_CONFIG".to_owned();
-        self.environment.retain(|(known, _)| *known != name);
+        self.environment.retain(|(existing, _)| *existing != name);
         self.environment.push((name, path.display().to_string()));
     }
 
-    /// SIGSTOP: the process stands still and its sockets stay open.
+    /// Sends SIGSTOP, which suspends the process and leaves its sockets open.
     pub fn freeze(&self) {
         self.signal("STOP");
     }
 
-    /// SIGCONT after [`freeze`](Self::freeze).
+    /// Sends SIGCONT to undo [`freeze`](Self::freeze).
     pub fn thaw(&self) {
         self.signal("CONT");
     }
@@ -296,55 +296,53 @@ impl Node {
     fn signal(&self, name: &str) {
         let status =
             Command::new("kill").arg(format!("-{name}")).arg(self.pid().to_string()).status();
-        assert!(status.is_ok_and(|status| status.success()), "SIG{name} can be sent");
+        assert!(status.is_ok_and(|status| status.success()), "failed to send SIG{name}");
     }
 
-    /// Whether there is a process.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Removes all data of a node that does not run.
+    /// Removes the data directory. The node must be stopped.
     pub fn wipe(&self) {
-        assert!(self.child.is_none(), "the node runs");
-        fs::remove_dir_all(&self.directory).expect("a data directory can be removed");
+        assert!(self.child.is_none(), "cannot wipe a running node");
+        fs::remove_dir_all(&self.directory).expect("remove data directory");
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self) -> ExitStatus {
         self.signal_stop();
         self.await_exit()
     }
 
-    /// SIGTERM, then a new process on the same data; how long the start took until it served.
+    /// Stops the node with SIGTERM, starts it again and returns the startup time.
     pub fn restart(&mut self) -> Duration {
         self.stop();
-        self.start_again()
+        self.start()
     }
 
-    /// SIGKILL, then a new process on the same data; how long the start took until it served.
-    pub fn crash(&mut self) -> Duration {
+    /// Kills the node with SIGKILL, starts it again and returns the startup time.
+    pub fn kill_and_restart(&mut self) -> Duration {
         self.kill();
-        self.start_again()
+        self.start()
     }
 
-    /// A new process on the same data; how long the start took until it served AMQP.
-    pub fn start_again(&mut self) -> Duration {
-        let begin = Instant::now();
-        self.run();
+    /// Starts the node on its existing data and returns the time until it was ready.
+    pub fn start(&mut self) -> Duration {
+        let started = Instant::now();
+        self.spawn();
         self.await_ready();
-        begin.elapsed()
+        started.elapsed()
     }
 
-    /// What the node has logged.
+    /// Returns the log output of all runs of this node.
     pub fn log(&self) -> String {
         fs::read(&self.log)
             .map(|log| String::from_utf8_lossy(&log).into_owned())
             .unwrap_or_default()
     }
 
-    /// Resident memory in bytes.
-    pub fn resident(&self) -> u64 {
+    pub fn resident_bytes(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
         let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap_or_default();
         let kib: u64 =
@@ -352,13 +350,12 @@ impl Node {
         kib * 1024
     }
 
-    /// Open file descriptors.
-    pub fn descriptors(&self) -> usize {
+    pub fn open_fds(&self) -> usize {
         fs::read_dir(format!("/proc/{}/fd", self.pid())).map(Iterator::count).unwrap_or_default()
     }
 
-    /// CPU time used so far.
-    pub fn cpu(&self) -> Duration {
+    /// Returns the user and system CPU time of the process.
+    pub fn cpu_time(&self) -> Duration {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap_or_default();
         let after_name = stat.rsplit(')').next().unwrap_or_default();
         let ticks: u64 = after_name
@@ -370,20 +367,20 @@ impl Node {
         Duration::from_millis(ticks * 10)
     }
 
-    /// Bytes that the data directory occupies on disk.
-    pub fn disk(&self) -> u64 {
-        occupied(&self.directory)
+    /// Returns the bytes allocated to the data directory.
+    pub fn disk_usage(&self) -> u64 {
+        directory_size(&self.directory)
     }
 }
 
-/// Bytes that a directory occupies on disk, with all below it.
-pub fn occupied(directory: &Path) -> u64 {
+/// Returns the bytes allocated to all files under `directory`, recursively.
+pub fn directory_size(directory: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let Ok(entries) = fs::read_dir(directory) else { return 0 };
     entries
         .filter_map(Result::ok)
         .map(|entry| match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => occupied(&entry.path()),
+            Ok(metadata) if metadata.is_dir() => directory_size(&entry.path()),
             Ok(metadata) => metadata.blocks() * 512,
             Err(_) => 0,
         })
@@ -403,20 +400,20 @@ impl Drop for Node {
 }
 
 impl Node {
-    /// What the process is started with.
+    /// Returns the arguments of the process.
     pub fn command_line(&self) -> Vec<String> {
         let pair = |argument: &String| ["--set".to_owned(), argument.clone()];
         self.arguments.iter().flat_map(pair).collect()
     }
 
-    /// A node with the same settings, and ports and an empty data directory of its own.
+    /// Prepares a node with the same settings, but with new ports and an empty data directory.
     #[must_use]
-    pub fn twin(&self) -> Self {
-        let mut setup = Setup::new();
-        let own = ["data_dir=", "listeners."];
+    pub fn clone_config(&self) -> Self {
+        let mut setup = NodeBuilder::new();
+        let per_node_keys = ["data_dir=", "listeners."];
         for argument in &self.arguments {
             let (key, value) = argument.split_once('=').expect("settings are KEY=VALUE");
-            if !own.iter().any(|own| argument.starts_with(own)) {
+            if !per_node_keys.iter().any(|prefix| argument.starts_with(prefix)) {
                 setup = setup.set(key, value);
             }
         }
@@ -427,8 +424,8 @@ impl Node {
         setup.prepare()
     }
 
-    /// A directory that lives as long as this node, beside its data.
-    pub fn scratch(&self) -> &Path {
-        self.scratch.path()
+    /// Returns a temporary directory that is removed when the node is dropped.
+    pub fn temp_dir(&self) -> &Path {
+        self.temp_dir.path()
     }
 }

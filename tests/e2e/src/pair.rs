@@ -1,85 +1,89 @@
-//! Two brokers and a witness, with a journal on both brokers: what tests and measurements of journal
-//! pairs have in common.
+//! Fixture for journal pair tests and measurements: two brokers that share a journal, and a
+//! witness.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::client::topology::DURABLE;
-use crate::cluster::{Cluster, Setup, name};
+use crate::cluster::{Cluster, ClusterBuilder, node_name};
 use crate::table;
-use crate::wait::until_some_for;
+use crate::wait::until_some_within;
 
-/// How long a pair may take to be whole again on a busy machine.
-pub const WHOLE: Duration = Duration::from_mins(1);
+/// How long a pair may take to get back in sync on a busy machine.
+pub const SYNC_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Journal `j` on the first two nodes and queue `q` in it; the third node only votes.
+/// Starts a cluster with journal `j` on the first two nodes and queue `q` in that journal. The
+/// third node is a witness.
 ///
 /// # Panics
-/// If they do not become a pair.
-pub fn pair(setup: Setup) -> Cluster {
+/// Panics if the pair does not get in sync.
+pub fn start_pair(setup: ClusterBuilder) -> Cluster {
     let mut cluster = setup.set_on(2, "node.role", "witness").start();
-    let made = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
-    assert_eq!(made.status, 201, "{}", made.text());
+    let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
+    assert_eq!(response.status, 201, "{}", response.text());
     await_active(&cluster, 0);
-    declare(&mut cluster, 0);
+    declare_pair_queue(&mut cluster, 0);
     await_in_sync(&cluster, 0);
     cluster
 }
 
-/// Declares the queue through a node.
+/// Declares queue `q` in journal `j` through `node`.
 ///
 /// # Panics
-/// If it is refused.
-pub fn declare(cluster: &mut Cluster, node: usize) {
+/// Panics if the declaration is refused.
+pub fn declare_pair_queue(cluster: &mut Cluster, node: usize) {
     let mut client = cluster.channel(node);
-    client.queue(1, "q", DURABLE, &table! { "x-journal" => "j" }).expect("declares");
+    client.declare_queue(1, "q", DURABLE, &table! { "x-journal" => "j" }).expect("declare");
 }
 
-/// What a node says of the journal.
-pub fn journal(cluster: &Cluster, node: usize) -> Option<Value> {
-    let answer = cluster.api(node).request("GET", "/api/journals/j", None).ok()?;
-    (answer.status == 200).then(|| answer.json())
+/// Fetches journal `j` from a node's management API.
+pub fn journal_info(cluster: &Cluster, node: usize) -> Option<Value> {
+    let response = cluster.api(node).request("GET", "/api/journals/j", None).ok()?;
+    (response.status == 200).then(|| response.json())
 }
 
-/// What a node does with it.
-pub fn state(cluster: &Cluster, node: usize) -> Option<String> {
-    Some(journal(cluster, node)?["here"]["state"].as_str()?.to_owned())
+/// Returns the state of a node's copy, such as `active, replicated`.
+pub fn journal_state(cluster: &Cluster, node: usize) -> Option<String> {
+    Some(journal_info(cluster, node)?["here"]["state"].as_str()?.to_owned())
 }
 
-/// The coordinated and the local sequence, as a node says; -1: none.
+/// Returns the coordinated and the local activation sequence reported by `node`, or -1 for a
+/// missing value.
 ///
 /// # Panics
-/// If the node does not answer.
-pub fn sequence(cluster: &Cluster, node: usize) -> (i64, i64) {
-    let journal = journal(cluster, node).expect("the node answers");
+/// Panics if the node does not respond.
+pub fn activation_sequences(cluster: &Cluster, node: usize) -> (i64, i64) {
+    let journal = journal_info(cluster, node).expect("fetch journal status");
     let number = |value: &Value| value.as_i64().unwrap_or(-1);
     (number(&journal["coordinated_sequence"]), number(&journal["here"]["sequence"]))
 }
 
-/// Waits until a node does one of these.
+/// Waits until a node's copy is in one of the `expected` states.
 ///
 /// # Panics
-/// If it does not.
-pub fn await_state(cluster: &Cluster, node: usize, wanted: &[&str]) {
-    until_some_for(WHOLE, &format!("{} says {wanted:?}", name(node)), || {
-        state(cluster, node).filter(|state| wanted.contains(&state.as_str()))
-    });
+/// Panics on timeout.
+pub fn await_state(cluster: &Cluster, node: usize, expected: &[&str]) {
+    until_some_within(
+        SYNC_TIMEOUT,
+        &format!("{} reports one of {expected:?}", node_name(node)),
+        || journal_state(cluster, node).filter(|state| expected.contains(&state.as_str())),
+    );
 }
 
-/// Waits until a node serves the journal.
+/// Waits until `node` is active.
 ///
 /// # Panics
-/// If it does not.
+/// Panics on timeout.
 pub fn await_active(cluster: &Cluster, node: usize) {
     let active = ["active, alone", "active, copying", "active, handing in", "active, replicated"];
     await_state(cluster, node, &active);
 }
 
-/// Waits until the other copy is whole, and the active node knows it.
+/// Waits until the active node reports that its backup is in sync.
 ///
 /// # Panics
-/// If that does not come.
+/// Panics on timeout.
 pub fn await_in_sync(cluster: &Cluster, active: usize) {
     await_state(cluster, active, &["active, replicated"]);
 }

@@ -1,32 +1,32 @@
-//! A TCP proxy on loopback whose two directions can be cut, as a network that loses packets does.
+//! A loopback TCP proxy that simulates a network partition in either direction.
 //!
-//! While a direction is cut its bytes are held, not dropped: a living TCP connection loses none
-//! either, it sends them again. Connections made meanwhile get no answer. The proxy's port listens
-//! only while the port behind it does, so that a dead process refuses here as it does there.
+//! While a direction is cut, its bytes are delayed rather than dropped, as TCP would retransmit
+//! them. New connections get no response. The proxy listens only while its target does, so
+//! connections to a dead process are still refused.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-/// How often a closed port is looked at.
-const LOOK: Duration = Duration::from_millis(5);
-/// The sockets of a dying process are not closed all at once.
-const DYING: Duration = Duration::from_millis(50);
+/// How often to check whether the target is listening.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long to wait for the target's listener to close. An exiting process does not close all its
+/// sockets at once.
+const EXIT_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
-/// Which way bytes go.
+/// A direction of traffic through the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
-    /// From whoever connects to the port behind.
-    Forth,
-    /// From the port behind to whoever has connected.
-    Back,
+pub enum Direction {
+    /// From the client to the target.
+    Upstream,
+    /// From the target to the client.
+    Downstream,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Door {
+enum ListenerState {
     Closed,
     Open,
     Closing,
@@ -35,9 +35,9 @@ enum Door {
 #[derive(Debug)]
 struct State {
     cut: [bool; 2],
-    door: Door,
-    over: bool,
-    /// Both ends of each connection.
+    listener: ListenerState,
+    stopped: bool,
+    /// The client and server socket of each connection.
     streams: Vec<(TcpStream, TcpStream)>,
 }
 
@@ -49,36 +49,41 @@ struct Shared {
     changed: Condvar,
 }
 
-/// See the module head. Ends when dropped.
+/// A proxy for one target address. Shuts down when dropped.
 #[derive(Debug)]
 pub struct Proxy(Arc<Shared>);
 
 impl Proxy {
-    /// Listens on `port` for `target`, once that listens.
+    /// Starts a proxy that listens on `port` as soon as `target` is listening.
     pub fn start(port: u16, target: SocketAddr) -> Self {
-        let state = State { cut: [false; 2], door: Door::Closed, over: false, streams: Vec::new() };
+        let state = State {
+            cut: [false; 2],
+            listener: ListenerState::Closed,
+            stopped: false,
+            streams: Vec::new(),
+        };
         let shared = Arc::new(Shared {
             address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
             target,
             state: Mutex::new(state),
             changed: Condvar::new(),
         });
-        let keeper = Arc::clone(&shared);
-        thread::spawn(move || keeper.keep_door());
+        let acceptor = Arc::clone(&shared);
+        thread::spawn(move || acceptor.run_accept_loop());
         Self(shared)
     }
 
-    /// Cuts one way, or lets it flow again.
-    pub fn cut(&self, way: Way, cut: bool) {
-        self.0.lock().cut[way as usize] = cut;
+    /// Blocks or unblocks one direction.
+    pub fn cut(&self, direction: Direction, cut: bool) {
+        self.0.lock().cut[direction as usize] = cut;
         self.0.changed.notify_all();
     }
 
-    /// Closes all connections; they can be made anew at once.
+    /// Closes all connections. Clients can reconnect immediately.
     pub fn reset(&self) {
-        for (one, other) in self.0.lock().streams.drain(..) {
-            one.shutdown(Shutdown::Both).ok();
-            other.shutdown(Shutdown::Both).ok();
+        for (client, server) in self.0.lock().streams.drain(..) {
+            client.shutdown(Shutdown::Both).ok();
+            server.shutdown(Shutdown::Both).ok();
         }
     }
 }
@@ -86,7 +91,7 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        state.over = true;
+        state.stopped = true;
         state.cut = [false; 2];
         drop(state);
         self.reset();
@@ -100,116 +105,118 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn keep_door(self: Arc<Self>) {
+    fn run_accept_loop(self: Arc<Self>) {
         loop {
-            while !listens(self.target) {
-                if self.lock().over {
+            while !is_listening(self.target) {
+                if self.lock().stopped {
                     return;
                 }
-                thread::sleep(LOOK);
+                thread::sleep(POLL_INTERVAL);
             }
             let Ok(listener) = TcpListener::bind(self.address) else {
-                thread::sleep(LOOK);
+                thread::sleep(POLL_INTERVAL);
                 continue;
             };
-            self.lock().door = Door::Open;
+            self.lock().listener = ListenerState::Open;
             for stream in listener.incoming() {
                 let state = self.lock();
-                if state.over {
+                if state.stopped {
                     return;
                 }
-                if state.door == Door::Closing {
+                if state.listener == ListenerState::Closing {
                     break;
                 }
                 drop(state);
                 let Ok(stream) = stream else { continue };
                 let shared = Arc::clone(&self);
-                thread::spawn(move || shared.carry(stream));
+                thread::spawn(move || shared.serve_connection(stream));
             }
             drop(listener);
-            self.lock().door = Door::Closed;
+            self.lock().listener = ListenerState::Closed;
             self.changed.notify_all();
         }
     }
 
-    /// If nothing listens behind, nothing listens here from now on.
-    fn follow_target(&self) {
-        let deadline = Instant::now() + DYING;
-        while listens(self.target) {
+    /// Closes the listener if the target has stopped listening.
+    fn close_if_target_down(&self) {
+        let deadline = Instant::now() + EXIT_GRACE_PERIOD;
+        while is_listening(self.target) {
             if Instant::now() > deadline {
                 return;
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
         let mut state = self.lock();
-        if state.over || state.door == Door::Closed {
+        if state.stopped || state.listener == ListenerState::Closed {
             return;
         }
-        state.door = Door::Closing;
+        state.listener = ListenerState::Closing;
         drop(state);
-        // Wakes the keeper.
+        // Wake the accept loop.
         TcpStream::connect(self.address).ok();
         let mut state = self.lock();
-        while state.door == Door::Closing && !state.over {
+        while state.listener == ListenerState::Closing && !state.stopped {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    fn carry(self: Arc<Self>, client: TcpStream) {
-        self.pass(Way::Forth);
+    fn serve_connection(self: Arc<Self>, client: TcpStream) {
+        self.wait_while_cut(Direction::Upstream);
         let Ok(server) = TcpStream::connect_timeout(&self.target, Duration::from_secs(1)) else {
-            self.follow_target();
+            self.close_if_target_down();
             return;
         };
         client.set_nodelay(true).ok();
         server.set_nodelay(true).ok();
-        let ends = (client.try_clone(), server.try_clone(), client.try_clone(), server.try_clone());
-        let (Ok(client_in), Ok(server_in), Ok(client_kept), Ok(server_kept)) = ends else { return };
-        self.lock().streams.push((client_kept, server_kept));
+        let clones =
+            (client.try_clone(), server.try_clone(), client.try_clone(), server.try_clone());
+        let (Ok(client_in), Ok(server_in), Ok(client_handle), Ok(server_handle)) = clones else {
+            return;
+        };
+        self.lock().streams.push((client_handle, server_handle));
         let shared = Arc::clone(&self);
-        thread::spawn(move || shared.pump(Way::Forth, client_in, server));
-        self.pump(Way::Back, server_in, client);
+        thread::spawn(move || shared.forward(Direction::Upstream, client_in, server));
+        self.forward(Direction::Downstream, server_in, client);
     }
 
-    /// Waits while a way is cut.
-    fn pass(&self, way: Way) {
+    fn wait_while_cut(&self, direction: Direction) {
         let mut state = self.lock();
-        while state.cut[way as usize] {
+        while state.cut[direction as usize] {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    fn pump(&self, way: Way, mut from: TcpStream, mut to: TcpStream) {
+    fn forward(&self, direction: Direction, mut from: TcpStream, mut to: TcpStream) {
         let mut buffer = vec![0; 64 * 1024];
         loop {
             let read = from.read(&mut buffer).unwrap_or_default();
-            self.pass(way);
+            self.wait_while_cut(direction);
             let written = to.write_all(buffer.get(..read).unwrap_or_default());
             if read > 0 && written.is_ok() {
                 continue;
             }
-            // Unless the client has ended it, the target may be dead; then this port refuses before
-            // the client learns of the end.
-            if read > 0 || way == Way::Back {
-                self.follow_target();
+            // Unless the client closed the connection, the target may have died. In that case,
+            // start refusing connections before the client sees the disconnect.
+            if read > 0 || direction == Direction::Downstream {
+                self.close_if_target_down();
             }
             break;
         }
         from.shutdown(Shutdown::Both).ok();
         to.shutdown(Shutdown::Both).ok();
-        let gone = |stream: &TcpStream| stream.peer_addr().is_err();
-        self.lock().streams.retain(|(one, other)| !gone(one) && !gone(other));
+        let is_closed = |stream: &TcpStream| stream.peer_addr().is_err();
+        self.lock().streams.retain(|(client, server)| !is_closed(client) && !is_closed(server));
     }
 }
 
-/// Whether something listens on this address, without connecting to it.
-fn listens(address: SocketAddr) -> bool {
+/// Checks `/proc/net/tcp` for a listener, without connecting to it.
+fn is_listening(address: SocketAddr) -> bool {
     let SocketAddr::V4(address) = address else { return false };
     let local = u32::from_le_bytes(address.ip().octets());
-    let wanted = format!("{local:08X}:{:04X}", address.port());
+    let expected = format!("{local:08X}:{:04X}", address.port());
     let table = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
     table.lines().any(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        words.next() == Some(&wanted) && words.nth(1) == Some("0A")
+        let mut fields = line.split_whitespace().skip(1);
+        fields.next() == Some(&expected) && fields.nth(1) == Some("0A")
     })
 }

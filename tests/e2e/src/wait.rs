@@ -1,66 +1,71 @@
-//! Waiting for conditions, never for time.
+//! Polling helpers, so that tests wait for conditions instead of sleeping.
 
 use std::fmt::Debug;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a condition may take before the test fails.
+/// How long to wait for a condition before the test fails.
 ///
-/// Generous, because the whole suite may share two cores with a compiler; a passing test never
-/// waits for it.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// Generous, because the suite may share two cores with a compiler. It does not slow down passing
+/// tests.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Polls `probe` until it gives `Some`, for at most [`PATIENCE`].
+/// Polls `probe` until it returns `Some`, for at most [`DEFAULT_TIMEOUT`].
 ///
 /// # Panics
-/// If it never does; `what` says what was awaited.
-pub fn until_some<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    until_some_for(PATIENCE, what, probe)
+/// Panics on timeout, with `condition` in the message.
+pub fn until_some<T>(condition: &str, probe: impl FnMut() -> Option<T>) -> T {
+    until_some_within(DEFAULT_TIMEOUT, condition, probe)
 }
 
-/// As [`until_some`], with a deadline of its own.
-pub fn until_some_for<T>(
-    patience: Duration,
-    what: &str,
+/// Like [`until_some`], with a custom timeout.
+pub fn until_some_within<T>(
+    timeout: Duration,
+    condition: &str,
     mut probe: impl FnMut() -> Option<T>,
 ) -> T {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(Instant::now() < deadline, "waited {patience:?} in vain until {what}");
+        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting until {condition}");
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Polls `probe` until it is true, for at most [`PATIENCE`].
-pub fn until(what: &str, mut probe: impl FnMut() -> bool) {
-    until_some(what, || probe().then_some(()));
+/// Polls `probe` until it returns `true`, for at most [`DEFAULT_TIMEOUT`].
+pub fn until(condition: &str, mut probe: impl FnMut() -> bool) {
+    until_some(condition, || probe().then_some(()));
 }
 
-/// Polls `probe` until it gives `wanted`; the failure shows the last value seen.
-pub fn until_equal<T: PartialEq + Debug>(what: &str, wanted: &T, mut probe: impl FnMut() -> T) {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls `probe` until it returns `expected`. On timeout, panics with the last value.
+pub fn until_equal<T: PartialEq + Debug>(
+    condition: &str,
+    expected: &T,
+    mut probe: impl FnMut() -> T,
+) {
+    let deadline = Instant::now() + DEFAULT_TIMEOUT;
     loop {
-        let seen = probe();
-        if seen == *wanted {
+        let actual = probe();
+        if actual == *expected {
             return;
         }
         assert!(
             Instant::now() < deadline,
-            "waited {PATIENCE:?} in vain until {what}: wanted {wanted:?}, last seen {seen:?}"
+            "timed out after {DEFAULT_TIMEOUT:?} waiting until {condition}: expected \
+             {expected:?}, last value {actual:?}"
         );
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Whether the full counts are asked for (`CASES=full`).
-pub fn full() -> bool {
+/// Returns whether `CASES=full` is set.
+pub fn is_full_run() -> bool {
     std::env::var("CASES").is_ok_and(|value| value == "full")
 }
 
-/// The count to run with: the first by default, the second with `CASES=full`.
-pub fn count(reduced: usize, at_full: usize) -> usize {
-    if full() { at_full } else { reduced }
+/// Returns `full_count` if `CASES=full` is set, and `reduced` otherwise.
+pub fn scaled_count(reduced: usize, full_count: usize) -> usize {
+    if is_full_run() { full_count } else { reduced }
 }

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 
 use e2e::client::basic::NO_ACK;
-use e2e::client::connect::Options;
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::{AUTO_DELETE, DURABLE, PASSIVE};
-use e2e::client::{Client, Outcome};
+use e2e::client::{Client, ClientResult};
 use e2e::content::Properties;
 use e2e::http::Api;
 use e2e::wait::{until, until_some};
@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
 fn put(api: &Api, path: &str, body: &Value) {
-    let answer = api.put(path, body);
-    assert!(answer.status < 300, "{path}: {}", answer.text());
+    let response = api.put(path, body);
+    assert!(response.status < 300, "{path}: {}", response.text());
 }
 
 /// Creates or updates the user `tenant`, who may read the queues that match `read`.
@@ -27,61 +27,65 @@ fn grant(api: &Api, read: &str) {
     put(api, "permissions/%2F/tenant", &json!({"configure": ".*", "write": ".*", "read": read}));
 }
 
-fn tenant(address: SocketAddr) -> Outcome<Client> {
-    let mut client = Options::new(address).login("tenant", "s3cret").connect()?;
-    client.open(1)?;
+fn connect_as_tenant(address: SocketAddr) -> ClientResult<Client> {
+    let mut client = ConnectOptions::new(address).login("tenant", "s3cret").connect()?;
+    client.open_channel(1)?;
     Ok(client)
 }
 
 #[track_caller]
-fn code<T: Debug>(outcome: Outcome<T>) -> u16 {
+fn reply_code<T: Debug>(outcome: ClientResult<T>) -> u16 {
     outcome.unwrap_err().reply().unwrap().0
 }
 
 #[test]
 fn cleared_permissions_apply_to_open_channels_and_transactions() {
-    let node = node::Setup::new().start();
+    let node = node::NodeBuilder::new().start();
     let api = Api::new(node.http);
     grant(&api, ".*");
-    let mut client = tenant(node.amqp).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
-    client.put(1, "q", "caches the route").unwrap();
-    client.open(2).unwrap();
+    let mut client = connect_as_tenant(node.amqp).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.publish_to_queue(1, "q", "caches the route").unwrap();
+    client.open_channel(2).unwrap();
     client.tx_select(2).unwrap();
-    client.put(2, "q", "uncommitted").unwrap();
-    client.open(3).unwrap();
+    client.publish_to_queue(2, "q", "uncommitted").unwrap();
+    client.open_channel(3).unwrap();
     client.consume_with(3, REPLY_TO, "replies", NO_ACK, &table! {}).unwrap();
 
     assert_eq!(api.delete("permissions/%2F/tenant").status, 204);
     assert_eq!(client.await_failure(3).reply().unwrap().0, 403);
-    client.put(1, "q", "refused").unwrap();
-    assert_eq!(code(client.sync(1)), 403);
-    assert_eq!(code(client.tx_commit(2)), 403);
-    client.open(4).unwrap();
-    assert_eq!(code(client.delete_queue(4, "q")), 403);
+    client.publish_to_queue(1, "q", "refused").unwrap();
+    assert_eq!(reply_code(client.sync(1)), 403);
+    assert_eq!(reply_code(client.tx_commit(2)), 403);
+    client.open_channel(4).unwrap();
+    assert_eq!(reply_code(client.delete_queue(4, "q")), 403);
 
     grant(&api, ".*");
-    client.open(5).unwrap();
-    assert_eq!(client.depth(5, "q").unwrap().messages, 1);
+    client.open_channel(5).unwrap();
+    assert_eq!(client.inspect_queue(5, "q").unwrap().messages, 1);
 }
 
 #[test]
 fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
-    let cluster = cluster::Setup::new().start();
+    let cluster = cluster::ClusterBuilder::new().start();
     let api = cluster.api(0);
     grant(&api, ".*");
-    put(&api, "journals/pair", &json!({"node": cluster::name(0), "backup": cluster::name(2)}));
+    put(
+        &api,
+        "journals/pair",
+        &json!({"node": cluster::node_name(0), "backup": cluster::node_name(2)}),
+    );
     let queues = [
         ("local", 1, DURABLE, table! {}),
         ("paired", 0, DURABLE, table! { "x-journal" => "pair" }),
-        ("quorum", 0, DURABLE, cluster::quorum()),
+        ("quorum", 0, DURABLE, cluster::quorum_arguments()),
         ("remote", 0, DURABLE | AUTO_DELETE, table! {}),
         ("allowed", 0, DURABLE, table! {}),
     ];
-    let mut client = tenant(cluster.amqp(1)).unwrap();
+    let mut client = connect_as_tenant(cluster.amqp(1)).unwrap();
     for (name, home, flags, arguments) in &queues {
-        cluster.channel(*home).queue(1, name, *flags, arguments).unwrap();
-        cluster.await_served(1, name);
+        cluster.channel(*home).declare_queue(1, name, *flags, arguments).unwrap();
+        cluster.await_available(1, name);
         client.consume(1, name, name).unwrap();
     }
 
@@ -91,39 +95,44 @@ fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
     assert_eq!(cancelled, ["local", "paired", "quorum", "remote"]);
     until("the auto-delete queue is gone", || api.get("queues/%2F/remote").status == 404);
     for name in ["local", "paired", "quorum", "allowed"] {
-        assert_eq!(client.depth(1, name).unwrap().consumers, u32::from(name == "allowed"));
+        assert_eq!(client.inspect_queue(1, name).unwrap().consumers, u32::from(name == "allowed"));
     }
     assert_eq!(api.delete("permissions/%2F/tenant").status, 204);
     assert_eq!(client.await_cancel(1).unwrap(), "allowed");
     assert_eq!(api.delete("users/tenant").status, 204);
-    assert_eq!(client.await_end().reply().unwrap().0, 320);
+    assert_eq!(client.await_close().reply().unwrap().0, 320);
 }
 
 #[test]
 fn consumers_of_a_reconnecting_node_do_not_resume_after_a_revocation() {
-    let mut cluster = cluster::Setup::new().start();
+    let mut cluster = cluster::ClusterBuilder::new().start();
     let api = cluster.api(0);
     grant(&api, ".*");
-    put(&api, "journals/pair", &json!({"node": cluster::name(0), "backup": cluster::name(1)}));
-    let queues = [("paired", table! { "x-journal" => "pair" }), ("quorum", cluster::quorum())];
+    put(
+        &api,
+        "journals/pair",
+        &json!({"node": cluster::node_name(0), "backup": cluster::node_name(1)}),
+    );
+    let queues =
+        [("paired", table! { "x-journal" => "pair" }), ("quorum", cluster::quorum_arguments())];
     let mut publisher = cluster.channel(0);
-    let mut consumer = tenant(cluster.amqp(2)).unwrap();
+    let mut consumer = connect_as_tenant(cluster.amqp(2)).unwrap();
     for (name, arguments) in &queues {
-        publisher.queue(1, name, DURABLE, arguments).unwrap();
-        cluster.await_served(2, name);
+        publisher.declare_queue(1, name, DURABLE, arguments).unwrap();
+        cluster.await_available(2, name);
         consumer.consume_with(1, name, name, NO_ACK, &table! {}).unwrap();
     }
 
     cluster.freeze(2);
     until("the link is down", || {
-        api.get(&format!("nodes/leveret@{}", cluster::name(2))).json()["running"] == false
+        api.get(&format!("nodes/leveret@{}", cluster::node_name(2))).json()["running"] == false
     });
     until("the permission is cleared", || {
         matches!(api.delete("permissions/%2F/tenant").status, 204 | 404)
     });
     for (name, _) in &queues {
-        publisher.put(1, name, "secret").unwrap();
-        publisher.depth(1, name).unwrap();
+        publisher.publish_to_queue(1, name, "secret").unwrap();
+        publisher.inspect_queue(1, name).unwrap();
     }
     cluster.thaw(2);
 
@@ -142,10 +151,10 @@ fn check_first_boot_is_not_repeated(nodes: &mut [node::Node]) {
     assert_eq!(api.delete("users/guest").status, 204);
     assert_eq!(api.delete("vhosts/%2F").status, 204);
     nodes.iter_mut().for_each(node::Node::kill);
-    nodes.iter_mut().for_each(node::Node::run);
+    nodes.iter_mut().for_each(node::Node::spawn);
     until("the node serves without a vhost", || {
         let ready = api.request("GET", "/api/health/checks/ready-to-serve-clients", None);
-        ready.is_ok_and(|answer| answer.status == 200)
+        ready.is_ok_and(|response| response.status == 200)
     });
     until("changes are accepted", || api.put("vhosts/new", &json!({})).status < 300);
     assert_eq!((api.get("users/guest").status, api.get("vhosts/%2F").status), (404, 404));
@@ -153,17 +162,17 @@ fn check_first_boot_is_not_repeated(nodes: &mut [node::Node]) {
 
 #[test]
 fn a_node_without_vhosts_does_not_recreate_the_default_user() {
-    check_first_boot_is_not_repeated(&mut [node::Setup::new().start()]);
+    check_first_boot_is_not_repeated(&mut [node::NodeBuilder::new().start()]);
 }
 
 #[test]
 fn a_cluster_without_vhosts_does_not_recreate_the_default_user() {
-    check_first_boot_is_not_repeated(&mut cluster::Setup::new().start().nodes);
+    check_first_boot_is_not_repeated(&mut cluster::ClusterBuilder::new().start().nodes);
 }
 
 #[test]
 fn connection_and_channel_limits_count_across_the_cluster() {
-    let mut cluster = cluster::Setup::new().start();
+    let mut cluster = cluster::ClusterBuilder::new().start();
     let api = cluster.api(0);
     grant(&api, ".*");
     let limits = [
@@ -175,50 +184,57 @@ fn connection_and_channel_limits_count_across_the_cluster() {
         put(&api, limit, &json!({"value": 1}));
         // An orderly close frees the slot for the next node at once.
         for node in 0..3 {
-            let client = tenant(cluster.amqp(node)).unwrap();
-            assert_eq!(code(tenant(cluster.amqp((node + 1) % 3))), 530, "{limit}");
+            let client = connect_as_tenant(cluster.amqp(node)).unwrap();
+            assert_eq!(reply_code(connect_as_tenant(cluster.amqp((node + 1) % 3))), 530, "{limit}");
             client.close().unwrap();
         }
         assert_eq!(api.delete(limit).status, 204);
     }
-    let _older_than_the_limit = tenant(cluster.amqp(2)).unwrap();
+    let _older_than_the_limit = connect_as_tenant(cluster.amqp(2)).unwrap();
     put(&api, limits[0], &json!({"value": 1}));
-    assert_eq!(code(tenant(cluster.amqp(0))), 530);
+    assert_eq!(reply_code(connect_as_tenant(cluster.amqp(0))), 530);
     cluster.kill(2);
-    until_some("the slot of the dead node is free", || tenant(cluster.amqp(0)).ok());
+    until_some("the slot of the dead node is free", || connect_as_tenant(cluster.amqp(0)).ok());
 }
 
 #[test]
 fn direct_replies_do_not_cross_vhosts() {
-    let cluster = cluster::Setup::new().start();
+    let cluster = cluster::ClusterBuilder::new().start();
     put(&cluster.api(0), "vhosts/other", &json!({}));
     let mut requester = cluster.channel(0);
-    requester.queue(1, "q", DURABLE, &table! {}).unwrap();
+    requester.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     requester.consume_with(1, REPLY_TO, "replies", NO_ACK, &table! {}).unwrap();
     let request = Properties { reply_to: Some(REPLY_TO.into()), ..Properties::default() };
     requester.publish(1, "", "q", &request, "request").unwrap();
-    let address = requester.get_soon(1, "q").properties.reply_to.unwrap();
+    let address = requester.await_get(1, "q").properties.reply_to.unwrap();
     for node in [0, 1] {
         for vhost in ["other", "/"] {
-            let mut server = Options::new(cluster.amqp(node)).vhost(vhost).connect().unwrap();
-            server.open(1).unwrap();
-            server.put(1, &address, vhost).unwrap();
-            assert_eq!(server.queue(1, &address, PASSIVE, &table! {}).is_ok(), vhost == "/");
+            let mut server =
+                ConnectOptions::new(cluster.amqp(node)).vhost(vhost).connect().unwrap();
+            server.open_channel(1).unwrap();
+            server.publish_to_queue(1, &address, vhost).unwrap();
+            assert_eq!(
+                server.declare_queue(1, &address, PASSIVE, &table! {}).is_ok(),
+                vhost == "/"
+            );
         }
-        assert_eq!(requester.delivery(1).unwrap().text(), "/");
+        assert_eq!(requester.await_delivery(1).unwrap().text(), "/");
     }
 }
 
 #[test]
 fn changes_failed_logins_and_channel_errors_are_logged() {
-    let node = node::Setup::new().set("log.level", "info").start();
+    let node = node::NodeBuilder::new().set("log.level", "info").start();
     let api = Api::new(node.http);
     grant(&api, ".*");
     let definitions = json!({"vhosts": [{"name": "imported"}]});
     assert_eq!(api.login("tenant", "s3cret").post("definitions", &definitions).status, 204);
     assert_eq!(api.login("intruder", "s3cret").get("whoami").status, 401);
-    assert_eq!(code(Options::new(node.amqp).login("intruder", "s3cret").connect()), 403);
-    assert_eq!(code(tenant(node.amqp).unwrap().depth(1, "misspelt")), 404);
+    assert_eq!(
+        reply_code(ConnectOptions::new(node.amqp).login("intruder", "s3cret").connect()),
+        403
+    );
+    assert_eq!(reply_code(connect_as_tenant(node.amqp).unwrap().inspect_queue(1, "misspelt")), 404);
 
     let log = node.log();
     for parts in [
@@ -232,7 +248,7 @@ fn changes_failed_logins_and_channel_errors_are_logged() {
         let found = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
         assert!(found, "{parts:?} in {log}");
     }
-    let hash = &api.json("users/tenant")["password_hash"];
+    let hash = &api.get_json("users/tenant")["password_hash"];
     assert!(!log.contains("s3cret") && !log.contains(hash.as_str().unwrap()));
     let metrics = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
     for protocol in ["amqp091", "http"] {
@@ -243,8 +259,8 @@ fn changes_failed_logins_and_channel_errors_are_logged() {
 
 #[test]
 fn data_files_and_exports_are_private() {
-    let mut node = node::Setup::new().start();
-    let export = node.scratch().join("definitions.json");
+    let mut node = node::NodeBuilder::new().start();
+    let export = node.temp_dir().join("definitions.json");
     let command = ["export_definitions", export.to_str().unwrap()];
     assert_eq!(e2e::ctl::leveretctl(&Api::new(node.http), &command).code, 0);
     node.stop();

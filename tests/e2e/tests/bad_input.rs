@@ -1,55 +1,56 @@
-//! Bad input of each kind, with its exact error.
+//! Invalid frames, credentials, settings and data directories, and the errors they cause.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
 use std::time::{Duration, Instant};
 
 use e2e::broker::Broker;
-use e2e::client::connect::{Options, PROTOCOL_HEADER};
+use e2e::client::connect::{ConnectOptions, PROTOCOL_HEADER};
 use e2e::client::topology::DURABLE;
-use e2e::client::{BODY, Client, Failure, HEADER, METHOD, assert_connection_error};
+use e2e::client::{BODY, Client, ClientError, HEADER, METHOD, assert_connection_error};
 use e2e::codec::{Writer, frame};
 use e2e::content::Properties;
-use e2e::node::{Setup, free_port};
+use e2e::node::{NodeBuilder, free_port};
 use e2e::table;
 
-/// What comes of malformed bytes: a connection error here; 4.3 closes some without a word.
-fn malformed_error(broker: &Broker, failure: &Failure, codes: &[u16]) {
-    if !broker.is_ours() && !matches!(failure, Failure::Channel { .. }) {
+/// Asserts a connection error with one of `codes`. RabbitMQ 4.3 may close the socket without
+/// sending an error instead.
+fn assert_malformed_input_error(broker: &Broker, failure: &ClientError, codes: &[u16]) {
+    if !broker.is_leveret() && !matches!(failure, ClientError::Channel { .. }) {
         return;
     }
     let (code, text) = connection_error(failure);
     assert!(codes.contains(&code), "{code} {text}");
 }
 
-fn connection_error(failure: &Failure) -> (u16, &str) {
+fn connection_error(failure: &ClientError) -> (u16, &str) {
     match failure {
-        Failure::Connection { code, text, .. } => (*code, text),
+        ClientError::Connection { code, text, .. } => (*code, text),
         other => panic!("expected a connection error, got {other:?}"),
     }
 }
 
 #[test]
-fn wrong_protocol_header_is_answered_with_the_right_one() {
+fn unsupported_protocol_header_gets_supported_header() {
     let broker = Broker::start();
     for header in [b"AMQP\x00\x01\x00\x00", b"AMQP\x00\x00\x08\x00", b"GET / HT", b"rubbish!"] {
-        let mut client = Client::raw(broker.amqp).unwrap();
+        let mut client = Client::connect_raw(broker.amqp).unwrap();
         client.write(header).unwrap();
-        let answer = client.read_bytes(8).unwrap();
-        // 4.3 speaks AMQP 1.0 as well, and prefers it.
-        let other = !broker.is_ours() && answer.starts_with(b"AMQP");
-        assert!(answer == PROTOCOL_HEADER || other, "{header:?}: {answer:?}");
-        if other {
+        let response = client.read_bytes(8).unwrap();
+        // RabbitMQ 4.3 also supports AMQP 1.0 and prefers its header.
+        let is_other_version = !broker.is_leveret() && response.starts_with(b"AMQP");
+        assert!(response == PROTOCOL_HEADER || is_other_version, "{header:?}: {response:?}");
+        if is_other_version {
             continue;
         }
-        assert_eq!(client.read_bytes(1), Err(Failure::Disconnected));
+        assert_eq!(client.read_bytes(1), Err(ClientError::Disconnected));
     }
 }
 
 #[test]
-fn the_header_of_0_9_is_accepted() {
+fn amqp_0_9_header_is_accepted() {
     let broker = Broker::start();
-    let mut client = Client::raw(broker.amqp).unwrap();
+    let mut client = Client::connect_raw(broker.amqp).unwrap();
     client.write(b"AMQP\x01\x01\x00\x09").unwrap();
     client.await_event(0, |event| event.id == (10, 10)).unwrap();
 }
@@ -60,8 +61,8 @@ fn oversized_frame_is_501() {
     let mut options = broker.options();
     options.frame_max = Some(8192);
     let mut client = options.connect().unwrap();
-    client.open(1).unwrap();
-    client.send(1, &Writer::method(60, 40).u16(0).short("").short("q").u8(0)).unwrap();
+    client.open_channel(1).unwrap();
+    client.send(1, &Writer::method(60, 40).u16(0).short_str("").short_str("q").u8(0)).unwrap();
     client.write(&Writer::default().u16(60).u16(0).u64(9000).u16(0).frame(HEADER, 1)).unwrap();
     client.write(&frame(BODY, 1, &[0; 9000])).unwrap();
     let failure = client.await_failure(0);
@@ -79,7 +80,7 @@ fn oversized_frame_before_login_closes() {
     if let Some((code, _)) = failure.reply() {
         assert_eq!(code, 501);
     } else {
-        assert_eq!(failure, Failure::Disconnected);
+        assert_eq!(failure, ClientError::Disconnected);
     }
 }
 
@@ -116,7 +117,11 @@ fn method_on_a_channel_that_is_not_open_is_504() {
 fn second_channel_open_is_504() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    assert_connection_error(client.open(1), 504, "CHANNEL_ERROR - second 'channel.open' seen");
+    assert_connection_error(
+        client.open_channel(1),
+        504,
+        "CHANNEL_ERROR - second 'channel.open' seen",
+    );
 }
 
 #[test]
@@ -126,10 +131,10 @@ fn channel_above_the_maximum_is_530() {
     options.channel_max = Some(5);
     let mut client = options.connect().unwrap();
     for channel in 1..=5 {
-        client.open(channel).unwrap();
+        client.open_channel(channel).unwrap();
     }
     assert_connection_error(
-        client.open(6),
+        client.open_channel(6),
         530,
         "NOT_ALLOWED - number of channels opened (5) has reached the negotiated channel_max (5)",
     );
@@ -138,8 +143,8 @@ fn channel_above_the_maximum_is_530() {
 #[test]
 fn content_out_of_order_is_505() {
     let broker = Broker::start();
-    let publish = Writer::method(60, 40).u16(0).short("").short("q").u8(0);
-    let wrong: Vec<Vec<u8>> = vec![
+    let publish = Writer::method(60, 40).u16(0).short_str("").short_str("q").u8(0);
+    let invalid_sequences: Vec<Vec<u8>> = vec![
         // A body without its method.
         frame(BODY, 1, b"x"),
         // A method where the header should be.
@@ -148,7 +153,7 @@ fn content_out_of_order_is_505() {
         [publish.frame(METHOD, 1), Writer::default().u16(50).u16(0).u64(1).u16(0).frame(HEADER, 1)]
             .concat(),
     ];
-    for bytes in wrong {
+    for bytes in invalid_sequences {
         let mut client = broker.channel();
         client.write(&bytes).unwrap();
         let failure = client.await_failure(0);
@@ -162,7 +167,7 @@ fn content_out_of_order_is_505() {
 fn body_longer_than_announced_is_refused() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    let publish = Writer::method(60, 40).u16(0).short("").short("q").u8(0);
+    let publish = Writer::method(60, 40).u16(0).short_str("").short_str("q").u8(0);
     client.write(&publish.frame(METHOD, 1)).unwrap();
     client.write(&Writer::default().u16(60).u16(0).u64(3).u16(0).frame(HEADER, 1)).unwrap();
     client.write(&frame(BODY, 1, b"12345")).unwrap();
@@ -179,7 +184,7 @@ fn unknown_method_is_540() {
         let mut client = broker.channel();
         client.send(1, &Writer::method(class, method)).unwrap();
         let failure = client.await_failure(0);
-        malformed_error(&broker, &failure, &[503, 540]);
+        assert_malformed_input_error(&broker, &failure, &[503, 540]);
     }
 }
 
@@ -187,20 +192,22 @@ fn unknown_method_is_540() {
 fn bad_table_is_502() {
     let broker = Broker::start();
     let tables: [&[u8]; 4] = [
-        // Unknown type of a value.
+        // An unknown value type.
         b"\x01kZ",
         // A name that is longer than the table.
         b"\xFFk",
         // A string that is longer than the table.
         b"\x01kS\x00\x00\xFF\xFFx",
-        // A value cut short.
+        // A truncated value.
         b"\x01kI\x00",
     ];
     for table in tables {
         let mut client = broker.channel();
-        client.send(1, &Writer::method(50, 10).u16(0).short("q").u8(DURABLE).long(table)).unwrap();
+        client
+            .send(1, &Writer::method(50, 10).u16(0).short_str("q").u8(DURABLE).long_str(table))
+            .unwrap();
         let failure = client.await_failure(0);
-        malformed_error(&broker, &failure, &[501, 502]);
+        assert_malformed_input_error(&broker, &failure, &[501, 502]);
     }
     broker.channel().sync(1).unwrap();
 }
@@ -221,10 +228,11 @@ fn wrong_credentials_are_403() {
             assert_connection_error(options.connect(), 403, &text(mechanism));
         }
     }
-    // A client that does not say that it understands is cut off without a word.
-    let failure = broker.options().login("guest", "wrong").incapable().connect().unwrap_err();
-    assert_eq!(failure, Failure::Disconnected);
-    // The right ones.
+    // Without the `authentication_failure_close` capability, the socket is just closed.
+    let failure =
+        broker.options().login("guest", "wrong").without_capabilities().connect().unwrap_err();
+    assert_eq!(failure, ClientError::Disconnected);
+    // Valid credentials are accepted.
     let mut options = broker.options();
     options.mechanism = "AMQPLAIN".into();
     options.connect().unwrap();
@@ -236,7 +244,7 @@ fn unknown_mechanism_is_refused() {
     let mut options = broker.options();
     options.mechanism = "CRAM-MD5".into();
     let failure = options.connect().unwrap_err();
-    malformed_error(&broker, &failure, &[503]);
+    assert_malformed_input_error(&broker, &failure, &[503]);
 }
 
 #[test]
@@ -247,7 +255,7 @@ fn malformed_sasl_responses_are_refused() {
         options.response = Some(response.to_vec());
         let failure = options.connect().unwrap_err();
         assert!(
-            matches!(failure, Failure::Disconnected)
+            matches!(failure, ClientError::Disconnected)
                 || [403, 501, 502, 503].contains(&connection_error(&failure).0),
             "{response:?}: {failure:?}"
         );
@@ -265,17 +273,17 @@ fn unknown_vhost_is_530() {
 }
 
 #[test]
-fn limits_above_the_brokers_are_530() {
+fn tune_values_out_of_range_are_530() {
     let broker = Broker::start();
-    let (_, (channel_max, frame_max, _)) = Client::until_tune(&broker.options()).unwrap();
-    let refused = |options: &Options, text: &str| match options.connect() {
-        // 4.3 closes the socket without a word.
-        Err(Failure::Disconnected) if !broker.is_ours() => {}
+    let (_, (channel_max, frame_max, _)) = Client::connect_until_tune(&broker.options()).unwrap();
+    let assert_refused = |options: &ConnectOptions, text: &str| match options.connect() {
+        // RabbitMQ 4.3 closes the socket without sending an error.
+        Err(ClientError::Disconnected) if !broker.is_leveret() => {}
         outcome => assert_connection_error(outcome, 530, text),
     };
     let mut higher = broker.options();
     higher.frame_max = Some(frame_max + 1);
-    refused(
+    assert_refused(
         &higher,
         &format!(
             "NOT_ALLOWED - negotiated frame_max = {} is higher than the maximum allowed value \
@@ -285,7 +293,7 @@ fn limits_above_the_brokers_are_530() {
     );
     let mut unlimited = broker.options();
     unlimited.frame_max = Some(0);
-    refused(
+    assert_refused(
         &unlimited,
         &format!(
             "NOT_ALLOWED - negotiated frame_max = 0 is higher than the maximum allowed value \
@@ -294,7 +302,7 @@ fn limits_above_the_brokers_are_530() {
     );
     let mut channels = broker.options();
     channels.channel_max = Some(channel_max + 1);
-    refused(
+    assert_refused(
         &channels,
         &format!(
             "NOT_ALLOWED - negotiated channel_max = {} is higher than the maximum allowed value \
@@ -302,79 +310,82 @@ fn limits_above_the_brokers_are_530() {
             channel_max + 1
         ),
     );
-    // The smallest frame: 4096 here, 8192 in 4.3.
-    let smallest = if broker.is_ours() { 4096 } else { 8192 };
+    // The minimum `frame_max` is 4096 in Leveret and 8192 in RabbitMQ 4.3.
+    let min_frame_max = if broker.is_leveret() { 4096 } else { 8192 };
     let mut lower = broker.options();
-    lower.frame_max = Some(smallest - 1);
-    refused(
+    lower.frame_max = Some(min_frame_max - 1);
+    assert_refused(
         &lower,
         &format!(
             "NOT_ALLOWED - negotiated frame_max = {} is lower than the minimum allowed value \
-             ({smallest})",
-            smallest - 1
+             ({min_frame_max})",
+            min_frame_max - 1
         ),
     );
-    let mut just = broker.options();
-    just.frame_max = Some(smallest);
-    let mut client = just.connect().unwrap();
-    client.open(1).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    let mut at_minimum = broker.options();
+    at_minimum.frame_max = Some(min_frame_max);
+    let mut client = at_minimum.connect().unwrap();
+    client.open_channel(1).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let body = vec![b'x'; 50_000];
-    client.put(1, "q", &body).unwrap();
-    assert_eq!(client.get_soon(1, "q").body, body);
-    assert!(client.largest_frame <= smallest as usize);
+    client.publish_to_queue(1, "q", &body).unwrap();
+    assert_eq!(client.await_get(1, "q").body, body);
+    assert!(client.largest_frame <= min_frame_max as usize);
 }
 
 #[test]
-fn a_silent_client_is_cut_off() {
-    let Some(broker) = Broker::own(Setup::new().set("handshake_timeout", "1s")) else { return };
-    let mut silent = Client::raw(broker.amqp).unwrap();
-    let begin = Instant::now();
-    assert_eq!(silent.read_bytes(1), Err(Failure::Disconnected));
-    assert!(begin.elapsed() >= Duration::from_millis(900), "{:?}", begin.elapsed());
-    // One that logs in and then says nothing more.
-    let (mut idle, _) = Client::until_tune(&broker.options()).unwrap();
-    assert_eq!(idle.read_bytes(1), Err(Failure::Disconnected));
-    // One that is through stays.
+fn stalled_handshake_times_out() {
+    let Some(broker) = Broker::start_local(NodeBuilder::new().set("handshake_timeout", "1s"))
+    else {
+        return;
+    };
+    let mut silent = Client::connect_raw(broker.amqp).unwrap();
+    let started_at = Instant::now();
+    assert_eq!(silent.read_bytes(1), Err(ClientError::Disconnected));
+    assert!(started_at.elapsed() >= Duration::from_millis(900), "{:?}", started_at.elapsed());
+    // The timeout also applies to a client that stalls after authenticating.
+    let (mut idle, _) = Client::connect_until_tune(&broker.options()).unwrap();
+    assert_eq!(idle.read_bytes(1), Err(ClientError::Disconnected));
+    // It no longer applies once the handshake is complete.
     let mut client = broker.channel();
-    let mut probe = Client::raw(broker.amqp).unwrap();
-    assert_eq!(probe.read_bytes(1), Err(Failure::Disconnected));
+    let mut probe = Client::connect_raw(broker.amqp).unwrap();
+    assert_eq!(probe.read_bytes(1), Err(ClientError::Disconnected));
     client.sync(1).unwrap();
 }
 
 #[test]
-fn a_dead_peer_is_noticed_by_its_heartbeat() {
+fn missed_heartbeats_close_connection() {
     let broker = Broker::start();
     let mut options = broker.options();
     options.heartbeat = 1;
     let mut client = options.connect().unwrap();
-    client.patience = Duration::from_secs(20);
-    // It hears from the broker, but says nothing itself.
-    assert_eq!(client.await_failure(0), Failure::Disconnected);
+    client.timeout = Duration::from_secs(20);
+    // The client receives heartbeats but sends none.
+    assert_eq!(client.await_failure(0), ClientError::Disconnected);
     assert!(client.heartbeats >= 1, "{}", client.heartbeats);
 }
 
 #[test]
-fn a_bad_setting_names_its_key() {
+fn invalid_setting_error_names_the_key() {
     if std::env::var_os("E2E_BROKER_URI").is_some() {
         return;
     }
-    for (key, value, wanted) in [
+    for (key, value, expected) in [
         ("listeners.amqpp", "127.0.0.1:1", "listeners.amqp"),
         ("listeners.amqp", "nowhere", "listeners.amqp"),
         ("memory.limit", "plenty", "memory"),
     ] {
-        let mut node = Setup::new().set(key, value).spawn();
+        let mut node = NodeBuilder::new().set(key, value).spawn();
         node.quiet = true;
         let status = node.await_exit();
         assert!(!status.success());
         let log = node.log();
-        assert!(log.contains(key) && log.contains(wanted), "{key}={value}: {log}");
+        assert!(log.contains(key) && log.contains(expected), "{key}={value}: {log}");
     }
 }
 
 #[test]
-fn a_bad_configuration_file_is_told_whole() {
+fn all_config_file_errors_are_reported() {
     if std::env::var_os("E2E_BROKER_URI").is_some() {
         return;
     }
@@ -385,11 +396,11 @@ fn a_bad_configuration_file_is_told_whole() {
         "node.name = \"x\"\n\nlisteners.ampq = \"127.0.0.1:1\"\nheartbeat = \"fast\"\n",
     )
     .unwrap();
-    let at = file.display();
-    let complaints = format!(
-        "leveret: {at}:3: unknown key listeners.ampq; did you mean listeners.amqp?\n\
-         leveret: {at}:4: heartbeat: \"fast\" is not a time from 1s to 65535s (a plain number \
-         counts seconds), or \"none\"\n"
+    let path = file.display();
+    let expected_errors = format!(
+        "leveret: {path}:3: unknown key listeners.ampq; did you mean listeners.amqp?\nleveret: \
+         {path}:4: heartbeat: \"fast\" is not a duration from 1s to 65535s (default unit: \
+         seconds), or \"none\"\n"
     );
     for arguments in [&["config", "check"][..], &[]] {
         let output = std::process::Command::new(e2e::node::binary())
@@ -399,12 +410,12 @@ fn a_bad_configuration_file_is_told_whole() {
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(78), "{arguments:?}");
-        assert_eq!(String::from_utf8_lossy(&output.stderr), complaints, "{arguments:?}");
+        assert_eq!(String::from_utf8_lossy(&output.stderr), expected_errors, "{arguments:?}");
     }
 }
 
 #[test]
-fn a_port_in_use_stops_the_start() {
+fn startup_fails_if_port_is_in_use() {
     if std::env::var_os("E2E_BROKER_URI").is_some() {
         return;
     }
@@ -412,7 +423,7 @@ fn a_port_in_use_stops_the_start() {
     let holder = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
     for listener in ["amqp", "http", "metrics"] {
         let key = format!("listeners.{listener}");
-        let mut node = Setup::new().set(&key, format!("127.0.0.1:{port}")).spawn();
+        let mut node = NodeBuilder::new().set(&key, format!("127.0.0.1:{port}")).spawn();
         node.quiet = true;
         let status = node.await_exit();
         assert!(!status.success());
@@ -424,51 +435,51 @@ fn a_port_in_use_stops_the_start() {
 }
 
 #[test]
-fn a_data_directory_in_use_stops_the_start() {
-    let Some(mut broker) = Broker::own(Setup::new()) else { return };
+fn startup_fails_if_data_directory_is_in_use() {
+    let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let directory = broker.node().directory.clone();
-    let mut second = Setup::new().directory(&directory).spawn();
+    let mut second = NodeBuilder::new().directory(&directory).spawn();
     second.quiet = true;
     let status = second.await_exit();
     assert!(!status.success());
     let log = second.log();
     assert!(log.contains(&directory.display().to_string()), "{log}");
     assert!(log.contains("in use") || log.contains("lock"), "{log}");
-    // The first one is not disturbed, and a start after its end works.
+    // The first node is unaffected, and releases the directory when it stops.
     broker.channel().sync(1).unwrap();
     broker.node().restart();
 }
 
 #[test]
-fn a_read_only_data_directory_stops_the_start() {
+fn startup_fails_if_data_directory_is_read_only() {
     if std::env::var_os("E2E_BROKER_URI").is_some() {
         return;
     }
     let scratch = tempfile::tempdir().unwrap();
-    // A file where the directory should be is refused to root as well.
+    // A regular file in place of the directory fails even when the test runs as root.
     let file = scratch.path().join("file");
     File::create(&file).unwrap();
-    let mut node = Setup::new().directory(&file).spawn();
+    let mut node = NodeBuilder::new().directory(&file).spawn();
     node.quiet = true;
     assert!(!node.await_exit().success());
     assert!(node.log().contains(&file.display().to_string()), "{}", node.log());
     // Not even root can create files here.
     let directory = std::path::PathBuf::from("/proc/sys");
-    let mut node = Setup::new().directory(&directory).spawn();
+    let mut node = NodeBuilder::new().directory(&directory).spawn();
     node.quiet = true;
     assert!(!node.await_exit().success());
     assert!(node.log().contains(&directory.display().to_string()), "{}", node.log());
 }
 
-/// The journal's segment files, largest name last.
-fn segments(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
+/// Returns the paths of the journal's segment files, sorted by name.
+fn segment_files(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
     let mut found = Vec::new();
-    let mut folders = vec![directory.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+    let mut pending_dirs = vec![directory.to_owned()];
+    while let Some(dir) = pending_dirs.pop() {
+        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.is_dir() {
-                folders.push(path);
+                pending_dirs.push(path);
             } else if path.to_string_lossy().contains("segment")
                 || path.extension().is_some_and(|extension| extension == "seg")
             {
@@ -481,18 +492,19 @@ fn segments(directory: &std::path::Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_damaged_segment_loses_its_record_only() {
-    let Some(mut broker) = Broker::own(Setup::new()) else { return };
+fn corrupt_record_loses_at_most_its_batch() {
+    let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let total = 200;
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.confirm_select(1).unwrap();
     let mut confirms = e2e::client::confirms::Confirms::default();
     for n in 0..total {
         let body = format!("message-{n:05}-{}", "x".repeat(1000));
         client.publish(1, "", "q", &Properties::persistent(), body).unwrap();
         if n % 10 == 9 {
-            // A group commit of its own: what follows it proves that it was complete.
+            // Force separate group commits: a later commit proves to recovery that this one
+            // completed.
             client.await_confirms(1, &mut confirms, n + 1).unwrap();
         }
     }
@@ -500,18 +512,18 @@ fn a_damaged_segment_loses_its_record_only() {
     // Flip one bit in the middle of one message.
     let needle = b"message-00100-";
     let mut flipped = 0;
-    for path in segments(&broker.node().directory) {
+    for path in segment_files(&broker.node().directory) {
         let bytes = fs::read(&path).unwrap();
-        if let Some(place) = bytes.windows(needle.len()).position(|window| window == needle) {
+        if let Some(offset) = bytes.windows(needle.len()).position(|window| window == needle) {
             let mut file = File::options().write(true).open(&path).unwrap();
-            let place = place + needle.len() + 10;
-            file.seek(SeekFrom::Start(place as u64)).unwrap();
-            file.write_all(&[bytes[place] ^ 1]).unwrap();
+            let offset = offset + needle.len() + 10;
+            file.seek(SeekFrom::Start(offset as u64)).unwrap();
+            file.write_all(&[bytes[offset] ^ 1]).unwrap();
             flipped += 1;
         }
     }
     assert_eq!(flipped, 1, "the message is in one segment");
-    broker.node().start_again();
+    broker.node().start();
     let mut client = broker.channel();
     let rest = client.drain_queue(1, "q").unwrap();
     let numbers: Vec<usize> =
@@ -519,20 +531,20 @@ fn a_damaged_segment_loses_its_record_only() {
     let mut sorted = numbers.clone();
     sorted.sort_unstable();
     sorted.dedup();
-    assert_eq!(numbers, sorted, "in order, none doubled");
-    assert!(!numbers.contains(&100), "the damaged one is not handed out");
+    assert_eq!(numbers, sorted, "messages must be in order and unique");
+    assert!(!numbers.contains(&100), "the corrupt message must not be delivered");
     assert!(numbers.len() >= total - 10, "only its batch may be lost: {} left", numbers.len());
     let log = broker.node().log().to_lowercase();
     assert!(log.contains("damage") || log.contains("quarantine") || log.contains("corrupt"));
 }
 
 #[test]
-fn a_stop_says_320_to_clients() {
-    let Some(mut broker) = Broker::own(Setup::new()) else { return };
+fn shutdown_closes_connections_with_320() {
+    let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let mut client = broker.channel();
     broker.node().signal_stop();
-    match client.await_end() {
-        Failure::Connection { code: 320, text, .. } => assert_eq!(
+    match client.await_close() {
+        ClientError::Connection { code: 320, text, .. } => assert_eq!(
             text,
             "CONNECTION_FORCED - broker forced connection closure with reason 'shutdown'"
         ),
@@ -543,16 +555,17 @@ fn a_stop_says_320_to_clients() {
 
 #[test]
 #[ignore = "needs a network interface other than loopback: make cases"]
-fn guest_is_for_loopback_only() {
+fn guest_is_restricted_to_loopback() {
     let address = local_address().expect("this machine has a non-loopback address");
     let port = free_port();
-    let Some(broker) = Broker::own(Setup::new().set("listeners.amqp", format!("0.0.0.0:{port}")))
+    let Some(broker) =
+        Broker::start_local(NodeBuilder::new().set("listeners.amqp", format!("0.0.0.0:{port}")))
     else {
         return;
     };
-    let outside = Options::new(std::net::SocketAddr::new(address, port));
+    let remote_options = ConnectOptions::new(std::net::SocketAddr::new(address, port));
     assert_connection_error(
-        outside.connect(),
+        remote_options.connect(),
         403,
         "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN. For details \
          see the broker logfile.",
@@ -560,7 +573,7 @@ fn guest_is_for_loopback_only() {
     assert!(broker.node.as_ref().unwrap().log().contains("localhost"));
 }
 
-/// An address of this machine that is not loopback; no packet is sent to find it.
+/// Returns a non-loopback address of this machine, without sending a packet.
 fn local_address() -> Option<std::net::IpAddr> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect("192.0.2.1:9").ok()?;

@@ -1,62 +1,64 @@
-//! Consumers: cases 53 to 59, 61, 100 to 102.
+//! Consumers: dispatch order, prefetch, priorities, timeouts, exclusivity and direct reply-to.
 
 use std::time::{Duration, Instant};
 
 use e2e::broker::Broker;
 use e2e::client::basic::{EXCLUSIVE_CONSUMER, MANDATORY, NO_ACK};
 use e2e::client::topology::{DURABLE, PASSIVE};
-use e2e::client::{Client, Failure, assert_channel_error, assert_connection_error};
+use e2e::client::{Client, ClientError, assert_channel_error, assert_connection_error};
 use e2e::codec::Value;
 use e2e::content::{Delivery, Properties};
-use e2e::node::Setup;
+use e2e::node::NodeBuilder;
 use e2e::table;
-use e2e::wait::{count, until, until_equal};
+use e2e::wait::{scaled_count, until, until_equal};
 
 fn fill(client: &mut Client, queue: &str, total: usize) {
     for n in 0..total {
-        client.put(1, queue, n.to_string()).unwrap();
+        client.publish_to_queue(1, queue, n.to_string()).unwrap();
     }
     client.sync(1).unwrap();
-    until_equal("all are there", &(total as u32), || client.depth(1, queue).unwrap().messages);
+    until_equal("all messages are enqueued", &(total as u32), || {
+        client.inspect_queue(1, queue).unwrap().messages
+    });
 }
 
 #[test]
-fn case_053_single_active_consumer_hands_over() {
+fn single_active_consumer_fails_over() {
     let broker = Broker::start();
     let mut first = broker.channel();
     let arguments = table! { "x-single-active-consumer" => true };
-    first.queue(1, "q", DURABLE, &arguments).unwrap();
+    first.declare_queue(1, "q", DURABLE, &arguments).unwrap();
     first.consume(1, "q", "first").unwrap();
     let mut second = broker.channel();
     second.consume(1, "q", "second").unwrap();
     let mut publisher = broker.channel();
     for n in 0..5 {
-        publisher.put(1, "q", n.to_string()).unwrap();
+        publisher.publish_to_queue(1, "q", n.to_string()).unwrap();
     }
     publisher.sync(1).unwrap();
-    assert_eq!(first.deliveries(1, 5).unwrap().len(), 5);
+    assert_eq!(first.await_deliveries(1, 5).unwrap().len(), 5);
     second.sync(1).unwrap();
-    assert_eq!(second.waiting(1), [], "only one is active");
-    // Fetching is refused, or finds nothing, as in 4.3's classic queues.
+    assert_eq!(second.pending_methods(1), [], "only one consumer is active");
+    // `basic.get` is refused or, as with classic queues in RabbitMQ 4.3, finds no message.
     match publisher.get(1, "q", true) {
         Ok(None) => {}
-        Err(Failure::Channel { code: 405, .. }) => publisher.open(1).unwrap(),
+        Err(ClientError::Channel { code: 405, .. }) => publisher.open_channel(1).unwrap(),
         other => panic!("{other:?}"),
     }
     first.stream().shutdown(std::net::Shutdown::Both).unwrap();
-    publisher.put(1, "q", "5").unwrap();
+    publisher.publish_to_queue(1, "q", "5").unwrap();
     publisher.sync(1).unwrap();
-    let moved = second.deliveries(1, 6).unwrap();
-    let texts: Vec<_> = moved.iter().map(Delivery::text).collect();
+    let deliveries = second.await_deliveries(1, 6).unwrap();
+    let texts: Vec<_> = deliveries.iter().map(Delivery::text).collect();
     assert_eq!(texts, ["0", "1", "2", "3", "4", "5"]);
-    assert!(moved[..5].iter().all(|message| message.redelivered));
+    assert!(deliveries[..5].iter().all(|message| message.redelivered));
 }
 
 #[test]
-fn case_054_round_robin_is_fair() {
+fn round_robin_is_fair() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let mut consumers: Vec<Client> = (0..3).map(|_| broker.channel()).collect();
     for consumer in &mut consumers {
         consumer.qos(1, 10, false).unwrap();
@@ -64,12 +66,12 @@ fn case_054_round_robin_is_fair() {
     }
     let mut counts = [0_usize; 3];
     for n in 0..300 {
-        client.put(1, "q", n.to_string()).unwrap();
+        client.publish_to_queue(1, "q", n.to_string()).unwrap();
         client.flush().unwrap();
         if n % 30 == 29 {
-            // All three are empty-handed again before the next thirty.
+            // Free all prefetch slots before publishing the next 30 messages.
             for (consumer, seen) in consumers.iter_mut().zip(&mut counts) {
-                for message in consumer.deliveries(1, 10).unwrap() {
+                for message in consumer.await_deliveries(1, 10).unwrap() {
                     *seen += 1;
                     consumer.ack(1, message.tag, false).unwrap();
                 }
@@ -81,10 +83,10 @@ fn case_054_round_robin_is_fair() {
 }
 
 #[test]
-fn case_055_priority_of_consumers() {
+fn higher_priority_consumers_are_served_first() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let mut consumers: Vec<Client> = (0..3).map(|_| broker.channel()).collect();
     for (priority, consumer) in (0_i32..).zip(&mut consumers) {
         consumer.qos(1, 4, false).unwrap();
@@ -92,52 +94,52 @@ fn case_055_priority_of_consumers() {
         consumer.consume_with(1, "q", "c", 0, &arguments).unwrap();
     }
     for n in 0..10 {
-        client.put(1, "q", n.to_string()).unwrap();
+        client.publish_to_queue(1, "q", n.to_string()).unwrap();
     }
     client.flush().unwrap();
     let texts =
         |messages: Vec<Delivery>| -> Vec<String> { messages.iter().map(Delivery::text).collect() };
-    assert_eq!(texts(consumers[2].deliveries(1, 4).unwrap()), ["0", "1", "2", "3"]);
-    assert_eq!(texts(consumers[1].deliveries(1, 4).unwrap()), ["4", "5", "6", "7"]);
-    assert_eq!(texts(consumers[0].deliveries(1, 2).unwrap()), ["8", "9"]);
-    // Room at the top is used first.
+    assert_eq!(texts(consumers[2].await_deliveries(1, 4).unwrap()), ["0", "1", "2", "3"]);
+    assert_eq!(texts(consumers[1].await_deliveries(1, 4).unwrap()), ["4", "5", "6", "7"]);
+    assert_eq!(texts(consumers[0].await_deliveries(1, 2).unwrap()), ["8", "9"]);
+    // A free prefetch slot of the highest-priority consumer is used first.
     consumers[2].ack(1, 1, false).unwrap();
     consumers[2].sync(1).unwrap();
-    client.put(1, "q", "10").unwrap();
+    client.publish_to_queue(1, "q", "10").unwrap();
     client.flush().unwrap();
-    assert_eq!(consumers[2].delivery(1).unwrap().text(), "10");
+    assert_eq!(consumers[2].await_delivery(1).unwrap().text(), "10");
 }
 
 #[test]
-fn case_056_a_returned_message_comes_next() {
+fn requeued_message_is_delivered_next() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     fill(&mut client, "q", 3);
     client.qos(1, 1, false).unwrap();
     client.consume(1, "q", "c").unwrap();
     for round in 0..3 {
-        let message = client.delivery(1).unwrap();
+        let message = client.await_delivery(1).unwrap();
         assert_eq!((message.text().as_str(), message.redelivered), ("0", round > 0));
         client.nack(1, message.tag, false, true).unwrap();
     }
     for expected in ["0", "1", "2"] {
-        let message = client.delivery(1).unwrap();
+        let message = client.await_delivery(1).unwrap();
         assert_eq!(message.text(), expected);
         client.ack(1, message.tag, false).unwrap();
     }
 }
 
 #[test]
-fn case_056b_returned_messages_find_their_old_places() {
+fn requeue_preserves_order() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     fill(&mut client, "q", 10);
-    client.open(2).unwrap();
-    let held: Vec<_> = (0..6).map(|_| client.get(2, "q", false).unwrap().unwrap()).collect();
+    client.open_channel(2).unwrap();
+    let unacked: Vec<_> = (0..6).map(|_| client.get(2, "q", false).unwrap().unwrap()).collect();
     for index in [4, 1, 3] {
-        client.nack(2, held[index].tag, false, true).unwrap();
+        client.nack(2, unacked[index].tag, false, true).unwrap();
     }
     client.sync(2).unwrap();
     client.close_channel(2).unwrap();
@@ -149,59 +151,66 @@ fn case_056b_returned_messages_find_their_old_places() {
 }
 
 #[test]
-fn case_057_prefetch_of_a_channel_may_shrink() {
+fn channel_prefetch_can_be_lowered() {
     let broker = Broker::start();
-    if !broker.is_ours() {
-        // 4.3 treats global as per consumer.
+    if !broker.is_leveret() {
+        // RabbitMQ 4.3 applies a global prefetch limit per consumer.
         return;
     }
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     fill(&mut client, "q", 20);
     client.qos(1, 10, true).unwrap();
     client.consume(1, "q", "a").unwrap();
     client.consume(1, "q", "b").unwrap();
-    let held = client.deliveries(1, 10).unwrap();
+    let unacked = client.await_deliveries(1, 10).unwrap();
     client.sync(1).unwrap();
-    assert_eq!(client.depth(1, "q").unwrap().messages, 10, "one limit for both");
+    assert_eq!(
+        client.inspect_queue(1, "q").unwrap().messages,
+        10,
+        "both consumers share the limit"
+    );
     client.qos(1, 3, true).unwrap();
-    for message in &held[..7] {
+    for message in &unacked[..7] {
         client.ack(1, message.tag, false).unwrap();
     }
     client.sync(1).unwrap();
-    assert_eq!(client.depth(1, "q").unwrap().messages, 10, "still at the limit");
+    assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 10, "still at the limit");
     assert_eq!(client.take_delivery(1), None);
-    client.ack(1, held[7].tag, false).unwrap();
-    assert_eq!(client.delivery(1).unwrap().text(), "10");
+    client.ack(1, unacked[7].tag, false).unwrap();
+    assert_eq!(client.await_delivery(1).unwrap().text(), "10");
     client.qos(1, 0, true).unwrap();
-    client.deliveries(1, 9).unwrap();
+    client.await_deliveries(1, 9).unwrap();
 }
 
 #[test]
-fn case_057b_prefetch_of_a_consumer() {
+fn consumer_prefetch_applies_to_new_consumers() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     fill(&mut client, "q", 20);
     client.qos(1, 2, false).unwrap();
     client.consume(1, "q", "two").unwrap();
-    client.deliveries(1, 2).unwrap();
+    client.await_deliveries(1, 2).unwrap();
     client.qos(1, 5, false).unwrap();
     client.consume(1, "q", "five").unwrap();
-    let five = client.deliveries(1, 5).unwrap();
-    assert!(five.iter().all(|message| message.consumer == "five"), "applies to later consumers");
-    assert_eq!(client.depth(1, "q").unwrap().messages, 13);
+    let deliveries = client.await_deliveries(1, 5).unwrap();
+    assert!(
+        deliveries.iter().all(|message| message.consumer == "five"),
+        "applies to later consumers"
+    );
+    assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 13);
     client.ack(1, 2, true).unwrap();
-    let next = client.deliveries(1, 2).unwrap();
+    let next = client.await_deliveries(1, 2).unwrap();
     assert!(next.iter().all(|message| message.consumer == "two"));
 }
 
 #[test]
-fn case_052_single_active_consumers_that_time_out() {
-    let Some(broker) = Broker::own(Setup::new()) else { return };
+fn single_active_consumer_fails_over_on_timeout() {
+    let Some(broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let mut client = broker.channel();
     let arguments = table! { "x-single-active-consumer" => true, "x-consumer-timeout" => 500 };
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
     fill(&mut client, "q", 3);
     let mut first = broker.channel();
     first.qos(1, 1, false).unwrap();
@@ -209,43 +218,43 @@ fn case_052_single_active_consumers_that_time_out() {
     let mut second = broker.channel();
     second.qos(1, 1, false).unwrap();
     second.consume(1, "q", "second").unwrap();
-    assert_eq!(first.delivery(1).unwrap().text(), "0");
+    assert_eq!(first.await_delivery(1).unwrap().text(), "0");
     assert_eq!(first.await_cancel(1).unwrap(), "first");
-    let message = second.delivery(1).unwrap();
+    let message = second.await_delivery(1).unwrap();
     assert_eq!((message.text().as_str(), message.redelivered), ("0", true));
     assert_eq!(second.await_cancel(1).unwrap(), "second");
-    // Somebody who works is served again.
+    // A new consumer becomes active after both have timed out.
     let mut third = broker.channel();
     third.consume(1, "q", "third").unwrap();
-    let message = third.delivery(1).unwrap();
+    let message = third.await_delivery(1).unwrap();
     assert_eq!(message.text(), "0");
     third.ack(1, message.tag, false).unwrap();
 }
 
 #[test]
-fn case_058_consumer_timeout() {
-    let Some(broker) = Broker::own(Setup::new()) else { return };
+fn consumer_timeout_cancels_consumer_or_closes_channel() {
+    let Some(broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! { "x-consumer-timeout" => 1000 }).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! { "x-consumer-timeout" => 1000 }).unwrap();
     fill(&mut client, "q", 1);
-    let begin = Instant::now();
+    let started_at = Instant::now();
     client.consume(1, "q", "slow").unwrap();
-    client.delivery(1).unwrap();
+    client.await_delivery(1).unwrap();
     assert_eq!(client.await_cancel(1).unwrap(), "slow");
-    assert!(begin.elapsed() >= Duration::from_secs(1), "{:?}", begin.elapsed());
+    assert!(started_at.elapsed() >= Duration::from_secs(1), "{:?}", started_at.elapsed());
     let mut other = broker.channel();
     other.consume(1, "q", "other").unwrap();
-    let message = other.delivery(1).unwrap();
+    let message = other.await_delivery(1).unwrap();
     assert!(message.redelivered);
-    // A client that cannot be told by cancel loses its channel.
+    // A client without `consumer_cancel_notify` gets a channel error instead.
     other.nack(1, message.tag, false, true).unwrap();
     other.cancel(1, "other").unwrap();
-    let mut unable = broker.options().incapable().connect().unwrap();
-    unable.open(3).unwrap();
-    unable.consume(3, "q", "slow").unwrap();
-    unable.delivery(3).unwrap();
-    match unable.await_failure(3) {
-        Failure::Channel { code: 406, text, .. } => assert!(
+    let mut legacy_client = broker.options().without_capabilities().connect().unwrap();
+    legacy_client.open_channel(3).unwrap();
+    legacy_client.consume(3, "q", "slow").unwrap();
+    legacy_client.await_delivery(3).unwrap();
+    match legacy_client.await_failure(3) {
+        ClientError::Channel { code: 406, text, .. } => assert!(
             text.starts_with(
                 "PRECONDITION_FAILED - delivery acknowledgement on channel 3 timed out. Timeout \
                  value used: 1000 ms."
@@ -254,22 +263,22 @@ fn case_058_consumer_timeout() {
         ),
         failure => panic!("{failure:?}"),
     }
-    until_equal("the message is back", &1, || client.depth(1, "q").unwrap().messages);
+    until_equal("the message is requeued", &1, || client.inspect_queue(1, "q").unwrap().messages);
 }
 
 #[test]
-fn case_059_one_message_past_the_timeout_is_enough() {
-    let Some(broker) = Broker::own(Setup::new()) else { return };
+fn one_overdue_delivery_triggers_consumer_timeout() {
+    let Some(broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! { "x-consumer-timeout" => 800 }).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! { "x-consumer-timeout" => 800 }).unwrap();
     client.consume(1, "q", "c").unwrap();
-    client.put(1, "q", "held").unwrap();
-    client.delivery(1).unwrap();
+    client.publish_to_queue(1, "q", "held").unwrap();
+    client.await_delivery(1).unwrap();
     let mut publisher = broker.channel();
-    until("the consumer is cancelled although it works", || {
-        publisher.put(1, "q", "done").unwrap();
+    until("the consumer is cancelled despite acking other messages", || {
+        publisher.publish_to_queue(1, "q", "done").unwrap();
         publisher.flush().unwrap();
-        client.drain();
+        client.read_available();
         while let Some(message) = client.take_delivery(1) {
             client.ack(1, message.tag, false).unwrap();
         }
@@ -277,92 +286,92 @@ fn case_059_one_message_past_the_timeout_is_enough() {
     });
 }
 
-const REPLY: &str = "amq.rabbitmq.reply-to";
+const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
 #[test]
-fn case_061_direct_reply_to() {
+fn direct_reply_to_routes_replies_to_requester() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "requests", DURABLE, &table! {}).unwrap();
-    let request = Properties { reply_to: Some(REPLY.into()), ..Properties::default() };
+    client.declare_queue(1, "requests", DURABLE, &table! {}).unwrap();
+    let request = Properties { reply_to: Some(REPLY_TO.into()), ..Properties::default() };
 
-    // The rules of the requester.
+    // Preconditions on the requester.
     assert_channel_error(
-        client.consume_with(1, REPLY, "", 0, &table! {}),
+        client.consume_with(1, REPLY_TO, "", 0, &table! {}),
         406,
         "PRECONDITION_FAILED - reply consumer cannot acknowledge",
     );
-    client.open(1).unwrap();
+    client.open_channel(1).unwrap();
     client.publish(1, "", "requests", &request, "m").unwrap();
     assert_channel_error(
         client.sync(1),
         406,
         "PRECONDITION_FAILED - fast reply consumer does not exist",
     );
-    client.open(1).unwrap();
-    client.consume_with(1, REPLY, "", NO_ACK, &table! {}).unwrap();
+    client.open_channel(1).unwrap();
+    client.consume_with(1, REPLY_TO, "", NO_ACK, &table! {}).unwrap();
     assert_channel_error(
-        client.consume_with(1, REPLY, "", NO_ACK, &table! {}),
+        client.consume_with(1, REPLY_TO, "", NO_ACK, &table! {}),
         406,
         "PRECONDITION_FAILED - reply consumer already set",
     );
-    client.open(1).unwrap();
+    client.open_channel(1).unwrap();
 
-    // Question and answer.
-    client.consume_with(1, REPLY, "me", NO_ACK, &table! {}).unwrap();
+    // Request and reply.
+    client.consume_with(1, REPLY_TO, "me", NO_ACK, &table! {}).unwrap();
     client.publish(1, "", "requests", &request, "question").unwrap();
     client.flush().unwrap();
     let mut server = broker.channel();
-    let question = server.get_soon(1, "requests");
-    let address = question.properties.reply_to.expect("rewritten");
+    let received_request = server.await_get(1, "requests");
+    let address = received_request.properties.reply_to.expect("reply-to is set");
     assert!(address.starts_with("amq.rabbitmq.reply-to."), "{address}");
-    let answer = Properties { correlation_id: Some("7".into()), ..Properties::default() };
-    server.publish_with(1, "", &address, MANDATORY, &answer, b"answer").unwrap();
+    let reply_properties = Properties { correlation_id: Some("7".into()), ..Properties::default() };
+    server.publish_with(1, "", &address, MANDATORY, &reply_properties, b"answer").unwrap();
     server.sync(1).unwrap();
-    assert_eq!(server.waiting(1), [], "it was routed");
-    let reply = client.delivery(1).unwrap();
+    assert_eq!(server.pending_methods(1), [], "the reply must not be returned");
+    let reply = client.await_delivery(1).unwrap();
     assert_eq!((reply.text().as_str(), reply.consumer.as_str()), ("answer", "me"));
-    assert_eq!(reply.properties, answer);
-    assert_eq!(server.queue(1, &address, PASSIVE, &table! {}).unwrap().consumers, 1);
+    assert_eq!(reply.properties, reply_properties);
+    assert_eq!(server.declare_queue(1, &address, PASSIVE, &table! {}).unwrap().consumers, 1);
 
-    // Two ways to the same consumer: one copy.
-    let mut twice = Properties::with_headers(table! { "CC" => vec![address.as_str()] });
-    twice.correlation_id = Some("8".into());
-    server.publish(1, "", &address, &twice, "once").unwrap();
-    server.publish(1, "", &address, &answer, "last").unwrap();
+    // A reply addressed by both routing key and `CC` is delivered once.
+    let mut with_cc = Properties::with_headers(table! { "CC" => vec![address.as_str()] });
+    with_cc.correlation_id = Some("8".into());
+    server.publish(1, "", &address, &with_cc, "once").unwrap();
+    server.publish(1, "", &address, &reply_properties, "last").unwrap();
     server.flush().unwrap();
-    assert_eq!(client.delivery(1).unwrap().text(), "once");
-    assert_eq!(client.delivery(1).unwrap().text(), "last");
+    assert_eq!(client.await_delivery(1).unwrap().text(), "once");
+    assert_eq!(client.await_delivery(1).unwrap().text(), "last");
 
-    // The requester is gone.
+    // Replies are unroutable once the requester has disconnected.
     client.close().unwrap();
-    if broker.is_ours() {
-        // 4.3.6 drops them in silence.
-        until("the answer comes back", || {
-            server.publish_with(1, "", &address, MANDATORY, &answer, b"late").unwrap();
+    if broker.is_leveret() {
+        // RabbitMQ 4.3.6 drops them silently, even if they are mandatory.
+        until("the reply is returned", || {
+            server.publish_with(1, "", &address, MANDATORY, &reply_properties, b"late").unwrap();
             server.sync(1).unwrap();
             server.take_event(1, |event| event.id == (60, 50)).is_some()
         });
     }
-    server.publish(1, "", &address, &answer, "dropped").unwrap();
+    server.publish(1, "", &address, &reply_properties, "dropped").unwrap();
     server.sync(1).unwrap();
-    let missing = server.queue(1, &address, PASSIVE, &table! {}).unwrap_err();
+    let missing = server.declare_queue(1, &address, PASSIVE, &table! {}).unwrap_err();
     assert_eq!(missing.reply().map(|(code, _)| code), Some(404));
 }
 
 #[test]
-fn case_101_the_api_shows_who_is_active() {
+fn api_reports_single_active_consumer() {
     let broker = Broker::start();
     let mut client = broker.channel();
     let arguments = table! { "x-single-active-consumer" => true };
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
     client.consume(1, "q", "first").unwrap();
     client.consume(1, "q", "second").unwrap();
     let path = format!("consumers/{}", broker.vhost_segment());
-    let shown = || {
+    let list_consumers = || {
         let mut all: Vec<_> = broker
             .api
-            .json(&path)
+            .get_json(&path)
             .as_array()
             .into_iter()
             .flatten()
@@ -379,51 +388,55 @@ fn case_101_the_api_shows_who_is_active() {
     };
     let row = |tag: &str, status: &str, active| (tag.to_owned(), status.to_owned(), active);
     until_equal(
-        "the first is active",
+        "the first consumer is active",
         &vec![row("first", "single_active", true), row("second", "waiting", false)],
-        shown,
+        list_consumers,
     );
     client.cancel(1, "first").unwrap();
-    until_equal("the second is active", &vec![row("second", "single_active", true)], shown);
+    until_equal(
+        "the second consumer is active",
+        &vec![row("second", "single_active", true)],
+        list_consumers,
+    );
 }
 
 #[test]
-fn case_102_single_active_consumer_with_priorities() {
+fn single_active_consumer_with_priorities_redelivers() {
     let broker = Broker::start();
-    if !broker.is_ours() {
-        // In 4.3 only quorum queues let a higher priority take over.
+    if !broker.is_leveret() {
+        // In RabbitMQ 4.3, only quorum queues let a higher-priority consumer take over.
         return;
     }
     let mut low = broker.channel();
     let arguments = table! { "x-single-active-consumer" => true };
-    low.queue(1, "q", DURABLE, &arguments).unwrap();
+    low.declare_queue(1, "q", DURABLE, &arguments).unwrap();
     low.qos(1, 1, false).unwrap();
     low.consume_with(1, "q", "low", 0, &table! { "x-priority" => 1 }).unwrap();
-    low.put(1, "q", "m").unwrap();
-    let message = low.delivery(1).unwrap();
+    low.publish_to_queue(1, "q", "m").unwrap();
+    let message = low.await_delivery(1).unwrap();
     let mut high = broker.channel();
     high.consume_with(1, "q", "high", 0, &table! { "x-priority" => 5 }).unwrap();
     low.nack(1, message.tag, false, true).unwrap();
     low.flush().unwrap();
-    // Whoever is active gets it; nothing is stuck.
-    until("one of them has it again", || {
-        low.drain();
-        high.drain();
+    // Either consumer may be active, but the message must be redelivered.
+    until("the message is redelivered", || {
+        low.read_available();
+        high.read_available();
         low.take_delivery(1).is_some() || high.take_delivery(1).is_some()
     });
 }
 
 #[test]
-fn case_102b_exclusive_consumers() {
+fn exclusive_consumer_excludes_other_consumers() {
     let broker = Broker::start();
     let text = format!("ACCESS_REFUSED - queue 'q' in vhost '{}' in exclusive use", broker.vhost);
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.consume_with(1, "q", "only", EXCLUSIVE_CONSUMER, &table! {}).unwrap();
     let mut other = broker.channel();
     assert_channel_error(other.consume(1, "q", "c"), 403, &text);
     client.cancel(1, "only").unwrap();
-    other.open(1).unwrap();
+    other.open_channel(1).unwrap();
     other.consume(1, "q", "c").unwrap();
     assert_channel_error(
         client.consume_with(1, "q", "only", EXCLUSIVE_CONSUMER, &table! {}),
@@ -433,23 +446,23 @@ fn case_102b_exclusive_consumers() {
 }
 
 #[test]
-fn case_102b2_quorum_queues_know_no_exclusive_consumers() {
+fn quorum_queues_ignore_exclusive_consume_flag() {
     let broker = Broker::start();
     let mut clients = [broker.channel(), broker.channel()];
-    clients[0].queue(1, "q", DURABLE, &table! { "x-queue-type" => "quorum" }).unwrap();
+    clients[0].declare_queue(1, "q", DURABLE, &table! { "x-queue-type" => "quorum" }).unwrap();
     fill(&mut clients[0], "q", 2);
     for client in &mut clients {
         client.qos(1, 1, false).unwrap();
         client.consume_with(1, "q", "c", EXCLUSIVE_CONSUMER, &table! {}).unwrap();
-        client.delivery(1).unwrap();
+        client.await_delivery(1).unwrap();
     }
 }
 
 #[test]
-fn case_102c_tags_of_consumers() {
+fn consumer_tags_are_generated_and_unique() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let tag = client.consume(1, "q", "").unwrap();
     assert!(tag.starts_with("amq.ctag-"), "{tag}");
     client.cancel(1, "unheard-of").unwrap();
@@ -462,32 +475,32 @@ fn case_102c_tags_of_consumers() {
 }
 
 #[test]
-fn case_102d_recover_and_redelivery() {
+fn recover_and_disconnect_requeue_deliveries() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     fill(&mut client, "q", 3);
     client.consume(1, "q", "c").unwrap();
-    client.deliveries(1, 3).unwrap();
+    client.await_deliveries(1, 3).unwrap();
     client.recover(1, true).unwrap();
-    let again = client.deliveries(1, 3).unwrap();
-    let texts: Vec<_> = again.iter().map(Delivery::text).collect();
+    let redeliveries = client.await_deliveries(1, 3).unwrap();
+    let texts: Vec<_> = redeliveries.iter().map(Delivery::text).collect();
     assert_eq!(texts, ["0", "1", "2"]);
-    assert!(again.iter().all(|message| message.redelivered));
-    // Connection loss, too.
+    assert!(redeliveries.iter().all(|message| message.redelivered));
+    // Losing the connection also requeues the messages.
     client.stream().shutdown(std::net::Shutdown::Both).unwrap();
     let mut client = broker.channel();
-    until_equal("they are back", &3, || client.depth(1, "q").unwrap().messages);
+    until_equal("the messages are requeued", &3, || client.inspect_queue(1, "q").unwrap().messages);
     let all = client.drain_queue(1, "q").unwrap();
     assert!(all.iter().all(|message| message.redelivered));
 }
 
 #[test]
-fn case_102e_many_messages_without_acks() {
+fn no_ack_consumer_receives_all_messages_in_order() {
     let broker = Broker::start();
-    let total = count(20_000, 500_000);
+    let total = scaled_count(20_000, 500_000);
     let mut consumer = broker.channel();
-    consumer.queue(1, "q", DURABLE, &table! {}).unwrap();
+    consumer.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     consumer.consume_with(1, "q", "c", NO_ACK, &table! {}).unwrap();
     let mut publisher = broker.channel();
     let properties = Properties::with_headers(table! { "n" => Value::I64(1) });
@@ -499,7 +512,7 @@ fn case_102e_many_messages_without_acks() {
             publisher.sync(1).unwrap();
         });
         for n in 0..total {
-            assert_eq!(consumer.delivery(1).unwrap().text(), n.to_string());
+            assert_eq!(consumer.await_delivery(1).unwrap().text(), n.to_string());
         }
     });
 }

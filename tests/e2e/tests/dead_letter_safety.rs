@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup};
+use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::codec::Table;
 use e2e::http::Api;
 use e2e::wait::{until, until_equal};
@@ -13,10 +13,10 @@ use serde_json::json;
 
 fn declare(client: &mut Client, queue: &str, arguments: &[&Table]) {
     let arguments = Table(arguments.iter().flat_map(|part| part.0.clone()).collect());
-    client.queue(1, queue, DURABLE, &arguments).unwrap();
+    client.declare_queue(1, queue, DURABLE, &arguments).unwrap();
 }
 
-fn to(queue: &str) -> Table {
+fn dead_letter_to(queue: &str) -> Table {
     table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => queue }
 }
 
@@ -31,25 +31,25 @@ fn at_least_once() -> Table {
 fn publish(cluster: &Cluster, node: usize, queue: &str) {
     let mut client = cluster.channel(node);
     client.confirm_select(1).unwrap();
-    client.put(1, queue, queue).unwrap();
-    client.confirms(1, 1).unwrap();
+    client.publish_to_queue(1, queue, queue).unwrap();
+    client.collect_confirms(1, 1).unwrap();
 }
 
 fn reject(client: &mut Client, queue: &str, requeue: bool) {
-    let message = client.get_soon_unsettled(1, queue);
+    let message = client.await_get_unacked(1, queue);
     client.reject(1, message.tag, requeue).unwrap();
     client.sync(1).unwrap();
 }
 
 fn await_pending(cluster: &Cluster, node: usize, queue: &str, count: u64) {
     until_equal(queue, &Some(count), || {
-        let queues = cluster.api(node).json("queues");
+        let queues = cluster.api(node).get_json("queues");
         queues.as_array()?.iter().find(|row| row["name"] == queue)?["messages_dlx"].as_u64()
     });
 }
 
 /// The sum over all nodes of the samples whose lines contain all of `parts`.
-fn metric(cluster: &mut Cluster, parts: &[&str]) -> u64 {
+fn sum_metric(cluster: &mut Cluster, parts: &[&str]) -> u64 {
     let mut sum = 0;
     for node in cluster.reachable() {
         let text =
@@ -63,9 +63,9 @@ fn metric(cluster: &mut Cluster, parts: &[&str]) -> u64 {
 
 #[test]
 fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
-    let mut cluster = Setup::new().start();
-    let made = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
-    assert_eq!(made.status, 201, "{}", made.text());
+    let mut cluster = ClusterBuilder::new().start();
+    let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
+    assert_eq!(response.status, 201, "{}", response.text());
     pair::await_in_sync(&cluster, 0);
     declare(&mut cluster.channel(2), "dead", &[]);
     let sources = [
@@ -77,7 +77,7 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
     ];
     let mut client = cluster.channel(0);
     for (name, arguments) in &sources {
-        declare(&mut client, name, &[arguments, &to("dead")]);
+        declare(&mut client, name, &[arguments, &dead_letter_to("dead")]);
     }
     cluster.kill(2);
     for purge in [true, false] {
@@ -98,17 +98,17 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
     });
     drop(client);
     cluster.node(0).stop();
-    cluster.run(0);
+    cluster.spawn(0);
     cluster.start(2);
     cluster.await_depth(2, "dead", 5);
-    let arrived = cluster.channel(2).take_ready(1, "dead").unwrap();
+    let arrived = cluster.channel(2).consume_ready(1, "dead").unwrap();
     let arrived: BTreeSet<String> = arrived.iter().map(e2e::content::Delivery::text).collect();
     assert_eq!(arrived, sources.map(|(name, _)| name.to_owned()).into());
 }
 
 #[test]
-fn a_fanout_loop_ends() {
-    let mut cluster = Setup::new().size(1).start();
+fn fanout_dead_letter_cycle_terminates() {
+    let mut cluster = ClusterBuilder::new().size(1).start();
     let mut client = cluster.channel(0);
     let arguments = table! { "x-message-ttl" => 0, "x-dead-letter-exchange" => "amq.fanout" };
     for name in (0..12).map(|number| format!("q{number}")) {
@@ -116,12 +116,12 @@ fn a_fanout_loop_ends() {
         client.bind(1, &name, "amq.fanout", "", &table! {}).unwrap();
     }
     publish(&cluster, 0, "q0");
-    until_equal("the copies are dropped", &11, || metric(&mut cluster, &["dead_letter_cycle"]));
+    until_equal("the copies are dropped", &11, || sum_metric(&mut cluster, &["dead_letter_cycle"]));
 }
 
 #[test]
 fn discarded_messages_are_counted_once_per_cluster() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
     let expiring = table! { "x-message-ttl" => 0 };
     for (total, kind) in [(1, "classic"), (2, "quorum")] {
@@ -138,9 +138,9 @@ fn discarded_messages_are_counted_once_per_cluster() {
                 "publish_refused",
                 &[&table! { "x-max-length" => 0, "x-overflow" => "reject-publish" }],
             ),
-            ("dead_letter_refused", &[&expiring, &to(&name("publish_refused"))]),
-            ("dead_letter_unroutable", &[&expiring, &to("missing")]),
-            ("dead_letter_cycle", &[&expiring, &to(&name("dead_letter_cycle"))]),
+            ("dead_letter_refused", &[&expiring, &dead_letter_to(&name("publish_refused"))]),
+            ("dead_letter_unroutable", &[&expiring, &dead_letter_to("missing")]),
+            ("dead_letter_cycle", &[&expiring, &dead_letter_to(&name("dead_letter_cycle"))]),
         ];
         for (reason, arguments) in cases {
             let queue = name(reason);
@@ -162,24 +162,26 @@ fn discarded_messages_are_counted_once_per_cluster() {
         }
         for (reason, _) in cases {
             let sample = format!("leveret_messages_discarded_total{{reason=\"{reason}\"");
-            until_equal(&name(reason), &total, || metric(&mut cluster, &[&sample]));
+            until_equal(&name(reason), &total, || sum_metric(&mut cluster, &[&sample]));
         }
         for (strategy, count) in [("disabled", 1), ("at_most_once", 3)] {
             until_equal(strategy, &count, || {
-                metric(&mut cluster, &["lettered_expired", kind, strategy])
+                sum_metric(&mut cluster, &["lettered_expired", kind, strategy])
             });
         }
     }
     publish(&cluster, 0, "amq.rabbitmq.reply-to.nobody");
-    assert_eq!(metric(&mut cluster, &["discarded_total{", "direct_reply"]), 1);
-    declare(&mut client, "safe", &[&at_least_once(), &expiring, &to("classic-purged")]);
+    assert_eq!(sum_metric(&mut cluster, &["discarded_total{", "direct_reply"]), 1);
+    declare(&mut client, "safe", &[&at_least_once(), &expiring, &dead_letter_to("classic-purged")]);
     publish(&cluster, 0, "safe");
-    until_equal("it is confirmed", &1, || metric(&mut cluster, &["lettered_confirmed_total{"]));
+    until_equal("the dead letter is confirmed", &1, || {
+        sum_metric(&mut cluster, &["lettered_confirmed_total{"])
+    });
 
     drop(client);
     cluster.kill(0);
     cluster.start(0);
-    cluster.await_served(0, "quorum-rejected");
-    let replayed = metric(&mut cluster, &["discarded_total{", "rejected"]);
+    cluster.await_available(0, "quorum-rejected");
+    let replayed = sum_metric(&mut cluster, &["discarded_total{", "rejected"]);
     assert_eq!(replayed, 0, "neither followers nor a replay of the log count");
 }

@@ -1,335 +1,345 @@
-//! Nodes that die, come back and fall behind: quorum queues under numbered messages.
+//! Quorum queue failover and catch-up when nodes crash, restart or lag.
 
 use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
-use e2e::client::{Client, Outcome};
-use e2e::cluster::{Cluster, Setup, name, quorum};
-use e2e::numbered::Plan;
-use e2e::wait::{count, until, until_equal, until_some};
+use e2e::client::{Client, ClientResult};
+use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
+use e2e::wait::{scaled_count, until, until_equal, until_some};
+use e2e::workload::WorkloadSpec;
 use serde_json::json;
 
-/// How long what is left over may take.
-const DRAIN: Duration = Duration::from_secs(30);
+/// Time allowed for consuming the remaining messages once publishing stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A queue led by the node it is declared through.
+/// Declares a quorum queue with its leader on `node`.
 fn declare(cluster: &Cluster, node: usize, queue: &str) {
-    cluster.channel(node).queue(1, queue, DURABLE, &quorum()).unwrap();
+    cluster.channel(node).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
 }
 
 #[test]
-fn leader_killed_under_load_with_both_clients_on_survivors() {
-    let mut cluster = Setup::new().start();
+fn leader_crash_is_transparent_to_clients_on_other_nodes() {
+    let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
-    let load = Plan::new("q", &[cluster.amqp(1)], &[cluster.amqp(2)]).start();
-    load.await_more(count(500, 5000));
+    let load = WorkloadSpec::new("q", &[cluster.amqp(1)], &[cluster.amqp(2)]).start();
+    load.await_more_confirms(scaled_count(500, 5000));
     cluster.kill(0);
-    load.await_more(count(500, 5000));
-    let report = load.finish(DRAIN);
-    report.judge();
+    load.await_more_confirms(scaled_count(500, 5000));
+    let report = load.finish(DRAIN_TIMEOUT);
+    report.assert_valid();
     assert_eq!(
         report.sessions,
         (1, 1),
         "clients on survivors keep their connections: {:?}",
-        report.ends
+        report.disconnects
     );
     assert_eq!((report.unknown, report.nacked), (0, 0), "{report}");
-    assert_eq!(report.again, 0, "a surviving consumer gets nothing twice: {report}");
+    assert_eq!(report.duplicates, 0, "a surviving consumer must get no duplicates: {report}");
 }
 
 #[test]
-fn each_node_in_turn_is_killed_and_comes_back() {
-    let mut cluster = Setup::new().start();
+fn rolling_crashes_lose_no_messages() {
+    let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
-    let all = cluster.addresses();
-    let load = Plan::new("q", &all, &[all[1], all[2], all[0]]).start();
-    for round in 0..count(3, 30) {
+    let addresses = cluster.addresses();
+    let load =
+        WorkloadSpec::new("q", &addresses, &[addresses[1], addresses[2], addresses[0]]).start();
+    for round in 0..scaled_count(3, 30) {
         let victim = round % 3;
-        load.await_more(200);
+        load.await_more_confirms(200);
         cluster.kill(victim);
-        load.await_more(200);
+        load.await_more_confirms(200);
         cluster.start(victim);
     }
-    load.await_more(200);
-    load.finish(DRAIN).judge();
+    load.await_more_confirms(200);
+    load.finish(DRAIN_TIMEOUT).assert_valid();
 }
 
 #[test]
-fn a_follower_that_was_away_catches_up() {
-    let mut cluster = Setup::new().start();
+fn restarted_follower_catches_up() {
+    let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
     let publish = |cluster: &Cluster, from: usize, to: usize| {
         let mut client = cluster.channel(0);
         client.confirm_select(1).unwrap();
         for n in from..to {
-            client.put(1, "q", n.to_string()).unwrap();
+            client.publish_to_queue(1, "q", n.to_string()).unwrap();
         }
-        assert_eq!(client.confirms(1, to - from).unwrap().acked().len(), to - from);
+        assert_eq!(client.collect_confirms(1, to - from).unwrap().acked().len(), to - from);
     };
     publish(&cluster, 0, 1000);
     cluster.kill(2);
     publish(&cluster, 1000, 3000);
     cluster.start(2);
-    // With n1 gone what is confirmed now is confirmed by n0 and n2 alone, so n2 has all before it.
+    // With n1 down, a confirm requires n2, which proves that n2 has caught up.
     cluster.kill(1);
     publish(&cluster, 3000, 3100);
     cluster.kill(0);
     cluster.start(1);
     let mut client = cluster.channel(2);
     for n in 0..3100 {
-        assert_eq!(client.get_soon(1, "q").text(), n.to_string());
+        assert_eq!(client.await_get(1, "q").text(), n.to_string());
     }
     assert!(client.get(1, "q", true).unwrap().is_none());
 }
 
 #[test]
-fn without_a_majority_publishes_are_nacked_and_all_goes_on_afterwards() {
-    let mut cluster = Setup::new().set("quorum_queue.publish_timeout", "3s").start();
+fn publishes_are_nacked_until_majority_is_restored() {
+    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "3s").start();
     declare(&cluster, 0, "q");
     let mut consumer = cluster.channel(0);
     consumer.consume(1, "q", "c").unwrap();
     let mut publisher = cluster.channel(0);
     publisher.confirm_select(1).unwrap();
-    publisher.put(1, "q", "before").unwrap();
-    assert_eq!(publisher.confirms(1, 1).unwrap().acked(), [1]);
-    assert_eq!(consumer.delivery(1).unwrap().text(), "before");
+    publisher.publish_to_queue(1, "q", "before").unwrap();
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    assert_eq!(consumer.await_delivery(1).unwrap().text(), "before");
     cluster.kill(1);
     cluster.kill(2);
-    let begin = Instant::now();
+    let started_at = Instant::now();
     let mut confirms = e2e::client::confirms::Confirms::default();
-    confirms.skip(1);
+    confirms.skip_through(1);
     for _ in 0..10 {
-        publisher.put(1, "q", "refused").unwrap();
+        publisher.publish_to_queue(1, "q", "refused").unwrap();
     }
     publisher.await_confirms(1, &mut confirms, 10).unwrap();
     assert_eq!(confirms.nacked().len(), 10, "{confirms:?}");
-    let waited = begin.elapsed();
+    let waited = started_at.elapsed();
     assert!(
         waited >= Duration::from_millis(2500) && waited < Duration::from_secs(10),
         "nacked after {waited:?}"
     );
     consumer.sync(1).unwrap();
-    assert_eq!(consumer.waiting(1), []);
-    cluster.run(1);
+    assert_eq!(consumer.pending_methods(1), []);
+    cluster.spawn(1);
     cluster.start(2);
-    publisher.put(1, "q", "after").unwrap();
+    publisher.publish_to_queue(1, "q", "after").unwrap();
     publisher.await_confirms(1, &mut confirms, 11).unwrap();
     assert_eq!(confirms.acked(), [12]);
-    // What was nacked may be there as well.
-    let after = until_some("the message after it all arrives", || {
-        let message = consumer.delivery(1).unwrap();
+    // Nacked messages may have been enqueued anyway.
+    let after = until_some("the message published after recovery arrives", || {
+        let message = consumer.await_delivery(1).unwrap();
         (message.text() == "after").then_some(message)
     });
     consumer.ack(1, after.tag, true).unwrap();
     consumer.sync(1).unwrap();
 }
 
-type Ask = fn(&mut Client) -> Outcome<()>;
+type Request = fn(&mut Client) -> ClientResult<()>;
 
-/// With an error that names the queue, instead of waiting for a leader for ever.
+/// Requests fail with an error that names the queue instead of waiting indefinitely for a leader.
 #[test]
-fn without_a_majority_requests_are_refused_in_time() {
-    let mut cluster = Setup::new().set("quorum_queue.publish_timeout", "1s").start();
+fn requests_time_out_without_majority() {
+    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
     declare(&cluster, 0, "q");
     cluster.kill(1);
     cluster.kill(2);
-    let asked: [(&str, Ask); 4] = [
+    let requests: [(&str, Request); 4] = [
         ("get", |client| client.get(1, "q", false).map(drop)),
         ("consume", |client| client.consume(1, "q", "c").map(drop)),
         ("purge", |client| client.purge(1, "q").map(drop)),
-        ("declare", |client| client.queue(1, "q", DURABLE, &quorum()).map(drop)),
+        ("declare", |client| client.declare_queue(1, "q", DURABLE, &quorum_arguments()).map(drop)),
     ];
-    for (what, ask) in asked {
-        let begin = Instant::now();
-        let failure = ask(&mut cluster.channel(0)).expect_err(what);
-        assert_eq!(failure.reply(), Some((541, &*no_answer("q"))), "{what}");
-        assert!(begin.elapsed() < Duration::from_secs(10), "{what}: {:?}", begin.elapsed());
+    for (operation, request) in requests {
+        let started_at = Instant::now();
+        let failure = request(&mut cluster.channel(0)).expect_err(operation);
+        assert_eq!(failure.reply(), Some((541, &*timeout_error("q"))), "{operation}");
+        assert!(
+            started_at.elapsed() < Duration::from_secs(10),
+            "{operation}: {:?}",
+            started_at.elapsed()
+        );
     }
-    cluster.run(1);
+    cluster.spawn(1);
     cluster.start(2);
     let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
-    client.put(1, "q", "for whoever asks now").unwrap();
-    client.confirms(1, 1).unwrap();
-    assert_eq!(client.get_soon(1, "q").text(), "for whoever asks now");
+    client.publish_to_queue(1, "q", "after recovery").unwrap();
+    client.collect_confirms(1, 1).unwrap();
+    assert_eq!(client.await_get(1, "q").text(), "after recovery");
 }
 
-/// The client is told that it is not known; the queue goes for good when its member comes back.
+/// The client gets a timeout error, and the deletion completes when the only member restarts.
 #[test]
-fn a_deletion_that_was_late_is_brought_to_its_end() {
-    let mut cluster = Setup::new().set("quorum_queue.publish_timeout", "1s").start();
-    let mut alone = quorum();
-    alone.insert("x-quorum-initial-group-size", 1_i32);
-    cluster.channel(2).queue(1, "alone", DURABLE, &alone).unwrap();
+fn timed_out_deletion_eventually_completes() {
+    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
+    let mut single_member = quorum_arguments();
+    single_member.insert("x-quorum-initial-group-size", 1_i32);
+    cluster.channel(2).declare_queue(1, "alone", DURABLE, &single_member).unwrap();
     cluster.kill(2);
-    let failure = cluster.channel(0).delete_queue(1, "alone").expect_err("its only member is gone");
-    assert_eq!(failure.reply(), Some((541, &*no_answer("alone"))));
+    let failure = cluster.channel(0).delete_queue(1, "alone").expect_err("the only member is down");
+    assert_eq!(failure.reply(), Some((541, &*timeout_error("alone"))));
     cluster.start(2);
     let api = cluster.api(1);
-    until("it is gone", || api.get("queues/%2F/alone").status == 404);
+    until("the queue is deleted", || api.get("queues/%2F/alone").status == 404);
 }
 
-fn no_answer(queue: &str) -> String {
+fn timeout_error(queue: &str) -> String {
     format!(
-        "INTERNAL_ERROR - queue '{queue}' in vhost '/': no majority of its members has answered in time"
+        "INTERNAL_ERROR - queue '{queue}' in vhost '/': no majority of its members responded in \
+         time"
     )
 }
 
 #[test]
-fn a_load_outlives_the_loss_of_two_nodes() {
-    let mut cluster = Setup::new().set("quorum_queue.publish_timeout", "2s").start();
+fn clients_stay_connected_through_majority_loss() {
+    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "2s").start();
     declare(&cluster, 1, "q");
-    let load = Plan::new("q", &[cluster.amqp(0)], &[cluster.amqp(0)]).start();
-    load.await_more(300);
+    let load = WorkloadSpec::new("q", &[cluster.amqp(0)], &[cluster.amqp(0)]).start();
+    load.await_more_confirms(300);
     cluster.kill(1);
     cluster.kill(2);
     std::thread::sleep(Duration::from_secs(3));
-    cluster.run(2);
+    cluster.spawn(2);
     cluster.start(1);
-    load.await_more(300);
-    let report = load.finish(DRAIN);
-    report.judge();
-    assert_eq!(report.sessions, (1, 1), "{:?}", report.ends);
+    load.await_more_confirms(300);
+    let report = load.finish(DRAIN_TIMEOUT);
+    report.assert_valid();
+    assert_eq!(report.sessions, (1, 1), "{:?}", report.disconnects);
 }
 
 #[test]
-fn a_node_of_a_cluster_ends_in_good_order() {
-    let mut cluster = Setup::new().start();
+fn clustered_node_shuts_down_cleanly() {
+    let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
     let mut publisher = cluster.channel(1);
     publisher.confirm_select(1).unwrap();
-    publisher.put(1, "q", "0").unwrap();
-    publisher.confirms(1, 1).unwrap();
+    publisher.publish_to_queue(1, "q", "0").unwrap();
+    publisher.collect_confirms(1, 1).unwrap();
     drop(publisher);
-    // The one that leads, and one that follows.
+    // Stop the leader, then a follower.
     for node in [0, 1] {
         assert!(cluster.node(node).stop().success());
         let log = cluster.node(node).log();
-        assert!(!log.contains("stopped while"), "something still has the journal: {log}");
+        assert!(!log.contains("stopped while"), "the journal was still in use at shutdown: {log}");
         cluster.start(node);
         let log = cluster.node(node).log();
-        let starts = |how: &str| log.matches(&format!("journal opened clean={how}")).count();
-        assert_eq!((starts("true"), starts("false")), (2, 0), "{log}");
+        let count_boots =
+            |clean: &str| log.matches(&format!("journal opened clean={clean}")).count();
+        assert_eq!((count_boots("true"), count_boots("false")), (2, 0), "{log}");
     }
 }
 
 #[test]
 fn rolling_restart_under_load() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
-    let all = cluster.addresses();
-    let load = Plan::new("q", &all, &[all[2], all[0], all[1]]).start();
+    let addresses = cluster.addresses();
+    let load =
+        WorkloadSpec::new("q", &addresses, &[addresses[2], addresses[0], addresses[1]]).start();
     for node in 0..3 {
-        load.await_more(300);
+        load.await_more_confirms(300);
         assert!(cluster.node(node).stop().success());
-        load.await_more(300);
+        load.await_more_confirms(300);
         cluster.start(node);
     }
-    load.await_more(300);
-    load.finish(DRAIN).judge();
+    load.await_more_confirms(300);
+    load.finish(DRAIN_TIMEOUT).assert_valid();
 }
 
 #[test]
-fn what_a_killed_node_s_consumer_held_comes_back_at_once() {
-    let mut cluster = Setup::new().start();
+fn deliveries_held_on_crashed_node_are_requeued_promptly() {
+    let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
     let mut publisher = cluster.channel(0);
     publisher.confirm_select(1).unwrap();
     for n in 0..20 {
-        publisher.put(1, "q", n.to_string()).unwrap();
+        publisher.publish_to_queue(1, "q", n.to_string()).unwrap();
     }
-    assert_eq!(publisher.confirms(1, 20).unwrap().acked().len(), 20);
+    assert_eq!(publisher.collect_confirms(1, 20).unwrap().acked().len(), 20);
     let mut holder = cluster.channel(1);
     holder.qos(1, 10, false).unwrap();
     holder.consume(1, "q", "holder").unwrap();
-    holder.deliveries(1, 10).unwrap();
+    holder.await_deliveries(1, 10).unwrap();
     let mut other = cluster.channel(2);
     other.consume(1, "q", "other").unwrap();
-    let first = other.deliveries(1, 10).unwrap();
+    let first = other.await_deliveries(1, 10).unwrap();
     assert_eq!(first[0].text(), "10");
-    let begin = Instant::now();
+    let started_at = Instant::now();
     cluster.kill(1);
     for n in 0..10 {
-        let message = other.delivery(1).unwrap();
+        let message = other.await_delivery(1).unwrap();
         assert_eq!((message.text(), message.redelivered), (n.to_string(), true));
     }
-    // The default of consumer_disconnected_timeout is a minute.
-    assert!(begin.elapsed() < Duration::from_secs(5), "{:?}", begin.elapsed());
+    // Well below `consumer_disconnected_timeout`, which defaults to one minute.
+    assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
 }
 
 #[test]
-fn a_consumer_on_a_surviving_node_keeps_what_it_holds() {
-    let mut cluster = Setup::new().start();
+fn surviving_consumer_keeps_unacked_deliveries() {
+    let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
     let mut publisher = cluster.channel(1);
     publisher.confirm_select(1).unwrap();
     for n in 0..20 {
-        publisher.put(1, "q", n.to_string()).unwrap();
+        publisher.publish_to_queue(1, "q", n.to_string()).unwrap();
     }
-    assert_eq!(publisher.confirms(1, 20).unwrap().acked().len(), 20);
+    assert_eq!(publisher.collect_confirms(1, 20).unwrap().acked().len(), 20);
     let mut consumer = cluster.channel(2);
     consumer.qos(1, 10, false).unwrap();
     consumer.consume(1, "q", "c").unwrap();
-    let held = consumer.deliveries(1, 10).unwrap();
+    let unacked = consumer.await_deliveries(1, 10).unwrap();
     cluster.kill(0);
     let mut confirms = e2e::client::confirms::Confirms::default();
-    confirms.skip(20);
-    publisher.put(1, "q", "20").unwrap();
+    confirms.skip_through(20);
+    publisher.publish_to_queue(1, "q", "20").unwrap();
     publisher.await_confirms(1, &mut confirms, 1).unwrap();
-    // The new leader knows whose they are: nothing is handed out again, and acks count.
+    // The new leader knows the holder of each delivery: it redelivers nothing and accepts the acks.
     let mut other = cluster.channel(1);
-    assert_eq!(other.depth(1, "q").unwrap().messages, 11);
+    assert_eq!(other.inspect_queue(1, "q").unwrap().messages, 11);
     consumer.sync(1).unwrap();
-    assert_eq!(consumer.waiting(1), []);
-    consumer.ack(1, held[9].tag, true).unwrap();
-    let rest = consumer.deliveries(1, 10).unwrap();
+    assert_eq!(consumer.pending_methods(1), []);
+    consumer.ack(1, unacked[9].tag, true).unwrap();
+    let rest = consumer.await_deliveries(1, 10).unwrap();
     let texts: Vec<_> = rest.iter().map(e2e::content::Delivery::text).collect();
     assert_eq!(texts, (10..20).map(|n| n.to_string()).collect::<Vec<_>>());
     assert!(rest.iter().all(|message| !message.redelivered));
     drop(consumer);
-    until("what was not settled is ready again", || other.depth(1, "q").unwrap().messages == 11);
+    until("the unacked messages are requeued", || {
+        other.inspect_queue(1, "q").unwrap().messages == 11
+    });
 }
 
 #[test]
-fn topology_can_be_changed_while_its_leader_dies() {
-    let mut cluster = Setup::new().start();
+fn metadata_stays_writable_after_leader_crash() {
+    let mut cluster = ClusterBuilder::new().start();
     for victim in 0..3 {
         cluster.kill(victim);
         let survivor = (victim + 1) % 3;
-        let begin = Instant::now();
-        until("a survivor changes topology", || {
+        let started_at = Instant::now();
+        until("a surviving node accepts metadata changes", || {
             e2e::cluster::channel(cluster.amqp(survivor)).is_ok_and(|mut client| {
-                client.queue(1, format!("q{victim}"), DURABLE, &quorum()).is_ok()
+                client.declare_queue(1, format!("q{victim}"), DURABLE, &quorum_arguments()).is_ok()
             })
         });
-        assert!(begin.elapsed() < Duration::from_secs(5), "{:?}", begin.elapsed());
-        cluster.await_served(survivor, &format!("q{victim}"));
+        assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
+        cluster.await_available(survivor, &format!("q{victim}"));
         cluster.start(victim);
-        cluster.await_served(victim, &format!("q{victim}"));
+        cluster.await_available(victim, &format!("q{victim}"));
     }
 }
 
 #[test]
-fn a_queue_outlives_its_first_leader_from_the_moment_it_is_declared() {
-    let mut cluster = Setup::new().start();
+fn queue_survives_leader_crash_right_after_declare() {
+    let mut cluster = ClusterBuilder::new().start();
     for round in 0..3 {
         let queue = format!("q{round}");
         declare(&cluster, round, &queue);
         cluster.kill(round);
-        let took = cluster.await_served((round + 1) % 3, &queue);
+        let took = cluster.await_available((round + 1) % 3, &queue);
         assert!(took < Duration::from_secs(5), "served after {took:?}");
         cluster.start(round);
     }
 }
 
-/// Of five nodes the two die that a queue needs for its majority; the topology has one.
+/// Killing two of five nodes costs the queue its majority, while the metadata group keeps its own.
 #[test]
-fn a_policy_that_is_set_while_a_queue_has_no_leader_holds_when_it_has_one() {
-    let mut cluster = Setup::new().size(5).start();
+fn policy_set_while_leaderless_applies_after_election() {
+    let mut cluster = ClusterBuilder::new().size(5).start();
     declare(&cluster, 0, "q");
-    let names = cluster.view(0, "q")["members"].clone();
+    let names = cluster.queue_info(0, "q")["members"].clone();
     let is_member = |node: &usize| {
-        let name = format!("leveret@{}", name(*node));
+        let name = format!("leveret@{}", node_name(*node));
         names.as_array().unwrap().iter().any(|member| *member == name)
     };
     let members: Vec<usize> = (0..5).filter(is_member).collect();
@@ -338,24 +348,24 @@ fn a_policy_that_is_set_while_a_queue_has_no_leader_holds_when_it_has_one() {
     for victim in victims {
         cluster.kill(*victim);
     }
-    until("it has no leader", || cluster.view(0, "q")["leader"].is_null());
+    until("the queue has no leader", || cluster.queue_info(0, "q")["leader"].is_null());
     let policy = json!({"pattern": "^q$", "definition": {"max-length": 5}});
     until("the policy is set", || cluster.api(0).put("policies/%2F/p", &policy).status < 300);
     for victim in victims {
-        cluster.run(*victim);
+        cluster.spawn(*victim);
     }
     cluster.await_formed();
     let mut client = cluster.channel(victims[0]);
     client.confirm_select(1).unwrap();
-    client.patience = Duration::from_secs(30);
+    client.timeout = Duration::from_secs(30);
     for number in 0..10 {
-        client.put(1, "q", number.to_string()).unwrap();
+        client.publish_to_queue(1, "q", number.to_string()).unwrap();
     }
-    assert_eq!(client.confirms(1, 10).unwrap().acked().len(), 10);
+    assert_eq!(client.collect_confirms(1, 10).unwrap().acked().len(), 10);
     for node in [0, victims[0], victims[1]] {
-        until_equal("what is over the length is gone", &5, || {
-            cluster.channel(node).depth(1, "q").unwrap().messages
+        until_equal("the queue is trimmed to max-length", &5, || {
+            cluster.channel(node).inspect_queue(1, "q").unwrap().messages
         });
     }
-    assert_eq!(client.get_soon(1, "q").text(), "5");
+    assert_eq!(client.await_get(1, "q").text(), "5");
 }

@@ -1,4 +1,5 @@
-//! Which data a node may run on: copies, backups, and what is left of a lost majority.
+//! Node identity checks: cloned data directories, restored backups and recovery from the permanent
+//! loss of a majority.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,208 +8,219 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup, quorum};
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::node::{self, Node};
 use e2e::table;
-use e2e::wait::{until, until_some_for};
+use e2e::wait::{until, until_some_within};
 
-/// Runs `leveret` with a command that needs no node.
-fn leveret(arguments: &[&str]) -> Output {
-    Command::new(node::binary()).args(arguments).output().expect("the binary can be started")
+/// Runs an offline `leveret` subcommand.
+fn run_leveret(arguments: &[&str]) -> Output {
+    Command::new(node::binary()).args(arguments).output().expect("failed to run leveret")
 }
 
-fn told(output: &Output) -> String {
-    let both = [&output.stdout[..], &output.stderr[..]].concat();
-    String::from_utf8_lossy(&both).into_owned()
+fn output_text(output: &Output) -> String {
+    let combined = [&output.stdout[..], &output.stderr[..]].concat();
+    String::from_utf8_lossy(&combined).into_owned()
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a directory can be made");
-    for entry in fs::read_dir(from).expect("it can be read") {
-        let entry = entry.expect("it can be read");
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("failed to create directory");
+    for entry in fs::read_dir(from).expect("failed to read directory") {
+        let entry = entry.expect("failed to read directory entry");
         let target = to.join(entry.file_name());
         if entry.path().is_dir() {
-            copy(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
-            fs::copy(entry.path(), target).expect("a file can be copied");
+            fs::copy(entry.path(), target).expect("failed to copy file");
         }
     }
 }
 
-/// Puts messages into a queue, confirmed.
+/// Publishes `messages` numbered messages through `node` and waits for their confirms.
 pub(crate) fn fill(cluster: &Cluster, node: usize, queue: &str, messages: u64) {
     let mut client = cluster.channel(node);
     client.confirm_select(1).unwrap();
     for number in 0..messages {
-        client.put(1, queue, number.to_string()).unwrap();
+        client.publish_to_queue(1, queue, number.to_string()).unwrap();
     }
-    let confirmed = client.confirms(1, messages as usize).unwrap().acked().len();
+    let confirmed = client.collect_confirms(1, messages as usize).unwrap().acked().len();
     assert_eq!(confirmed as u64, messages);
 }
 
-/// A node that does not want to start.
-fn refuses(node: &mut Node, words: &str) {
+/// Asserts that the node exits with an error and logs `expected_log`.
+fn assert_startup_fails(node: &mut Node, expected_log: &str) {
     let status = node.await_exit();
     assert!(!status.success(), "{status}");
-    assert!(node.log().contains(words), "{words}:\n{}", node.log());
+    assert!(node.log().contains(expected_log), "{expected_log}:\n{}", node.log());
 }
 
 #[test]
-fn of_two_copies_of_a_data_directory_the_second_does_not_serve() {
-    let mut cluster = Setup::new().start();
-    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
+fn cloned_data_directory_is_refused() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     fill(&cluster, 0, "q", 10);
     cluster.node(2).stop();
     let scratch = tempfile::tempdir().unwrap();
     let (directory, backup) = (cluster.node(2).directory.clone(), scratch.path().join("backup"));
-    copy(&directory, &backup);
+    copy_dir(&directory, &backup);
     cluster.start(2);
     fill(&cluster, 0, "q", 10);
 
-    // The same node, from somewhere else: the first one is there.
-    let mut twin = cluster.node(2).twin();
-    copy(&backup, &twin.directory);
+    // Start a clone of the node while the original is running.
+    let mut cloned_node = cluster.node(2).clone_config();
+    copy_dir(&backup, &cloned_node.directory);
     for _ in 0..3 {
-        twin.run();
-        refuses(&mut twin, "leveret reincarnate");
+        cloned_node.spawn();
+        assert_startup_fails(&mut cloned_node, "leveret reincarnate");
     }
-    // The first one has nothing to fear from it.
+    // The original is unaffected.
     fill(&cluster, 2, "q", 10);
-    assert!(cluster.node(2).exited().is_none());
+    assert!(cluster.node(2).try_wait().is_none());
 }
 
 #[test]
-fn a_backup_that_was_put_back_does_not_serve_until_it_is_another_node() {
-    let mut cluster = Setup::new().start();
+fn restored_backup_is_refused_until_reincarnated() {
+    let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(2);
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
-    client.queue(1, "here", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    client.declare_queue(1, "here", DURABLE, &table! {}).unwrap();
     drop(client);
     fill(&cluster, 0, "q", 10);
     fill(&cluster, 2, "here", 3);
     cluster.node(2).stop();
     let scratch = tempfile::tempdir().unwrap();
     let (directory, backup) = (cluster.node(2).directory.clone(), scratch.path().join("backup"));
-    copy(&directory, &backup);
+    copy_dir(&directory, &backup);
     cluster.start(2);
     fill(&cluster, 2, "q", 10);
     cluster.kill(2);
     cluster.node(2).wipe();
-    copy(&backup, &directory);
+    copy_dir(&backup, &directory);
 
-    // However often it is tried, also while the cluster has forgotten that it was connected, and while
-    // nobody is there who could know better.
-    for others in [true, true, false] {
-        if !others {
+    // Every attempt is refused, even once the peers have dropped the old link, and even when no
+    // peer is running to detect the stale data.
+    for peers_running in [true, true, false] {
+        if !peers_running {
             cluster.kill(0);
             cluster.kill(1);
         }
-        cluster.run(2);
-        refuses(cluster.node(2), "leveret reincarnate");
+        cluster.spawn(2);
+        assert_startup_fails(cluster.node(2), "leveret reincarnate");
     }
-    cluster.run(0);
+    cluster.spawn(0);
     cluster.start(1);
     let path = directory.display().to_string();
-    let asked = leveret(&["reincarnate", &path]);
-    assert_eq!(asked.status.code(), Some(64), "{}", told(&asked));
-    assert!(told(&asked).contains("Classic queue 'here' in vhost '/', which is lost: 3 messages."));
+    let unconfirmed = run_leveret(&["reincarnate", &path]);
+    assert_eq!(unconfirmed.status.code(), Some(64), "{}", output_text(&unconfirmed));
+    assert!(
+        output_text(&unconfirmed)
+            .contains("Classic queue 'here' in vhost '/' will be lost: 3 messages.")
+    );
     let identity = fs::read_to_string(directory.join("identity")).unwrap();
-    let done = leveret(&["reincarnate", &path, "--force"]);
-    assert!(done.status.success(), "{}", told(&done));
+    let confirmed = run_leveret(&["reincarnate", &path, "--force"]);
+    assert!(confirmed.status.success(), "{}", output_text(&confirmed));
     assert_ne!(fs::read_to_string(directory.join("identity")).unwrap(), identity);
     cluster.start(2);
     cluster.await_depth(2, "q", 20);
-    assert!(cluster.channel(2).get(1, "here", true).is_err(), "it is lost");
+    assert!(cluster.channel(2).get(1, "here", true).is_err(), "the classic queue must be deleted");
 }
 
 #[test]
-fn reincarnation_looks_before_it_leaps() {
+fn reincarnate_validates_the_data_directory() {
     let empty = tempfile::tempdir().unwrap();
     let path = empty.path().display().to_string();
-    let nothing = leveret(&["reincarnate", &path]);
-    assert_eq!(nothing.status.code(), Some(65));
-    assert!(told(&nothing).contains("is no node's data directory"), "{}", told(&nothing));
+    let on_empty_dir = run_leveret(&["reincarnate", &path]);
+    assert_eq!(on_empty_dir.status.code(), Some(65));
+    assert!(
+        output_text(&on_empty_dir).contains("is not a Leveret data directory"),
+        "{}",
+        output_text(&on_empty_dir)
+    );
 
-    let mut alone = node::Setup::new().start();
-    let path = alone.directory.display().to_string();
-    let running = leveret(&["reincarnate", &path]);
+    let mut standalone = node::NodeBuilder::new().start();
+    let path = standalone.directory.display().to_string();
+    let running = run_leveret(&["reincarnate", &path]);
     assert_eq!(running.status.code(), Some(65));
-    assert!(told(&running).contains("is in use by process"), "{}", told(&running));
-    alone.stop();
-    let unneeded = leveret(&["reincarnate", &path]);
-    assert!(unneeded.status.success());
-    assert!(told(&unneeded).contains("belongs to a node on its own"), "{}", told(&unneeded));
-    alone.start_again();
+    assert!(output_text(&running).contains("is in use by process"), "{}", output_text(&running));
+    standalone.stop();
+    let on_standalone = run_leveret(&["reincarnate", &path]);
+    assert!(on_standalone.status.success());
+    assert!(
+        output_text(&on_standalone).contains("belongs to a standalone node"),
+        "{}",
+        output_text(&on_standalone)
+    );
+    standalone.start();
 }
 
 #[test]
-fn one_node_goes_on_when_the_majority_is_lost_for_good() {
-    let mut cluster = Setup::new().set("cluster.name", "shop").start();
+fn single_node_recovers_from_permanent_majority_loss() {
+    let mut cluster = ClusterBuilder::new().set("cluster.name", "shop").start();
     let mut client = cluster.channel(1);
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
-    client.exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
     client.bind(1, "q", "x", "k", &table! {}).unwrap();
-    client.queue(1, "theirs", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "theirs", DURABLE, &table! {}).unwrap();
     drop(client);
-    cluster.channel(0).queue(1, "mine", DURABLE, &table! {}).unwrap();
+    cluster.channel(0).declare_queue(1, "mine", DURABLE, &table! {}).unwrap();
     fill(&cluster, 1, "q", 100);
     fill(&cluster, 0, "mine", 5);
-    until("node 0 has all of it", || cluster.api(0).json("queues/%2F/q")["messages"] == 100);
+    until("n0 has all messages", || cluster.api(0).get_json("queues/%2F/q")["messages"] == 100);
     for node in 0..3 {
         cluster.node(node).stop();
     }
     let arguments = cluster.node(0).command_line();
-    let recover = |more: &[&str]| {
-        let mut all = vec!["recover-metadata", "--from-this-node"];
-        all.extend(more);
-        all.extend(arguments.iter().map(String::as_str));
-        leveret(&all)
+    let recover = |extra_args: &[&str]| {
+        let mut args = vec!["recover-metadata", "--from-this-node"];
+        args.extend(extra_args);
+        args.extend(arguments.iter().map(String::as_str));
+        run_leveret(&args)
     };
-    for wrong in [&[][..], &["--confirm", "shup"]] {
-        let asked = recover(wrong);
-        assert_eq!(asked.status.code(), Some(64), "{}", told(&asked));
-        let told = told(&asked);
-        assert!(told.contains("nothing has changed. To go on: --confirm shop"), "{told}");
-        assert!(told.contains("queue 'theirs' in vhost '/': node 'n1' keeps it"), "{told}");
+    for invalid_args in [&[][..], &["--confirm", "shup"]] {
+        let unconfirmed = recover(invalid_args);
+        assert_eq!(unconfirmed.status.code(), Some(64), "{}", output_text(&unconfirmed));
+        let text = output_text(&unconfirmed);
+        assert!(text.contains("nothing was changed. To proceed, pass --confirm shop"), "{text}");
+        assert!(text.contains("queue 'theirs' in vhost '/': hosted on node 'n1'"), "{text}");
     }
-    // It was so indeed.
+    // Verify that the unconfirmed attempts changed nothing.
     for node in 0..3 {
-        cluster.run(node);
+        cluster.spawn(node);
     }
     cluster.await_formed();
     cluster.await_depth(0, "q", 100);
     for node in 0..3 {
         cluster.kill(node);
     }
-    let done = recover(&["--confirm", "shop"]);
-    assert!(done.status.success(), "{}", told(&done));
+    let confirmed = recover(&["--confirm", "shop"]);
+    assert!(confirmed.status.success(), "{}", output_text(&confirmed));
     cluster.start(0);
     cluster.await_depth(0, "q", 100);
     cluster.await_depth(0, "mine", 5);
     let mut client = cluster.channel(0);
-    assert!(client.get(1, "theirs", true).is_err(), "it is lost");
+    assert!(client.get(1, "theirs", true).is_err(), "the classic queue of n1 must be deleted");
     let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
     let message = e2e::content::Properties::persistent();
     client.publish(1, "x", "k", &message, "after").unwrap();
-    assert_eq!(client.confirms(1, 1).unwrap().acked(), [1]);
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
 
-    // Nodes of before find no way in, alone or together.
-    cluster.run(1);
-    cluster.run(2);
+    // Former members are refused, even though they would form a majority together.
+    cluster.spawn(1);
+    cluster.spawn(2);
     for node in 1..3 {
-        until_some_for(Duration::from_secs(30), "it is refused", || {
+        until_some_within(Duration::from_secs(30), "the former member is refused", || {
             cluster.nodes[node].log().contains("whose data directory must be emptied").then_some(())
         });
         cluster.kill(node);
     }
-    let nodes = cluster.api(0).json("nodes");
+    let nodes = cluster.api(0).get_json("nodes");
     let running = nodes.as_array().unwrap().iter().filter(|node| node["running"] == true);
     assert_eq!(running.count(), 1, "{nodes}");
-    // As new ones they come in.
+    // After a wipe, they join as new nodes.
     for node in 1..3 {
         cluster.node(node).wipe();
-        cluster.run(node);
+        cluster.spawn(node);
     }
     cluster.await_formed();
     cluster.await_depth(2, "q", 101);
@@ -216,28 +228,33 @@ fn one_node_goes_on_when_the_majority_is_lost_for_good() {
 
 #[test]
 fn a_cold_backup_of_all_nodes_restores_without_reincarnation() {
-    let mut cluster = Setup::new().start();
-    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
-    cluster.channel(2).queue(1, "here", DURABLE, &table! {}).unwrap();
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    cluster.channel(2).declare_queue(1, "here", DURABLE, &table! {}).unwrap();
     fill(&cluster, 0, "q", 10);
     fill(&cluster, 2, "here", 3);
     for node in &mut cluster.nodes {
         node.stop();
-        copy(&node.directory, &node.scratch().join("backup"));
+        copy_dir(&node.directory, &node.temp_dir().join("backup"));
     }
-    (0..3).for_each(|node| cluster.run(node));
+    (0..3).for_each(|node| cluster.spawn(node));
     cluster.await_formed();
     fill(&cluster, 0, "q", 10);
     for node in &mut cluster.nodes {
         node.kill();
         node.wipe();
-        copy(&node.scratch().join("backup"), &node.directory);
+        copy_dir(&node.temp_dir().join("backup"), &node.directory);
     }
-    // A quorum queue member alone is enough to require --force.
-    let asked = leveret(&["reincarnate", &cluster.node(0).directory.display().to_string()]);
-    assert_eq!(asked.status.code(), Some(64), "{}", told(&asked));
-    assert!(told(&asked).contains("its copy of the topology"), "{}", told(&asked));
-    (0..3).for_each(|node| cluster.run(node));
+    // A quorum queue member is enough to require `--force`.
+    let unconfirmed =
+        run_leveret(&["reincarnate", &cluster.node(0).directory.display().to_string()]);
+    assert_eq!(unconfirmed.status.code(), Some(64), "{}", output_text(&unconfirmed));
+    assert!(
+        output_text(&unconfirmed).contains("its copy of the metadata"),
+        "{}",
+        output_text(&unconfirmed)
+    );
+    (0..3).for_each(|node| cluster.spawn(node));
     cluster.await_formed();
     cluster.await_depth(1, "q", 10);
     cluster.await_depth(1, "here", 3);
@@ -245,26 +262,26 @@ fn a_cold_backup_of_all_nodes_restores_without_reincarnation() {
 
 #[test]
 fn a_node_of_an_earlier_cluster_is_refused_under_the_name_of_a_member() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     (0..3).for_each(|node| cluster.kill(node));
-    let mut foreign = cluster.node(2).twin();
-    copy(&cluster.node(2).directory, &foreign.directory);
+    let mut foreign = cluster.node(2).clone_config();
+    copy_dir(&cluster.node(2).directory, &foreign.directory);
     for node in 0..3 {
         cluster.node(node).wipe();
-        cluster.run(node);
+        cluster.spawn(node);
     }
     cluster.await_formed();
-    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
-    // Even with the member away, so that its name is free.
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    // The foreign node is refused even while the member of that name is down.
     cluster.kill(2);
-    foreign.run();
+    foreign.spawn();
     for node in [&foreign, &cluster.nodes[0]] {
         until("the refusal is logged", || node.log().contains("n2 belongs to another cluster"));
     }
     until("the foreign node is not ready", || {
         let ready = "/api/health/checks/ready-to-serve-clients";
-        let answer = e2e::http::Api::new(foreign.http).request("GET", ready, None);
-        answer.is_ok_and(|answer| answer.text().contains("another cluster"))
+        let response = e2e::http::Api::new(foreign.http).request("GET", ready, None);
+        response.is_ok_and(|response| response.text().contains("another cluster"))
     });
     cluster.start(2);
     fill(&cluster, 2, "q", 10);
@@ -272,39 +289,42 @@ fn a_node_of_an_earlier_cluster_is_refused_under_the_name_of_a_member() {
 
 #[test]
 fn a_lost_identity_is_refused_on_every_start() {
-    let mut cluster = Setup::new().start();
-    let mut alone = node::Setup::new().start();
-    e2e::cluster::channel(alone.amqp).unwrap().queue(1, "q", DURABLE, &quorum()).unwrap();
-    for node in [cluster.node(2), &mut alone] {
+    let mut cluster = ClusterBuilder::new().start();
+    let mut standalone = node::NodeBuilder::new().start();
+    e2e::cluster::channel(standalone.amqp)
+        .unwrap()
+        .declare_queue(1, "q", DURABLE, &quorum_arguments())
+        .unwrap();
+    for node in [cluster.node(2), &mut standalone] {
         node.kill();
-        let (identity, saved) = (node.directory.join("identity"), node.scratch().join("saved"));
+        let (identity, saved) = (node.directory.join("identity"), node.temp_dir().join("saved"));
         fs::rename(&identity, &saved).unwrap();
         for _ in 0..2 {
-            node.run();
-            refuses(node, "has lost its identity file");
+            node.spawn();
+            assert_startup_fails(node, "has lost its identity file");
         }
         fs::rename(&saved, &identity).unwrap();
-        node.start_again();
+        node.start();
     }
 }
 
-fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn read_tree(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     match fs::read_dir(path) {
-        Ok(entries) => entries.flat_map(|entry| contents(&entry.unwrap().path())).collect(),
+        Ok(entries) => entries.flat_map(|entry| read_tree(&entry.unwrap().path())).collect(),
         Err(_) => BTreeMap::from([(path.to_owned(), fs::read(path).unwrap())]),
     }
 }
 
 #[test]
 fn a_data_directory_of_an_older_format_is_refused_unchanged() {
-    let mut node = node::Setup::new().start();
+    let mut node = node::NodeBuilder::new().start();
     node.kill();
     let identity = "leveret identity 1\nnode 00000000000000aa\nboot 1\nchecksum 3b54accc\n";
     fs::write(node.directory.join("identity"), identity).unwrap();
-    let before = contents(&node.directory);
-    node.run();
-    refuses(&mut node, "has format version 1");
-    let forced = leveret(&["reincarnate", &node.directory.display().to_string(), "--force"]);
-    assert!(told(&forced).contains("has format version 1"), "{}", told(&forced));
-    assert!(contents(&node.directory) == before);
+    let before = read_tree(&node.directory);
+    node.spawn();
+    assert_startup_fails(&mut node, "has format version 1");
+    let forced = run_leveret(&["reincarnate", &node.directory.display().to_string(), "--force"]);
+    assert!(output_text(&forced).contains("has format version 1"), "{}", output_text(&forced));
+    assert!(read_tree(&node.directory) == before);
 }

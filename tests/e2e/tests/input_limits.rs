@@ -4,15 +4,15 @@ use std::io::Read as _;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use e2e::client::connect::Options;
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Setup, channel, quorum};
+use e2e::cluster::{ClusterBuilder, channel, quorum_arguments};
 use e2e::content::Properties;
 use e2e::{node, table};
 
 #[test]
 fn deeply_nested_values_are_rejected_by_a_cluster_that_then_restarts() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     for depth in 122..128 {
         let value = "[".repeat(depth) + &"]".repeat(depth);
         for (path, body) in [
@@ -23,14 +23,14 @@ fn deeply_nested_values_are_rejected_by_a_cluster_that_then_restarts() {
         }
     }
     (0..3).for_each(|node| cluster.kill(node));
-    (0..3).for_each(|node| cluster.run(node));
+    (0..3).for_each(|node| cluster.spawn(node));
     cluster.await_formed();
-    cluster.channel(1).queue(1, "q", DURABLE, &quorum()).unwrap();
+    cluster.channel(1).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
 }
 
 #[test]
 fn http_publish_rejects_properties_that_exceed_one_frame() {
-    let node = node::Setup::new().start();
+    let node = node::NodeBuilder::new().start();
     for (size, status) in [(100_000, 200), (200_000, 400)] {
         let message = serde_json::json!({
             "properties": {"headers": {"large": "x".repeat(size)}},
@@ -43,39 +43,41 @@ fn http_publish_rejects_properties_that_exceed_one_frame() {
 
 #[test]
 fn a_dead_letter_strategy_without_an_exchange_does_not_void_other_arguments() {
-    let node = node::Setup::new().start();
+    let node = node::NodeBuilder::new().start();
     let mut client = channel(node.amqp).unwrap();
     let arguments = table! {
         "x-queue-type" => "quorum", "x-dead-letter-strategy" => "at-least-once", "x-max-length" => 1
     };
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
-    (0..3).for_each(|_| client.put(1, "q", "m").unwrap());
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    (0..3).for_each(|_| client.publish_to_queue(1, "q", "m").unwrap());
     assert_eq!(client.drain_queue(1, "q").unwrap().len(), 1);
 }
 
 #[test]
 fn oversized_consumer_arguments_and_expensive_routing_close_only_the_channel() {
-    let node = node::Setup::new().start();
+    let node = node::NodeBuilder::new().start();
     let mut client = channel(node.amqp).unwrap();
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     let refused = client.consume_with(1, "q", "c", 0, &table! { "k" => vec![""; 5000] });
     assert_eq!(refused.unwrap_err().reply().unwrap().0, 406);
 
-    client.open(2).unwrap();
+    client.open_channel(2).unwrap();
     client.bind(2, "q", "amq.topic", &format!("#{}", ".a".repeat(100)), &table! {}).unwrap();
     let key = ["a"; 127].join(".");
-    let copies = |count| Properties::with_headers(table! { "CC" => vec![key.as_str(); count] });
+    let with_cc = |count| Properties::with_headers(table! { "CC" => vec![key.as_str(); count] });
     // Each of these makes the connection yield, and it must then resume by itself.
-    (0..3).for_each(|_| client.publish(2, "amq.topic", "", &copies(20), "m").unwrap());
+    (0..3).for_each(|_| client.publish(2, "amq.topic", "", &with_cc(20), "m").unwrap());
     assert_eq!(client.drain_queue(2, "q").unwrap().len(), 3);
-    client.publish(2, "amq.topic", "", &copies(400), "m").unwrap();
+    client.publish(2, "amq.topic", "", &with_cc(400), "m").unwrap();
     assert_eq!(client.await_failure(2).reply().unwrap().0, 406);
 }
 
 #[test]
 fn silent_sockets_are_evicted_and_logged_in_clients_are_not() {
-    let node =
-        node::Setup::new().set("memory.limit", "64MiB").set("handshake_timeout", "600s").start();
+    let node = node::NodeBuilder::new()
+        .set("memory.limit", "64MiB")
+        .set("handshake_timeout", "600s")
+        .start();
     let mut client = channel(node.amqp).unwrap();
     let mut silent: Vec<_> = (0..120).map(|_| TcpStream::connect(node.amqp).unwrap()).collect();
     silent[0].set_read_timeout(Some(Duration::from_secs(30))).unwrap();
@@ -86,8 +88,10 @@ fn silent_sockets_are_evicted_and_logged_in_clients_are_not() {
 
 #[test]
 fn oversized_client_properties_are_rejected() {
-    let node = node::Setup::new().start();
-    let options =
-        Options { properties: table! { "k" => vec![""; 1000] }, ..Options::new(node.amqp) };
+    let node = node::NodeBuilder::new().start();
+    let options = ConnectOptions {
+        properties: table! { "k" => vec![""; 1000] },
+        ..ConnectOptions::new(node.amqp)
+    };
     assert_eq!(options.connect().unwrap_err().reply().unwrap().0, 530);
 }

@@ -4,42 +4,45 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup, channel, quorum};
+use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
 use e2e::http::Api;
-use e2e::pair::{WHOLE, await_active, await_in_sync, await_state, declare, pair};
-use e2e::wait::{until, until_some_for};
+use e2e::pair::{
+    SYNC_TIMEOUT, await_active, await_in_sync, await_state, declare_pair_queue, start_pair,
+};
+use e2e::wait::{until, until_some_within};
 use e2e::{node, table};
 use serde_json::json;
 
 use crate::identity::fill;
 
-const INTEGRITY: &str = "health/checks/journal-integrity";
+const INTEGRITY_CHECK: &str = "health/checks/journal-integrity";
 const MARKER: &str = "the journal is cut here";
 
 /// Publishes the message at which [`truncate`] cuts.
 fn publish_marker(cluster: &Cluster, node: usize) {
     let mut client = cluster.channel(node);
     client.confirm_select(1).unwrap();
-    client.put(1, "q", MARKER).unwrap();
-    assert_eq!(client.confirms(1, 1).unwrap().acked(), [1]);
+    client.publish_to_queue(1, "q", MARKER).unwrap();
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
 }
 
 fn truncate(journal: &Path) {
     let segment = journal.join("00000001.seg");
     let bytes = fs::read(&segment).unwrap();
-    let at = bytes.windows(MARKER.len()).position(|window| window == MARKER.as_bytes()).unwrap();
-    fs::write(segment, &bytes[..at]).unwrap();
+    let offset =
+        bytes.windows(MARKER.len()).position(|window| window == MARKER.as_bytes()).unwrap();
+    fs::write(segment, &bytes[..offset]).unwrap();
 }
 
 /// The directory with the segments of the node's only named journal.
-fn named_journal(cluster: &Cluster, node: usize) -> PathBuf {
-    let mut all = fs::read_dir(cluster.nodes[node].directory.join("journals")).unwrap();
-    all.next().unwrap().unwrap().path().join("data")
+fn named_journal_dir(cluster: &Cluster, node: usize) -> PathBuf {
+    let mut entries = fs::read_dir(cluster.nodes[node].directory.join("journals")).unwrap();
+    entries.next().unwrap().unwrap().path().join("data")
 }
 
 fn await_three_voters(cluster: &Cluster, queue: &str) {
-    until_some_for(WHOLE, "the lost member is replaced", || {
-        let rows = cluster.api(0).json(&format!("queues/quorum/%2F/{queue}/status"));
+    until_some_within(SYNC_TIMEOUT, "the lost member is replaced", || {
+        let rows = cluster.api(0).get_json(&format!("queues/quorum/%2F/{queue}/status"));
         let voters = rows.as_array()?.iter().filter(|row| {
             row["Membership"] == "voter"
                 && (row["Raft State"] == "leader" || row["Raft State"] == "follower")
@@ -50,39 +53,41 @@ fn await_three_voters(cluster: &Cluster, queue: &str) {
 
 #[test]
 fn a_node_with_a_truncated_journal_does_not_vote_until_it_has_resynchronised() {
-    let mut cluster = Setup::new().start();
-    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
-    cluster.channel(2).queue(1, "local", DURABLE, &table! {}).unwrap();
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    cluster.channel(2).declare_queue(1, "local", DURABLE, &table! {}).unwrap();
     fill(&cluster, 2, "local", 3);
     cluster.kill(1);
     cluster.await_formed();
     publish_marker(&cluster, 0);
     fill(&cluster, 0, "q", 10);
-    cluster.channel(0).queue(1, "late", DURABLE, &table! {}).unwrap();
+    cluster.channel(0).declare_queue(1, "late", DURABLE, &table! {}).unwrap();
     cluster.kill(0);
     cluster.kill(2);
     truncate(&cluster.node(2).directory.join("journal"));
 
     // Nodes 1 and 2 would be a majority that lacks the messages and the last queue.
-    cluster.run(1);
+    cluster.spawn(1);
     for _ in 0..2 {
-        cluster.run(2);
-        until("the node says why it waits", || {
+        cluster.spawn(2);
+        until("the readiness check reports the data loss", || {
             let ready = "/api/health/checks/ready-to-serve-clients";
-            let answer = cluster.api(2).request("GET", ready, None);
-            answer.is_ok_and(|it| it.status == 503 && it.reason().contains("has lost data"))
+            let response = cluster.api(2).request("GET", ready, None);
+            response.is_ok_and(|response| {
+                response.status == 503 && response.reason().contains("has lost data")
+            })
         });
         cluster.kill(2);
     }
-    cluster.run(2);
+    cluster.spawn(2);
     cluster.start(0);
     await_three_voters(&cluster, "q");
     cluster.await_depth(2, "late", 0);
     cluster.await_depth(1, "local", 3);
-    assert_eq!(cluster.api(2).get(INTEGRITY).status, 503);
-    assert_eq!(cluster.api(1).get(INTEGRITY).status, 200);
+    assert_eq!(cluster.api(2).get(INTEGRITY_CHECK).status, 503);
+    assert_eq!(cluster.api(1).get(INTEGRITY_CHECK).status, 200);
 
-    // Both of its votes count again, also after a restart.
+    // The node votes in the metadata group and the queue's group again, even after a restart.
     cluster.kill(2);
     cluster.start(2);
     cluster.kill(0);
@@ -92,9 +97,9 @@ fn a_node_with_a_truncated_journal_does_not_vote_until_it_has_resynchronised() {
 
 #[test]
 fn a_node_without_its_journal_directory_gets_new_members() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     for queue in ["q", "unused"] {
-        cluster.channel(2).queue(1, queue, DURABLE, &quorum()).unwrap();
+        cluster.channel(2).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
     }
     fill(&cluster, 2, "q", 10);
     cluster.kill(2);
@@ -107,56 +112,56 @@ fn a_node_without_its_journal_directory_gets_new_members() {
 
 #[test]
 fn a_standalone_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledged() {
-    for arguments in [table! {}, quorum()] {
-        let mut node = node::Setup::new().start();
+    for arguments in [table! {}, quorum_arguments()] {
+        let mut node = node::NodeBuilder::new().start();
         for body in ["kept", MARKER] {
             let mut client = channel(node.amqp).unwrap();
-            client.queue(1, "q", DURABLE, &arguments).unwrap();
+            client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
             client.confirm_select(1).unwrap();
-            client.put(1, "q", body).unwrap();
-            client.confirms(1, 1).unwrap();
+            client.publish_to_queue(1, "q", body).unwrap();
+            client.collect_confirms(1, 1).unwrap();
         }
         node.kill();
         truncate(&node.directory.join("journal"));
-        node.start_again();
+        node.start();
         assert!(node.log().contains("segment 00000001.seg is truncated"), "{}", node.log());
         node.restart();
-        assert_eq!(channel(node.amqp).unwrap().get_soon(1, "q").text(), "kept");
-        assert_eq!(Api::new(node.http).get(INTEGRITY).status, 503);
+        assert_eq!(channel(node.amqp).unwrap().await_get(1, "q").text(), "kept");
+        assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 503);
         fs::remove_file(node.directory.join("journal-losses")).unwrap();
-        assert_eq!(Api::new(node.http).get(INTEGRITY).status, 200);
+        assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 200);
     }
 }
 
 #[test]
 fn a_quorum_queue_whose_only_member_is_lost_can_be_deleted() {
-    let mut node = node::Setup::new().start();
+    let mut node = node::NodeBuilder::new().start();
     let mut client = channel(node.amqp).unwrap();
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     client.confirm_select(1).unwrap();
-    // Each needs a segment of its own.
+    // Each message needs its own segment.
     for _ in 0..2 {
-        client.put(1, "q", vec![b'x'; 3 << 20]).unwrap();
-        client.confirms(1, 1).unwrap();
+        client.publish_to_queue(1, "q", vec![b'x'; 3 << 20]).unwrap();
+        client.collect_confirms(1, 1).unwrap();
     }
     node.kill();
     fs::remove_file(node.directory.join("journal/00000001.seg")).unwrap();
-    node.start_again();
-    until("the member is lost", || node.log().contains("member of a quorum queue is lost"));
+    node.start();
+    until("the member is lost", || node.log().contains("quorum queue member is lost"));
     let mut client = channel(node.amqp).unwrap();
     client.delete_queue(1, "q").unwrap();
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
 }
 
 #[test]
 fn an_incomplete_active_copy_is_replaced_from_the_backup() {
-    let mut cluster = pair(Setup::new());
+    let mut cluster = start_pair(ClusterBuilder::new());
     fill(&cluster, 0, "q", 10);
     for node in [2, 0, 1] {
         cluster.kill(node);
     }
-    fs::remove_dir_all(named_journal(&cluster, 0)).unwrap();
-    cluster.run(2);
+    fs::remove_dir_all(named_journal_dir(&cluster, 0)).unwrap();
+    cluster.spawn(2);
     for _ in 0..2 {
         cluster.start(0);
         await_state(&cluster, 0, &["seeking"]);
@@ -164,7 +169,7 @@ fn an_incomplete_active_copy_is_replaced_from_the_backup() {
         assert!(served.text().contains("its copy has lost data"), "{}", served.text());
         cluster.kill(0);
     }
-    cluster.run(0);
+    cluster.spawn(0);
     cluster.start(1);
     await_state(&cluster, 0, &["in sync", "active, replicated"]);
     cluster.await_depth(0, "q", 10);
@@ -172,9 +177,9 @@ fn an_incomplete_active_copy_is_replaced_from_the_backup() {
 
 #[test]
 fn a_backup_that_lost_a_segment_while_running_does_not_take_over() {
-    let mut cluster = pair(Setup::new());
+    let mut cluster = start_pair(ClusterBuilder::new());
     fill(&cluster, 0, "q", 10);
-    fs::remove_file(named_journal(&cluster, 1).join("00000001.seg")).unwrap();
+    fs::remove_file(named_journal_dir(&cluster, 1).join("00000001.seg")).unwrap();
     cluster.kill(0);
     await_state(&cluster, 1, &["seeking"]);
     cluster.start(0);
@@ -184,14 +189,14 @@ fn a_backup_that_lost_a_segment_while_running_does_not_take_over() {
 
 #[test]
 fn an_operator_can_adopt_an_incomplete_copy() {
-    let mut cluster = pair(Setup::new());
+    let mut cluster = start_pair(ClusterBuilder::new());
     fill(&cluster, 0, "q", 10);
     publish_marker(&cluster, 0);
     for node in [2, 0, 1] {
         cluster.kill(node);
     }
-    truncate(&named_journal(&cluster, 0));
-    cluster.run(2);
+    truncate(&named_journal_dir(&cluster, 0));
+    cluster.spawn(2);
     cluster.start(0);
     let forced = json!({"node": "n0", "force": true, "confirm": "j"});
     until("the copy is adopted", || cluster.api(0).post("journals/j/adopt", &forced).status == 200);
@@ -201,14 +206,14 @@ fn an_operator_can_adopt_an_incomplete_copy() {
 
 #[test]
 fn a_named_journal_without_a_backup_reports_its_loss() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     assert_eq!(cluster.api(0).put("journals/j", &json!({"node": "n0"})).status, 201);
-    declare(&mut cluster, 0);
+    declare_pair_queue(&mut cluster, 0);
     fill(&cluster, 0, "q", 1);
-    assert_eq!(cluster.api(0).get(INTEGRITY).status, 200);
+    assert_eq!(cluster.api(0).get(INTEGRITY_CHECK).status, 200);
     cluster.kill(0);
     fs::remove_dir_all(cluster.node(0).directory.join("journals")).unwrap();
     cluster.start(0);
     cluster.await_depth(0, "q", 0);
-    assert_eq!(cluster.api(0).get(INTEGRITY).status, 503);
+    assert_eq!(cluster.api(0).get(INTEGRITY_CHECK).status, 503);
 }

@@ -1,18 +1,21 @@
-//! What operators do with journals on two nodes: drain, failback, going on after losses that no rule
-//! covers.
+//! Operator procedures for journal pairs: drain, failback and manual recovery from losses that
+//! automatic failover cannot handle.
 
 use std::fs;
 use std::process::Command;
 
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup};
+use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::content::Properties;
 use e2e::ctl::leveretctl;
 use e2e::node::{self, Node};
-use e2e::numbered::Plan;
-use e2e::pair::{WHOLE, await_active, await_in_sync, await_state, journal, pair, sequence, state};
+use e2e::pair::{
+    SYNC_TIMEOUT, activation_sequences, await_active, await_in_sync, await_state, journal_info,
+    journal_state, start_pair,
+};
 use e2e::table;
-use e2e::wait::{until, until_some_for};
+use e2e::wait::{until, until_some_within};
+use e2e::workload::WorkloadSpec;
 
 fn persistent() -> Properties {
     Properties::persistent()
@@ -21,66 +24,69 @@ fn persistent() -> Properties {
 fn publish(cluster: &Cluster, node: usize, text: &str) {
     let mut client = cluster.channel(node);
     client.confirm_select(1).unwrap();
-    client.put(1, "q", text).unwrap();
-    assert_eq!(client.confirms(1, 1).unwrap().acked(), [1]);
+    client.publish_to_queue(1, "q", text).unwrap();
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
 }
 
-/// All nodes know by now who serves.
-fn await_served(cluster: &Cluster, asked: usize, by: &str) {
-    until_some_for(WHOLE, "the journal is served there", || {
-        journal(cluster, asked).filter(|journal| journal["active"] == by)
+/// Waits until node `observer` reports the journal as active on `active_node`.
+fn await_served(cluster: &Cluster, observer: usize, active_node: &str) {
+    until_some_within(SYNC_TIMEOUT, "the journal is active on the expected node", || {
+        journal_info(cluster, observer).filter(|journal| journal["active"] == active_node)
     });
 }
 
-fn counted(cluster: &Cluster, node: usize, what: &str) -> i64 {
-    let journal = journal(cluster, node).expect("the node answers");
-    journal["here"]["counts"][what].as_i64().expect("it is counted")
+fn journal_counter(cluster: &Cluster, node: usize, name: &str) -> i64 {
+    let journal = journal_info(cluster, node).expect("the node responds");
+    journal["here"]["counts"][name].as_i64().expect("the counter exists")
 }
 
-/// What a node with an empty queue gets in order.
-fn await_text(cluster: &Cluster, node: usize, wanted: &str) {
+/// Fetches the next message of queue `q` through `node` and asserts its body.
+fn assert_next_message(cluster: &Cluster, node: usize, expected: &str) {
     let mut client = cluster.channel(node);
-    assert_eq!(client.get_soon(1, "q").text(), wanted);
+    assert_eq!(client.await_get(1, "q").text(), expected);
 }
 
 #[test]
-fn a_drained_node_hands_its_journal_over_and_can_be_forgotten_then() {
-    let mut cluster = pair(Setup::new());
+fn drained_node_switches_over_and_can_be_forgotten() {
+    let mut cluster = start_pair(ClusterBuilder::new());
     let addresses = [cluster.amqp(1)];
-    let load = Plan::new("q", &addresses, &addresses).start();
-    load.await_more(500);
+    let load = WorkloadSpec::new("q", &addresses, &addresses).start();
+    load.await_more_confirms(500);
     let drained = leveretctl(&cluster.api(0), &["drain", "leveret@n0"]);
     assert_eq!(drained.code, 0, "{drained:?}");
-    assert!(drained.out.contains("journals moved\t1\n"), "{}", drained.out);
+    assert!(drained.stdout.contains("journals moved\t1\n"), "{}", drained.stdout);
     await_active(&cluster, 1);
     await_in_sync(&cluster, 1);
-    load.await_more(500);
-    let report = load.finish(WHOLE);
-    report.judge();
-    assert_eq!(counted(&cluster, 0, "hand_overs"), 1);
-    // A node that has nothing to hand over is drained too.
+    load.await_more_confirms(500);
+    let report = load.finish(SYNC_TIMEOUT);
+    report.assert_valid();
+    assert_eq!(journal_counter(&cluster, 0, "hand_overs"), 1);
+    // A node without journals can be drained too.
     let witness = leveretctl(&cluster.api(2), &["drain", "leveret@n2"]);
-    assert!(witness.out.contains("journals moved\t0\n"), "{witness:?}");
-    // The other one is whole, so this one may go.
+    assert!(witness.stdout.contains("journals moved\t0\n"), "{witness:?}");
+    // n1 has a complete copy, so n0 can be forgotten.
     assert!(cluster.node(0).stop().success());
     await_state(&cluster, 1, &["active, alone"]);
     let forgotten = leveretctl(&cluster.api(1), &["forget_cluster_node", "leveret@n0"]);
     assert_eq!(forgotten.code, 0, "{forgotten:?}");
-    let left = journal(&cluster, 1).unwrap();
-    assert_eq!((left["nodes"].as_array().map(Vec::len), &left["paired"]), (Some(1), &true.into()));
+    let status = journal_info(&cluster, 1).unwrap();
+    assert_eq!(
+        (status["nodes"].as_array().map(Vec::len), &status["paired"]),
+        (Some(1), &true.into())
+    );
     publish(&cluster, 1, "goes on");
 }
 
 #[test]
 fn a_node_with_the_only_newest_copy_is_not_forgotten() {
-    let mut cluster = pair(Setup::new());
+    let mut cluster = start_pair(ClusterBuilder::new());
     cluster.kill(1);
     await_state(&cluster, 0, &["active, alone"]);
     publish(&cluster, 0, "n0 alone");
     let critical = leveretctl(&cluster.api(0), &["check_if_node_is_quorum_critical"]);
     assert_eq!(critical.code, 69, "{critical:?}");
-    cluster.run(1);
-    // Before it is copied, this node goes for good.
+    cluster.spawn(1);
+    // Kill n0 before n1 completes its initial sync.
     cluster.kill(0);
     cluster.await_formed();
     await_state(&cluster, 1, &["seeking"]);
@@ -89,41 +95,48 @@ fn a_node_with_the_only_newest_copy_is_not_forgotten() {
     assert!(refused.error.contains("'j'"), "{}", refused.error);
     cluster.start(0);
     await_in_sync(&cluster, 0);
-    await_text(&cluster, 0, "n0 alone");
+    assert_next_message(&cluster, 0, "n0 alone");
 }
 
-/// A12.2: 1, then 2 by the failover, then 3 by the failback, and nothing more.
+/// The activation sequence starts at 1, becomes 2 on failover and 3 on failback, and then stays
+/// there.
 #[test]
-fn the_preferred_node_gets_the_journal_back_once() {
-    let mut cluster = pair(Setup::new().set("journal.allow_failback", "true"));
-    assert_eq!(sequence(&cluster, 0), (1, 1));
+fn journal_fails_back_to_preferred_node_once() {
+    let mut cluster = start_pair(ClusterBuilder::new().set("journal.allow_failback", "true"));
+    assert_eq!(activation_sequences(&cluster, 0), (1, 1));
     let addresses = [cluster.amqp(1)];
-    let load = Plan::new("q", &addresses, &addresses).start();
-    load.await_more(300);
+    let load = WorkloadSpec::new("q", &addresses, &addresses).start();
+    load.await_more_confirms(300);
     cluster.kill(0);
     await_active(&cluster, 1);
-    assert_eq!(sequence(&cluster, 1), (2, 2));
-    load.await_more(300);
+    assert_eq!(activation_sequences(&cluster, 1), (2, 2));
+    load.await_more_confirms(300);
     cluster.start(0);
     await_in_sync(&cluster, 0);
     await_state(&cluster, 1, &["in sync"]);
-    load.await_more(300);
-    assert_eq!((sequence(&cluster, 0), sequence(&cluster, 1)), ((3, 3), (3, 3)));
-    assert_eq!((counted(&cluster, 1, "failbacks"), counted(&cluster, 1, "hand_overs")), (1, 1));
+    load.await_more_confirms(300);
+    assert_eq!(
+        (activation_sequences(&cluster, 0), activation_sequences(&cluster, 1)),
+        ((3, 3), (3, 3))
+    );
+    assert_eq!(
+        (journal_counter(&cluster, 1, "failbacks"), journal_counter(&cluster, 1, "hand_overs")),
+        (1, 1)
+    );
     assert_eq!(crate::statistics::metric(&cluster, 1, "leveret_journal_failbacks_total", ""), 1);
-    // The other one is in sync all the time now, and is not preferred.
-    let more = load.confirmed() + 2000;
-    until("there is no ping-pong", || {
-        assert_eq!(sequence(&cluster, 0), (3, 3));
-        load.confirmed() > more
+    // n1 stays in sync but is not the preferred node, so no further switchover may happen.
+    let target = load.confirmed() + 2000;
+    until("more messages are confirmed without a switchover", || {
+        assert_eq!(activation_sequences(&cluster, 0), (3, 3));
+        load.confirmed() > target
     });
-    load.finish(WHOLE).judge();
-    assert_eq!(counted(&cluster, 0, "hand_overs"), 0);
-    assert_eq!(state(&cluster, 0).as_deref(), Some("active, replicated"));
+    load.finish(SYNC_TIMEOUT).assert_valid();
+    assert_eq!(journal_counter(&cluster, 0, "hand_overs"), 0);
+    assert_eq!(journal_state(&cluster, 0).as_deref(), Some("active, replicated"));
 }
 
-/// Takes everything from a node but its journals.
-fn lose_metadata(node: &Node) {
+/// Deletes everything in the node's data directory except its named journals.
+fn delete_metadata(node: &Node) {
     for entry in fs::read_dir(&node.directory).unwrap() {
         let path = entry.unwrap().path();
         if path.file_name().is_some_and(|name| name == "journals") {
@@ -138,18 +151,18 @@ fn lose_metadata(node: &Node) {
 }
 
 #[test]
-fn a_journal_comes_back_with_its_queues_after_a_total_loss_of_metadata() {
-    let mut cluster = pair(Setup::new());
+fn adopt_restores_queues_after_total_metadata_loss() {
+    let mut cluster = start_pair(ClusterBuilder::new());
     let mut client = cluster.channel(0);
     let arguments = table! { "x-journal" => "j", "x-max-length" => 100_i32 };
-    client.queue(1, "bound", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "bound", DURABLE, &arguments).unwrap();
     client.bind(1, "bound", "amq.topic", "a.*", &table! {}).unwrap();
     client.confirm_select(1).unwrap();
     client.publish(1, "amq.topic", "a.b", &persistent(), "by a binding").unwrap();
-    client.put(1, "q", "by the name").unwrap();
-    assert_eq!(client.confirms(1, 2).unwrap().acked(), [1, 2]);
+    client.publish_to_queue(1, "q", "by the name").unwrap();
+    assert_eq!(client.collect_confirms(1, 2).unwrap().acked(), [1, 2]);
     drop(client);
-    // The backup is a step behind when everything is lost.
+    // Leave the backup one activation sequence behind before the metadata is lost.
     assert!(cluster.node(1).stop().success());
     await_state(&cluster, 0, &["active, alone"]);
     publish(&cluster, 0, "n0 alone");
@@ -157,34 +170,34 @@ fn a_journal_comes_back_with_its_queues_after_a_total_loss_of_metadata() {
         assert!(cluster.node(node).stop().success());
     }
     for node in &cluster.nodes {
-        lose_metadata(node);
+        delete_metadata(node);
     }
     for node in 0..3 {
-        cluster.run(node);
+        cluster.spawn(node);
     }
     cluster.await_formed();
     let listed = leveretctl(&cluster.api(1), &["journal", "list_abandoned"]);
-    assert_eq!((listed.code, listed.out.lines().count()), (0, 2), "{listed:?}");
-    // The older copy only knowingly.
+    assert_eq!((listed.code, listed.stdout.lines().count()), (0, 2), "{listed:?}");
+    // Adopting the older copy requires `--force`.
     let adopt = ["journal", "adopt", "j", "--node", "n1"];
     let refused = leveretctl(&cluster.api(1), &adopt);
     assert_eq!(refused.code, 65, "{refused:?}");
     assert!(refused.error.contains("n0 has sequence 2"), "{}", refused.error);
     let adopted = leveretctl(&cluster.api(1), &["journal", "adopt", "j"]);
     assert_eq!(adopted.code, 0, "{adopted:?}");
-    assert!(adopted.out.contains("node\tleveret@n0\n"), "{}", adopted.out);
+    assert!(adopted.stdout.contains("node\tleveret@n0\n"), "{}", adopted.stdout);
     await_state(&cluster, 0, &["single"]);
     await_served(&cluster, 0, "leveret@n0");
-    await_text(&cluster, 0, "by the name");
-    await_text(&cluster, 0, "n0 alone");
+    assert_next_message(&cluster, 0, "by the name");
+    assert_next_message(&cluster, 0, "n0 alone");
     let mut client = cluster.channel(0);
-    assert_eq!(client.get_soon(1, "bound").text(), "by a binding");
-    // The binding is there too.
+    assert_eq!(client.await_get(1, "bound").text(), "by a binding");
+    // The binding is restored too.
     client.confirm_select(1).unwrap();
     client.publish(1, "amq.topic", "a.c", &persistent(), "once more").unwrap();
-    assert_eq!(client.confirms(1, 1).unwrap().acked(), [1]);
-    assert_eq!(client.get_soon(1, "bound").text(), "once more");
-    // It gets its backup again, whose copy of before is put aside.
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
+    assert_eq!(client.await_get(1, "bound").text(), "once more");
+    // Pair the journal again. The backup's old copy has to be discarded first.
     let paired = leveretctl(&cluster.api(0), &["journal", "set_backup", "j", "leveret@n1"]);
     assert_eq!(paired.code, 0, "{paired:?}");
     await_state(&cluster, 1, &["held"]);
@@ -194,11 +207,11 @@ fn a_journal_comes_back_with_its_queues_after_a_total_loss_of_metadata() {
     await_in_sync(&cluster, 0);
 }
 
-/// The node with the newest copy is gone for good, and what the other one has is damaged: what lies
-/// beside that is gone on with.
+/// The node with the newest copy is lost and the other node's copy is corrupt, so the operator
+/// restores a saved copy.
 #[test]
-fn an_old_copy_is_restored_when_there_is_nothing_better() {
-    let mut cluster = pair(Setup::new());
+fn saved_copy_can_be_restored_as_last_resort() {
+    let mut cluster = start_pair(ClusterBuilder::new());
     publish(&cluster, 0, "old");
     cluster.kill(1);
     await_state(&cluster, 0, &["active, alone"]);
@@ -208,30 +221,30 @@ fn an_old_copy_is_restored_when_there_is_nothing_better() {
     cluster.kill(1);
     cluster.kill(0);
     let journals = cluster.node(1).directory.join("journals");
-    let folder = fs::read_dir(journals).unwrap().next().unwrap().unwrap().path();
-    fs::write(folder.join("activation"), b"nonsense").unwrap();
-    cluster.run(1);
+    let journal_dir = fs::read_dir(journals).unwrap().next().unwrap().unwrap().path();
+    fs::write(journal_dir.join("activation"), b"nonsense").unwrap();
+    cluster.spawn(1);
     cluster.await_formed();
     await_state(&cluster, 1, &["held"]);
     let inspected = leveretctl(
         &cluster.api(1),
-        &["journal", "inspect", folder.to_str().unwrap(), "--even-if-in-use"],
+        &["journal", "inspect", journal_dir.to_str().unwrap(), "--even-if-in-use"],
     );
-    assert!(inspected.out.contains("saved copy\t1-1\tsequence 1\t"), "{inspected:?}");
-    // Whoever died with the lock has it until his lease ends.
-    until("the lock is free", || cluster.api(1).json("activation/j")["lock"].is_null());
+    assert!(inspected.stdout.contains("saved copy\t1-1\tsequence 1\t"), "{inspected:?}");
+    // A crashed node holds the lock until its lease expires.
+    until("the lock is free", || cluster.api(1).get_json("activation/j")["lock"].is_null());
     let restore = ["journal", "restore-copy", "j", "1"];
     let refused = leveretctl(&cluster.api(1), &restore);
     assert_eq!(refused.code, 65, "{refused:?}");
-    assert!(refused.error.contains("everything is lost that was confirmed"), "{}", refused.error);
+    assert!(refused.error.contains("all messages confirmed after"), "{}", refused.error);
     let restored =
         leveretctl(&cluster.api(1), &[&restore[..], &["--force", "--confirm", "j"]].concat());
     assert_eq!(restored.code, 0, "{restored:?}");
     await_active(&cluster, 1);
     await_served(&cluster, 1, "leveret@n1");
-    assert_eq!(sequence(&cluster, 1), (2, 2));
-    await_text(&cluster, 1, "old");
-    // The newer one comes back after all: another history, held until somebody decides.
+    assert_eq!(activation_sequences(&cluster, 1), (2, 2));
+    assert_next_message(&cluster, 1, "old");
+    // n0 returns with a divergent history. Its copy is blocked until the operator discards it.
     cluster.start(0);
     await_state(&cluster, 0, &["held"]);
     let discarded = leveretctl(&cluster.api(0), &["journal", "discard_copy", "j"]);
@@ -239,11 +252,11 @@ fn an_old_copy_is_restored_when_there_is_nothing_better() {
     await_in_sync(&cluster, 1);
 }
 
-/// A node that was wiped has nothing, and comes back as another one of its name: it is the backup
-/// again, whichever it was before, and nobody has to help.
+/// A wiped node rejoins as a new incarnation and becomes the backup without operator action,
+/// whatever its previous role.
 #[test]
-fn a_wiped_node_is_the_backup_again() {
-    let mut cluster = pair(Setup::new().set("journal.max_saved_copies", "0"));
+fn wiped_node_rejoins_as_backup() {
+    let mut cluster = start_pair(ClusterBuilder::new().set("journal.max_saved_copies", "0"));
     publish(&cluster, 0, "before");
     for wiped in [1, 0] {
         let other = 1 - wiped;
@@ -251,38 +264,41 @@ fn a_wiped_node_is_the_backup_again() {
         await_state(&cluster, other, &["active, alone"]);
         publish(&cluster, other, &format!("without n{wiped}"));
         cluster.node(wiped).wipe();
-        let raised = sequence(&cluster, other);
+        let current = activation_sequences(&cluster, other);
         cluster.start(wiped);
         await_in_sync(&cluster, other);
         await_state(&cluster, wiped, &["in sync"]);
-        // It takes the sequence with the copy.
-        assert_eq!((sequence(&cluster, other), sequence(&cluster, wiped)), (raised, raised));
+        // The initial sync also transfers the activation sequence.
+        assert_eq!(
+            (activation_sequences(&cluster, other), activation_sequences(&cluster, wiped)),
+            (current, current)
+        );
         publish(&cluster, wiped, &format!("with n{wiped} again"));
     }
-    // What n0 has now it has from n1, that has it from the first n0.
+    // The data has now been copied from the first incarnation of n0 to n1 and back to n0.
     cluster.kill(1);
     await_active(&cluster, 0);
     publish(&cluster, 0, "n0 alone");
     let mut client = cluster.channel(0);
     for text in ["before", "without n1", "with n1 again", "without n0", "with n0 again", "n0 alone"]
     {
-        assert_eq!(client.get_soon(1, "q").text(), text);
+        assert_eq!(client.await_get(1, "q").text(), text);
     }
     drop(client);
-    // The one that alone has the newest copy is wiped: what the other one has is old, and nothing that
-    // is old or empty is served in the place of what was confirmed.
+    // Wipe the only node with the newest copy. Neither the stale copy nor the empty one may become
+    // active, because both lack confirmed messages.
     publish(&cluster, 0, "lost");
     cluster.kill(0);
     cluster.node(0).wipe();
     for node in [0, 1] {
-        cluster.run(node);
+        cluster.spawn(node);
     }
     cluster.await_formed();
     for node in [0, 1] {
         await_state(&cluster, node, &["seeking"]);
     }
-    // Whoever died with the lock has it until the lease ends, wiped or not.
-    until("the lock is free", || cluster.api(1).json("activation/j")["lock"].is_null());
+    // A crashed node holds the lock until its lease expires, even if it was wiped.
+    until("the lock is free", || cluster.api(1).get_json("activation/j")["lock"].is_null());
     let set = ["activation", "set", "--journal", "j", "--coordinated", "--to", "3"];
     let refused = leveretctl(&cluster.api(1), &set);
     assert_eq!(refused.code, 65, "{refused:?}");
@@ -291,34 +307,35 @@ fn a_wiped_node_is_the_backup_again() {
     await_in_sync(&cluster, 1);
 }
 
-/// Runs `leveret` with a command that needs no node.
-fn leveret(arguments: &[&str]) -> String {
-    let output = Command::new(node::binary()).args(arguments).output().expect("it can be started");
-    let told = [&output.stdout[..], &output.stderr[..]].concat();
-    let told = String::from_utf8_lossy(&told).into_owned();
-    assert!(output.status.success(), "{told}");
-    told
+/// Runs an offline `leveret` subcommand, asserts that it succeeds and returns its output.
+fn run_leveret(arguments: &[&str]) -> String {
+    let output =
+        Command::new(node::binary()).args(arguments).output().expect("failed to run leveret");
+    let printed = [&output.stdout[..], &output.stderr[..]].concat();
+    let printed = String::from_utf8_lossy(&printed).into_owned();
+    assert!(output.status.success(), "{printed}");
+    printed
 }
 
-/// A data directory that was put back from somewhere is that of another node then; the copy in it may be
-/// old, and nobody takes it for something before an operator has decided.
+/// The copy in a restored data directory may be stale, so the new incarnation does not use it
+/// without an operator's decision.
 #[test]
-fn a_reincarnated_node_holds_its_copy_until_somebody_decides() {
-    let mut cluster = pair(Setup::new());
+fn copy_of_reincarnated_node_is_blocked_until_discarded() {
+    let mut cluster = start_pair(ClusterBuilder::new());
     publish(&cluster, 0, "before");
     for node in [1, 0] {
         let other = 1 - node;
         assert!(cluster.node(node).stop().success());
         await_state(&cluster, other, &["active, alone"]);
         let directory = cluster.node(node).directory.display().to_string();
-        let told = leveret(&["reincarnate", &directory]);
-        assert!(told.contains("The copy of journal 'j' is set aside, and held"), "{told}");
+        let printed = run_leveret(&["reincarnate", &directory]);
+        assert!(printed.contains("The copy of journal 'j' is set aside and held"), "{printed}");
         cluster.start(node);
         await_state(&cluster, node, &["held"]);
         let name = format!("n{node}");
-        let done =
+        let discarded =
             leveretctl(&cluster.api(other), &["journal", "discard_copy", "j", "--node", &name]);
-        assert_eq!(done.code, 0, "{done:?}");
+        assert_eq!(discarded.code, 0, "{discarded:?}");
         await_in_sync(&cluster, other);
         publish(&cluster, node, &format!("with n{node}"));
     }
@@ -327,15 +344,14 @@ fn a_reincarnated_node_holds_its_copy_until_somebody_decides() {
     publish(&cluster, 0, "n0 alone");
     let mut client = cluster.channel(0);
     for text in ["before", "with n1", "with n0", "n0 alone"] {
-        assert_eq!(client.get_soon(1, "q").text(), text);
+        assert_eq!(client.await_get(1, "q").text(), text);
     }
 }
 
-/// The majority of the metadata is gone for good with the other nodes: the journals of the survivor are
-/// held, and gone on with by one command.
+/// After `recover-metadata`, the survivor's journals are blocked until `journal adopt` is run.
 #[test]
-fn the_survivor_of_a_lost_majority_goes_on_with_its_journals() {
-    let mut cluster = pair(Setup::new().set("cluster.name", "shop"));
+fn survivor_of_majority_loss_can_adopt_its_journals() {
+    let mut cluster = start_pair(ClusterBuilder::new().set("cluster.name", "shop"));
     publish(&cluster, 0, "with both");
     assert!(cluster.node(1).stop().success());
     await_state(&cluster, 0, &["active, alone"]);
@@ -346,8 +362,11 @@ fn the_survivor_of_a_lost_majority_goes_on_with_its_journals() {
     let arguments = cluster.node(0).command_line();
     let mut recover = vec!["recover-metadata", "--from-this-node", "--confirm", "shop"];
     recover.extend(arguments.iter().map(String::as_str));
-    let told = leveret(&recover);
-    assert!(told.contains("Journal 'j' with 1 queues is held until an operator goes on"), "{told}");
+    let printed = run_leveret(&recover);
+    assert!(
+        printed.contains("Journal 'j' with 1 queues is held until an operator runs"),
+        "{printed}"
+    );
     cluster.start(0);
     await_state(&cluster, 0, &["held"]);
     let adopt = ["journal", "adopt", "j", "--node", "n0"];
@@ -357,50 +376,51 @@ fn the_survivor_of_a_lost_majority_goes_on_with_its_journals() {
     publish(&cluster, 0, "the survivor");
     let mut client = cluster.channel(0);
     for text in ["with both", "n0 alone", "the survivor"] {
-        assert_eq!(client.get_soon(1, "q").text(), text);
+        assert_eq!(client.await_get(1, "q").text(), text);
     }
     drop(client);
-    // The others come in as new ones, and the journal gets a backup again.
+    // The other nodes join as new nodes, and the journal gets a backup again.
     for node in [1, 2] {
         cluster.node(node).wipe();
-        cluster.run(node);
+        cluster.spawn(node);
     }
     cluster.await_formed();
     let paired = leveretctl(&cluster.api(0), &["journal", "set_backup", "j", "leveret@n1"]);
     assert_eq!(paired.code, 0, "{paired:?}");
     await_in_sync(&cluster, 0);
     publish(&cluster, 1, "with both again");
-    // Before that the first one may be half of the voters.
-    until("both vote", || cluster.node(0).log().matches("a node has got a vote").count() == 2);
+    // Until both are promoted, killing n0 could cost the metadata group its majority.
+    until("both nodes are voters", || {
+        cluster.node(0).log().matches("promoted node to metadata voter").count() == 2
+    });
     cluster.kill(0);
     await_active(&cluster, 1);
     await_served(&cluster, 1, "leveret@n1");
-    await_text(&cluster, 1, "with both again");
+    assert_next_message(&cluster, 1, "with both again");
 }
 
-/// How many copies are kept can be changed while the node runs.
 #[test]
-fn a_reload_says_how_many_old_copies_are_kept() {
-    let mut cluster = pair(Setup::new());
+fn max_saved_copies_is_reloadable() {
+    let mut cluster = start_pair(ClusterBuilder::new());
     publish(&cluster, 0, "first");
     cluster.kill(1);
-    cluster.node(1).configure("journal.max_saved_copies = 1\n");
+    cluster.node(1).write_config("journal.max_saved_copies = 1\n");
     await_state(&cluster, 0, &["active, alone"]);
     cluster.start(1);
     await_in_sync(&cluster, 0);
     let journals = cluster.node(1).directory.join("journals");
-    let folder = fs::read_dir(journals).unwrap().next().unwrap().unwrap().path();
-    let saved = || fs::read_dir(folder.join("saved")).map_or(0, Iterator::count);
+    let journal_dir = fs::read_dir(journals).unwrap().next().unwrap().unwrap().path();
+    let saved = || fs::read_dir(journal_dir.join("saved")).map_or(0, Iterator::count);
     assert_eq!(saved(), 1);
     until("the saved copy is listed", || {
-        journal(&cluster, 1).unwrap()["here"]["saved"][0].is_object()
+        journal_info(&cluster, 1).unwrap()["here"]["saved"][0].is_object()
     });
-    cluster.node(1).configure("journal.max_saved_copies = 0\n");
+    cluster.node(1).write_config("journal.max_saved_copies = 0\n");
     cluster.node(1).reload();
-    until("it is read again", || {
-        cluster.node(1).log().contains("the configuration was read again")
+    until("the configuration is reloaded", || {
+        cluster.node(1).log().contains("configuration reloaded")
     });
-    assert_eq!(saved(), 1, "they go when the next copy is whole");
+    assert_eq!(saved(), 1, "saved copies are pruned only after the next initial sync");
     let remove = leveretctl(&cluster.api(0), &["journal", "remove_backup", "j"]);
     assert_eq!(remove.code, 0, "{remove:?}");
     await_state(&cluster, 0, &["active, alone"]);
@@ -408,5 +428,5 @@ fn a_reload_says_how_many_old_copies_are_kept() {
     let set = leveretctl(&cluster.api(0), &["journal", "set_backup", "j", "leveret@n1"]);
     assert_eq!(set.code, 0, "{set:?}");
     await_in_sync(&cluster, 0);
-    until("none is kept", || saved() == 0);
+    until("the saved copies are pruned", || saved() == 0);
 }

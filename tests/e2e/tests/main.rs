@@ -1,4 +1,4 @@
-//! The end-to-end cases, one function per promise, named after its number in the list of cases.
+//! Black-box tests that run broker processes and use them through AMQP, HTTP and the CLI.
 
 #![allow(
     clippy::unwrap_used,
@@ -7,7 +7,7 @@
     clippy::cast_possible_wrap,
     clippy::cast_precision_loss,
     clippy::cast_sign_loss,
-    reason = "a case that panics has failed, and its numbers are small"
+    reason = "tests fail by panicking and only cast small numbers"
 )]
 
 mod access_control;
@@ -37,8 +37,8 @@ mod partitions;
 mod permissions;
 mod protocol;
 mod queues;
-mod quorum_cases;
 mod quorum_queues;
+mod quorum_semantics;
 mod reconciliation;
 mod reconciliation_table;
 mod requeue;

@@ -1,24 +1,25 @@
-//! Operations on members and nodes: what they refuse, what happens when they take too long or are cut
-//! off, and what is done when a majority is gone for good.
+//! Failure handling in member and node operations: refusals, timeouts, interruptions and forced
+//! recovery from the permanent loss of a majority.
 
 use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup, quorum};
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::ctl::leveretctl;
-use e2e::numbered::Plan;
 use e2e::table;
-use e2e::wait::{count, until, until_equal, until_some, until_some_for};
+use e2e::wait::{scaled_count, until, until_equal, until_some, until_some_within};
+use e2e::workload::WorkloadSpec;
 use serde_json::{Value, json};
 
-use crate::member_refusals::{refused, rows};
+use crate::member_refusals::{bulk_cases, refusal_cases};
 
-const ALL: [&str; 5] = ["leveret@n0", "leveret@n1", "leveret@n2", "leveret@n3", "leveret@n4"];
-const KEY: &str = "quorum_queue.continuous_membership_reconciliation";
-/// How long many queues may take on a busy machine.
-const LONG: Duration = Duration::from_mins(3);
+const NODE_NAMES: [&str; 5] =
+    ["leveret@n0", "leveret@n1", "leveret@n2", "leveret@n3", "leveret@n4"];
+const CONFIG_PREFIX: &str = "quorum_queue.continuous_membership_reconciliation";
+/// Long enough for many queues to converge on a busy machine.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(3);
 
-fn single() -> e2e::codec::Table {
+fn single_member_args() -> e2e::codec::Table {
     table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 }
 }
 
@@ -27,134 +28,163 @@ fn publish(cluster: &Cluster, node: usize, queue: &str, numbers: std::ops::Range
     client.confirm_select(1).unwrap();
     let count = numbers.len();
     for number in numbers {
-        client.put(1, queue, number.to_string()).unwrap();
+        client.publish_to_queue(1, queue, number.to_string()).unwrap();
     }
-    assert_eq!(client.confirms(1, count).unwrap().acked().len(), count);
+    assert_eq!(client.collect_confirms(1, count).unwrap().acked().len(), count);
 }
 
-/// What each member says of itself: node, state, whether it votes.
-fn members(cluster: &Cluster, by: usize, queue: &str) -> Value {
-    let status = cluster.api(by).get(&format!("queues/quorum/%2F/{queue}/status")).json();
-    let of = |one: &Value| json!([one["Node Name"], one["Raft State"], one["Membership"]]);
-    status.as_array().cloned().unwrap_or_default().iter().map(of).collect()
+/// Returns `[node, Raft state, membership]` for each member of `queue`.
+fn members(cluster: &Cluster, via: usize, queue: &str) -> Value {
+    let status = cluster.api(via).get(&format!("queues/quorum/%2F/{queue}/status")).json();
+    let summarize =
+        |member: &Value| json!([member["Node Name"], member["Raft State"], member["Membership"]]);
+    status.as_array().cloned().unwrap_or_default().iter().map(summarize).collect()
 }
 
-/// The nodes whose members run and vote.
-fn voters(cluster: &Cluster, by: usize, queue: &str) -> Vec<String> {
-    let members = members(cluster, by, queue);
-    let is_well = |one: &&Value| one[2] == "voter" && (one[1] == "leader" || one[1] == "follower");
-    let name = |one: &Value| one[0].as_str().unwrap_or_default().to_owned();
-    members.as_array().cloned().unwrap_or_default().iter().filter(is_well).map(name).collect()
+/// Returns the nodes that have a running voter of `queue`.
+fn voters(cluster: &Cluster, via: usize, queue: &str) -> Vec<String> {
+    let members = members(cluster, via, queue);
+    let is_running_voter = |member: &&Value| {
+        member[2] == "voter" && (member[1] == "leader" || member[1] == "follower")
+    };
+    let name = |member: &Value| member[0].as_str().unwrap_or_default().to_owned();
+    members
+        .as_array()
+        .cloned()
+        .unwrap_or_default()
+        .iter()
+        .filter(is_running_voter)
+        .map(name)
+        .collect()
 }
 
-fn await_voters(cluster: &Cluster, by: usize, queue: &str, nodes: &[usize]) {
-    let expected: Vec<&str> = nodes.iter().map(|node| ALL[*node]).collect();
-    until_some_for(LONG, &format!("{queue} has its voters on {expected:?}"), || {
-        let status = members(cluster, by, queue);
-        let all = status.as_array()?.len();
-        (voters(cluster, by, queue) == expected && all == expected.len()).then_some(())
-    });
+fn await_voters(cluster: &Cluster, via: usize, queue: &str, nodes: &[usize]) {
+    let expected: Vec<&str> = nodes.iter().map(|node| NODE_NAMES[*node]).collect();
+    until_some_within(
+        CONVERGENCE_TIMEOUT,
+        &format!("{queue} has its voters on {expected:?}"),
+        || {
+            let status = members(cluster, via, queue);
+            let member_count = status.as_array()?.len();
+            (voters(cluster, via, queue) == expected && member_count == expected.len())
+                .then_some(())
+        },
+    );
 }
 
-fn await_missed(cluster: &Cluster, by: usize, node: usize) {
-    until("the node is missed", || {
-        let nodes = cluster.api(by).json("nodes");
-        nodes.as_array().unwrap().iter().any(|it| it["name"] == ALL[node] && it["running"] == false)
+fn await_node_down(cluster: &Cluster, via: usize, node: usize) {
+    until("the node is reported as down", || {
+        let nodes = cluster.api(via).get_json("nodes");
+        nodes
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|entry| entry["name"] == NODE_NAMES[node] && entry["running"] == false)
     });
 }
 
 #[test]
-fn what_cannot_be_is_refused_in_the_same_words_by_both_interfaces_and_changes_nothing() {
-    let mut cluster = Setup::new().start();
+fn http_and_cli_refuse_invalid_operations_without_side_effects() {
+    let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
-    client.queue(1, "one", DURABLE, &single()).unwrap();
-    client.queue(1, "classic", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    client.declare_queue(1, "one", DURABLE, &single_member_args()).unwrap();
+    client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
     await_voters(&cluster, 0, "q", &[0, 1, 2]);
     await_voters(&cluster, 0, "one", &[0]);
     publish(&cluster, 0, "q", 0..10);
     cluster.kill(2);
-    for by in [0, 1] {
-        await_missed(&cluster, by, 2);
+    for via in [0, 1] {
+        await_node_down(&cluster, via, 2);
     }
-    // The leader may miss it a moment later than who was asked.
-    until("the leader misses it", || members(&cluster, 0, "q")[2][1] == "nodedown");
-    let now = |cluster: &Cluster| {
-        let record = |queue: &str| cluster.view(1, queue)["members"].clone();
+    // The queue's leader may see the failure slightly later than the node listing does.
+    until("the leader reports the member as down", || {
+        members(&cluster, 0, "q")[2][1] == "nodedown"
+    });
+    let snapshot = |cluster: &Cluster| {
+        let record = |queue: &str| cluster.queue_info(1, queue)["members"].clone();
         json!([record("q"), record("one"), members(cluster, 1, "one"), members(cluster, 1, "q")])
     };
-    let before = now(&cluster);
-    let mut wrong = Vec::new();
-    for one in refused() {
-        for by in [0, 1] {
-            let body = (one.verb != "GET").then(|| one.body.to_string());
-            let answer = cluster.api(by).call(one.verb, one.path, body.as_deref());
-            let is_it = (answer.status, answer.reason().as_str()) == (one.status, one.reason);
-            if !is_it {
-                let (status, reason) = (answer.status, answer.reason());
-                wrong.push(format!("{} {} at n{by}: {status} {reason}", one.verb, one.path));
+    let before = snapshot(&cluster);
+    let mut mismatches = Vec::new();
+    for case in refusal_cases() {
+        for via in [0, 1] {
+            let body = (case.method != "GET").then(|| case.body.to_string());
+            let response = cluster.api(via).call(case.method, case.path, body.as_deref());
+            let is_expected =
+                (response.status, response.reason().as_str()) == (case.status, case.reason);
+            if !is_expected {
+                let (status, reason) = (response.status, response.reason());
+                mismatches
+                    .push(format!("{} {} at n{via}: {status} {reason}", case.method, case.path));
             }
         }
-        let ended = leveretctl(&cluster.api(1), one.line);
-        if (ended.code, ended.error.as_str()) != (one.code, one.error) {
-            wrong.push(format!("{:?}: {ended:?}", one.line));
+        let output = leveretctl(&cluster.api(1), case.cli_args);
+        if (output.code, output.error.as_str()) != (case.exit_code, case.error) {
+            mismatches.push(format!("{:?}: {output:?}", case.cli_args));
         }
-        assert_eq!(now(&cluster), before, "{} {}", one.verb, one.path);
+        assert_eq!(snapshot(&cluster), before, "{} {}", case.method, case.path);
     }
-    for one in rows() {
-        let answer = cluster.api(1).call(one.verb, one.path, Some(&one.body.to_string()));
+    for case in bulk_cases() {
+        let response = cluster.api(1).call(case.method, case.path, Some(&case.body.to_string()));
         let row = |row: &Value| json!([row["name"], row["size"], row["result"]]);
-        let found: Value = answer.json().as_array().into_iter().flatten().map(row).collect();
-        if found != one.expected {
-            wrong.push(format!("{} {}: {found}", one.verb, one.path));
+        let found: Value = response.json().as_array().into_iter().flatten().map(row).collect();
+        if found != case.expected {
+            mismatches.push(format!("{} {}: {found}", case.method, case.path));
         }
-        let line: Vec<&str> = one.line.iter().copied().chain(["--formatter", "json"]).collect();
-        let ended = leveretctl(&cluster.api(1), &line);
-        let printed: Value = serde_json::from_str(&ended.out).unwrap_or_default();
+        let args: Vec<&str> =
+            case.cli_args.iter().copied().chain(["--formatter", "json"]).collect();
+        let output = leveretctl(&cluster.api(1), &args);
+        let printed: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let printed: Value = printed.as_array().into_iter().flatten().map(row).collect();
-        if (ended.code, &printed) != (69, &one.expected) {
-            wrong.push(format!("{:?}: {ended:?}", one.line));
+        if (output.code, &printed) != (69, &case.expected) {
+            mismatches.push(format!("{:?}: {output:?}", case.cli_args));
         }
-        assert_eq!(now(&cluster), before, "{} {}", one.verb, one.path);
+        assert_eq!(snapshot(&cluster), before, "{} {}", case.method, case.path);
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    // What is so already is no error, and changes nothing either.
-    let again = leveretctl(&cluster.api(1), &["add_member", "q", "leveret@n1"]);
-    assert_eq!((again.code, again.error.as_str()), (0, ""));
-    let none = leveretctl(&cluster.api(1), &["delete_member", "one", "leveret@n1"]);
-    assert_eq!((none.code, none.error.as_str()), (0, ""));
-    assert_eq!(now(&cluster), before);
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    // Adding an existing member or deleting an absent one succeeds without changing anything.
+    let repeated = leveretctl(&cluster.api(1), &["add_member", "q", "leveret@n1"]);
+    assert_eq!((repeated.code, repeated.error.as_str()), (0, ""));
+    let absent = leveretctl(&cluster.api(1), &["delete_member", "one", "leveret@n1"]);
+    assert_eq!((absent.code, absent.error.as_str()), (0, ""));
+    assert_eq!(snapshot(&cluster), before);
     publish(&cluster, 0, "q", 10..20);
     cluster.await_depth(1, "q", 20);
 }
 
 #[test]
-fn what_takes_too_long_says_so_and_goes_on() {
-    // Nobody misses a node that stands still for a while.
-    let mut cluster = Setup::new().set("cluster.silence_timeout", "60s").start();
-    cluster.channel(0).queue(1, "one", DURABLE, &single()).unwrap();
+fn timed_out_add_member_completes_in_background() {
+    // Keep a frozen node from being detected as down.
+    let mut cluster = ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
+    cluster.channel(0).declare_queue(1, "one", DURABLE, &single_member_args()).unwrap();
     await_voters(&cluster, 0, "one", &[0]);
     publish(&cluster, 0, "one", 0..10);
     cluster.freeze(2);
-    // Who asks a node without a member asks all for the leader first; the silent one is not waited for.
-    let begin = Instant::now();
-    let body = json!({ "node": ALL[1] }).to_string();
+    // A node without a member probes all nodes for the leader. It must not wait for the frozen
+    // node.
+    let started_at = Instant::now();
+    let body = json!({ "node": NODE_NAMES[1] }).to_string();
     let path = "queues/quorum/%2F/one/replicas/delete";
     let absent = cluster.api(1).call("DELETE", path, Some(&body));
     assert!(absent.status < 300, "{}", absent.text());
-    assert!(begin.elapsed() < Duration::from_secs(2), "it took {:?}", begin.elapsed());
-    let slow = leveretctl(&cluster.api(1), &["--timeout", "3", "add_member", "one", ALL[2]]);
+    assert!(
+        started_at.elapsed() < Duration::from_secs(2),
+        "the request took {:?}",
+        started_at.elapsed()
+    );
+    let slow = leveretctl(&cluster.api(1), &["--timeout", "3", "add_member", "one", NODE_NAMES[2]]);
     assert_eq!(slow.code, 75, "{slow:?}");
     assert!(slow.error.contains("timeout"), "{slow:?}");
-    // A second change has to wait for the first one.
-    let body = json!({ "node": ALL[1] });
+    // A second change is refused while the first is in progress.
+    let body = json!({ "node": NODE_NAMES[1] });
     let other = cluster.api(1).post("queues/quorum/%2F/one/replicas/add", &body);
     assert_eq!((other.status, other.reason().as_str()), (503, "cluster_change_not_permitted"));
-    let other = leveretctl(&cluster.api(0), &["add_member", "one", ALL[1]]);
+    let other = leveretctl(&cluster.api(0), &["add_member", "one", NODE_NAMES[1]]);
     let reason =
         "another change of the queue's members is under way (cluster_change_not_permitted)";
     assert_eq!((other.code, other.error.as_str()), (69, reason));
-    // The queue is used meanwhile, and the change goes on when it can.
+    // The queue stays available, and the change completes when the node resumes.
     publish(&cluster, 1, "one", 10..20);
     cluster.thaw(2);
     await_voters(&cluster, 0, "one", &[0, 2]);
@@ -162,111 +192,117 @@ fn what_takes_too_long_says_so_and_goes_on() {
 }
 
 #[test]
-fn nobody_knows_what_becomes_of_a_removal_that_no_majority_hears_of() {
-    let mut cluster = Setup::new().start();
-    cluster.channel(0).queue(1, "q", DURABLE, &quorum()).unwrap();
+fn removal_without_majority_times_out_and_can_be_retried() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     await_voters(&cluster, 0, "q", &[0, 1, 2]);
-    until("its founder leads", || members(&cluster, 0, "q")[0][1] == "leader");
+    until("n0 is the leader", || members(&cluster, 0, "q")[0][1] == "leader");
     publish(&cluster, 0, "q", 0..10);
     cluster.freeze(1);
     cluster.freeze(2);
     let path = "queues/quorum/%2F/q/replicas/delete";
-    let body = json!({ "node": ALL[2] }).to_string();
-    let unknown = cluster.api(0).call("DELETE", path, Some(&body));
-    assert_eq!((unknown.status, unknown.reason().as_str()), (503, "timeout"));
+    let body = json!({ "node": NODE_NAMES[2] }).to_string();
+    let timed_out = cluster.api(0).call("DELETE", path, Some(&body));
+    assert_eq!((timed_out.status, timed_out.reason().as_str()), (503, "timeout"));
     cluster.thaw(1);
     cluster.thaw(2);
-    // It may have been made since; to ask again is no mistake.
-    let until_done = || cluster.api(0).call("DELETE", path, Some(&body)).status < 300;
-    until("the member is removed", until_done);
+    // The removal may have committed in the meantime. Retrying is safe.
+    let try_remove = || cluster.api(0).call("DELETE", path, Some(&body)).status < 300;
+    until("the member is removed", try_remove);
     await_voters(&cluster, 0, "q", &[0, 1]);
     publish(&cluster, 2, "q", 10..20);
     cluster.await_depth(1, "q", 20);
 }
 
 #[test]
-fn a_queue_without_a_majority_goes_on_by_force_and_is_not_joined_by_its_former_members() {
-    let mut cluster = Setup::new().size(5).start();
+fn force_shrink_recovers_queue_and_excludes_former_members() {
+    let mut cluster = ClusterBuilder::new().size(5).start();
     let mut client = cluster.channel(0);
     let names: Vec<String> = (0..4).map(|number| format!("q{number}")).collect();
     let add = |queue: &str, node: usize| {
-        let body = json!({ "node": ALL[node] });
-        let answer = cluster.api(0).post(&format!("queues/quorum/%2F/{queue}/replicas/add"), &body);
-        assert_eq!(answer.status, 204, "{}", answer.text());
+        let body = json!({ "node": NODE_NAMES[node] });
+        let response =
+            cluster.api(0).post(&format!("queues/quorum/%2F/{queue}/replicas/add"), &body);
+        assert_eq!(response.status, 204, "{}", response.text());
     };
-    // All on the first three nodes, so that the others keep the topology.
+    // Place all members on the first three nodes, so that the queues can lose their majority while
+    // the metadata group keeps its own.
     for name in &names {
-        client.queue(1, name, DURABLE, &single()).unwrap();
-        until("it is led", || voters(&cluster, 0, name) == [ALL[0]]);
+        client.declare_queue(1, name, DURABLE, &single_member_args()).unwrap();
+        until("n0 is the only voter", || voters(&cluster, 0, name) == [NODE_NAMES[0]]);
         add(name, 1);
         add(name, 2);
         publish(&cluster, 0, name, 0..20);
     }
-    // One of the same that nobody has used; who its other members are is drawn.
-    let never = (0..200).map(|number| format!("never{number}")).find(|name| {
-        cluster.channel(2).queue(1, name, DURABLE, &quorum()).unwrap();
+    // Add a queue that is never used, on the same nodes. Placement is random, so retry until it
+    // matches.
+    let unused = (0..200).map(|number| format!("never{number}")).find(|name| {
+        cluster.channel(2).declare_queue(1, name, DURABLE, &quorum_arguments()).unwrap();
         let mut found: Vec<String> =
-            serde_json::from_value(cluster.view(2, name)["members"].clone()).unwrap();
+            serde_json::from_value(cluster.queue_info(2, name)["members"].clone()).unwrap();
         found.sort();
-        let fits = found == ALL[..3];
-        if !fits {
+        let is_match = found == NODE_NAMES[..3];
+        if !is_match {
             client.delete_queue(1, name).unwrap();
         }
-        fits
+        is_match
     });
-    let never = never.expect("one of so many fits");
-    // Two of three are gone, with the leader.
+    let unused = unused.expect("a queue is placed on the first three nodes");
+    // Kill two of the three members, including the leader.
     cluster.kill(0);
     cluster.kill(1);
     for name in &names {
-        until("nobody leads", || voters(&cluster, 2, name).len() <= 1);
-        until("they are missed", || {
-            let gone = members(&cluster, 2, name);
-            gone.as_array().unwrap().iter().filter(|one| one[1] == "nodedown").count() == 2
+        until("the queue has lost its majority", || voters(&cluster, 2, name).len() <= 1);
+        until("both members are reported as down", || {
+            let states = members(&cluster, 2, name);
+            states.as_array().unwrap().iter().filter(|member| member[1] == "nodedown").count() == 2
         });
     }
-    for line in [["add_member", "q0", ALL[3]], ["delete_member", "q0", ALL[0]]] {
-        let refused = leveretctl(&cluster.api(3), &line);
+    for args in [["add_member", "q0", NODE_NAMES[3]], ["delete_member", "q0", NODE_NAMES[0]]] {
+        let refused = leveretctl(&cluster.api(3), &args);
         assert_eq!((refused.code, refused.error.as_str()), (69, "the queue has no leader"));
     }
-    let unsure = leveretctl(&cluster.api(3), &["force_shrink", "q0", ALL[2]]);
-    assert_eq!(unsure.code, 65, "{unsure:?}");
-    let forced = leveretctl(&cluster.api(3), &["force_shrink", "q0", ALL[2], "--force"]);
+    let unforced = leveretctl(&cluster.api(3), &["force_shrink", "q0", NODE_NAMES[2]]);
+    assert_eq!(unforced.code, 65, "{unforced:?}");
+    let forced = leveretctl(&cluster.api(3), &["force_shrink", "q0", NODE_NAMES[2], "--force"]);
     assert_eq!((forced.code, forced.error.as_str()), (0, ""));
-    let again = leveretctl(&cluster.api(2), &["force_shrink", "q0", ALL[2], "--force"]);
-    assert_eq!((again.code, again.error.as_str()), (0, ""));
-    let line = ["force_shrink_all", ALL[2], "--queue-pattern", "^q[12]$", "--force"];
-    let forced = leveretctl(&cluster.api(3), &line);
+    let repeated = leveretctl(&cluster.api(2), &["force_shrink", "q0", NODE_NAMES[2], "--force"]);
+    assert_eq!((repeated.code, repeated.error.as_str()), (0, ""));
+    let args = ["force_shrink_all", NODE_NAMES[2], "--queue-pattern", "^q[12]$", "--force"];
+    let forced = leveretctl(&cluster.api(3), &args);
     assert_eq!(forced.code, 0, "{forced:?}");
-    assert!(forced.out.contains("q1\t1\tok") && forced.out.contains("q2\t1\tok"), "{forced:?}");
+    assert!(
+        forced.stdout.contains("q1\t1\tok") && forced.stdout.contains("q2\t1\tok"),
+        "{forced:?}"
+    );
     for name in &names[..3] {
         await_voters(&cluster, 3, name, &[2]);
         publish(&cluster, 3, name, 20..40);
     }
-    let forced = leveretctl(&cluster.api(3), &["force_shrink", &never, ALL[2], "--force"]);
+    let forced = leveretctl(&cluster.api(3), &["force_shrink", &unused, NODE_NAMES[2], "--force"]);
     assert_eq!((forced.code, forced.error.as_str()), (0, ""));
-    await_voters(&cluster, 3, &never, &[2]);
-    publish(&cluster, 3, &never, 0..40);
-    // Not asked for, it waits for its majority.
+    await_voters(&cluster, 3, &unused, &[2]);
+    publish(&cluster, 3, &unused, 0..40);
+    // q3 was not force-shrunk and still waits for its majority.
     assert_eq!(voters(&cluster, 3, "q3").len(), 1);
 
-    // Both come back, a majority of what they know of these queues.
-    cluster.run(0);
-    cluster.run(1);
+    // Restart both nodes. Together they are a majority of the old configuration.
+    cluster.spawn(0);
+    cluster.spawn(1);
     cluster.await_formed();
-    for name in names[..3].iter().chain([&never]) {
+    for name in names[..3].iter().chain([&unused]) {
         await_voters(&cluster, 0, name, &[2]);
     }
     await_voters(&cluster, 0, "q3", &[0, 1, 2]);
-    // They can be members again, as new ones. All is there that the member had or has got since.
+    // Former members can be added as new members, and receive all of the survivor's messages.
     for name in &names[..3] {
-        let body = json!({ "node": ALL[0] });
+        let body = json!({ "node": NODE_NAMES[0] });
         let path = format!("queues/quorum/%2F/{name}/replicas/add");
-        let answer = cluster.api(1).post(&path, &body);
-        assert_eq!(answer.status, 204, "{}", answer.text());
+        let response = cluster.api(1).post(&path, &body);
+        assert_eq!(response.status, 204, "{}", response.text());
         await_voters(&cluster, 1, name, &[0, 2]);
     }
-    // What goes on alone goes on alone after it starts again, too.
+    // The forced shrink persists across a restart of the survivor.
     cluster.kill(2);
     cluster.start(2);
     for name in &names[..3] {
@@ -274,7 +310,7 @@ fn a_queue_without_a_majority_goes_on_by_force_and_is_not_joined_by_its_former_m
         let mut client = cluster.channel(1);
         cluster.await_depth(1, name, 40);
         for number in 0..40 {
-            assert_eq!(client.get_soon(1, name).text(), number.to_string(), "of {name}");
+            assert_eq!(client.await_get(1, name).text(), number.to_string(), "queue {name}");
         }
     }
     publish(&cluster, 4, "q3", 20..21);
@@ -282,69 +318,72 @@ fn a_queue_without_a_majority_goes_on_by_force_and_is_not_joined_by_its_former_m
 }
 
 #[test]
-fn a_forget_that_is_cut_off_leaves_members_that_dangle_until_auto_remove_says_so() {
-    let mut cluster = Setup::new()
+fn interrupted_forget_leaves_dangling_members_until_auto_remove() {
+    let mut cluster = ClusterBuilder::new()
         .size(4)
-        .set(&format!("{KEY}.enabled"), "true")
-        .set(&format!("{KEY}.trigger_interval"), "300ms")
-        .set(&format!("{KEY}.target_group_size"), "3")
+        .set(&format!("{CONFIG_PREFIX}.enabled"), "true")
+        .set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms")
+        .set(&format!("{CONFIG_PREFIX}.target_group_size"), "3")
         .prepare();
     for node in 0..4 {
-        cluster.node(node).configure("log.level = \"info\"\n");
-        cluster.run(node);
+        cluster.node(node).write_config("log.level = \"info\"\n");
+        cluster.spawn(node);
     }
     cluster.await_formed();
-    let queues: Vec<String> = (0..count(24, 600)).map(|n| format!("q{n}")).collect();
+    let queues: Vec<String> = (0..scaled_count(24, 600)).map(|n| format!("q{n}")).collect();
     for (number, queue) in queues.iter().enumerate() {
-        cluster.channel(number % 4).queue(1, queue, DURABLE, &quorum()).unwrap();
+        cluster.channel(number % 4).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
         publish(&cluster, 0, queue, 0..3);
     }
-    let with = |cluster: &Cluster, gone: &str| -> Vec<String> {
-        let has = |queue: &&String| {
+    let queues_with_member_on = |cluster: &Cluster, node_name: &str| -> Vec<String> {
+        let has_member = |queue: &&String| {
             let members = members(cluster, 0, queue);
-            members.as_array().unwrap().iter().any(|one| one[0] == gone)
+            members.as_array().unwrap().iter().any(|member| member[0] == node_name)
         };
-        queues.iter().filter(has).cloned().collect()
+        queues.iter().filter(has_member).cloned().collect()
     };
-    let listed = with(&cluster, ALL[3]);
-    // Of those that it declared it is a member; of the others its number decides, which is drawn.
-    assert!(listed.len() * 4 >= queues.len(), "{} of {}", listed.len(), queues.len());
+    let affected = queues_with_member_on(&cluster, NODE_NAMES[3]);
+    // n3 is a member of at least the queues it declared. Other placements depend on its random node
+    // ID.
+    assert!(affected.len() * 4 >= queues.len(), "{} of {}", affected.len(), queues.len());
     cluster.kill(3);
-    await_missed(&cluster, 1, 3);
-    let line = ["forget_cluster_node", ALL[3], "--keep-members"];
-    let forgotten = leveretctl(&cluster.api(1), &line);
+    await_node_down(&cluster, 1, 3);
+    let args = ["forget_cluster_node", NODE_NAMES[3], "--keep-members"];
+    let forgotten = leveretctl(&cluster.api(1), &args);
     assert_eq!((forgotten.code, forgotten.error.as_str()), (0, ""));
-    // Whoever was at it is gone.
+    // Restart the node that ran the operation.
     cluster.kill(1);
     cluster.start(1);
 
-    // Without auto_remove they are told of, and stay.
+    // Without `auto_remove`, dangling members are reported but kept.
     let dangling = |cluster: &Cluster| -> u64 {
-        let nodes = cluster.api(0).json("reconciliation");
+        let nodes = cluster.api(0).get_json("reconciliation");
         let nodes = nodes.as_array().cloned().unwrap_or_default();
         nodes.iter().filter_map(|node| node["blocked"]["dangling"].as_u64()).sum()
     };
-    until_equal("all are reported", &(listed.len() as u64), || dangling(&cluster));
+    until_equal("all dangling members are reported", &(affected.len() as u64), || {
+        dangling(&cluster)
+    });
     let ghosts = leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_ghost_members"]);
     assert_eq!(ghosts.code, 69, "{ghosts:?}");
-    let plan = until_some("the plan names it", || {
-        let path = format!("queues/quorum/%2F/{}/plan", listed[0]);
+    let plan = until_some("the plan reports the dangling member", || {
+        let path = format!("queues/quorum/%2F/{}/plan", affected[0]);
         let plan = cluster.api(0).get(&path).json();
-        let kinds = plan["refusals"].as_array()?.iter().map(|one| one["kind"].clone());
+        let kinds = plan["refusals"].as_array()?.iter().map(|refusal| refusal["kind"].clone());
         let kinds: Vec<Value> = kinds.collect();
         kinds.contains(&json!("dangling")).then_some(plan)
     });
     assert_eq!(plan["steps"], json!([]));
-    for queue in &listed {
+    for queue in &affected {
         assert_eq!(members(&cluster, 0, queue).as_array().unwrap().len(), 3, "{queue}");
     }
-    cluster.channel(0).queue(1, "load", DURABLE, &quorum()).unwrap();
-    let load = Plan::new("load", &[cluster.amqp(0)], &[cluster.amqp(2)]).start();
-    load.await_more(100);
+    cluster.channel(0).declare_queue(1, "load", DURABLE, &quorum_arguments()).unwrap();
+    let load = WorkloadSpec::new("load", &[cluster.amqp(0)], &[cluster.amqp(2)]).start();
+    load.await_more_confirms(100);
 
-    // With it each is removed and another node takes its place.
+    // With `auto_remove`, each dangling member is replaced by one on another node.
     for node in 0..3 {
-        cluster.node(node).configure(&format!("{KEY}.auto_remove = true\n"));
+        cluster.node(node).write_config(&format!("{CONFIG_PREFIX}.auto_remove = true\n"));
         cluster.node(node).reload();
     }
     for queue in &queues {
@@ -353,90 +392,94 @@ fn a_forget_that_is_cut_off_leaves_members_that_dangle_until_auto_remove_says_so
     assert_eq!(dangling(&cluster), 0);
     let ghosts = leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_ghost_members"]);
     assert_eq!(ghosts.code, 0, "{ghosts:?}");
-    load.await_more(100);
-    load.finish(LONG).judge();
+    load.await_more_confirms(100);
+    load.finish(CONVERGENCE_TIMEOUT).assert_valid();
     for queue in &queues {
         cluster.await_depth(2, queue, 3);
     }
 }
 
 #[test]
-fn in_whatever_order_a_node_is_stopped_wiped_forgotten_and_started_its_queues_are_whole_again() {
-    let mut cluster = Setup::new()
-        .set(&format!("{KEY}.enabled"), "true")
-        .set(&format!("{KEY}.trigger_interval"), "300ms")
-        .set(&format!("{KEY}.target_group_size"), "3")
+fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
+    let mut cluster = ClusterBuilder::new()
+        .set(&format!("{CONFIG_PREFIX}.enabled"), "true")
+        .set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms")
+        .set(&format!("{CONFIG_PREFIX}.target_group_size"), "3")
         .start();
     let names: Vec<String> = (0..6).map(|number| format!("q{number}")).collect();
     for (number, name) in names.iter().enumerate() {
-        cluster.channel(number % 3).queue(1, name, DURABLE, &quorum()).unwrap();
+        cluster.channel(number % 3).declare_queue(1, name, DURABLE, &quorum_arguments()).unwrap();
         publish(&cluster, 0, name, 0..10);
     }
-    let whole = |cluster: &Cluster, numbers: std::ops::Range<usize>| {
+    let assert_repaired = |cluster: &Cluster, numbers: std::ops::Range<usize>| {
         for name in &names {
             await_voters(cluster, 0, name, &[0, 1, 2]);
             publish(cluster, 1, name, numbers.clone());
         }
     };
-    whole(&cluster, 10..11);
-    let forget = |cluster: &Cluster| leveretctl(&cluster.api(0), &["forget_cluster_node", ALL[2]]);
+    assert_repaired(&cluster, 10..11);
+    let forget =
+        |cluster: &Cluster| leveretctl(&cluster.api(0), &["forget_cluster_node", NODE_NAMES[2]]);
 
-    // Stop, wipe, start: nobody was told.
+    // Stop, wipe, start, without forgetting the node.
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
-    whole(&cluster, 11..12);
-    // It runs, so neither what it is nor what it was can be forgotten.
+    assert_repaired(&cluster, 11..12);
+    // While the node is running, neither its current nor its previous incarnation can be forgotten.
     assert_eq!(forget(&cluster).code, 65);
 
     // Stop, forget, wipe, start.
     cluster.kill(2);
-    await_missed(&cluster, 0, 2);
+    await_node_down(&cluster, 0, 2);
     let forgotten = forget(&cluster);
     assert_eq!((forgotten.code, forgotten.error.as_str()), (0, ""));
     for name in &names {
-        assert_eq!(cluster.view(0, name)["members"], json!([ALL[0], ALL[1]]));
+        assert_eq!(cluster.queue_info(0, name)["members"], json!([NODE_NAMES[0], NODE_NAMES[1]]));
     }
     cluster.node(2).wipe();
     cluster.start(2);
-    whole(&cluster, 12..13);
+    assert_repaired(&cluster, 12..13);
 
     // Stop, wipe, forget, start.
     cluster.kill(2);
     cluster.node(2).wipe();
-    await_missed(&cluster, 0, 2);
+    await_node_down(&cluster, 0, 2);
     assert_eq!(forget(&cluster).code, 0);
     cluster.start(2);
-    whole(&cluster, 13..14);
+    assert_repaired(&cluster, 13..14);
 
-    // Stop, reset, start: the reset forgets.
+    // Stop, reset, start. `reset` also forgets the node.
     let directory = cluster.node(2).directory.display().to_string();
     let running = leveretctl(&cluster.api(0), &["reset", &directory]);
-    assert_eq!(running.code, 69, "it runs: {running:?}");
+    assert_eq!(running.code, 69, "the node is running: {running:?}");
     cluster.kill(2);
-    await_missed(&cluster, 0, 2);
+    await_node_down(&cluster, 0, 2);
     let reset = leveretctl(&cluster.api(0), &["reset", &directory]);
     assert_eq!((reset.code, reset.error.as_str()), (0, ""));
-    assert_eq!(cluster.view(0, "q0")["members"], json!([ALL[0], ALL[1]]));
-    assert!(std::fs::read_dir(&directory).unwrap().next().is_none(), "nothing is left of it");
+    assert_eq!(cluster.queue_info(0, "q0")["members"], json!([NODE_NAMES[0], NODE_NAMES[1]]));
+    assert!(
+        std::fs::read_dir(&directory).unwrap().next().is_none(),
+        "the data directory must be empty"
+    );
     cluster.start(2);
-    whole(&cluster, 14..15);
+    assert_repaired(&cluster, 14..15);
 
-    // Stop, wipe, start, and again before it was whole.
+    // Stop, wipe and start twice, without waiting for the repair in between.
     for _ in 0..2 {
         cluster.kill(2);
         cluster.node(2).wipe();
         cluster.start(2);
     }
-    whole(&cluster, 15..16);
+    assert_repaired(&cluster, 15..16);
 
-    // Nothing is lost, and every member has all of it.
+    // The repaired members have all messages.
     cluster.kill(0);
     for name in &names {
         cluster.await_depth(2, name, 16);
         let mut client = cluster.channel(2);
         for number in 0..16 {
-            assert_eq!(client.get_soon(1, name).text(), number.to_string(), "of {name}");
+            assert_eq!(client.await_get(1, name).text(), number.to_string(), "queue {name}");
         }
     }
 }

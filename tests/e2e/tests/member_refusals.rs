@@ -1,221 +1,224 @@
-//! What cannot be done with members and nodes, and in which words both interfaces say so: `q` has members
-//! on three nodes of which `n2` is dead, `one` has one on `n0`, and `classic` is a classic queue.
+//! Invalid member and node operations, with the errors expected from the HTTP API and `leveretctl`.
+//!
+//! The tables assume this fixture: quorum queue `q` has members on three nodes, of which `n2` is
+//! down; quorum queue `one` has a single member on `n0`; and `classic` is a classic queue.
 
 use serde_json::{Value, json};
 
-/// One way to ask for something that cannot be: over HTTP and by `leveretctl`, what each says.
-pub(crate) struct Refused {
-    pub(crate) verb: &'static str,
+/// An invalid operation as an HTTP request and a `leveretctl` command, with the error expected from
+/// each.
+pub(crate) struct RefusalCase {
+    pub(crate) method: &'static str,
     pub(crate) path: &'static str,
     pub(crate) body: Value,
     pub(crate) status: u16,
     pub(crate) reason: &'static str,
-    pub(crate) line: &'static [&'static str],
-    pub(crate) code: i32,
+    pub(crate) cli_args: &'static [&'static str],
+    pub(crate) exit_code: i32,
     pub(crate) error: &'static str,
 }
 
-/// One that is about many queues and answers with rows: those that went wrong.
-pub(crate) struct Rows {
-    pub(crate) verb: &'static str,
+/// An operation on many queues that reports its failures as `[name, size, result]` rows.
+pub(crate) struct BulkCase {
+    pub(crate) method: &'static str,
     pub(crate) path: &'static str,
     pub(crate) body: Value,
-    pub(crate) line: &'static [&'static str],
+    pub(crate) cli_args: &'static [&'static str],
     pub(crate) expected: Value,
 }
 
-const MISSING: &str = "Not Found";
-const NO_QUEUE: &str = "Queue 'absent' in virtual host '/' does not exist";
-const NO_NODE: &str = "Node leveret@n9 is not a member of the cluster";
+const NOT_FOUND: &str = "Not Found";
+const UNKNOWN_QUEUE: &str = "Queue 'absent' in virtual host '/' does not exist";
+const UNKNOWN_NODE: &str = "Node leveret@n9 is not a member of the cluster";
 
-pub(crate) fn refused() -> Vec<Refused> {
-    let refused = |verb, path, body, status, reason, line, code, error| Refused {
-        verb,
+pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
+    let case = |method, path, body, status, reason, cli_args, exit_code, error| RefusalCase {
+        method,
         path,
         body,
         status,
         reason,
-        line,
-        code,
+        cli_args,
+        exit_code,
         error,
     };
     let node = |node: &str| json!({ "node": node });
-    let sole = |node: &str| json!({ "node": node, "force": true });
+    let forced = |node: &str| json!({ "node": node, "force": true });
     vec![
-        // A wrong node.
-        refused(
+        // Unknown node.
+        case(
             "POST",
             "queues/quorum/%2F/q/replicas/add",
             node("leveret@n9"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["add_member", "q", "leveret@n9"],
             65,
-            NO_NODE,
+            UNKNOWN_NODE,
         ),
-        refused(
+        case(
             "DELETE",
             "queues/quorum/%2F/q/replicas/delete",
             node("leveret@n9"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["delete_member", "q", "leveret@n9"],
             65,
-            NO_NODE,
+            UNKNOWN_NODE,
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/replicas/on/leveret%40n9/grow",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["grow", "leveret@n9", "all"],
             65,
             "the node is not a member of the cluster",
         ),
-        refused(
+        case(
             "DELETE",
             "queues/quorum/replicas/on/leveret%40n9/shrink",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["shrink", "leveret@n9"],
             65,
             "the node is not a member of the cluster",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/q/replicas/force-shrink",
-            sole("leveret@n9"),
+            forced("leveret@n9"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["force_shrink", "q", "leveret@n9", "--force"],
             65,
-            NO_NODE,
+            UNKNOWN_NODE,
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/replicas/on/leveret%40n9/force-shrink",
             json!({"force": true}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["force_shrink_all", "leveret@n9", "--force"],
             65,
             "the node is not a member of the cluster",
         ),
-        refused(
+        case(
             "POST",
             "nodes/leveret%40n9/drain",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["drain", "leveret@n9"],
             65,
-            NO_NODE,
+            UNKNOWN_NODE,
         ),
-        refused(
+        case(
             "POST",
             "nodes/leveret%40n9/revive",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["revive", "leveret@n9"],
             65,
-            NO_NODE,
+            UNKNOWN_NODE,
         ),
-        refused(
+        case(
             "DELETE",
             "nodes/leveret%40n9",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["forget_cluster_node", "leveret@n9"],
             65,
-            NO_NODE,
+            UNKNOWN_NODE,
         ),
-        // An unknown queue.
-        refused(
+        // Unknown queue.
+        case(
             "POST",
             "queues/quorum/%2F/absent/replicas/add",
             node("leveret@n1"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["add_member", "absent", "leveret@n1"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        refused(
+        case(
             "DELETE",
             "queues/quorum/%2F/absent/replicas/delete",
             node("leveret@n1"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["delete_member", "absent", "leveret@n1"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/absent/replicas/force-shrink",
-            sole("leveret@n1"),
+            forced("leveret@n1"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["force_shrink", "absent", "leveret@n1", "--force"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        refused(
+        case(
             "GET",
             "queues/quorum/%2F/absent/status",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["quorum_status", "absent"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        refused(
+        case(
             "GET",
             "queues/quorum/%2F/absent/plan",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["reconcile", "plan", "absent"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        refused(
+        case(
             "GET",
             "queues/quorum/%2F/absent/peek/1",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["peek", "absent", "1"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/absent/checkpoint",
             json!({}),
             404,
-            MISSING,
+            NOT_FOUND,
             &["reclaim_quorum_memory", "absent"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        refused(
+        case(
             "PUT",
             "queues/quorum/%2F/absent/leader",
             node("leveret@n1"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["transfer_leadership", "absent", "leveret@n1"],
             65,
-            NO_QUEUE,
+            UNKNOWN_QUEUE,
         ),
-        // A classic one.
-        refused(
+        // Classic queue.
+        case(
             "POST",
             "queues/quorum/%2F/classic/replicas/add",
             node("leveret@n1"),
@@ -225,7 +228,7 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "Cannot add members to a classic queue",
         ),
-        refused(
+        case(
             "DELETE",
             "queues/quorum/%2F/classic/replicas/delete",
             node("leveret@n1"),
@@ -235,17 +238,17 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "Cannot delete members from a classic queue",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/classic/replicas/force-shrink",
-            sole("leveret@n0"),
+            forced("leveret@n0"),
             400,
             "not a quorum queue",
             &["force_shrink", "classic", "leveret@n0", "--force"],
             65,
             "Cannot shrink a classic queue",
         ),
-        refused(
+        case(
             "GET",
             "queues/quorum/%2F/classic/peek/1",
             json!({}),
@@ -255,7 +258,7 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "Cannot peek into a classic queue",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/classic/checkpoint",
             json!({}),
@@ -265,7 +268,7 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "Cannot reclaim memory of a classic queue",
         ),
-        refused(
+        case(
             "GET",
             "queues/quorum/%2F/classic/status",
             json!({}),
@@ -275,7 +278,7 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "Cannot get quorum status of a classic queue",
         ),
-        refused(
+        case(
             "PUT",
             "queues/quorum/%2F/classic/leader",
             node("leveret@n1"),
@@ -285,7 +288,7 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "not a quorum queue",
         ),
-        refused(
+        case(
             "GET",
             "queues/quorum/%2F/classic/plan",
             json!({}),
@@ -296,7 +299,7 @@ pub(crate) fn refused() -> Vec<Refused> {
             "not a quorum queue",
         ),
         // No such message.
-        refused(
+        case(
             "GET",
             "queues/quorum/%2F/q/peek/11",
             json!({}),
@@ -306,18 +309,18 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "Target queue does not have a message at that position",
         ),
-        refused(
+        case(
             "PUT",
             "queues/quorum/%2F/q/leader",
             node("leveret@n9"),
             404,
-            MISSING,
+            NOT_FOUND,
             &["transfer_leadership", "q", "leveret@n9"],
             65,
-            NO_NODE,
+            UNKNOWN_NODE,
         ),
-        // The last member.
-        refused(
+        // Removal of the last member.
+        case(
             "DELETE",
             "queues/quorum/%2F/one/replicas/delete",
             node("leveret@n0"),
@@ -327,8 +330,8 @@ pub(crate) fn refused() -> Vec<Refused> {
             69,
             "the last node cannot be removed",
         ),
-        // A node that is dead, or without which the rest is no majority.
-        refused(
+        // The target node is down or not a voter, or the change would leave no running majority.
+        case(
             "POST",
             "queues/quorum/%2F/one/replicas/add",
             node("leveret@n2"),
@@ -338,29 +341,29 @@ pub(crate) fn refused() -> Vec<Refused> {
             69,
             "the node is not running",
         ),
-        refused(
+        case(
             "DELETE",
             "queues/quorum/%2F/q/replicas/delete",
             node("leveret@n1"),
             503,
-            "1 of the 2 members that would be left are running, which is no majority; use force to \
-             remove the member all the same",
+            "1 of the 2 remaining members are running, which is not a majority; use force to \
+             remove the member anyway",
             &["delete_member", "q", "leveret@n1"],
             69,
-            "1 of the 2 members that would be left are running, which is no majority; use force to \
-             remove the member all the same",
+            "1 of the 2 remaining members are running, which is not a majority; use force to \
+             remove the member anyway",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/q/replicas/force-shrink",
-            sole("leveret@n2"),
+            forced("leveret@n2"),
             503,
             "node_not_running",
             &["force_shrink", "q", "leveret@n2", "--force"],
             69,
             "the node is not running",
         ),
-        refused(
+        case(
             "PUT",
             "queues/quorum/%2F/q/leader",
             node("leveret@n2"),
@@ -370,7 +373,7 @@ pub(crate) fn refused() -> Vec<Refused> {
             69,
             "the node is not running",
         ),
-        refused(
+        case(
             "PUT",
             "queues/quorum/%2F/one/leader",
             node("leveret@n1"),
@@ -380,48 +383,48 @@ pub(crate) fn refused() -> Vec<Refused> {
             69,
             "leveret@n1 is not a voter",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/q/checkpoint",
             json!({}),
             503,
-            "on leveret@n2: the node does not answer",
+            "on leveret@n2: the node did not respond",
             &["reclaim_quorum_memory", "q"],
             69,
-            "on leveret@n2: the node does not answer",
+            "on leveret@n2: the node did not respond",
         ),
-        // What nobody needs, or has not confirmed.
-        refused(
+        // Destructive operations that are unnecessary, inapplicable or not forced.
+        case(
             "POST",
             "queues/quorum/%2F/q/replicas/force-shrink",
-            sole("leveret@n0"),
+            forced("leveret@n0"),
             503,
             "2 of 3 members are running, which is a majority: remove the others one by one",
             &["force_shrink", "q", "leveret@n0", "--force"],
             69,
             "2 of 3 members are running, which is a majority: remove the others one by one",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/q/replicas/force-shrink",
             node("leveret@n0"),
             400,
-            "messages that only the other members have are lost: force must be true",
+            "messages stored only on the other members will be lost: force must be true",
             &["force_shrink", "q", "leveret@n0"],
             65,
-            "messages that only the other members have are lost: force must be true",
+            "messages stored only on the other members will be lost: force must be true",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/%2F/one/replicas/force-shrink",
-            sole("leveret@n1"),
+            forced("leveret@n1"),
             503,
             "no_local_member",
             &["force_shrink", "one", "leveret@n1", "--force"],
             69,
-            "the node has no member of the queue that could go on",
+            "the node has no usable member of the queue",
         ),
-        refused(
+        case(
             "DELETE",
             "nodes/leveret%40n1",
             json!({}),
@@ -431,18 +434,18 @@ pub(crate) fn refused() -> Vec<Refused> {
             65,
             "node leveret@n1 is running; it must be stopped before it can be forgotten",
         ),
-        // Words that mean nothing.
-        refused(
+        // Invalid arguments.
+        case(
             "POST",
             "queues/quorum/%2F/one/replicas/add",
             json!({"node": "leveret@n1", "membership": "non_voter"}),
             400,
-            "members without a vote are not supported",
+            "permanent non-voters are not supported",
             &["add_member", "one", "leveret@n1", "--membership", "non_voter"],
             65,
-            "members without a vote are not supported",
+            "permanent non-voters are not supported",
         ),
-        refused(
+        case(
             "POST",
             "queues/quorum/replicas/grow",
             json!({"count": 0}),
@@ -455,44 +458,44 @@ pub(crate) fn refused() -> Vec<Refused> {
     ]
 }
 
-pub(crate) fn rows() -> Vec<Rows> {
-    let unstable = json!([["one", 1, "error: node_not_running"]]);
+pub(crate) fn bulk_cases() -> Vec<BulkCase> {
+    let node_down_rows = json!([["one", 1, "error: node_not_running"]]);
     vec![
-        Rows {
-            verb: "POST",
+        BulkCase {
+            method: "POST",
             path: "queues/quorum/replicas/on/leveret%40n2/grow",
             body: json!({"queue_pattern": "^one$"}),
-            line: &["grow", "leveret@n2", "all", "--queue-pattern", "^one$"],
-            expected: unstable,
+            cli_args: &["grow", "leveret@n2", "all", "--queue-pattern", "^one$"],
+            expected: node_down_rows,
         },
-        Rows {
-            verb: "POST",
+        BulkCase {
+            method: "POST",
             path: "queues/quorum/replicas/checkpoint",
             body: json!({"queue_pattern": "^q$"}),
-            line: &["force_checkpoint", "--queue-pattern", "^q$"],
-            expected: json!([["q", null, "error: on leveret@n2: the node does not answer"]]),
+            cli_args: &["force_checkpoint", "--queue-pattern", "^q$"],
+            expected: json!([["q", null, "error: on leveret@n2: the node did not respond"]]),
         },
-        // One row for each queue, whatever becomes of it.
-        Rows {
-            verb: "DELETE",
+        // Every queue gets a row, whatever its result.
+        BulkCase {
+            method: "DELETE",
             path: "queues/quorum/replicas/on/leveret%40n0/shrink",
             body: json!({}),
-            line: &["shrink", "leveret@n0"],
+            cli_args: &["shrink", "leveret@n0"],
             expected: json!([
                 ["one", 1, "error: the last node cannot be removed"],
                 [
                     "q",
                     3,
-                    "error: 1 of the 2 members that would be left are running, which is no \
-                          majority; use force to remove the member all the same"
+                    "error: 1 of the 2 remaining members are running, which is not a majority; \
+                     use force to remove the member anyway"
                 ]
             ]),
         },
-        Rows {
-            verb: "POST",
+        BulkCase {
+            method: "POST",
             path: "queues/quorum/replicas/on/leveret%40n0/force-shrink",
             body: json!({"force": true, "queue_pattern": "^q$"}),
-            line: &["force_shrink_all", "leveret@n0", "--force", "--queue-pattern", "^q$"],
+            cli_args: &["force_shrink_all", "leveret@n0", "--force", "--queue-pattern", "^q$"],
             expected: json!([[
                 "q",
                 3,

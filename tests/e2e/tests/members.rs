@@ -1,196 +1,219 @@
-//! Members of quorum queues that are added and deleted while the queues are used.
+//! Adding and deleting members of quorum queues that are in use.
 
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup, quorum};
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::codec::Table;
-use e2e::http::Answer;
+use e2e::http::HttpResponse;
 use e2e::table;
 use e2e::wait::{until, until_equal};
 use serde_json::{Value, json};
 
-const ALL: [&str; 3] = ["leveret@n0", "leveret@n1", "leveret@n2"];
+const NODE_NAMES: [&str; 3] = ["leveret@n0", "leveret@n1", "leveret@n2"];
 
-/// A quorum queue that begins with one member.
-fn single() -> Table {
-    let mut arguments = quorum();
+/// Arguments for a quorum queue with one initial member.
+fn single_member_args() -> Table {
+    let mut arguments = quorum_arguments();
     arguments.insert("x-quorum-initial-group-size", 1_i32);
     arguments
 }
 
-fn add(cluster: &Cluster, by: usize, queue: &str, node: &str) -> Answer {
+fn add_member(cluster: &Cluster, via: usize, queue: &str, node: &str) -> HttpResponse {
     let path = format!("queues/quorum/%2F/{queue}/replicas/add");
-    cluster.api(by).post(&path, &json!({ "node": node }))
+    cluster.api(via).post(&path, &json!({ "node": node }))
 }
 
-fn delete(cluster: &Cluster, by: usize, queue: &str, node: &str) -> Answer {
+fn delete_member(cluster: &Cluster, via: usize, queue: &str, node: &str) -> HttpResponse {
     let path = format!("queues/quorum/%2F/{queue}/replicas/delete");
-    cluster.api(by).call("DELETE", &path, Some(&json!({ "node": node }).to_string()))
+    cluster.api(via).call("DELETE", &path, Some(&json!({ "node": node }).to_string()))
 }
 
-fn done(answer: &Answer, status: u16) {
-    assert_eq!(answer.status, status, "{}", answer.text());
+fn assert_status(response: &HttpResponse, status: u16) {
+    assert_eq!(response.status, status, "{}", response.text());
 }
 
 fn fill(client: &mut Client, queue: &str, from: u32, count: u32) {
     client.confirm_select(1).unwrap();
     for number in from..from + count {
-        client.put(1, queue, number.to_string()).unwrap();
+        client.publish_to_queue(1, queue, number.to_string()).unwrap();
     }
-    client.confirms(1, count as usize).unwrap();
+    client.collect_confirms(1, count as usize).unwrap();
 }
 
-/// Each member's node, state and whether it votes.
-fn members(cluster: &Cluster, by: usize, queue: &str) -> Value {
-    let status = cluster.api(by).json(&format!("queues/quorum/%2F/{queue}/status"));
-    let of = |one: &Value| json!([one["Node Name"], one["Raft State"], one["Membership"]]);
-    status.as_array().unwrap().iter().map(of).collect()
+/// Returns `[node, Raft state, membership]` for each member of `queue`.
+fn members(cluster: &Cluster, via: usize, queue: &str) -> Value {
+    let status = cluster.api(via).get_json(&format!("queues/quorum/%2F/{queue}/status"));
+    let summarize =
+        |member: &Value| json!([member["Node Name"], member["Raft State"], member["Membership"]]);
+    status.as_array().unwrap().iter().map(summarize).collect()
 }
 
-fn votes(nodes: &[usize], leader: usize) -> Value {
+fn expected_voters(nodes: &[usize], leader: usize) -> Value {
     let state = |node: usize| if node == leader { "leader" } else { "follower" };
-    nodes.iter().map(|node| json!([ALL[*node], state(*node), "voter"])).collect()
+    nodes.iter().map(|node| json!([NODE_NAMES[*node], state(*node), "voter"])).collect()
 }
 
-/// Waits until a leader says that a member has its vote. What it shows is a moment earlier, when
-/// that is not agreed on yet.
-fn await_vote(cluster: &mut Cluster, leader: usize) {
-    let said = "a quorum queue has got a member";
-    until(said, || cluster.node(leader).log().contains(said));
+/// Waits until `leader` logs that a member was added. The status endpoint shows the new voter
+/// slightly earlier, before the change is committed.
+fn await_promotion(cluster: &mut Cluster, leader: usize) {
+    let log_message = "added quorum queue member";
+    until(log_message, || cluster.node(leader).log().contains(log_message));
 }
 
 #[test]
-fn members_come_and_go_through_any_node() {
-    let mut cluster = Setup::new().start();
+fn members_can_be_added_and_deleted_through_any_node() {
+    let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
-    client.queue(1, "q", DURABLE, &single()).unwrap();
+    client.declare_queue(1, "q", DURABLE, &single_member_args()).unwrap();
     fill(&mut client, "q", 0, 20);
-    until_equal("one member", &votes(&[0], 0), || members(&cluster, 1, "q"));
+    until_equal("one member", &expected_voters(&[0], 0), || members(&cluster, 1, "q"));
     for node in [1, 2] {
-        done(&add(&cluster, 2, "q", ALL[node]), 204);
-        let expected = votes(&(0..=node).collect::<Vec<_>>(), 0);
-        assert_eq!(members(&cluster, 1, "q"), expected, "when it is answered it is so");
+        assert_status(&add_member(&cluster, 2, "q", NODE_NAMES[node]), 204);
+        let expected = expected_voters(&(0..=node).collect::<Vec<_>>(), 0);
+        assert_eq!(
+            members(&cluster, 1, "q"),
+            expected,
+            "the change must be visible after the response"
+        );
     }
-    done(&add(&cluster, 1, "q", ALL[2]), 204);
-    assert_eq!(members(&cluster, 0, "q"), votes(&[0, 1, 2], 0), "again is nothing");
+    assert_status(&add_member(&cluster, 1, "q", NODE_NAMES[2]), 204);
+    assert_eq!(
+        members(&cluster, 0, "q"),
+        expected_voters(&[0, 1, 2], 0),
+        "adding a member must be idempotent"
+    );
 
-    // The leader's own member goes: another one leads on.
-    done(&delete(&cluster, 1, "q", ALL[0]), 202);
-    until("two are left", || {
-        let now = members(&cluster, 0, "q");
-        now == votes(&[1, 2], 1) || now == votes(&[1, 2], 2)
+    // Deleting the leader's member moves leadership to another member.
+    assert_status(&delete_member(&cluster, 1, "q", NODE_NAMES[0]), 202);
+    until("two members remain", || {
+        let current = members(&cluster, 0, "q");
+        current == expected_voters(&[1, 2], 1) || current == expected_voters(&[1, 2], 2)
     });
-    // What is not its any more it has dropped.
+    // n0 has dropped its replica, but still serves clients and can be added again.
     fill(&mut client, "q", 20, 5);
-    done(&delete(&cluster, 2, "q", ALL[0]), 202);
-    done(&add(&cluster, 0, "q", ALL[0]), 204);
+    assert_status(&delete_member(&cluster, 2, "q", NODE_NAMES[0]), 202);
+    assert_status(&add_member(&cluster, 0, "q", NODE_NAMES[0]), 204);
     cluster.kill(1);
     cluster.await_depth(0, "q", 25);
-    let mut third = cluster.channel(2);
-    let got = |client: &mut Client| client.get(1, "q", true).unwrap();
+    let mut n2_client = cluster.channel(2);
+    let fetch = |client: &mut Client| client.get(1, "q", true).unwrap();
     for number in 0..25 {
-        let got = got(&mut third).expect("nothing confirmed is lost");
-        assert_eq!(got.text(), number.to_string());
+        let message = fetch(&mut n2_client).expect("no confirmed message is lost");
+        assert_eq!(message.text(), number.to_string());
     }
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_changes_nothing() {
-    let mut cluster = Setup::new().start();
+fn invalid_member_changes_are_refused_without_side_effects() {
+    let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
-    client.queue(1, "one", DURABLE, &single()).unwrap();
-    client.queue(1, "classic", DURABLE, &table! {}).unwrap();
-    until_equal("three members", &votes(&[0, 1, 2], 0), || members(&cluster, 0, "q"));
-    for by in 0..3 {
-        done(&add(&cluster, by, "q", "leveret@n9"), 404);
-        done(&add(&cluster, by, "absent", ALL[0]), 404);
-        done(&delete(&cluster, by, "absent", ALL[0]), 404);
-        done(&add(&cluster, by, "classic", ALL[1]), 400);
-        done(&delete(&cluster, by, "classic", ALL[1]), 400);
-        let last = delete(&cluster, by, "one", ALL[0]);
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    client.declare_queue(1, "one", DURABLE, &single_member_args()).unwrap();
+    client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
+    until_equal("three members", &expected_voters(&[0, 1, 2], 0), || members(&cluster, 0, "q"));
+    for via in 0..3 {
+        assert_status(&add_member(&cluster, via, "q", "leveret@n9"), 404);
+        assert_status(&add_member(&cluster, via, "absent", NODE_NAMES[0]), 404);
+        assert_status(&delete_member(&cluster, via, "absent", NODE_NAMES[0]), 404);
+        assert_status(&add_member(&cluster, via, "classic", NODE_NAMES[1]), 400);
+        assert_status(&delete_member(&cluster, via, "classic", NODE_NAMES[1]), 400);
+        let last = delete_member(&cluster, via, "one", NODE_NAMES[0]);
         assert_eq!((last.status, last.reason()), (503, "last_node".to_owned()));
     }
     cluster.kill(2);
-    until("it is missed", || members(&cluster, 0, "q")[2][1] == "nodedown");
-    let away = add(&cluster, 1, "one", ALL[2]);
-    assert_eq!((away.status, away.reason()), (503, "node_not_running".to_owned()));
-    let refused = delete(&cluster, 1, "q", ALL[1]);
+    until("the member is reported as down", || members(&cluster, 0, "q")[2][1] == "nodedown");
+    let node_down = add_member(&cluster, 1, "one", NODE_NAMES[2]);
+    assert_eq!((node_down.status, node_down.reason()), (503, "node_not_running".to_owned()));
+    let refused = delete_member(&cluster, 1, "q", NODE_NAMES[1]);
     assert_eq!(refused.status, 503);
     assert!(refused.reason().starts_with("1 of the 2 members"), "{}", refused.reason());
-    assert_eq!(cluster.view(0, "q")["members"], json!(ALL));
-    assert_eq!(members(&cluster, 0, "one"), votes(&[0], 0));
+    assert_eq!(cluster.queue_info(0, "q")["members"], json!(NODE_NAMES));
+    assert_eq!(members(&cluster, 0, "one"), expected_voters(&[0], 0));
 
-    // A dead node's member can be deleted, and the node finds out when it is back.
+    // A member can be deleted while its node is down. The node learns of this when it restarts.
     fill(&mut client, "q", 0, 10);
-    done(&delete(&cluster, 1, "q", ALL[2]), 202);
-    assert_eq!(members(&cluster, 1, "q"), votes(&[0, 1], 0));
+    assert_status(&delete_member(&cluster, 1, "q", NODE_NAMES[2]), 202);
+    assert_eq!(members(&cluster, 1, "q"), expected_voters(&[0, 1], 0));
     cluster.start(2);
-    until_equal("it is none", &votes(&[0, 1], 0), || members(&cluster, 2, "q"));
-    done(&add(&cluster, 2, "q", ALL[2]), 204);
+    until_equal("n2 is no longer a member", &expected_voters(&[0, 1], 0), || {
+        members(&cluster, 2, "q")
+    });
+    assert_status(&add_member(&cluster, 2, "q", NODE_NAMES[2]), 204);
     cluster.kill(1);
     cluster.await_depth(2, "q", 10);
     fill(&mut client, "q", 10, 1);
 }
 
 #[test]
-fn a_queue_that_was_declared_while_a_node_was_away_gets_its_member_there() {
-    let mut cluster = Setup::new().start();
+fn node_down_during_declare_gets_member_on_restart() {
+    let mut cluster = ClusterBuilder::new().start();
     cluster.kill(2);
     let mut client = cluster.channel(0);
-    until("it can be declared", || client.queue(1, "q", DURABLE, &quorum()).is_ok());
+    until("the queue is declared", || {
+        client.declare_queue(1, "q", DURABLE, &quorum_arguments()).is_ok()
+    });
     fill(&mut client, "q", 0, 10);
-    assert_eq!(members(&cluster, 0, "q").as_array().unwrap().len(), 2, "it founds nothing");
+    assert_eq!(
+        members(&cluster, 0, "q").as_array().unwrap().len(),
+        2,
+        "a stopped node must not be an initial member"
+    );
     cluster.start(2);
-    until_equal("it votes", &votes(&[0, 1, 2], 0), || members(&cluster, 1, "q"));
-    await_vote(&mut cluster, 0);
+    until_equal("n2 is a voter", &expected_voters(&[0, 1, 2], 0), || members(&cluster, 1, "q"));
+    await_promotion(&mut cluster, 0);
     cluster.kill(1);
     fill(&mut client, "q", 10, 10);
     cluster.await_depth(2, "q", 20);
 }
 
 #[test]
-fn a_wiped_node_is_given_its_members_again() {
-    let mut cluster = Setup::new().start();
+fn add_member_replaces_lost_member_of_wiped_node() {
+    let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
-    client.queue(1, "q", DURABLE, &quorum()).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     fill(&mut client, "q", 0, 10);
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
     let lost = json!(["leveret@n2 (lost)", "nodedown", ""]);
-    until("its old self is lost", || members(&cluster, 0, "q").as_array().unwrap().contains(&lost));
-    done(&add(&cluster, 1, "q", ALL[2]), 204);
-    until_equal("it is whole", &votes(&[0, 1, 2], 0), || members(&cluster, 2, "q"));
+    until("the previous incarnation's member is reported as lost", || {
+        members(&cluster, 0, "q").as_array().unwrap().contains(&lost)
+    });
+    assert_status(&add_member(&cluster, 1, "q", NODE_NAMES[2]), 204);
+    until_equal("the queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
+        members(&cluster, 2, "q")
+    });
     cluster.kill(1);
     fill(&mut client, "q", 10, 10);
     cluster.await_depth(2, "q", 20);
 }
 
 #[test]
-fn a_queue_that_was_deleted_while_a_node_was_away_leaves_nothing_there() {
-    let mut cluster = Setup::new().start();
+fn restarted_node_drops_replicas_of_deleted_queues() {
+    let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
     for queue in ["kept", "gone", "again"] {
-        client.queue(1, queue, DURABLE, &quorum()).unwrap();
+        client.declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
         fill(&mut client, queue, 0, 10);
     }
-    until_equal("it has its members", &votes(&[0, 1, 2], 0), || members(&cluster, 0, "again"));
-    cluster.kill(2);
-    for queue in ["gone", "again"] {
-        until("it can be deleted", || client.delete_queue(1, queue).is_ok());
-    }
-    client.queue(1, "again", DURABLE, &quorum()).unwrap();
-    fill(&mut client, "again", 100, 3);
-    cluster.start(2);
-    until_equal("the new queue has a member", &votes(&[0, 1, 2], 0), || {
+    until_equal("the queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
         members(&cluster, 0, "again")
     });
-    await_vote(&mut cluster, 0);
-    // Nothing of the old one came back.
+    cluster.kill(2);
+    for queue in ["gone", "again"] {
+        until("the queue is deleted", || client.delete_queue(1, queue).is_ok());
+    }
+    client.declare_queue(1, "again", DURABLE, &quorum_arguments()).unwrap();
+    fill(&mut client, "again", 100, 3);
+    cluster.start(2);
+    until_equal("the redeclared queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
+        members(&cluster, 0, "again")
+    });
+    await_promotion(&mut cluster, 0);
+    // No messages of the deleted queue reappear.
     cluster.kill(1);
     cluster.await_depth(2, "again", 3);
-    let mut third = cluster.channel(2);
-    assert_eq!(third.depth(1, "again").unwrap().messages, 3);
-    assert_eq!(third.depth(1, "kept").unwrap().messages, 10);
+    let mut n2_client = cluster.channel(2);
+    assert_eq!(n2_client.inspect_queue(1, "again").unwrap().messages, 3);
+    assert_eq!(n2_client.inspect_queue(1, "kept").unwrap().messages, 10);
 }

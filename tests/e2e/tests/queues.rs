@@ -1,15 +1,14 @@
-//! Queues: declaration, time to live, expiry, length limits, priorities; cases 34 to 37, 47, 49,
-//! 100.
+//! Queue declaration, message TTL, queue expiry, length limits and priorities.
 
 use std::time::{Duration, Instant};
 
 use e2e::broker::Broker;
 use e2e::client::topology::{AUTO_DELETE, DURABLE, EXCLUSIVE, PASSIVE};
-use e2e::client::{Client, Outcome, assert_channel_error, assert_connection_error};
+use e2e::client::{Client, ClientResult, assert_channel_error, assert_connection_error};
 use e2e::content::{Delivery, Properties};
-use e2e::node::Setup;
+use e2e::node::NodeBuilder;
 use e2e::table;
-use e2e::wait::{count, until, until_equal};
+use e2e::wait::{scaled_count, until, until_equal};
 use serde_json::json;
 
 fn with_ttl(milliseconds: u32) -> Properties {
@@ -21,28 +20,28 @@ fn texts(messages: &[Delivery]) -> Vec<String> {
 }
 
 #[test]
-fn case_034_priority_and_ttl() {
+fn low_priority_messages_expire_behind_high_priority_head() {
     let broker = Broker::start();
     let mut client = broker.channel();
     let arguments = table! {
         "x-max-priority" => 5,
         "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
     };
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
-    client.queue(1, "dead", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
     for n in 0..10 {
         client.publish(1, "", "q", &with_ttl(50), format!("low-{n}")).unwrap();
     }
     let high = Properties { priority: Some(5), ..Properties::persistent() };
     client.publish(1, "", "q", &high, "high").unwrap();
-    // When the last of the low ones is past its time, only the high one is delivered.
-    until_equal("the expired ones are dead", &10, || {
-        // Taking the head away lets the queue look at the ones behind it.
+    // The low-priority messages expire, and only the high-priority message is delivered.
+    until_equal("the expired messages are dead-lettered", &10, || {
+        // Removing the head lets the queue expire the messages behind it.
         if let Some(message) = client.get(1, "q", false).unwrap() {
             assert_eq!(message.text(), "high");
             client.nack(1, message.tag, false, true).unwrap();
         }
-        client.depth(1, "dead").unwrap().messages
+        client.inspect_queue(1, "dead").unwrap().messages
     });
     let dead = client.drain_queue(1, "dead").unwrap();
     let expected: Vec<_> = (0..10).map(|n| format!("low-{n}")).collect();
@@ -51,10 +50,10 @@ fn case_034_priority_and_ttl() {
 }
 
 #[test]
-fn case_034b_priorities() {
+fn messages_are_delivered_in_priority_order() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! { "x-max-priority" => 10 }).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! { "x-max-priority" => 10 }).unwrap();
     let send = |client: &mut Client, priority: Option<u8>, body: &str| {
         let properties = Properties { priority, ..Properties::persistent() };
         client.publish(1, "", "q", &properties, body).unwrap();
@@ -79,42 +78,42 @@ fn case_034b_priorities() {
 }
 
 #[test]
-fn case_034c_a_full_priority_queue_drops_its_least_important_head() {
+fn full_priority_queue_drops_oldest_lowest_priority_message() {
     let broker = Broker::start();
     let mut client = broker.channel();
     let arguments = table! { "x-max-priority" => 5, "x-max-length" => 3 };
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
     for (priority, body) in [(1, "a"), (5, "b"), (1, "c"), (3, "d")] {
         let properties = Properties { priority: Some(priority), ..Properties::persistent() };
         client.publish(1, "", "q", &properties, body).unwrap();
     }
     client.sync(1).unwrap();
-    until_equal("one is dropped", &3, || client.depth(1, "q").unwrap().messages);
+    until_equal("one message is dropped", &3, || client.inspect_queue(1, "q").unwrap().messages);
     let kept = texts(&client.drain_queue(1, "q").unwrap());
-    // 4.3 drops what it would deliver next.
-    assert_eq!(kept, if broker.is_ours() { ["b", "d", "c"] } else { ["d", "a", "c"] });
+    // RabbitMQ 4.3 drops the message that it would deliver next.
+    assert_eq!(kept, if broker.is_leveret() { ["b", "d", "c"] } else { ["d", "a", "c"] });
 }
 
 #[test]
-fn case_035_a_message_is_never_delivered_after_its_time() {
+fn expired_message_is_never_delivered() {
     let broker = Broker::start();
     let mut client = broker.channel();
     let arguments = table! {
         "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
     };
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
-    client.queue(1, "dead", DURABLE, &table! {}).unwrap();
-    // A clock that the broker itself keeps: a message with the same time in a queue of its own.
-    client.queue(1, "clock", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
+    // Follow the broker's own clock by watching a message with the same TTL in a separate queue.
+    client.declare_queue(1, "clock", DURABLE, &table! {}).unwrap();
     client.publish(1, "", "q", &with_ttl(60_000), "a").unwrap();
     client.publish(1, "", "q", &with_ttl(200), "b").unwrap();
     client.publish(1, "", "q", &with_ttl(60_000), "c").unwrap();
     client.confirm_select(1).unwrap();
     client.publish(1, "", "clock", &with_ttl(200), "tick").unwrap();
-    client.confirms(1, 1).unwrap();
-    until_equal("time passes", &0, || client.depth(1, "clock").unwrap().messages);
+    client.collect_confirms(1, 1).unwrap();
+    until_equal("the TTL has elapsed", &0, || client.inspect_queue(1, "clock").unwrap().messages);
     assert_eq!(texts(&client.drain_queue(1, "q").unwrap()), ["a", "c"]);
-    until_equal("b is dead", &1, || client.depth(1, "dead").unwrap().messages);
+    until_equal("b is dead-lettered", &1, || client.inspect_queue(1, "dead").unwrap().messages);
     let dead = client.get(1, "dead", true).unwrap().unwrap();
     assert_eq!(dead.text(), "b");
     assert_eq!(dead.properties.expiration, None);
@@ -124,31 +123,31 @@ fn case_035_a_message_is_never_delivered_after_its_time() {
 }
 
 #[test]
-fn case_035b_queue_ttl() {
+fn queue_message_ttl_expires_messages() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! { "x-message-ttl" => 100 }).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! { "x-message-ttl" => 100 }).unwrap();
     client.confirm_select(1).unwrap();
-    client.put(1, "q", "m").unwrap();
-    client.publish(1, "", "q", &with_ttl(60_000), "the smaller counts").unwrap();
-    client.confirms(1, 2).unwrap();
-    until_equal("both are gone", &0, || client.depth(1, "q").unwrap().messages);
+    client.publish_to_queue(1, "q", "m").unwrap();
+    client.publish(1, "", "q", &with_ttl(60_000), "the lower TTL applies").unwrap();
+    client.collect_confirms(1, 2).unwrap();
+    until_equal("both messages expire", &0, || client.inspect_queue(1, "q").unwrap().messages);
     assert!(client.get(1, "q", true).unwrap().is_none());
-    // Zero: to a consumer that takes it now, or to nobody.
-    client.queue(1, "now", DURABLE, &table! { "x-message-ttl" => 0 }).unwrap();
-    client.put(1, "now", "nobody").unwrap();
+    // With a TTL of zero, a message is either delivered immediately or dropped.
+    client.declare_queue(1, "now", DURABLE, &table! { "x-message-ttl" => 0 }).unwrap();
+    client.publish_to_queue(1, "now", "nobody").unwrap();
     client.sync(1).unwrap();
-    assert_eq!(client.depth(1, "now").unwrap().messages, 0);
+    assert_eq!(client.inspect_queue(1, "now").unwrap().messages, 0);
     client.consume(1, "now", "c").unwrap();
-    client.put(1, "now", "me").unwrap();
-    assert_eq!(client.delivery(1).unwrap().text(), "me");
+    client.publish_to_queue(1, "now", "me").unwrap();
+    assert_eq!(client.await_delivery(1).unwrap().text(), "me");
 }
 
 #[test]
-fn case_035c_bad_expiration() {
+fn invalid_expiration_is_406() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     for (value, detail) in [
         ("abc", "no_integer"),
         ("", "no_integer"),
@@ -162,69 +161,71 @@ fn case_035c_bad_expiration() {
             406,
             &format!("PRECONDITION_FAILED - invalid expiration '{value}': {detail}"),
         );
-        client.open(1).unwrap();
+        client.open_channel(1).unwrap();
     }
 }
 
 #[test]
-fn case_036_expires_counts_from_the_last_use() {
+fn queue_expiry_counts_from_last_use() {
     let broker = Broker::start();
     let mut client = broker.channel();
     let arguments = table! { "x-expires" => 800 };
     let created = Instant::now();
-    client.queue(1, "idle", DURABLE, &arguments).unwrap();
-    client.queue(1, "used", DURABLE, &arguments).unwrap();
-    client.queue(1, "consumed", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "idle", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "used", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "consumed", DURABLE, &arguments).unwrap();
     client.consume(1, "consumed", "c").unwrap();
-    // Asked over HTTP: a passive declare would be a use.
+    // Check over HTTP, because a passive declare would reset the expiry timer.
     let exists = |queue: &str| broker.api.get(&broker.queue_path(queue)).status == 200;
-    // Declaring the same again is a use.
-    until("the idle one is gone", || {
-        client.queue(1, "used", DURABLE, &arguments).unwrap();
+    // Redeclaring resets the expiry timer.
+    until("the idle queue expires", || {
+        client.declare_queue(1, "used", DURABLE, &arguments).unwrap();
         !exists("idle")
     });
     assert!(created.elapsed() >= Duration::from_millis(800));
     assert!(exists("used"), "redeclared, so not idle");
     assert!(exists("consumed"));
     client.cancel(1, "c").unwrap();
-    until("the others follow", || !exists("used") && !exists("consumed"));
-    client.open(2).unwrap();
-    client.queue(2, "idle", DURABLE, &table! {}).unwrap();
+    until("the other queues expire", || !exists("used") && !exists("consumed"));
+    client.open_channel(2).unwrap();
+    client.declare_queue(2, "idle", DURABLE, &table! {}).unwrap();
 }
 
 #[test]
-fn case_037_length_counts_ready_messages_only() {
+fn max_length_counts_ready_messages_only() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! { "x-max-length" => 10 }).unwrap();
-    client.open(2).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! { "x-max-length" => 10 }).unwrap();
+    client.open_channel(2).unwrap();
     client.qos(2, 10, false).unwrap();
     client.consume(2, "q", "c").unwrap();
     for n in 0..10 {
-        client.put(1, "q", format!("held-{n}")).unwrap();
+        client.publish_to_queue(1, "q", format!("held-{n}")).unwrap();
     }
-    let held = client.deliveries(2, 10).unwrap();
+    let unacked = client.await_deliveries(2, 10).unwrap();
     for n in 0..15 {
-        client.put(1, "q", format!("ready-{n}")).unwrap();
+        client.publish_to_queue(1, "q", format!("ready-{n}")).unwrap();
     }
     client.sync(1).unwrap();
-    until_equal("ready is at its limit", &10, || client.depth(1, "q").unwrap().messages);
-    assert!(held.iter().enumerate().all(|(n, message)| message.text() == format!("held-{n}")));
-    client.ack(2, held[9].tag, true).unwrap();
-    let rest = client.deliveries(2, 10).unwrap();
-    assert_eq!(rest[0].text(), "ready-5", "the oldest ready ones were dropped");
+    until_equal("the ready count reaches the limit", &10, || {
+        client.inspect_queue(1, "q").unwrap().messages
+    });
+    assert!(unacked.iter().enumerate().all(|(n, message)| message.text() == format!("held-{n}")));
+    client.ack(2, unacked[9].tag, true).unwrap();
+    let rest = client.await_deliveries(2, 10).unwrap();
+    assert_eq!(rest[0].text(), "ready-5", "the oldest ready messages must be dropped");
     client.ack(2, rest[9].tag, true).unwrap();
     client.close_channel(2).unwrap();
     assert_eq!(client.delete_queue(1, "q").unwrap(), 0);
 }
 
 #[test]
-fn case_037b_length_in_bytes() {
+fn max_length_bytes_drops_oldest_messages() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! { "x-max-length-bytes" => 100 }).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! { "x-max-length-bytes" => 100 }).unwrap();
     for n in 0..10 {
-        client.put(1, "q", [b'0' + n; 30]).unwrap();
+        client.publish_to_queue(1, "q", [b'0' + n; 30]).unwrap();
     }
     client.sync(1).unwrap();
     let kept = client.drain_queue(1, "q").unwrap();
@@ -232,133 +233,134 @@ fn case_037b_length_in_bytes() {
 }
 
 #[test]
-fn case_047_a_replaced_policy_takes_its_limit_away() {
+fn replacing_a_policy_removes_its_limit() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
-    broker.policy("p", "^q$", &json!({ "max-length": 5 }));
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    broker.set_policy("p", "^q$", &json!({ "max-length": 5 }));
     let fill = |client: &mut Client| {
         client.purge(1, "q").unwrap();
         for _ in 0..10 {
-            client.put(1, "q", "m").unwrap();
+            client.publish_to_queue(1, "q", "m").unwrap();
         }
         client.sync(1).unwrap();
-        client.depth(1, "q").unwrap().messages
+        client.inspect_queue(1, "q").unwrap().messages
     };
-    until_equal("the limit holds", &5, || fill(&mut client));
-    broker.policy("p", "^q$", &json!({ "message-ttl": 60_000 }));
-    until_equal("the limit is gone", &10, || fill(&mut client));
+    until_equal("the limit applies", &5, || fill(&mut client));
+    broker.set_policy("p", "^q$", &json!({ "message-ttl": 60_000 }));
+    until_equal("the limit is removed", &10, || fill(&mut client));
     let path = format!("policies/{}/p", broker.vhost_segment());
     assert_eq!(broker.api.delete(&path).status, 204);
 }
 
 #[test]
-fn case_047b_an_argument_and_a_policy_the_smaller_counts() {
+fn lowest_of_argument_and_policy_limits_applies() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! { "x-max-length" => 7 }).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! { "x-max-length" => 7 }).unwrap();
     let path = format!("operator-policies/{}/op", broker.vhost_segment());
     let fill = |client: &mut Client| {
         client.purge(1, "q").unwrap();
         for _ in 0..10 {
-            client.put(1, "q", "m").unwrap();
+            client.publish_to_queue(1, "q", "m").unwrap();
         }
         client.sync(1).unwrap();
-        client.depth(1, "q").unwrap().messages
+        client.inspect_queue(1, "q").unwrap().messages
     };
-    broker.policy("p", "^q$", &json!({ "max-length": 9 }));
-    until_equal("the argument counts", &7, || fill(&mut client));
+    broker.set_policy("p", "^q$", &json!({ "max-length": 9 }));
+    until_equal("the argument applies", &7, || fill(&mut client));
     let body = json!({ "pattern": "^q$", "definition": { "max-length": 3 }, "apply-to": "queues" });
     assert!(broker.api.put(&path, &body).status < 300);
-    until_equal("the operator's counts", &3, || fill(&mut client));
+    until_equal("the operator policy applies", &3, || fill(&mut client));
     assert_eq!(broker.api.delete(&path).status, 204);
-    until_equal("the argument counts again", &7, || fill(&mut client));
+    until_equal("the argument applies again", &7, || fill(&mut client));
 }
 
 #[test]
-fn case_049_killed_sockets_leave_nothing_unacknowledged() {
+fn abrupt_disconnects_requeue_all_deliveries() {
     let broker = Broker::start();
-    let rounds = count(40, 500);
+    let rounds = scaled_count(40, 500);
     let total = 200;
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.confirm_select(1).unwrap();
     for n in 0..total {
-        client.put(1, "q", format!("{n}-{}", "x".repeat(2000))).unwrap();
+        client.publish_to_queue(1, "q", format!("{n}-{}", "x".repeat(2000))).unwrap();
     }
-    client.confirms(1, total).unwrap();
+    client.collect_confirms(1, total).unwrap();
     for round in 0..rounds {
         let mut victim = broker.channel();
         victim.consume(1, "q", "c").unwrap();
         for _ in 0..round % 7 {
-            victim.delivery(1).unwrap();
+            victim.await_delivery(1).unwrap();
         }
         victim.stream().shutdown(std::net::Shutdown::Both).unwrap();
     }
-    until_equal("all are ready again", &(total as u32), || {
-        let seen = client.depth(1, "q").unwrap().messages;
-        assert!(seen as usize <= total, "{seen}");
-        seen
+    until_equal("all messages are requeued", &(total as u32), || {
+        let ready = client.inspect_queue(1, "q").unwrap().messages;
+        assert!(ready as usize <= total, "{ready}");
+        ready
     });
     let path = broker.queue_path("q");
-    until_equal("none is unacknowledged", &Some(0), || {
-        broker.api.json(&path)["messages_unacknowledged"].as_i64()
+    until_equal("no message is unacknowledged", &Some(0), || {
+        broker.api.get_json(&path)["messages_unacknowledged"].as_i64()
     });
     let messages = client.drain_queue(1, "q").unwrap();
     let order: Vec<_> = messages
         .iter()
         .map(|m| m.text().split('-').next().unwrap().parse::<usize>().unwrap())
         .collect();
-    assert_eq!(order, (0..total).collect::<Vec<_>>(), "in their old order");
+    assert_eq!(order, (0..total).collect::<Vec<_>>(), "the original order must be preserved");
 }
 
 #[test]
-fn case_051_a_deleted_queue_does_not_dead_letter() {
+fn delete_and_purge_do_not_dead_letter() {
     let broker = Broker::start();
     let mut client = broker.channel();
     let arguments = table! {
         "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
     };
-    client.queue(1, "dead", DURABLE, &table! {}).unwrap();
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
-    client.put(1, "q", "m").unwrap();
+    client.declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    client.publish_to_queue(1, "q", "m").unwrap();
     assert_eq!(client.delete_queue(1, "q").unwrap(), 1);
-    client.queue(1, "q", DURABLE, &arguments).unwrap();
-    client.put(1, "q", "m").unwrap();
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    client.publish_to_queue(1, "q", "m").unwrap();
     assert_eq!(client.purge(1, "q").unwrap(), 1);
     let mut owner = broker.channel();
-    owner.queue(1, "mine", EXCLUSIVE, &arguments).unwrap();
-    owner.put(1, "mine", "m").unwrap();
+    owner.declare_queue(1, "mine", EXCLUSIVE, &arguments).unwrap();
+    owner.publish_to_queue(1, "mine", "m").unwrap();
     owner.sync(1).unwrap();
     owner.close().unwrap();
-    assert_eq!(client.depth(1, "dead").unwrap().messages, 0);
+    assert_eq!(client.inspect_queue(1, "dead").unwrap().messages, 0);
 }
 
 #[test]
-fn case_051b_queue_refusals() {
+fn invalid_queue_operations_are_refused() {
     let broker = Broker::start();
     let vhost = broker.vhost.clone();
     let mut client = broker.channel();
-    let mut refused = |call: &dyn Fn(&mut Client) -> Outcome<u32>, code: u16, text: &str| {
-        assert_channel_error(call(&mut client), code, text);
-        client.open(1).unwrap();
-    };
-    let none = table! {};
-    refused(
-        &|client| client.queue(1, "amq.own", DURABLE, &none).map(|queue| queue.messages),
+    let mut assert_refused =
+        |call: &dyn Fn(&mut Client) -> ClientResult<u32>, code: u16, text: &str| {
+            assert_channel_error(call(&mut client), code, text);
+            client.open_channel(1).unwrap();
+        };
+    let no_args = table! {};
+    assert_refused(
+        &|client| client.declare_queue(1, "amq.own", DURABLE, &no_args).map(|queue| queue.messages),
         403,
         "ACCESS_REFUSED - queue name 'amq.own' contains reserved prefix 'amq.*'",
     );
-    refused(
-        &|client| client.queue(1, "missing", PASSIVE, &none).map(|queue| queue.messages),
+    assert_refused(
+        &|client| client.declare_queue(1, "missing", PASSIVE, &no_args).map(|queue| queue.messages),
         404,
         &format!("NOT_FOUND - no queue 'missing' in vhost '{vhost}'"),
     );
-    refused(
+    assert_refused(
         &|client| {
-            client.queue(1, "q", DURABLE, &none)?;
+            client.declare_queue(1, "q", DURABLE, &no_args)?;
             client
-                .queue(1, "q", DURABLE, &table! { "x-message-ttl" => 10 })
+                .declare_queue(1, "q", DURABLE, &table! { "x-message-ttl" => 10 })
                 .map(|queue| queue.messages)
         },
         406,
@@ -367,10 +369,10 @@ fn case_051b_queue_refusals() {
              '{vhost}': received the value '10' of type 'signedint' but current is none"
         ),
     );
-    refused(
+    assert_refused(
         &|client| {
-            client.queue(1, "ttl", DURABLE, &table! { "x-message-ttl" => 10 })?;
-            client.queue(1, "ttl", DURABLE, &none).map(|queue| queue.messages)
+            client.declare_queue(1, "ttl", DURABLE, &table! { "x-message-ttl" => 10 })?;
+            client.declare_queue(1, "ttl", DURABLE, &no_args).map(|queue| queue.messages)
         },
         406,
         &format!(
@@ -378,24 +380,28 @@ fn case_051b_queue_refusals() {
              '{vhost}': received none but current is the value '10' of type 'signedint'"
         ),
     );
-    refused(
-        &|client| client.queue(1, "q", DURABLE | AUTO_DELETE, &none).map(|queue| queue.messages),
+    assert_refused(
+        &|client| {
+            client
+                .declare_queue(1, "q", DURABLE | AUTO_DELETE, &no_args)
+                .map(|queue| queue.messages)
+        },
         406,
         &format!(
             "PRECONDITION_FAILED - inequivalent arg 'auto_delete' for queue 'q' in vhost \
              '{vhost}': received 'true' but current is 'false'"
         ),
     );
-    refused(
+    assert_refused(
         &|client| {
-            client.put(1, "q", "m")?;
+            client.publish_to_queue(1, "q", "m")?;
             client.sync(1)?;
             client.delete_queue_if(1, "q", false, true)
         },
         406,
         &format!("PRECONDITION_FAILED - queue 'q' in vhost '{vhost}' not empty"),
     );
-    refused(
+    assert_refused(
         &|client| {
             client.consume(1, "q", "c")?;
             client.delete_queue_if(1, "q", true, false)
@@ -403,7 +409,7 @@ fn case_051b_queue_refusals() {
         406,
         &format!("PRECONDITION_FAILED - queue 'q' in vhost '{vhost}' in use"),
     );
-    refused(
+    assert_refused(
         &|client| client.purge(1, "missing"),
         404,
         &format!("NOT_FOUND - no queue 'missing' in vhost '{vhost}'"),
@@ -415,9 +421,11 @@ fn case_051b_queue_refusals() {
         ("x-max-length", -5, "{value_negative,-5}"),
         ("x-max-priority", -1, "{value_negative,-1}"),
     ] {
-        refused(
+        assert_refused(
             &|client| {
-                client.queue(1, "bad", DURABLE, &table! { argument => value }).map(|q| q.messages)
+                client
+                    .declare_queue(1, "bad", DURABLE, &table! { argument => value })
+                    .map(|q| q.messages)
             },
             406,
             &format!(
@@ -446,9 +454,11 @@ fn case_051b_queue_refusals() {
             ),
         };
         let _ = detail;
-        refused(
+        assert_refused(
             &|client| {
-                client.queue(1, "bad", DURABLE, &table! { argument => value }).map(|q| q.messages)
+                client
+                    .declare_queue(1, "bad", DURABLE, &table! { argument => value })
+                    .map(|q| q.messages)
             },
             406,
             &text,
@@ -457,74 +467,74 @@ fn case_051b_queue_refusals() {
 }
 
 #[test]
-fn case_051c_names_of_queues() {
+fn empty_queue_name_is_generated_or_means_last_declared() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    let name = client.queue(1, "", EXCLUSIVE, &table! {}).unwrap().name;
+    let name = client.declare_queue(1, "", EXCLUSIVE, &table! {}).unwrap().name;
     assert!(name.starts_with("amq.gen-") && name.len() == 30, "{name}");
-    // The last declared queue of the channel is meant by an empty name.
-    client.put(1, &name, "m").unwrap();
+    // An empty name refers to the queue last declared on the channel.
+    client.publish_to_queue(1, &name, "m").unwrap();
     client.sync(1).unwrap();
     assert_eq!(client.get(1, "", true).unwrap().unwrap().text(), "m");
     client.bind(1, "", "amq.direct", "", &table! {}).unwrap();
     client.publish(1, "amq.direct", &name, &Properties::default(), "by name").unwrap();
     client.sync(1).unwrap();
     assert_eq!(client.get(1, "", true).unwrap().unwrap().text(), "by name");
-    client.open(2).unwrap();
+    client.open_channel(2).unwrap();
     assert_channel_error(client.get(2, "", true), 404, "NOT_FOUND - no previously declared queue");
-    // Deleting what is not there is fine.
+    // Deleting a missing queue succeeds.
     assert_eq!(client.delete_queue(1, "missing").unwrap(), 0);
 }
 
 #[test]
-fn case_051d_transient_queues_are_allowed() {
+fn transient_queues_are_allowed() {
     let broker = Broker::start();
-    if !broker.is_ours() {
-        // 4.3 refuses them with 541.
+    if !broker.is_leveret() {
+        // RabbitMQ 4.3 refuses transient non-exclusive queues with 541.
         return;
     }
     let mut client = broker.channel();
-    client.queue(1, "q", 0, &table! {}).unwrap();
-    client.put(1, "q", "m").unwrap();
+    client.declare_queue(1, "q", 0, &table! {}).unwrap();
+    client.publish_to_queue(1, "q", "m").unwrap();
     client.sync(1).unwrap();
-    assert_eq!(client.depth(1, "q").unwrap().messages, 1);
+    assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 1);
     let mut other = broker.channel();
     assert_eq!(other.get(1, "q", true).unwrap().unwrap().text(), "m");
 }
 
 #[test]
-fn case_051e_auto_delete_queue_goes_with_its_last_consumer() {
+fn auto_delete_queue_is_deleted_with_its_last_consumer() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE | AUTO_DELETE, &table! {}).unwrap();
-    client.put(1, "q", "m").unwrap();
+    client.declare_queue(1, "q", DURABLE | AUTO_DELETE, &table! {}).unwrap();
+    client.publish_to_queue(1, "q", "m").unwrap();
     client.sync(1).unwrap();
-    assert!(client.get(1, "q", true).unwrap().is_some(), "a get does not count");
+    assert!(client.get(1, "q", true).unwrap().is_some(), "basic.get must not trigger auto-delete");
     client.consume(1, "q", "a").unwrap();
     client.consume(1, "q", "b").unwrap();
     client.cancel(1, "a").unwrap();
-    assert_eq!(client.depth(1, "q").unwrap().consumers, 1);
+    assert_eq!(client.inspect_queue(1, "q").unwrap().consumers, 1);
     client.cancel(1, "b").unwrap();
-    client.open(2).unwrap();
-    until("it is gone", || {
-        let gone = client.depth(2, "q").is_err();
-        if gone {
-            client.open(2).unwrap();
+    client.open_channel(2).unwrap();
+    until("the queue is deleted", || {
+        let is_deleted = client.inspect_queue(2, "q").is_err();
+        if is_deleted {
+            client.open_channel(2).unwrap();
         }
-        gone
+        is_deleted
     });
 }
 
 #[test]
-fn case_051f_message_size_limit() {
-    let broker = Broker::start_with(Setup::new().set("journal.segment_size", "32MiB"));
+fn oversized_message_is_406() {
+    let broker = Broker::start_with(NodeBuilder::new().set("journal.segment_size", "32MiB"));
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let limit = 16 << 20;
-    client.put(1, "q", vec![b'x'; limit]).unwrap();
-    let message = client.get_soon(1, "q");
+    client.publish_to_queue(1, "q", vec![b'x'; limit]).unwrap();
+    let message = client.await_get(1, "q");
     assert_eq!(message.body.len(), limit);
-    client.put(1, "q", vec![b'x'; limit + 1]).unwrap();
+    client.publish_to_queue(1, "q", vec![b'x'; limit + 1]).unwrap();
     assert_channel_error(
         client.sync(1),
         406,
@@ -533,7 +543,7 @@ fn case_051f_message_size_limit() {
 }
 
 #[test]
-fn case_051g_prefetch_size_is_540() {
+fn prefetch_size_is_540() {
     let broker = Broker::start();
     let mut client = broker.channel();
     let qos = e2e::codec::Writer::method(60, 10).u32(10).u16(0).u8(0);
@@ -545,13 +555,13 @@ fn case_051g_prefetch_size_is_540() {
 }
 
 #[test]
-fn case_051h_user_id_must_be_the_login() {
+fn user_id_must_match_authenticated_user() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let as_user = |name: &str| Properties { user_id: Some(name.into()), ..Properties::default() };
     client.publish(1, "", "q", &as_user("guest"), "m").unwrap();
-    assert_eq!(client.get_soon(1, "q").properties.user_id.as_deref(), Some("guest"));
+    assert_eq!(client.await_get(1, "q").properties.user_id.as_deref(), Some("guest"));
     client.publish(1, "", "q", &as_user("somebody"), "m").unwrap();
     assert_channel_error(
         client.sync(1),
@@ -562,10 +572,10 @@ fn case_051h_user_id_must_be_the_login() {
 }
 
 #[test]
-fn case_051i_all_properties_are_echoed() {
+fn all_properties_round_trip() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let headers = table! {
         "double" => e2e::codec::Value::F64(1.5),
         "float" => e2e::codec::Value::F32(-0.25),
@@ -594,15 +604,15 @@ fn case_051i_all_properties_are_echoed() {
         cluster_id: Some("cluster".into()),
     };
     client.publish(1, "", "q", &properties, "").unwrap();
-    let mut message = client.get_soon(1, "q");
+    let mut message = client.await_get(1, "q");
     assert_eq!(message.body, b"");
-    let sorted = |properties: &mut Properties| {
+    let sort_headers = |properties: &mut Properties| {
         if let Some(headers) = &mut properties.headers {
             headers.0.sort_by(|left, right| left.0.cmp(&right.0));
         }
     };
     let mut sent = properties;
-    sorted(&mut sent);
-    sorted(&mut message.properties);
+    sort_headers(&mut sent);
+    sort_headers(&mut message.properties);
     assert_eq!(message.properties, sent);
 }

@@ -1,4 +1,4 @@
-//! Exchanges and bindings: cases 23 to 30, 33, 99, 104.
+//! Exchanges, bindings and message routing.
 
 use e2e::broker::Broker;
 use e2e::client::basic::MANDATORY;
@@ -7,45 +7,45 @@ use e2e::client::{Client, assert_channel_error};
 use e2e::codec::{Table, Value};
 use e2e::content::Properties;
 use e2e::table;
-use e2e::wait::{count, until_equal};
+use e2e::wait::{scaled_count, until_equal};
 use serde_json::json;
 
-/// Publishes with `mandatory` and says whether the message came back.
-fn routed(client: &mut Client, exchange: &str, key: &str, properties: &Properties) -> bool {
+/// Publishes a mandatory message. Returns `true` if it was routed, or `false` if it was returned.
+fn try_route(client: &mut Client, exchange: &str, key: &str, properties: &Properties) -> bool {
     client.publish_with(1, exchange, key, MANDATORY, properties, b"m").unwrap();
     client.sync(1).unwrap();
     client.take_event(1, |event| event.id == (60, 50)).is_none()
 }
 
-fn ready(client: &mut Client, queue: &str) -> u32 {
+fn purge_count(client: &mut Client, queue: &str) -> u32 {
     client.purge(1, queue).unwrap()
 }
 
 #[test]
-fn case_023_empty_topic_keys_stay_with_their_exchange() {
+fn empty_topic_binding_matches_only_on_its_exchange() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "x", "topic", DURABLE, &table! {}).unwrap();
-    client.exchange(1, "y", "topic", DURABLE, &table! {}).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "topic", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "y", "topic", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.bind(1, "q", "x", "", &table! {}).unwrap();
-    assert!(!routed(&mut client, "y", "", &Properties::default()));
-    assert!(routed(&mut client, "x", "", &Properties::default()));
-    assert_eq!(ready(&mut client, "q"), 1);
+    assert!(!try_route(&mut client, "y", "", &Properties::default()));
+    assert!(try_route(&mut client, "x", "", &Properties::default()));
+    assert_eq!(purge_count(&mut client, "q"), 1);
     client.unbind(1, "q", "x", "", &table! {}).unwrap();
     for (key, matches) in [("a.*", false), ("*", false), ("#", true), ("", true), ("#.#", true)] {
         client.bind(1, "q", "x", key, &table! {}).unwrap();
-        assert_eq!(routed(&mut client, "x", "", &Properties::default()), matches, "{key:?}");
+        assert_eq!(try_route(&mut client, "x", "", &Properties::default()), matches, "{key:?}");
         client.unbind(1, "q", "x", key, &table! {}).unwrap();
     }
 }
 
 #[test]
-fn case_024_hash_matches_zero_words() {
+fn topic_hash_matches_zero_words() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "x", "topic", DURABLE, &table! {}).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "topic", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let cases = [
         ("a.#.b", "a.b", true),
         ("a.#.b", "a.x.y.b", true),
@@ -64,34 +64,34 @@ fn case_024_hash_matches_zero_words() {
     ];
     for (pattern, key, matches) in cases {
         client.bind(1, "q", "x", pattern, &table! {}).unwrap();
-        let seen = routed(&mut client, "x", key, &Properties::default());
-        assert_eq!(seen, matches, "{pattern:?} and {key:?}");
+        let was_routed = try_route(&mut client, "x", key, &Properties::default());
+        assert_eq!(was_routed, matches, "{pattern:?} and {key:?}");
         client.unbind(1, "q", "x", pattern, &table! {}).unwrap();
     }
 }
 
 #[test]
-fn case_025_headers_exchange() {
+fn headers_exchange_follows_x_match() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "x", "headers", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "headers", DURABLE, &table! {}).unwrap();
     for queue in ["q1", "q2"] {
-        client.queue(1, queue, DURABLE, &table! {}).unwrap();
+        client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
     client.bind(1, "q1", "x", "", &table! { "x-match" => "all", "a" => 1, "b" => "z" }).unwrap();
     client.bind(1, "q2", "x", "", &table! { "x-match" => "all", "a" => 2, "b" => "z" }).unwrap();
     let send = |client: &mut Client, headers: Table| {
-        routed(client, "x", "", &Properties::with_headers(headers))
+        try_route(client, "x", "", &Properties::with_headers(headers))
     };
     assert!(send(&mut client, table! { "a" => 1, "b" => "z", "c" => true }));
-    assert_eq!((ready(&mut client, "q1"), ready(&mut client, "q2")), (1, 0));
+    assert_eq!((purge_count(&mut client, "q1"), purge_count(&mut client, "q2")), (1, 0));
     assert!(send(&mut client, table! { "a" => 2_i64, "b" => "z" }));
-    assert_eq!((ready(&mut client, "q1"), ready(&mut client, "q2")), (0, 1));
+    assert_eq!((purge_count(&mut client, "q1"), purge_count(&mut client, "q2")), (0, 1));
     assert!(!send(&mut client, table! { "a" => 1 }));
-    assert!(!routed(&mut client, "x", "", &Properties::default()));
+    assert!(!try_route(&mut client, "x", "", &Properties::default()));
 
     let cases: Vec<(Table, Table, bool)> = vec![
-        // No x-match means all.
+        // `x-match` defaults to `all`.
         (table! { "a" => 1, "b" => 2 }, table! { "a" => 1 }, false),
         (table! { "a" => 1, "b" => 2 }, table! { "a" => 1, "b" => 2 }, true),
         (table! { "x-match" => "any", "a" => 1, "b" => 2 }, table! { "a" => 1 }, true),
@@ -99,15 +99,15 @@ fn case_025_headers_exchange() {
         // Void: the key must exist, whatever its value.
         (table! { "a" => Value::Void }, table! { "a" => "anything" }, true),
         (table! { "a" => Value::Void }, table! { "b" => 1 }, false),
-        // Keys that begin with x- count only in the with-x forms.
+        // Keys that start with `x-` are matched only by `all-with-x` and `any-with-x`.
         (table! { "x-match" => "all", "x-a" => 1, "b" => 2 }, table! { "b" => 2 }, true),
         (table! { "x-match" => "all-with-x", "x-a" => 1, "b" => 2 }, table! { "b" => 2 }, false),
         (table! { "x-match" => "any", "x-a" => 1 }, table! { "x-a" => 1 }, false),
         (table! { "x-match" => "any-with-x", "x-a" => 1 }, table! { "x-a" => 1 }, true),
-        // Nothing to match.
+        // Bindings without criteria.
         (table! { "x-match" => "all" }, table! { "a" => 1 }, true),
         (table! { "x-match" => "any" }, table! { "a" => 1 }, false),
-        // Types of values.
+        // Value types must match.
         (table! { "a" => 1 }, table! { "a" => "1" }, false),
         (table! { "a" => true }, table! { "a" => true }, true),
     ];
@@ -115,8 +115,8 @@ fn case_025_headers_exchange() {
     client.unbind(1, "q2", "x", "", &table! { "x-match" => "all", "a" => 2, "b" => "z" }).unwrap();
     for (criteria, headers, matches) in cases {
         client.bind(1, "q1", "x", "", &criteria).unwrap();
-        let seen = send(&mut client, headers.clone());
-        assert_eq!(seen, matches, "{criteria:?} and {headers:?}");
+        let was_routed = send(&mut client, headers.clone());
+        assert_eq!(was_routed, matches, "{criteria:?} and {headers:?}");
         client.unbind(1, "q1", "x", "", &criteria).unwrap();
     }
     assert_channel_error(
@@ -128,220 +128,223 @@ fn case_025_headers_exchange() {
 }
 
 #[test]
-fn case_026_deleting_an_exchange_deletes_bindings_to_it() {
+fn deleting_an_exchange_deletes_bindings_to_it() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "x", "fanout", DURABLE, &table! {}).unwrap();
-    client.exchange(1, "y", "fanout", DURABLE, &table! {}).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "fanout", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "y", "fanout", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.bind_exchange(1, "y", "x", "", &table! {}).unwrap();
     client.bind(1, "q", "y", "", &table! {}).unwrap();
-    assert!(routed(&mut client, "x", "", &Properties::default()));
+    assert!(try_route(&mut client, "x", "", &Properties::default()));
     client.delete_exchange(1, "y", false).unwrap();
     let path = format!("{}/bindings/source", broker.exchange_path("x"));
-    assert_eq!(broker.api.json(&path), json!([]));
-    assert!(!routed(&mut client, "x", "", &Properties::default()));
-    client.exchange(1, "y", "fanout", DURABLE, &table! {}).unwrap();
+    assert_eq!(broker.api.get_json(&path), json!([]));
+    assert!(!try_route(&mut client, "x", "", &Properties::default()));
+    client.declare_exchange(1, "y", "fanout", DURABLE, &table! {}).unwrap();
     client.bind(1, "q", "y", "", &table! {}).unwrap();
-    assert!(!routed(&mut client, "x", "", &Properties::default()), "the binding is not revived");
+    assert!(
+        !try_route(&mut client, "x", "", &Properties::default()),
+        "the binding must not be restored"
+    );
 }
 
 #[test]
-fn case_026b_cycles_and_paths_deliver_once() {
+fn binding_cycles_and_multiple_paths_deliver_once() {
     let broker = Broker::start();
     let mut client = broker.channel();
     for exchange in ["a", "b", "c"] {
-        client.exchange(1, exchange, "fanout", DURABLE, &table! {}).unwrap();
+        client.declare_exchange(1, exchange, "fanout", DURABLE, &table! {}).unwrap();
     }
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     for (destination, source) in [("b", "a"), ("c", "b"), ("a", "c"), ("c", "a")] {
         client.bind_exchange(1, destination, source, "", &table! {}).unwrap();
     }
     client.bind(1, "q", "c", "", &table! {}).unwrap();
     client.bind(1, "q", "b", "", &table! {}).unwrap();
     client.bind(1, "q", "b", "k", &table! {}).unwrap();
-    assert!(routed(&mut client, "a", "k", &Properties::default()));
-    assert_eq!(ready(&mut client, "q"), 1);
+    assert!(try_route(&mut client, "a", "k", &Properties::default()));
+    assert_eq!(purge_count(&mut client, "q"), 1);
 }
 
-/// The consistent-hash exchange is built in here; a plugin elsewhere.
+/// The consistent-hash exchange is built into Leveret, but needs a plugin in RabbitMQ.
 fn has_consistent_hash(broker: &Broker) -> bool {
-    broker.is_ours()
+    broker.is_leveret()
 }
 
 #[test]
-fn case_027_consistent_hash_follows_its_weights() {
+fn consistent_hash_follows_binding_weights() {
     let broker = Broker::start();
     if !has_consistent_hash(&broker) {
         return;
     }
-    let total = count(300, 1000);
+    let total = scaled_count(300, 1000);
     let mut client = broker.channel();
-    client.exchange(1, "x", "x-consistent-hash", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "x-consistent-hash", DURABLE, &table! {}).unwrap();
     for queue in ["q1", "q2"] {
-        client.queue(1, queue, DURABLE, &table! {}).unwrap();
+        client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
     client.bind(1, "q1", "x", "1", &table! {}).unwrap();
     client.bind(1, "q1", "x", "3", &table! {}).unwrap();
     client.bind(1, "q2", "x", "1", &table! {}).unwrap();
     let spread = |client: &mut Client| {
         for n in 0..total {
-            assert!(routed(client, "x", &format!("key-{n}"), &Properties::default()));
+            assert!(try_route(client, "x", &format!("key-{n}"), &Properties::default()));
         }
-        (ready(client, "q1") as usize, ready(client, "q2") as usize)
+        (purge_count(client, "q1") as usize, purge_count(client, "q2") as usize)
     };
     let (first, second) = spread(&mut client);
     assert_eq!(first + second, total, "exactly one queue each");
     assert!(first > second && second > 0, "{first} and {second} for weights 4 and 1");
-    assert_eq!(spread(&mut client), (first, second), "the same keys go the same way");
+    assert_eq!(spread(&mut client), (first, second), "routing must be deterministic");
     client.unbind(1, "q1", "x", "3", &table! {}).unwrap();
     client.unbind(1, "q1", "x", "1", &table! {}).unwrap();
     assert_eq!(spread(&mut client), (0, total));
     client.unbind(1, "q2", "x", "1", &table! {}).unwrap();
-    assert!(!routed(&mut client, "x", "key", &Properties::default()));
+    assert!(!try_route(&mut client, "x", "key", &Properties::default()));
 }
 
 #[test]
-fn case_028_consistent_hash_weight_must_be_a_number() {
+fn consistent_hash_weight_must_be_a_positive_number() {
     let broker = Broker::start();
     if !has_consistent_hash(&broker) {
         return;
     }
     let mut client = broker.channel();
-    client.exchange(1, "x", "x-consistent-hash", DURABLE, &table! {}).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "x-consistent-hash", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     for key in ["abc", "0", "-1", ""] {
         let failure = client.bind(1, "q", "x", key, &table! {}).unwrap_err();
         assert_eq!(failure.reply().unwrap().0, 406, "{key:?}");
-        client.open(1).unwrap();
+        client.open_channel(1).unwrap();
     }
     let path = format!("bindings/{}/e/x/q/q", broker.vhost_segment());
-    let answer = broker.api.post(&path, &json!({ "routing_key": "abc", "arguments": {} }));
-    assert_eq!(answer.status, 400, "{}", answer.text());
-    assert_eq!(broker.api.json(&path), json!([]));
+    let response = broker.api.post(&path, &json!({ "routing_key": "abc", "arguments": {} }));
+    assert_eq!(response.status, 400, "{}", response.text());
+    assert_eq!(broker.api.get_json(&path), json!([]));
 }
 
 #[test]
-fn case_029_consistent_hash_on_a_missing_header() {
+fn consistent_hash_routes_missing_header_to_one_queue() {
     let broker = Broker::start();
     if !has_consistent_hash(&broker) {
         return;
     }
     let mut client = broker.channel();
     let arguments = table! { "hash-header" => "id" };
-    client.exchange(1, "x", "x-consistent-hash", DURABLE, &arguments).unwrap();
+    client.declare_exchange(1, "x", "x-consistent-hash", DURABLE, &arguments).unwrap();
     for queue in ["q1", "q2", "q3"] {
-        client.queue(1, queue, DURABLE, &table! {}).unwrap();
+        client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
         client.bind(1, queue, "x", "1", &table! {}).unwrap();
     }
-    let mut landed = Vec::new();
+    let mut distributions = Vec::new();
     for _ in 0..5 {
-        assert!(routed(&mut client, "x", "any", &Properties::default()));
-        landed.push(["q1", "q2", "q3"].map(|queue| ready(&mut client, queue)));
+        assert!(try_route(&mut client, "x", "any", &Properties::default()));
+        distributions.push(["q1", "q2", "q3"].map(|queue| purge_count(&mut client, queue)));
     }
-    landed.dedup();
-    assert_eq!(landed.len(), 1, "always the same queue");
-    assert_eq!(landed[0].iter().sum::<u32>(), 1);
+    distributions.dedup();
+    assert_eq!(distributions.len(), 1, "always the same queue");
+    assert_eq!(distributions[0].iter().sum::<u32>(), 1);
 }
 
 #[test]
-fn case_030_bindings_are_idempotent_and_exact() {
+fn bindings_are_idempotent_and_exact() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let path = format!("bindings/{}/e/x/q/q", broker.vhost_segment());
-    let bindings = || broker.api.json(&path).as_array().map_or(0, Vec::len);
+    let bindings = || broker.api.get_json(&path).as_array().map_or(0, Vec::len);
     client.bind(1, "q", "x", "k", &table! {}).unwrap();
     client.bind(1, "q", "x", "k", &table! {}).unwrap();
     assert_eq!(bindings(), 1);
     client.bind(1, "q", "x", "k", &table! { "a" => 1 }).unwrap();
-    assert_eq!(bindings(), 2, "other arguments are another binding");
-    assert!(routed(&mut client, "x", "k", &Properties::default()));
-    assert_eq!(ready(&mut client, "q"), 1);
+    assert_eq!(bindings(), 2, "different arguments create a separate binding");
+    assert!(try_route(&mut client, "x", "k", &Properties::default()));
+    assert_eq!(purge_count(&mut client, "q"), 1);
     client.unbind(1, "q", "x", "k", &table! {}).unwrap();
     assert_eq!(bindings(), 1);
-    assert!(routed(&mut client, "x", "k", &Properties::default()));
-    // A binding that does not exist.
+    assert!(try_route(&mut client, "x", "k", &Properties::default()));
+    // Removing a missing binding succeeds.
     client.unbind(1, "q", "x", "other", &table! {}).unwrap();
-    // Through the API, by its properties key.
-    let answer = broker.api.post(&path, &json!({ "routing_key": "a~b", "arguments": {} }));
-    assert_eq!(answer.status, 201);
+    // The HTTP API identifies a binding by its properties key.
+    let response = broker.api.post(&path, &json!({ "routing_key": "a~b", "arguments": {} }));
+    assert_eq!(response.status, 201);
     assert_eq!(bindings(), 2);
-    let location = answer.header("location").expect("a location").to_owned();
+    let location = response.header("location").expect("a location").to_owned();
     let key = location.rsplit('/').next().unwrap_or_default();
-    // The properties key is a%7Eb, and it is encoded once more to stand in a path.
+    // The properties key is `a%7Eb`, which is percent-encoded again as a path segment.
     assert_eq!(key, "a%257Eb");
     assert_eq!(broker.api.get(&format!("{path}/{key}")).status, 200, "{location}");
     assert_eq!(broker.api.delete(&format!("{path}/{key}")).status, 204);
     assert_eq!(bindings(), 1);
     assert_eq!(broker.api.delete(&format!("{path}/{key}")).status, 404);
-    // An exchange that is made again has none.
+    // A redeclared exchange has no bindings.
     client.delete_exchange(1, "x", false).unwrap();
-    client.exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
-    assert!(!routed(&mut client, "x", "k", &Properties::default()));
+    client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
+    assert!(!try_route(&mut client, "x", "k", &Properties::default()));
     client.bind(1, "q", "x", "k", &table! {}).unwrap();
-    assert!(routed(&mut client, "x", "k", &Properties::default()));
+    assert!(try_route(&mut client, "x", "k", &Properties::default()));
 }
 
 #[test]
-fn case_033_unroutable_messages() {
+fn unroutable_messages_are_dropped_or_returned() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
     client.confirm_select(1).unwrap();
     client.publish(1, "x", "nobody", &Properties::default(), "m").unwrap();
-    assert_eq!(client.confirms(1, 1).unwrap().acked(), [1]);
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
     let properties = Properties { message_id: Some("id".into()), ..Properties::default() };
     client.publish_with(1, "x", "nobody", MANDATORY, &properties, b"body").unwrap();
     client.await_event(1, |event| event.id == (60, 80)).unwrap();
-    // The return came before the confirm.
+    // `basic.return` precedes the confirm.
     let returned = client.take_event(1, |event| event.id == (60, 50)).expect("returned first");
     assert_eq!(returned.content, Some((properties, b"body".to_vec())));
     let mut reader = e2e::codec::Reader(&returned.arguments);
     assert_eq!(reader.u16(), Ok(312));
-    assert_eq!(reader.short().as_deref(), Ok("NO_ROUTE"));
-    assert_eq!(reader.short().as_deref(), Ok("x"));
-    assert_eq!(reader.short().as_deref(), Ok("nobody"));
-    if broker.is_ours() {
+    assert_eq!(reader.short_str().as_deref(), Ok("NO_ROUTE"));
+    assert_eq!(reader.short_str().as_deref(), Ok("x"));
+    assert_eq!(reader.short_str().as_deref(), Ok("nobody"));
+    if broker.is_leveret() {
         let totals = || {
-            let stats = broker.api.json("overview");
+            let stats = broker.api.get_json("overview");
             let field = |name: &str| stats["message_stats"][name].as_u64().unwrap_or_default();
             (field("drop_unroutable"), field("return_unroutable"))
         };
-        until_equal("they are counted", &(1, 1), totals);
+        until_equal("both messages are counted", &(1, 1), totals);
     }
 }
 
 #[test]
-fn case_033b_alternate_exchange() {
+fn alternate_exchange_receives_unroutable_messages() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "other", "fanout", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "other", "fanout", DURABLE, &table! {}).unwrap();
     let arguments = table! { "alternate-exchange" => "other" };
-    client.exchange(1, "x", "direct", DURABLE, &arguments).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
-    client.queue(1, "rest", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "direct", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "rest", DURABLE, &table! {}).unwrap();
     client.bind(1, "q", "x", "k", &table! {}).unwrap();
     client.bind(1, "rest", "other", "", &table! {}).unwrap();
-    assert!(routed(&mut client, "x", "k", &Properties::default()));
-    assert_eq!((ready(&mut client, "q"), ready(&mut client, "rest")), (1, 0));
-    assert!(routed(&mut client, "x", "unknown", &Properties::default()));
-    assert_eq!((ready(&mut client, "q"), ready(&mut client, "rest")), (0, 1));
-    // The alternate exchange of a policy.
-    client.exchange(1, "by-policy", "direct", DURABLE, &table! {}).unwrap();
-    broker.policy("ae", "^by-policy$", &json!({ "alternate-exchange": "other" }));
+    assert!(try_route(&mut client, "x", "k", &Properties::default()));
+    assert_eq!((purge_count(&mut client, "q"), purge_count(&mut client, "rest")), (1, 0));
+    assert!(try_route(&mut client, "x", "unknown", &Properties::default()));
+    assert_eq!((purge_count(&mut client, "q"), purge_count(&mut client, "rest")), (0, 1));
+    // An alternate exchange set by policy.
+    client.declare_exchange(1, "by-policy", "direct", DURABLE, &table! {}).unwrap();
+    broker.set_policy("ae", "^by-policy$", &json!({ "alternate-exchange": "other" }));
     e2e::wait::until("the policy applies", || {
-        routed(&mut client, "by-policy", "unknown", &Properties::default())
+        try_route(&mut client, "by-policy", "unknown", &Properties::default())
     });
 }
 
 #[test]
-fn case_033c_cc_and_bcc() {
+fn cc_and_bcc_add_routing_keys() {
     let broker = Broker::start();
     let mut client = broker.channel();
     for queue in ["to", "cc", "bcc"] {
-        client.queue(1, queue, DURABLE, &table! {}).unwrap();
+        client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
     let headers = table! { "CC" => vec!["cc", "to"], "BCC" => vec!["bcc"] };
     client.publish(1, "", "to", &Properties::with_headers(headers), "m").unwrap();
@@ -361,27 +364,27 @@ fn case_033c_cc_and_bcc() {
 }
 
 #[test]
-fn case_033d_exchange_refusals() {
+fn invalid_exchange_operations_are_refused() {
     let broker = Broker::start();
     let vhost = broker.vhost.clone();
     let mut client = broker.channel();
-    let mut refused =
-        |call: &dyn Fn(&mut Client) -> e2e::client::Outcome<()>, code: u16, text: &str| {
+    let mut assert_refused =
+        |call: &dyn Fn(&mut Client) -> e2e::client::ClientResult<()>, code: u16, text: &str| {
             assert_channel_error(call(&mut client), code, text);
-            client.open(1).unwrap();
+            client.open_channel(1).unwrap();
         };
-    let none = table! {};
-    refused(
-        &|client| client.exchange(1, "amq.own", "direct", 0, &none),
+    let no_args = table! {};
+    assert_refused(
+        &|client| client.declare_exchange(1, "amq.own", "direct", 0, &no_args),
         403,
         "ACCESS_REFUSED - exchange name 'amq.own' contains reserved prefix 'amq.*'",
     );
-    refused(
-        &|client| client.exchange(1, "", "direct", 0, &none),
+    assert_refused(
+        &|client| client.declare_exchange(1, "", "direct", 0, &no_args),
         403,
         "ACCESS_REFUSED - operation not permitted on the default exchange",
     );
-    refused(
+    assert_refused(
         &|client| client.delete_exchange(1, "amq.direct", false),
         403,
         &format!(
@@ -389,25 +392,27 @@ fn case_033d_exchange_refusals() {
              allowed"
         ),
     );
-    refused(
-        &|client| client.bind(1, "q", "", "k", &none),
+    assert_refused(
+        &|client| client.bind(1, "q", "", "k", &no_args),
         403,
         "ACCESS_REFUSED - operation not permitted on the default exchange",
     );
-    refused(
-        &|client| client.exchange(1, "x", "unheard-of", 0, &none),
+    assert_refused(
+        &|client| client.declare_exchange(1, "x", "unheard-of", 0, &no_args),
         406,
         "PRECONDITION_FAILED - unknown exchange type 'unheard-of'",
     );
-    refused(
-        &|client| client.exchange(1, "x", "direct", e2e::client::topology::PASSIVE, &none),
+    assert_refused(
+        &|client| {
+            client.declare_exchange(1, "x", "direct", e2e::client::topology::PASSIVE, &no_args)
+        },
         404,
         &format!("NOT_FOUND - no exchange 'x' in vhost '{vhost}'"),
     );
-    refused(
+    assert_refused(
         &|client| {
-            client.exchange(1, "x", "direct", DURABLE, &none)?;
-            client.exchange(1, "x", "fanout", DURABLE, &none)
+            client.declare_exchange(1, "x", "direct", DURABLE, &no_args)?;
+            client.declare_exchange(1, "x", "fanout", DURABLE, &no_args)
         },
         406,
         &format!(
@@ -415,33 +420,33 @@ fn case_033d_exchange_refusals() {
              received 'fanout' but current is 'direct'"
         ),
     );
-    refused(
-        &|client| client.exchange(1, "x", "direct", 0, &none),
+    assert_refused(
+        &|client| client.declare_exchange(1, "x", "direct", 0, &no_args),
         406,
         &format!(
             "PRECONDITION_FAILED - inequivalent arg 'durable' for exchange 'x' in vhost \
              '{vhost}': received 'false' but current is 'true'"
         ),
     );
-    refused(
+    assert_refused(
         &|client| {
-            client.queue(1, "q", DURABLE, &none)?;
-            client.bind(1, "q", "x", "k", &none)?;
+            client.declare_queue(1, "q", DURABLE, &no_args)?;
+            client.bind(1, "q", "x", "k", &no_args)?;
             client.delete_exchange(1, "x", true)
         },
         406,
         &format!("PRECONDITION_FAILED - exchange 'x' in vhost '{vhost}' in use"),
     );
-    refused(
+    assert_refused(
         &|client| {
-            client.exchange(1, "in", "direct", DURABLE | INTERNAL, &none)?;
+            client.declare_exchange(1, "in", "direct", DURABLE | INTERNAL, &no_args)?;
             client.publish(1, "in", "k", &Properties::default(), "m")?;
             client.sync(1)
         },
         403,
         &format!("ACCESS_REFUSED - cannot publish to internal exchange 'in' in vhost '{vhost}'"),
     );
-    refused(
+    assert_refused(
         &|client| {
             client.publish(1, "missing", "k", &Properties::default(), "m")?;
             client.sync(1)
@@ -449,78 +454,85 @@ fn case_033d_exchange_refusals() {
         404,
         &format!("NOT_FOUND - no exchange 'missing' in vhost '{vhost}'"),
     );
-    refused(
-        &|client| client.bind(1, "missing", "x", "k", &none),
+    assert_refused(
+        &|client| client.bind(1, "missing", "x", "k", &no_args),
         404,
         &format!("NOT_FOUND - no queue 'missing' in vhost '{vhost}'"),
     );
-    refused(
-        &|client| client.bind(1, "q", "missing", "k", &none),
+    assert_refused(
+        &|client| client.bind(1, "q", "missing", "k", &no_args),
         404,
         &format!("NOT_FOUND - no exchange 'missing' in vhost '{vhost}'"),
     );
 }
 
 #[test]
-fn case_033e_auto_delete_exchange_goes_with_its_last_binding() {
+fn auto_delete_exchange_is_deleted_with_its_last_binding() {
     let broker = Broker::start();
     let mut client = broker.channel();
-    client.exchange(1, "x", "fanout", DURABLE | AUTO_DELETE, &table! {}).unwrap();
-    client.queue(1, "q", EXCLUSIVE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "fanout", DURABLE | AUTO_DELETE, &table! {}).unwrap();
+    client.declare_queue(1, "q", EXCLUSIVE, &table! {}).unwrap();
     client.bind(1, "q", "x", "a", &table! {}).unwrap();
     client.bind(1, "q", "x", "b", &table! {}).unwrap();
     client.unbind(1, "q", "x", "a", &table! {}).unwrap();
     let passive = e2e::client::topology::PASSIVE;
-    client.exchange(1, "x", "fanout", passive, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "fanout", passive, &table! {}).unwrap();
     client.delete_queue(1, "q").unwrap();
     let text = format!("NOT_FOUND - no exchange 'x' in vhost '{}'", broker.vhost);
-    assert_channel_error(client.exchange(1, "x", "fanout", passive, &table! {}), 404, &text);
+    assert_channel_error(
+        client.declare_exchange(1, "x", "fanout", passive, &table! {}),
+        404,
+        &text,
+    );
 }
 
 #[test]
-fn case_099_reply_to_queue_cannot_be_bound() {
+fn reply_to_queue_cannot_be_bound() {
     let broker = Broker::start();
     let mut client = broker.channel();
     client.consume_with(1, "amq.rabbitmq.reply-to", "", 2, &table! {}).unwrap();
     let failure = client.bind(1, "amq.rabbitmq.reply-to", "amq.direct", "k", &table! {});
     let failure = failure.unwrap_err();
     let (code, text) = failure.reply().unwrap();
-    // 4.3.6 says that there is no such queue.
+    // RabbitMQ 4.3.6 replies with 404.
     assert!([403, 404].contains(&code), "{text}");
 }
 
 #[test]
-fn case_104_many_topic_bindings() {
-    let Some(broker) = Broker::own(e2e::node::Setup::new()) else { return };
-    let total = count(5000, 100_000);
+fn topic_exchange_scales_to_many_bindings() {
+    let Some(broker) = Broker::start_local(e2e::node::NodeBuilder::new()) else { return };
+    let total = scaled_count(5000, 100_000);
     let mut client = broker.channel();
-    client.exchange(1, "x", "topic", DURABLE, &table! {}).unwrap();
-    client.queue(1, "q", DURABLE, &table! {}).unwrap();
+    client.declare_exchange(1, "x", "topic", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let key = |n: usize| format!("a.{}.{}.*", n % 100, n / 100);
-    let pipelined = |client: &mut Client, method: u16| {
-        let begin = std::time::Instant::now();
-        let answer = (50, method + 1);
+    let run_pipelined = |client: &mut Client, method: u16| {
+        let started_at = std::time::Instant::now();
+        let reply_id = (50, method + 1);
         for n in 0..total {
-            let mut bind =
-                e2e::codec::Writer::method(50, method).u16(0).short("q").short("x").short(key(n));
+            let mut bind = e2e::codec::Writer::method(50, method)
+                .u16(0)
+                .short_str("q")
+                .short_str("x")
+                .short_str(key(n));
             if method == 20 {
                 bind = bind.u8(0);
             }
             client.send(1, &bind.table(&table! {})).unwrap();
             if n >= 500 {
-                client.await_event(1, |event| event.id == answer).unwrap();
+                client.await_event(1, |event| event.id == reply_id).unwrap();
             }
         }
         for _ in 0..total.min(500) {
-            client.await_event(1, |event| event.id == answer).unwrap();
+            client.await_event(1, |event| event.id == reply_id).unwrap();
         }
-        begin.elapsed()
+        started_at.elapsed()
     };
-    let bound = pipelined(&mut client, 20);
-    assert!(routed(&mut client, "x", "a.7.1.z", &Properties::default()));
-    let unbound = pipelined(&mut client, 50);
-    assert!(!routed(&mut client, "x", "a.7.1.z", &Properties::default()));
-    eprintln!("{total} topic bindings made in {bound:?}, deleted in {unbound:?}");
-    let patience = e2e::wait::PATIENCE * 2;
-    assert!(bound < patience && unbound < patience);
+    let bind_time = run_pipelined(&mut client, 20);
+    assert!(try_route(&mut client, "x", "a.7.1.z", &Properties::default()));
+    let unbind_time = run_pipelined(&mut client, 50);
+    assert!(!try_route(&mut client, "x", "a.7.1.z", &Properties::default()));
+    eprintln!("{total} topic bindings created in {bind_time:?}, deleted in {unbind_time:?}");
+    let timeout = e2e::wait::DEFAULT_TIMEOUT * 2;
+    assert!(bind_time < timeout && unbind_time < timeout);
 }

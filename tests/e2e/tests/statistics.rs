@@ -6,7 +6,7 @@ mod audit;
 use e2e::client::Client;
 use e2e::client::basic::{MANDATORY, NO_ACK};
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup};
+use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::codec::Table;
 use e2e::content::Properties;
 use e2e::http::Api;
@@ -26,10 +26,10 @@ fn declare_queues(cluster: &Cluster) {
     assert_eq!(journal.status, 201, "{}", journal.text());
     pair::await_in_sync(cluster, 0);
     let mut client = cluster.channel(0);
-    client.queue(1, "remote", DURABLE, &Table::default()).unwrap();
-    client.queue(1, "paired", DURABLE, &table! { "x-journal" => "j" }).unwrap();
-    client.queue(1, "quorum", DURABLE, &e2e::cluster::quorum()).unwrap();
-    cluster.channel(1).queue(1, "local", DURABLE, &Table::default()).unwrap();
+    client.declare_queue(1, "remote", DURABLE, &Table::default()).unwrap();
+    client.declare_queue(1, "paired", DURABLE, &table! { "x-journal" => "j" }).unwrap();
+    client.declare_queue(1, "quorum", DURABLE, &e2e::cluster::quorum_arguments()).unwrap();
+    cluster.channel(1).declare_queue(1, "local", DURABLE, &Table::default()).unwrap();
     for node in 0..3 {
         cluster.await_depth(node, "local", 0);
     }
@@ -37,14 +37,14 @@ fn declare_queues(cluster: &Cluster) {
 
 /// Publishes ten-byte messages with ascending timestamps, and waits for their confirms.
 fn publish(client: &mut Client, queue: &str, count: u64, delivery_mode: u8) {
-    client.open(9).unwrap();
+    client.open_channel(9).unwrap();
     client.confirm_select(9).unwrap();
     for index in 0..count {
         let (timestamp, delivery_mode) = (Some(TIMESTAMP + index), Some(delivery_mode));
         let properties = Properties { timestamp, delivery_mode, ..Properties::default() };
         client.publish(9, "", queue, &properties, "0123456789").unwrap();
     }
-    assert!(client.confirms(9, count as usize).unwrap().nacked().is_empty());
+    assert!(client.collect_confirms(9, count as usize).unwrap().nacked().is_empty());
     client.close_channel(9).unwrap();
 }
 
@@ -54,16 +54,16 @@ fn exercise(client: &mut Client, queue: &str) {
     publish(client, queue, 6, 2);
     let first = client.get(1, queue, false).unwrap().unwrap();
     client.reject(1, first.tag, true).unwrap();
-    let again = client.get(1, queue, false).unwrap().unwrap();
-    client.ack(1, again.tag, false).unwrap();
+    let redelivery = client.get(1, queue, false).unwrap().unwrap();
+    client.ack(1, redelivery.tag, false).unwrap();
     client.get(1, queue, true).unwrap().unwrap();
     client.consume(1, queue, "manual").unwrap();
-    let last = client.deliveries(1, 4).unwrap()[3].tag;
+    let last = client.await_deliveries(1, 4).unwrap()[3].tag;
     client.ack(1, last, true).unwrap();
     client.cancel(1, "manual").unwrap();
     publish(client, queue, 3, 2);
     client.consume_with(1, queue, "auto", NO_ACK, &Table::default()).unwrap();
-    client.deliveries(1, 3).unwrap();
+    client.await_deliveries(1, 3).unwrap();
     client.cancel(1, "auto").unwrap();
 }
 
@@ -80,13 +80,13 @@ fn publish_unroutable(client: &mut Client) {
     for flags in [0, MANDATORY] {
         client.publish_with(1, "", "nowhere", flags, &Properties::default(), b"x").unwrap();
     }
-    client.confirms(1, 2).unwrap();
+    client.collect_confirms(1, 2).unwrap();
 }
 
-/// Waits until an object has the given fields. Null stands for a missing field too.
-fn await_fields(what: &str, wanted: &Value, object: impl Fn() -> Value) {
-    until_equal(what, wanted, || {
-        let (object, keys) = (object(), wanted.as_object().unwrap().keys());
+/// Waits until an object has the expected fields. A missing field matches `null`.
+fn await_fields(description: &str, expected: &Value, object: impl Fn() -> Value) {
+    until_equal(description, expected, || {
+        let (object, keys) = (object(), expected.as_object().unwrap().keys());
         keys.map(|key| (key.clone(), object[key].clone())).collect()
     });
 }
@@ -101,14 +101,15 @@ fn scrape(cluster: &Cluster, node: usize, path: &str) -> Vec<(String, f64)> {
 
 /// The sum of the series of a family whose labels contain `label`, rounded down.
 pub(crate) fn metric(cluster: &Cluster, node: usize, family: &str, label: &str) -> u64 {
-    let mut all = scrape(cluster, node, "/metrics/per-object");
-    all.retain(|(series, _)| series.split('{').next() == Some(family) && series.contains(label));
-    all.iter().map(|(_, value)| value).sum::<f64>() as u64
+    let mut samples = scrape(cluster, node, "/metrics/per-object");
+    samples
+        .retain(|(series, _)| series.split('{').next() == Some(family) && series.contains(label));
+    samples.iter().map(|(_, value)| value).sum::<f64>() as u64
 }
 
 #[test]
 fn messages_are_counted_once_for_every_queue_type() {
-    let cluster = Setup::new().start();
+    let cluster = ClusterBuilder::new().start();
     let created = || {
         (0..3).map(|node| metric(&cluster, node, "rabbitmq_queues_created_total", "")).sum::<u64>()
     };
@@ -125,7 +126,7 @@ fn messages_are_counted_once_for_every_queue_type() {
     let published =
         json!({ "publish": 38, "confirm": 38, "drop_unroutable": 1, "return_unroutable": 1 });
     for node in 0..3 {
-        let stats = |path: &str| cluster.api(node).json(path)["message_stats"].take();
+        let stats = |path: &str| cluster.api(node).get_json(path)["message_stats"].take();
         for queue in QUEUES {
             await_fields(queue, &expected_stats(1), || stats(&format!("queues/%2F/{queue}")));
         }
@@ -144,17 +145,17 @@ fn messages_are_counted_once_for_every_queue_type() {
     let moved =
         cluster.api(0).put("queues/quorum/%2F/quorum/leader", &json!({ "node": "leveret@n2" }));
     assert!(moved.status < 300, "{}", moved.text());
-    until("the leader has moved", || cluster.view(0, "quorum")["leader"] == "leveret@n2");
+    until("the leader has moved", || cluster.queue_info(0, "quorum")["leader"] == "leveret@n2");
     await_fields("the new leader", &expected_stats(1), || {
-        cluster.view(0, "quorum")["message_stats"].take()
+        cluster.queue_info(0, "quorum")["message_stats"].take()
     });
-    let listed = cluster.api(0).json("queues?disable_stats=true&page=1&name=quorum");
+    let listed = cluster.api(0).get_json("queues?disable_stats=true&page=1&name=quorum");
     assert_eq!(listed["items"][0]["leader"], "leveret@n2");
 }
 
 #[test]
 fn message_ages_survive_failover_and_restart() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     declare_queues(&cluster);
     let mut client = cluster.channel(1);
     let arrivals = QUEUES.map(|queue| {
@@ -162,13 +163,13 @@ fn message_ages_survive_failover_and_restart() {
         publish(&mut client, queue, 1, 1);
         client.get(1, queue, false).unwrap().unwrap();
         let persistent = if queue == "quorum" { 4 } else { 3 };
-        let wanted = json!({
+        let expected = json!({
             "messages": 4, "messages_persistent": persistent,
             "message_bytes_persistent": persistent * 10,
             "head_message_timestamp": (queue != "quorum").then_some(TIMESTAMP),
         });
-        await_fields(queue, &wanted, || cluster.view(2, queue));
-        cluster.view(2, queue)["oldest_ready_at"].as_u64().unwrap()
+        await_fields(queue, &expected, || cluster.queue_info(2, queue));
+        cluster.queue_info(2, queue)["oldest_ready_at"].as_u64().unwrap()
     });
     for queue in QUEUES {
         for state in ["ready", "unacked"] {
@@ -182,38 +183,39 @@ fn message_ages_survive_failover_and_restart() {
     pair::await_active(&cluster, 1);
     cluster.start(0);
     for (queue, before) in QUEUES.into_iter().zip(arrivals) {
-        let after = until_some(queue, || cluster.view(2, queue)["oldest_ready_at"].as_u64());
+        let after = until_some(queue, || cluster.queue_info(2, queue)["oldest_ready_at"].as_u64());
         assert!((before - 30_000..before + 1000).contains(&after), "{queue}: {before}, {after}");
-        let wanted = json!({ "head_message_timestamp": (queue != "quorum").then_some(TIMESTAMP) });
-        await_fields(queue, &wanted, || cluster.view(2, queue));
+        let expected =
+            json!({ "head_message_timestamp": (queue != "quorum").then_some(TIMESTAMP) });
+        await_fields(queue, &expected, || cluster.queue_info(2, queue));
     }
 }
 
 #[test]
 fn unavailable_queues_and_nodes_do_not_report_zeros() {
-    let mut cluster = Setup::new().start();
+    let mut cluster = ClusterBuilder::new().start();
     declare_queues(&cluster);
     for queue in QUEUES {
         publish(&mut cluster.channel(1), queue, 5, 2);
     }
     until("all replicas have applied the messages", || {
-        let status = cluster.api(2).json("queues/quorum/%2F/quorum/status");
+        let status = cluster.api(2).get_json("queues/quorum/%2F/quorum/status");
         (0..3).all(|node| status[node]["Last Applied"] == status[0]["Last Log Index"])
     });
     cluster.kill(1);
     cluster.kill(0);
     for queue in QUEUES {
-        let wanted = match queue {
+        let expected = match queue {
             "quorum" => json!({ "state": "minority", "messages": 5 }),
             _ => json!({ "state": "down", "messages": null }),
         };
-        await_fields(queue, &wanted, || cluster.view(2, queue));
-        await_fields(queue, &wanted, || {
-            cluster.api(2).json(&format!("queues?page=1&name={queue}"))["items"][0].take()
+        await_fields(queue, &expected, || cluster.queue_info(2, queue));
+        await_fields(queue, &expected, || {
+            cluster.api(2).get_json(&format!("queues?page=1&name={queue}"))["items"][0].take()
         });
     }
-    let wanted = json!({ "running": false, "disk_free": null });
-    await_fields("a stopped node", &wanted, || cluster.api(2).json("nodes/leveret@n0"));
+    let expected = json!({ "running": false, "disk_free": null });
+    await_fields("a stopped node", &expected, || cluster.api(2).get_json("nodes/leveret@n0"));
     until_equal("unreachable peers", &2, || {
         metric(&cluster, 2, "rabbitmq_unreachable_cluster_peers_count", "")
     });
@@ -223,14 +225,14 @@ fn unavailable_queues_and_nodes_do_not_report_zeros() {
 fn the_startup_probe_waits_for_formation_but_not_for_stopped_nodes() {
     let probe = |cluster: &Cluster| {
         let path = "/api/health/checks/reached-target-cluster-size";
-        until_some("the API answers", || cluster.api(0).request("GET", path, None).ok()).status
+        until_some("the API responds", || cluster.api(0).request("GET", path, None).ok()).status
     };
-    let mut cluster = Setup::new().prepare();
-    cluster.run(0);
+    let mut cluster = ClusterBuilder::new().prepare();
+    cluster.spawn(0);
     assert_eq!(probe(&cluster), 503);
     assert_ne!(cluster.api(0).get("health/checks/metadata-store/initialized").status, 200);
     assert_eq!(metric(&cluster, 0, "leveret_node_serving", ""), 0);
-    cluster.run(1);
+    cluster.spawn(1);
     cluster.start(2);
     cluster.kill(2);
     cluster.kill(0);
@@ -241,14 +243,14 @@ fn the_startup_probe_waits_for_formation_but_not_for_stopped_nodes() {
 
 #[test]
 fn node_resources_are_those_of_the_process() {
-    let mut cluster = Setup::new().size(1).prepare();
-    cluster.node(0).configure("");
+    let mut cluster = ClusterBuilder::new().size(1).prepare();
+    cluster.node(0).write_config("");
     cluster.start(0);
     let limits =
         std::fs::read_to_string(format!("/proc/{}/limits", cluster.nodes[0].pid())).unwrap();
     let files = limits.split_once("Max open files").unwrap().1;
     let files: u64 = files.split_whitespace().next().unwrap().parse().unwrap();
-    let node = &cluster.api(0).json("nodes")[0];
+    let node = &cluster.api(0).get_json("nodes")[0];
     assert_eq!(node["fd_total"], files);
     assert_eq!(metric(&cluster, 0, "rabbitmq_process_max_fds", ""), files);
     assert_eq!(node["processors"], std::thread::available_parallelism().unwrap().get());
@@ -257,24 +259,25 @@ fn node_resources_are_those_of_the_process() {
 
 #[test]
 fn io_of_named_journals_is_counted_on_both_nodes() {
-    let cluster = pair::pair(Setup::new());
+    let cluster = pair::start_pair(ClusterBuilder::new());
     let written = |node| metric(&cluster, node, "rabbitmq_io_write_bytes_total", "");
     let before = [0, 1].map(written);
     let mut client = cluster.channel(0);
-    client.put(1, "q", vec![0; 4 << 20]).unwrap();
+    client.publish_to_queue(1, "q", vec![0; 4 << 20]).unwrap();
     client.sync(1).unwrap();
     until("both copies are counted", || (0..2).all(|node| written(node) - before[node] >= 4 << 20));
 }
 
 #[test]
 fn a_frozen_backup_shows_as_replication_lag() {
-    let patient =
-        Setup::new().set("journal.replica_timeout", "30s").set("cluster.silence_timeout", "30s");
-    let mut cluster = pair::pair(patient.set("journal.lease", "30s"));
+    let setup = ClusterBuilder::new()
+        .set("journal.replica_timeout", "30s")
+        .set("cluster.silence_timeout", "30s");
+    let mut cluster = pair::start_pair(setup.set("journal.lease", "30s"));
     let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
     cluster.freeze(1);
-    client.put(1, "q", "x").unwrap();
+    client.publish_to_queue(1, "q", "x").unwrap();
     client.sync(1).unwrap();
     for name in ["confirms_held", "replica_lag_bytes", "replica_lag_seconds"] {
         until(name, || metric(&cluster, 0, &format!("leveret_journal_{name}"), "") > 0);

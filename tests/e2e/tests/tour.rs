@@ -1,11 +1,11 @@
-//! A tour of every extension with clients that others wrote: lapin here, pika as a script.
+//! Interoperability of the protocol extensions with third-party clients: lapin, and pika through a
+//! script.
 
 use std::process::Command;
 use std::time::Duration;
 
 use e2e::broker::Broker;
 use futures_util::StreamExt;
-use lapin::ExchangeKind;
 use lapin::message::Delivery;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicNackOptions, BasicPublishOptions,
@@ -13,13 +13,16 @@ use lapin::options::{
     QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions, QueuePurgeOptions,
 };
 use lapin::types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, Consumer};
+use lapin::{
+    BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, Consumer,
+    ExchangeKind,
+};
 
-/// Runs a tour on a runtime of its own, for at most a minute.
-fn tour<F: Future<Output = ()>>(walk: F) {
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime can be made");
+/// Runs `future` on a new runtime with a timeout of one minute.
+fn run_with_timeout<F: Future<Output = ()>>(future: F) {
+    let runtime = tokio::runtime::Runtime::new().expect("failed to create a runtime");
     runtime.block_on(async {
-        tokio::time::timeout(Duration::from_mins(1), walk).await.expect("the tour takes no minute");
+        tokio::time::timeout(Duration::from_mins(1), future).await.expect("the test timed out");
     });
 }
 
@@ -40,7 +43,7 @@ fn text(value: &str) -> AMQPValue {
     AMQPValue::LongString(LongString::from(value))
 }
 
-async fn queue(channel: &Channel, name: &str, arguments: FieldTable) -> String {
+async fn declare_queue(channel: &Channel, name: &str, arguments: FieldTable) -> String {
     let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     let queue = channel.queue_declare(name.into(), options, arguments).await.expect("declared");
     queue.name().to_string()
@@ -69,8 +72,8 @@ async fn consume(channel: &Channel, queue: &str, tag: &str, arguments: FieldTabl
         .expect("consuming")
 }
 
-async fn next(consumer: &mut Consumer) -> Delivery {
-    consumer.next().await.expect("the consumer lives").expect("a delivery")
+async fn next_delivery(consumer: &mut Consumer) -> Delivery {
+    consumer.next().await.expect("the consumer is not cancelled").expect("a delivery")
 }
 
 fn persistent() -> BasicProperties {
@@ -84,11 +87,11 @@ fn body(delivery: &Delivery) -> &str {
 #[test]
 fn lapin_confirms_returns_and_nacks() {
     let broker = Broker::start();
-    tour(async {
+    run_with_timeout(async {
         let connection = connect(&broker).await;
         let channel = connection.create_channel().await.unwrap();
         channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
-        queue(&channel, "q", FieldTable::default()).await;
+        declare_queue(&channel, "q", FieldTable::default()).await;
         let confirmation = publish(&channel, "", "q", persistent(), "one").await;
         assert!(matches!(confirmation, Confirmation::Ack(None)), "{confirmation:?}");
         let returned = publish(&channel, "", "nobody", persistent(), "two").await;
@@ -97,21 +100,21 @@ fn lapin_confirms_returns_and_nacks() {
             ("x-max-length", AMQPValue::LongInt(1)),
             ("x-overflow", text("reject-publish")),
         ]);
-        queue(&channel, "full", full).await;
-        let mut refused = false;
+        declare_queue(&channel, "full", full).await;
+        let mut nacked = false;
         for _ in 0..5 {
             let confirmation = publish(&channel, "", "full", persistent(), "m").await;
-            refused |= matches!(confirmation, Confirmation::Nack(_));
+            nacked |= matches!(confirmation, Confirmation::Nack(_));
         }
-        assert!(refused);
+        assert!(nacked);
         let mut consumer = consume(&channel, "q", "c", FieldTable::default()).await;
-        let first = next(&mut consumer).await;
+        let first = next_delivery(&mut consumer).await;
         let nack = BasicNackOptions { requeue: true, ..BasicNackOptions::default() };
         first.acker.nack(nack).await.unwrap();
-        let again = next(&mut consumer).await;
-        assert!(again.redelivered);
-        assert_eq!(body(&again), "one");
-        again.acker.ack(BasicAckOptions::default()).await.unwrap();
+        let redelivery = next_delivery(&mut consumer).await;
+        assert!(redelivery.redelivered);
+        assert_eq!(body(&redelivery), "one");
+        redelivery.acker.ack(BasicAckOptions::default()).await.unwrap();
         connection.close(200, "bye".into()).await.unwrap();
     });
 }
@@ -119,7 +122,7 @@ fn lapin_confirms_returns_and_nacks() {
 #[test]
 fn lapin_routing_extensions() {
     let broker = Broker::start();
-    tour(async {
+    run_with_timeout(async {
         let connection = connect(&broker).await;
         let channel = connection.create_channel().await.unwrap();
         channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
@@ -133,7 +136,7 @@ fn lapin_routing_extensions() {
             channel.exchange_declare(name.into(), kind, durable, arguments).await.unwrap();
         }
         for name in ["matched", "rest", "copy", "blind"] {
-            queue(&channel, name, FieldTable::default()).await;
+            declare_queue(&channel, name, FieldTable::default()).await;
         }
         // Exchange to exchange, headers, alternate exchange.
         channel
@@ -169,9 +172,9 @@ fn lapin_routing_extensions() {
                 channel.queue_declare(name.into(), passive, FieldTable::default()).await.unwrap();
             assert_eq!(declared.message_count(), count, "{name}");
         }
-        let got = channel.basic_get("blind".into(), BasicGetOptions::default()).await.unwrap();
-        let got = got.expect("a message");
-        let headers = got.properties.headers().clone().unwrap();
+        let message = channel.basic_get("blind".into(), BasicGetOptions::default()).await.unwrap();
+        let message = message.expect("a message");
+        let headers = message.properties.headers().clone().unwrap();
         assert!(headers.inner().get("CC").is_some() && headers.inner().get("BCC").is_none());
         let purged = channel.queue_purge("rest".into(), QueuePurgeOptions::default()).await;
         assert_eq!(purged.unwrap(), 1);
@@ -181,11 +184,11 @@ fn lapin_routing_extensions() {
 #[test]
 fn lapin_queue_extensions() {
     let broker = Broker::start();
-    tour(async {
+    run_with_timeout(async {
         let connection = connect(&broker).await;
         let channel = connection.create_channel().await.unwrap();
         channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
-        queue(&channel, "dead", FieldTable::default()).await;
+        declare_queue(&channel, "dead", FieldTable::default()).await;
         let arguments = table(&[
             ("x-dead-letter-exchange", text("")),
             ("x-dead-letter-routing-key", text("dead")),
@@ -193,45 +196,46 @@ fn lapin_queue_extensions() {
             ("x-max-priority", AMQPValue::LongInt(5)),
             ("x-single-active-consumer", AMQPValue::Boolean(true)),
         ]);
-        queue(&channel, "work", arguments).await;
+        declare_queue(&channel, "work", arguments).await;
         for (priority, name) in [(5, "b"), (1, "c"), (3, "d")] {
             publish(&channel, "", "work", persistent().with_priority(priority), name).await;
         }
         let mut dead = consume(&channel, "dead", "dead", FieldTable::default()).await;
         let mut work = consume(&channel, "work", "work", FieldTable::default()).await;
         for expected in ["b", "d", "c"] {
-            let message = next(&mut work).await;
+            let message = next_delivery(&mut work).await;
             assert_eq!(body(&message), expected);
             let nack = BasicNackOptions { requeue: false, ..BasicNackOptions::default() };
             message.acker.nack(nack).await.unwrap();
-            assert_eq!(body(&next(&mut dead).await), expected);
+            assert_eq!(body(&next_delivery(&mut dead).await), expected);
         }
-        // The consumer is told when its queue goes.
+        // Deleting the queue cancels its consumer.
         channel.queue_delete("work".into(), QueueDeleteOptions::default()).await.unwrap();
         assert!(work.next().await.is_none());
         // Server-named and exclusive.
         let options = QueueDeclareOptions { exclusive: true, ..QueueDeclareOptions::default() };
-        let own = channel.queue_declare("".into(), options, FieldTable::default()).await.unwrap();
-        assert!(own.name().as_str().starts_with("amq.gen-"));
+        let exclusive =
+            channel.queue_declare("".into(), options, FieldTable::default()).await.unwrap();
+        assert!(exclusive.name().as_str().starts_with("amq.gen-"));
     });
 }
 
 #[test]
 fn lapin_consumer_extensions() {
     let broker = Broker::start();
-    tour(async {
+    run_with_timeout(async {
         let connection = connect(&broker).await;
         let channel = connection.create_channel().await.unwrap();
         channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
-        queue(&channel, "q", FieldTable::default()).await;
+        declare_queue(&channel, "q", FieldTable::default()).await;
         channel.basic_qos(1, BasicQosOptions::default()).await.unwrap();
-        let first = table(&[("x-priority", AMQPValue::LongInt(10))]);
-        let mut high = consume(&channel, "q", "high", first).await;
+        let high_priority = table(&[("x-priority", AMQPValue::LongInt(10))]);
+        let mut high = consume(&channel, "q", "high", high_priority).await;
         let mut low = consume(&channel, "q", "low", FieldTable::default()).await;
         publish(&channel, "", "q", persistent(), "1").await;
         publish(&channel, "", "q", persistent(), "2").await;
-        assert_eq!(body(&next(&mut high).await), "1");
-        assert_eq!(body(&next(&mut low).await), "2");
+        assert_eq!(body(&next_delivery(&mut high).await), "1");
+        assert_eq!(body(&next_delivery(&mut low).await), "2");
         // Direct reply-to.
         let requester = connection.create_channel().await.unwrap();
         let no_ack = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
@@ -244,7 +248,7 @@ fn lapin_consumer_extensions() {
             )
             .await
             .unwrap();
-        queue(&channel, "requests", FieldTable::default()).await;
+        declare_queue(&channel, "requests", FieldTable::default()).await;
         let properties = BasicProperties::default()
             .with_reply_to("amq.rabbitmq.reply-to".into())
             .with_correlation_id("7".into());
@@ -259,10 +263,10 @@ fn lapin_consumer_extensions() {
             .await
             .unwrap();
         let mut requests = consume(&channel, "requests", "server", FieldTable::default()).await;
-        let request = next(&mut requests).await;
+        let request = next_delivery(&mut requests).await;
         let address = request.properties.reply_to().clone().unwrap();
         publish(&channel, "", address.as_str(), BasicProperties::default(), "answer").await;
-        assert_eq!(body(&next(&mut replies).await), "answer");
+        assert_eq!(body(&next_delivery(&mut replies).await), "answer");
         // Transactions.
         let tx = connection.create_channel().await.unwrap();
         tx.tx_select().await.unwrap();
@@ -270,7 +274,7 @@ fn lapin_consumer_extensions() {
         tx.basic_publish("".into(), "requests".into(), options, b"tx", persistent()).await.unwrap();
         tx.tx_commit().await.unwrap();
         request.acker.ack(BasicAckOptions::default()).await.unwrap();
-        assert_eq!(body(&next(&mut requests).await), "tx");
+        assert_eq!(body(&next_delivery(&mut requests).await), "tx");
     });
 }
 
@@ -284,9 +288,9 @@ fn pika_tour() {
         .arg(broker.amqp.ip().to_string())
         .arg(broker.amqp.port().to_string())
         .arg(&broker.vhost)
-        .arg(if broker.is_ours() { "leveret" } else { "other" })
+        .arg(if broker.is_leveret() { "leveret" } else { "other" })
         .output()
-        .expect("python can be started");
+        .expect("failed to run python");
     assert!(
         output.status.success(),
         "{}\n{}",

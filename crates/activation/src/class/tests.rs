@@ -1,151 +1,175 @@
-//! The table, row by row, and that it is total.
+//! Tests for the classification table.
 
 use super::*;
-use crate::register::{Adopted, Incarnation};
-use crate::standing::Record;
+use crate::copy_state::StateRecord;
+use crate::register::{Adoption, Incarnation};
 
-const SET: Incarnation = Incarnation(7);
+const INCARNATION: Incarnation = Incarnation(7);
 
-fn class(register: Option<i64>, standing: Standing, vacant: bool, founder: bool) -> Class {
-    let incarnation = (standing != Standing::Empty).then_some(SET);
-    let own = Own { record: Record { standing, incarnation }, vacant, founder };
+fn class(
+    register: Option<i64>,
+    state: CopyState,
+    is_empty: bool,
+    is_initial_member: bool,
+) -> CopyClass {
+    let incarnation = (state != CopyState::Empty).then_some(INCARNATION);
+    let local =
+        LocalState { record: StateRecord { state, incarnation }, is_empty, is_initial_member };
     let register = register.map(|number| Register::from_signed(number).unwrap());
-    classify(&own, &View { register, incarnation: SET, adopted: None, holder: None })
+    classify(
+        &local,
+        &RegisterView { register, incarnation: INCARNATION, adopted: None, holder: None },
+    )
 }
 
-fn valid(age: u64) -> Standing {
-    Standing::Valid(Age::new(age).unwrap())
+fn valid(sequence: u64) -> CopyState {
+    CopyState::Valid(ActivationSequence::new(sequence).unwrap())
 }
 
-fn check(register: i64, own: u64, wanted: Class) {
-    for vacant in [false, true] {
-        for founder in [false, true] {
-            assert_eq!(class(Some(register), valid(own), vacant, founder), wanted);
+fn check(register: i64, local: u64, expected: CopyClass) {
+    for is_empty in [false, true] {
+        for is_initial_member in [false, true] {
+            assert_eq!(class(Some(register), valid(local), is_empty, is_initial_member), expected);
         }
     }
 }
 
 #[test]
-fn rows_1_to_7() {
-    check(5, 5, Class::InSync);
-    check(5, 4, Class::Stale);
-    check(5, 0, Class::Stale);
-    check(-5, 4, Class::MaybeInSync);
-    check(-5, 5, Class::SelfRepair);
-    check(-1, 1, Class::SelfRepair);
-    check(-5, 3, Class::Stale);
-    check(5, 6, Class::Held(Held::LocalAhead));
-    check(0, 1, Class::Held(Held::LocalAhead));
-    check(-5, 6, Class::Held(Held::LocalAhead));
+fn valid_copy_is_classified_by_sequence() {
+    check(5, 5, CopyClass::InSync);
+    check(5, 4, CopyClass::Stale);
+    check(5, 0, CopyClass::Stale);
+    check(-5, 4, CopyClass::MaybeInSync);
+    check(-5, 5, CopyClass::SelfRepair);
+    check(-1, 1, CopyClass::SelfRepair);
+    check(-5, 3, CopyClass::Stale);
+    check(5, 6, CopyClass::Blocked(BlockReason::LocalAhead));
+    check(0, 1, CopyClass::Blocked(BlockReason::LocalAhead));
+    check(-5, 6, CopyClass::Blocked(BlockReason::LocalAhead));
 }
 
 #[test]
-fn row_8_absent_is_not_zero() {
-    for standing in [Standing::Empty, Standing::Syncing, valid(0), valid(5)] {
-        for (vacant, founder) in [(true, true), (false, true), (true, false), (false, false)] {
-            let wanted = Class::Held(Held::QuorumDataLost);
-            assert_eq!(class(None, standing, vacant, founder), wanted);
+fn missing_or_foreign_register_blocks_copy() {
+    for state in [CopyState::Empty, CopyState::Syncing, valid(0), valid(5)] {
+        for (is_empty, is_initial_member) in
+            [(true, true), (false, true), (true, false), (false, false)]
+        {
+            let expected = CopyClass::Blocked(BlockReason::QuorumDataLost);
+            assert_eq!(class(None, state, is_empty, is_initial_member), expected);
         }
     }
-    // Another data set: also if its number would fit.
-    let record = Record { standing: valid(5), incarnation: Some(Incarnation(6)) };
-    let own = Own { record, vacant: false, founder: true };
+    // A different incarnation blocks the copy even if the sequence matches.
+    let record = StateRecord { state: valid(5), incarnation: Some(Incarnation(6)) };
+    let local = LocalState { record, is_empty: false, is_initial_member: true };
     let register = Register::from_signed(5);
-    let view = View { register, incarnation: SET, adopted: None, holder: None };
-    assert_eq!(classify(&own, &view), Class::Held(Held::QuorumDataLost));
-    // What was begun is worth nothing in any of them.
-    let own = Own { record: Record { standing: Standing::Syncing, ..record }, ..own };
-    assert_eq!(classify(&own, &view), Class::Syncing);
+    let view = RegisterView { register, incarnation: INCARNATION, adopted: None, holder: None };
+    assert_eq!(classify(&local, &view), CopyClass::Blocked(BlockReason::QuorumDataLost));
+    // An incomplete copy is replaceable in any incarnation.
+    let local = LocalState { record: StateRecord { state: CopyState::Syncing, ..record }, ..local };
+    assert_eq!(classify(&local, &view), CopyClass::Syncing);
 }
 
 #[test]
-fn row_9_only_the_founder_begins() {
-    for (standing, register) in [(Standing::Empty, 0), (valid(0), 0), (valid(0), -1)] {
-        let wanted = if register == 0 { Class::InSync } else { Class::MaybeInSync };
-        assert_eq!(class(Some(register), standing, true, true), wanted);
-        assert_eq!(class(Some(register), standing, true, false), Class::Blank);
+fn only_initial_member_activates_new_journal() {
+    for (state, register) in [(CopyState::Empty, 0), (valid(0), 0), (valid(0), -1)] {
+        let expected = if register == 0 { CopyClass::InSync } else { CopyClass::MaybeInSync };
+        assert_eq!(class(Some(register), state, true, true), expected);
+        assert_eq!(class(Some(register), state, true, false), CopyClass::Blank);
     }
-    assert_eq!(class(Some(-1), Standing::Empty, true, true), Class::Blank);
-    assert_eq!(class(Some(1), Standing::Empty, true, true), Class::Blank);
+    assert_eq!(class(Some(-1), CopyState::Empty, true, true), CopyClass::Blank);
+    assert_eq!(class(Some(1), CopyState::Empty, true, true), CopyClass::Blank);
     // A journal that had data before it got a register (see ADR 0031).
-    assert_eq!(class(Some(0), valid(0), false, true), Class::InSync);
-    assert_eq!(class(Some(-1), valid(0), false, true), Class::MaybeInSync);
+    assert_eq!(class(Some(0), valid(0), false, true), CopyClass::InSync);
+    assert_eq!(class(Some(-1), valid(0), false, true), CopyClass::MaybeInSync);
 }
 
 #[test]
-fn row_10_data_without_a_state_file_is_never_copied_over() {
+fn data_without_state_file_needs_adoption() {
     for register in [0, -1, 1, -5, 5] {
-        for founder in [false, true] {
-            let wanted = Class::Held(Held::NeedsAdoption);
-            assert_eq!(class(Some(register), Standing::Empty, false, founder), wanted);
+        for is_initial_member in [false, true] {
+            let expected = CopyClass::Blocked(BlockReason::NeedsAdoption);
+            assert_eq!(class(Some(register), CopyState::Empty, false, is_initial_member), expected);
         }
     }
-    assert_eq!(class(Some(0), valid(0), false, false), Class::Held(Held::NeedsAdoption));
+    assert_eq!(
+        class(Some(0), valid(0), false, false),
+        CopyClass::Blocked(BlockReason::NeedsAdoption)
+    );
 }
 
 #[test]
-fn a_copy_that_was_begun_is_never_a_candidate() {
+fn incomplete_copy_is_never_a_candidate() {
     for register in [0, -1, 1, -5, 5] {
-        assert_eq!(class(Some(register), Standing::Syncing, false, true), Class::Syncing);
+        assert_eq!(class(Some(register), CopyState::Syncing, false, true), CopyClass::Syncing);
     }
 }
 
 #[test]
-fn a_copy_that_lost_data_is_replaced_and_never_served() {
-    let damaged = Standing::Marked(Mark::Damaged, Age::new(5));
+fn damaged_copy_is_replaced() {
+    let damaged = CopyState::Marked(CopyMark::Damaged, ActivationSequence::new(5));
     for register in [0, 5, -5, -6, 6] {
-        assert_eq!(class(Some(register), damaged, true, true), Class::Syncing);
+        assert_eq!(class(Some(register), damaged, true, true), CopyClass::Syncing);
     }
-    assert_eq!(class(None, damaged, false, true), Class::Held(Held::QuorumDataLost));
+    assert_eq!(class(None, damaged, false, true), CopyClass::Blocked(BlockReason::QuorumDataLost));
 }
 
 #[test]
-fn a_mark_wins() {
-    let marked = Standing::Marked(Mark::Operator, Age::new(5));
+fn mark_takes_precedence() {
+    let marked = CopyState::Marked(CopyMark::Operator, ActivationSequence::new(5));
     for register in [None, Some(5), Some(-6)] {
-        let wanted = Class::Held(Held::Marked(Mark::Operator));
-        assert_eq!(class(register, marked, false, true), wanted);
+        let expected = CopyClass::Blocked(BlockReason::Marked(CopyMark::Operator));
+        assert_eq!(class(register, marked, false, true), expected);
     }
 }
 
-/// A copy that is newer than a forced value stays set aside, also when the register has come to the
-/// same number: it is another history (ADR 0032).
+/// A copy ahead of a forced value stays blocked even when the register reaches its sequence,
+/// because the histories have diverged (ADR 0032).
 #[test]
-fn a_forced_value_begins_a_new_life() {
-    let before = Incarnation(6);
-    let adopted = Some(Adopted { incarnation: before, age: Age::new(5).unwrap() });
-    let class = |register: i64, own: u64, incarnation: Incarnation| {
-        let record = Record { standing: valid(own), incarnation: Some(incarnation) };
-        let own = Own { record, vacant: false, founder: true };
+fn forced_value_starts_new_incarnation() {
+    let previous = Incarnation(6);
+    let adopted =
+        Some(Adoption { incarnation: previous, sequence: ActivationSequence::new(5).unwrap() });
+    let class = |register: i64, local: u64, incarnation: Incarnation| {
+        let record = StateRecord { state: valid(local), incarnation: Some(incarnation) };
+        let local = LocalState { record, is_empty: false, is_initial_member: true };
         let register = Register::from_signed(register);
-        classify(&own, &View { register, incarnation: SET, adopted, holder: None })
+        classify(
+            &local,
+            &RegisterView { register, incarnation: INCARNATION, adopted, holder: None },
+        )
     };
-    assert_eq!(class(5, 5, before), Class::InSync);
-    assert_eq!(class(-6, 5, before), Class::MaybeInSync);
-    assert_eq!(class(5, 4, before), Class::Stale);
+    assert_eq!(class(5, 5, previous), CopyClass::InSync);
+    assert_eq!(class(-6, 5, previous), CopyClass::MaybeInSync);
+    assert_eq!(class(5, 4, previous), CopyClass::Stale);
     for register in [5, -6, 6, -7, 7, 9] {
-        assert_eq!(class(register, 6, before), Class::Held(Held::LocalAhead), "{register}");
-        assert_eq!(class(register, 5, Incarnation(5)), Class::Held(Held::QuorumDataLost));
+        assert_eq!(
+            class(register, 6, previous),
+            CopyClass::Blocked(BlockReason::LocalAhead),
+            "{register}"
+        );
+        assert_eq!(
+            class(register, 5, Incarnation(5)),
+            CopyClass::Blocked(BlockReason::QuorumDataLost)
+        );
     }
-    assert_eq!(class(6, 6, SET), Class::InSync);
-    assert_eq!(class(6, 5, before), Class::Stale);
+    assert_eq!(class(6, 6, INCARNATION), CopyClass::InSync);
+    assert_eq!(class(6, 5, previous), CopyClass::Stale);
 }
 
-/// Whatever the numbers: a candidate is at most one step away from the register, and what may be
-/// copied over is behind it.
+/// Candidates are at most one step from the register, and stale copies are behind it.
 #[test]
-fn candidates_are_near_and_the_worthless_behind() {
+fn class_matches_distance_from_register() {
     for register in -8..=8_i64 {
-        for own in 0..=8_u64 {
-            let class = class(Some(register), valid(own), false, true);
-            let distance = register.abs() - own.cast_signed();
+        for local in 0..=8_u64 {
+            let class = class(Some(register), valid(local), false, true);
+            let distance = register.abs() - local.cast_signed();
             match class {
-                Class::InSync => assert!(register >= 0 && distance == 0),
-                Class::SelfRepair => assert!(register < 0 && distance == 0),
-                Class::MaybeInSync => assert!(register < 0 && distance == 1),
-                Class::Stale => assert!(distance > i64::from(register < 0)),
-                Class::Held(Held::LocalAhead) => assert!(distance < 0),
-                other => panic!("{register} {own}: {other:?}"),
+                CopyClass::InSync => assert!(register >= 0 && distance == 0),
+                CopyClass::SelfRepair => assert!(register < 0 && distance == 0),
+                CopyClass::MaybeInSync => assert!(register < 0 && distance == 1),
+                CopyClass::Stale => assert!(distance > i64::from(register < 0)),
+                CopyClass::Blocked(BlockReason::LocalAhead) => assert!(distance < 0),
+                other => panic!("{register} {local}: {other:?}"),
             }
         }
     }

@@ -1,29 +1,31 @@
-//! From the register's value to the lock.
+//! Candidate phases: reading the register, acquiring the lock and loading the queues.
 
-use crate::age::Age;
-use crate::class::{Class, Held, classify};
+use crate::class::{BlockReason, CopyClass, classify};
+use crate::copy_state::CopyState;
+use crate::diagnostic::Diagnostic;
 use crate::event::Timer;
-use crate::machine::{Machine, Pairing, Passive, Phase, Then};
-use crate::notice::Notice;
+use crate::machine::{ActivationMachine, AfterClose, PairingStep, PassivePhase, Phase};
 use crate::output::Output;
-use crate::register::{Register, Succession, Token, View};
-use crate::rules::{Rule, broken};
-use crate::standing::Standing;
+use crate::register::{FencingToken, Register, RegisterView, TakeoverStatus};
+use crate::rules::{Rule, is_broken};
+use crate::sequence::ActivationSequence;
 
-impl Held {
-    /// Whether the copy may come out of it without an operator: its class may change.
-    pub(super) fn may_pass(self) -> bool {
+impl BlockReason {
+    /// Whether the condition may clear without operator intervention.
+    pub(super) fn is_transient(self) -> bool {
         match self {
-            Self::LocalAhead | Self::QuorumDataLost | Self::NeedsAdoption | Self::NoRoom => true,
-            Self::Marked(_) | Self::Unreadable | Self::Unloadable | Self::Refused => false,
+            Self::LocalAhead | Self::QuorumDataLost | Self::NeedsAdoption | Self::DiskFull => true,
+            Self::Marked(_) | Self::Unreadable | Self::Unloadable | Self::ProtocolViolation => {
+                false
+            }
         }
     }
 }
 
-impl Machine {
-    /// Looks at the register like a node that starts.
-    pub(super) fn read(&mut self, out: &mut Vec<Output>) {
-        debug_assert!(self.writing.is_none(), "the own age must be known");
+impl ActivationMachine {
+    /// Starts over with a non-linearizable read of the register.
+    pub(super) fn read_register(&mut self, out: &mut Vec<Output>) {
+        debug_assert!(self.pending_write.is_none(), "the local sequence is unknown during a write");
         self.phase = Phase::Reading { linearizable: false };
         out.push(Output::Read { linearizable: false });
     }
@@ -33,60 +35,62 @@ impl Machine {
         out.push(Output::Read { linearizable: true });
     }
 
-    pub(super) fn on_read(&mut self, view: &View, out: &mut Vec<Output>) {
+    pub(super) fn on_read(&mut self, view: &RegisterView, out: &mut Vec<Output>) {
         match self.phase {
-            Phase::Reading { linearizable } => self.decide(view, linearizable, out),
-            Phase::Confirming(token) => self.confirm(view, token, out),
-            Phase::Passive(Passive::Verifying) => self.verify(view, out),
-            Phase::Succeeding { age } => {
-                let done = view
-                    .register
-                    .is_some_and(|register| register.succession(age) == Succession::Done);
+            Phase::Reading { linearizable } => self.decide_role(view, linearizable, out),
+            Phase::Revalidating(token) => self.revalidate(view, token, out),
+            Phase::Passive(PassivePhase::Verifying) => self.verify_discardable(view, out),
+            Phase::AwaitingSuccessor { sequence } => {
+                let done = view.register.is_some_and(|register| {
+                    register.takeover_status(sequence) == TakeoverStatus::Done
+                });
                 if done {
-                    self.read(out);
+                    self.read_register(out);
                 } else {
-                    out.push(Output::Arm(Timer::Retry));
+                    out.push(Output::SetTimer(Timer::Retry));
                 }
             }
-            // Superseded.
+            // The read was superseded.
             _ => {}
         }
     }
 
-    /// Without the lock: whether to try for it. The read may lag, so it decides only what holds for
-    /// every later value too.
-    fn decide(&mut self, view: &View, linearizable: bool, out: &mut Vec<Output>) {
+    /// Decides whether to request the lock. The read may be stale, so the decision must be safe for
+    /// every later register value too.
+    fn decide_role(&mut self, view: &RegisterView, linearizable: bool, out: &mut Vec<Output>) {
         let class = self.classify(view);
         match class {
-            Class::InSync | Class::SelfRepair | Class::MaybeInSync => {
-                if self.own.record.standing == Standing::Empty {
+            CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync => {
+                if self.local.record.state == CopyState::Empty {
                     self.incarnation = Some(view.incarnation);
-                    self.phase = Phase::Founding;
-                    self.write(Standing::Valid(Age::ZERO), out);
+                    self.phase = Phase::Bootstrapping;
+                    self.write_state(CopyState::Valid(ActivationSequence::ZERO), out);
                 } else {
                     self.acquire(out);
                 }
             }
-            // At once, also if somebody holds the lock: a stale node must not wait for it.
-            Class::Stale | Class::Blank | Class::Syncing => {
-                out.push(Output::Tell(Notice::NotCandidate(class, view.register)));
-                self.seek(out);
+            // A stale node becomes passive at once; it must not wait for the lock.
+            CopyClass::Stale | CopyClass::Blank | CopyClass::Syncing => {
+                out.push(Output::Report(Diagnostic::NotCandidate(class, view.register)));
+                self.discover_active(out);
             }
-            Class::Held(held) if linearizable || matches!(held, Held::Marked(_)) => {
-                self.hold(held, view.register, out);
+            CopyClass::Blocked(reason)
+                if linearizable || matches!(reason, BlockReason::Marked(_)) =>
+            {
+                self.block(reason, view.register, out);
             }
-            // The value may be an old one.
-            Class::Held(_) => self.read_linearizable(out),
+            // The value may be stale.
+            CopyClass::Blocked(_) => self.read_linearizable(out),
         }
     }
 
-    fn classify(&mut self, view: &View) -> Class {
-        let class = classify(&self.own, view);
-        if let (Class::Stale, Some(Register::Committed(age))) = (class, view.register)
-            && broken(Rule::StaleIsPassive)
+    fn classify(&mut self, view: &RegisterView) -> CopyClass {
+        let class = classify(&self.local, view);
+        if let (CopyClass::Stale, Some(Register::Committed(sequence))) = (class, view.register)
+            && is_broken(Rule::StaleIsPassive)
         {
-            self.own.record.standing = Standing::Valid(age);
-            return Class::InSync;
+            self.local.record.state = CopyState::Valid(sequence);
+            return CopyClass::InSync;
         }
         class
     }
@@ -96,142 +100,157 @@ impl Machine {
         out.push(Output::Acquire);
     }
 
-    pub(super) fn on_acquired(&mut self, token: Token, out: &mut Vec<Output>) {
+    pub(super) fn on_acquired(&mut self, token: FencingToken, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Acquiring => {
-                self.phase = Phase::Confirming(token);
-                out.push(Output::Read { linearizable: !broken(Rule::ReadUnderLock) });
+                self.phase = Phase::Revalidating(token);
+                out.push(Output::Read { linearizable: !is_broken(Rule::ReadUnderLock) });
             }
-            Phase::Pairing(Pairing::Acquiring) => self.begin_pairing(token, out),
-            // Nobody wants it any more.
+            Phase::Pairing(PairingStep::Acquiring) => self.begin_pairing(token, out),
+            // The lock is no longer needed.
             _ => out.push(Output::Release(token)),
         }
     }
 
-    pub(super) fn on_busy(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn on_lock_busy(&mut self, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Acquiring => {
-                self.phase = Phase::Pausing;
-                out.push(Output::Arm(Timer::Retry));
+                self.phase = Phase::Backoff;
+                out.push(Output::SetTimer(Timer::Retry));
             }
-            Phase::Pairing(Pairing::Acquiring) => self.pause_pairing(out),
+            Phase::Pairing(PairingStep::Acquiring) => self.retry_pairing_later(out),
             _ => {}
         }
     }
 
-    /// With the lock: the read that counts, if the lock was still held at its moment. Otherwise a
-    /// claim that it saw may be somebody else's who is about to commit it, and not an abandoned one
-    /// (ADR 0030): a copy that took that age into its file would look in sync.
-    fn confirm(&mut self, view: &View, token: Token, out: &mut Vec<Output>) {
-        if view.holder != Some(token) && !broken(Rule::ReadIsFenced) {
-            return self.on_lease_ended(out);
+    /// Handles the authoritative read under the lock.
+    ///
+    /// The read is valid only if this node still held the lock at that moment. Otherwise an open
+    /// claim may not be abandoned but about to be committed by another node, and a copy that
+    /// persisted its sequence would wrongly appear in sync (ADR 0030).
+    fn revalidate(&mut self, view: &RegisterView, token: FencingToken, out: &mut Vec<Output>) {
+        if view.holder != Some(token) && !is_broken(Rule::ReadIsFenced) {
+            return self.on_lease_expired(out);
         }
         let class = self.classify(view);
         match (class, view.register) {
-            (Class::InSync | Class::SelfRepair | Class::MaybeInSync, Some(register)) => {
-                out.push(Output::Tell(Notice::Candidate(class, register)));
+            (
+                CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync,
+                Some(register),
+            ) => {
+                out.push(Output::Report(Diagnostic::Candidate(class, register)));
                 self.incarnation = Some(view.incarnation);
-                self.found = Some(*view);
+                self.locked_view = Some(*view);
                 self.phase = Phase::Loading(token);
                 out.push(Output::Load);
             }
-            (Class::Held(held), register) => {
+            (CopyClass::Blocked(reason), register) => {
                 out.push(Output::Release(token));
-                self.hold(held, register, out);
+                self.block(reason, register, out);
             }
             (_, register) => {
                 out.push(Output::Release(token));
-                out.push(Output::Tell(Notice::NotCandidate(class, register)));
-                self.seek(out);
+                out.push(Output::Report(Diagnostic::NotCandidate(class, register)));
+                self.discover_active(out);
             }
         }
     }
 
     pub(super) fn on_loaded(&mut self, out: &mut Vec<Output>) {
-        if matches!(self.phase, Phase::Loading(_) | Phase::Single { .. }) {
-            self.told = None;
+        if matches!(self.phase, Phase::Loading(_) | Phase::Unpaired { .. }) {
+            self.reported_block = None;
         }
         match self.phase {
-            Phase::Loading(token) => self.begin_raising(token, out),
-            Phase::Single { serving: false } => {
-                self.phase = Phase::Single { serving: true };
+            Phase::Loading(token) => self.begin_increment(token, out),
+            Phase::Unpaired { serving: false } => {
+                self.phase = Phase::Unpaired { serving: true };
                 out.push(Output::Serve);
             }
             _ => {}
         }
     }
 
-    /// The lock is somebody else's, who may be able to.
-    pub(super) fn on_load_failed(&mut self, held: Held, out: &mut Vec<Output>) {
+    /// Releases the lock, because another node may be able to load its copy.
+    pub(super) fn on_load_failed(&mut self, reason: BlockReason, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Loading(token) => out.push(Output::Release(token)),
-            Phase::Single { serving: false } => {}
+            Phase::Unpaired { serving: false } => {}
             _ => return,
         }
-        if held == Held::Unloadable {
-            out.push(Output::Tell(Notice::LoadFailed));
+        if reason == BlockReason::Unloadable {
+            out.push(Output::Report(Diagnostic::LoadFailed));
         }
-        self.hold(held, None, out);
+        self.block(reason, None, out);
     }
 
-    /// The copy stays untouched. What may pass by itself is looked at again.
-    pub(super) fn hold(&mut self, held: Held, register: Option<Register>, out: &mut Vec<Output>) {
-        if self.told != Some(held) {
-            out.push(Output::Tell(Notice::Held(held, register)));
-            self.told = Some(held);
+    /// Blocks the copy, and schedules a recheck if the reason is transient.
+    pub(super) fn block(
+        &mut self,
+        reason: BlockReason,
+        register: Option<Register>,
+        out: &mut Vec<Output>,
+    ) {
+        if self.reported_block != Some(reason) {
+            out.push(Output::Report(Diagnostic::Blocked(reason, register)));
+            self.reported_block = Some(reason);
         }
-        self.phase = Phase::Held(held);
-        if held.may_pass() {
-            out.push(Output::Arm(Timer::Recheck));
+        self.phase = Phase::Blocked(reason);
+        if reason.is_transient() {
+            out.push(Output::SetTimer(Timer::Recheck));
         }
     }
 
     pub(super) fn wait_for_quorum(&mut self, out: &mut Vec<Output>) {
-        self.phase = Phase::Waiting;
-        out.push(Output::Tell(Notice::WaitingForQuorum));
-        out.push(Output::Arm(Timer::Retry));
+        self.phase = Phase::AwaitingQuorum;
+        out.push(Output::Report(Diagnostic::WaitingForQuorum));
+        out.push(Output::SetTimer(Timer::Retry));
     }
 
     pub(super) fn on_unavailable(&mut self, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Reading { .. } | Phase::Acquiring => self.wait_for_quorum(out),
-            Phase::Confirming(token) => {
+            Phase::Revalidating(token) => {
                 out.push(Output::Release(token));
                 self.wait_for_quorum(out);
             }
-            Phase::Passive(Passive::Verifying) => {
-                out.push(Output::Leave);
+            Phase::Passive(PassivePhase::Verifying) => {
+                out.push(Output::Disconnect);
                 self.wait_for_quorum(out);
             }
-            Phase::Succeeding { .. } => out.push(Output::Arm(Timer::Retry)),
-            Phase::Pairing(Pairing::Creating | Pairing::Acquiring) => self.pause_pairing(out),
-            Phase::Raising { token, step, .. } => {
-                if let Some((_, to)) = self.swap_of(step) {
-                    out.push(Output::Tell(Notice::SwapUnknown(to)));
-                    self.close(Some(token), Then::Again, out);
+            Phase::AwaitingSuccessor { .. } => out.push(Output::SetTimer(Timer::Retry)),
+            Phase::Pairing(PairingStep::CreatingRegister | PairingStep::Acquiring) => {
+                self.retry_pairing_later(out)
+            }
+            Phase::Incrementing { token, step, .. } => {
+                if let Some((_, to)) = self.swap_values(step) {
+                    out.push(Output::Report(Diagnostic::SwapUnknown(to)));
+                    self.close(Some(token), AfterClose::Restart, out);
                 }
             }
-            // Nothing was asked, or it was superseded.
+            // No request is pending.
             _ => {}
         }
     }
 
-    /// The holder stops: it never takes the lock again and goes on.
-    pub(super) fn on_lease_ended(&mut self, out: &mut Vec<Output>) {
-        if broken(Rule::StopAtLeaseEnd) {
+    /// Stops serving. A node never reacquires the lock and simply continues; it repeats the full
+    /// activation.
+    pub(super) fn on_lease_expired(&mut self, out: &mut Vec<Output>) {
+        if is_broken(Rule::StopAtLeaseExpiry) {
             return;
         }
         match self.phase {
-            Phase::Confirming(token) => {
-                out.push(Output::Tell(Notice::LeaseEnded));
+            Phase::Revalidating(token) => {
+                out.push(Output::Report(Diagnostic::LeaseExpired));
                 out.push(Output::Release(token));
-                self.read(out);
+                self.read_register(out);
             }
-            Phase::Loading(token) | Phase::Raising { token, .. } | Phase::Active { token, .. } => {
-                out.push(Output::Tell(Notice::LeaseEnded));
-                self.close(Some(token), Then::Again, out);
+            Phase::Loading(token)
+            | Phase::Incrementing { token, .. }
+            | Phase::Active { token, .. } => {
+                out.push(Output::Report(Diagnostic::LeaseExpired));
+                self.close(Some(token), AfterClose::Restart, out);
             }
-            // It is being given back.
+            // The lock is not held, or is already being released.
             _ => {}
         }
     }

@@ -1,151 +1,154 @@
-//! Not serving: finding an active node, being copied from it, taking over.
+//! Passive phases: discovering the active node, syncing from it and taking over.
 
-use crate::age::Age;
-use crate::class::{Class, Held, classify};
+use crate::class::{BlockReason, CopyClass, classify};
+use crate::copy_state::CopyState;
+use crate::diagnostic::Diagnostic;
 use crate::event::Timer;
-use crate::machine::{Machine, Passive, Phase};
-use crate::notice::Notice;
+use crate::machine::{ActivationMachine, PassivePhase, Phase};
 use crate::output::Output;
-use crate::register::View;
-use crate::rules::{Rule, broken};
-use crate::standing::Standing;
+use crate::register::RegisterView;
+use crate::rules::{Rule, is_broken};
+use crate::sequence::ActivationSequence;
 
-impl Machine {
-    pub(super) fn seek(&mut self, out: &mut Vec<Output>) {
-        self.told = None;
-        self.phase = Phase::Passive(Passive::Seeking);
-        out.push(Output::Seek);
+impl ActivationMachine {
+    pub(super) fn discover_active(&mut self, out: &mut Vec<Output>) {
+        self.reported_block = None;
+        self.phase = Phase::Passive(PassivePhase::Discovering);
+        out.push(Output::DiscoverActive);
     }
 
-    /// An active node waits to send its copy. What is here goes only now that a source exists, and
-    /// only if a read that cannot lag says that it is worthless.
+    /// The local copy is discarded only once a sync source exists, and only if a linearizable read
+    /// shows that the copy is obsolete.
     pub(super) fn on_accepted(&mut self, out: &mut Vec<Output>) {
         match self.phase {
-            Phase::Passive(Passive::Seeking) if broken(Rule::ReadBeforeDiscard) => {
-                self.mark(out);
+            Phase::Passive(PassivePhase::Discovering) if is_broken(Rule::ReadBeforeDiscard) => {
+                self.invalidate_copy(out);
             }
-            Phase::Passive(Passive::Seeking) => {
-                self.phase = Phase::Passive(Passive::Verifying);
+            Phase::Passive(PassivePhase::Discovering) => {
+                self.phase = Phase::Passive(PassivePhase::Verifying);
                 out.push(Output::Read { linearizable: true });
             }
-            // Found too late.
+            // Late response to an earlier attempt.
             Phase::Passive(_) => {}
-            _ => out.push(Output::Leave),
+            _ => out.push(Output::Disconnect),
         }
     }
 
-    pub(super) fn verify(&mut self, view: &View, out: &mut Vec<Output>) {
-        let class = classify(&self.own, view);
+    pub(super) fn verify_discardable(&mut self, view: &RegisterView, out: &mut Vec<Output>) {
+        let class = classify(&self.local, view);
         match class {
-            Class::Stale | Class::Blank | Class::Syncing => {
+            CopyClass::Stale | CopyClass::Blank | CopyClass::Syncing => {
                 self.incarnation = Some(view.incarnation);
-                self.mark(out);
+                self.invalidate_copy(out);
             }
-            Class::InSync | Class::SelfRepair | Class::MaybeInSync => {
-                out.push(Output::Leave);
+            CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync => {
+                out.push(Output::Disconnect);
                 self.acquire(out);
             }
-            Class::Held(held) => {
-                out.push(Output::Leave);
-                self.hold(held, view.register, out);
+            CopyClass::Blocked(reason) => {
+                out.push(Output::Disconnect);
+                self.block(reason, view.register, out);
             }
         }
     }
 
-    fn mark(&mut self, out: &mut Vec<Output>) {
-        if broken(Rule::MarkSyncing) {
-            self.phase = Phase::Passive(Passive::Copying);
-            out.push(Output::Copy);
+    fn invalidate_copy(&mut self, out: &mut Vec<Output>) {
+        if is_broken(Rule::MarkSyncing) {
+            self.phase = Phase::Passive(PassivePhase::Copying);
+            out.push(Output::ReceiveCopy);
             return;
         }
-        self.phase = Phase::Passive(Passive::Marking { lost: false });
-        self.write(Standing::Syncing, out);
+        self.phase = Phase::Passive(PassivePhase::Invalidating { active_lost: false });
+        self.write_state(CopyState::Syncing, out);
     }
 
-    /// The state file is written.
-    pub(super) fn marked(&mut self, passive: Passive, out: &mut Vec<Output>) {
+    /// Continues after a state file write in a passive phase.
+    pub(super) fn on_passive_written(&mut self, passive: PassivePhase, out: &mut Vec<Output>) {
         match passive {
-            Passive::Marking { lost: false } => {
-                self.phase = Phase::Passive(Passive::Copying);
-                out.push(Output::Copy);
+            PassivePhase::Invalidating { active_lost: false } => {
+                self.phase = Phase::Passive(PassivePhase::Copying);
+                out.push(Output::ReceiveCopy);
             }
-            Passive::Persisting { lost: false } => self.in_sync(out),
-            Passive::Marking { lost: true } => self.read(out),
-            Passive::Persisting { lost: true } => {
-                out.push(Output::Tell(Notice::TakingOver(self.age())));
-                self.read(out);
+            PassivePhase::Persisting { active_lost: false } => self.enter_in_sync(out),
+            PassivePhase::Invalidating { active_lost: true } => self.read_register(out),
+            PassivePhase::Persisting { active_lost: true } => {
+                out.push(Output::Report(Diagnostic::TakingOver(self.sequence())));
+                self.read_register(out);
             }
-            Passive::Seeking | Passive::Verifying | Passive::Copying | Passive::InSync => {
-                unreachable!("these write nothing")
+            PassivePhase::Discovering
+            | PassivePhase::Verifying
+            | PassivePhase::Copying
+            | PassivePhase::InSync => {
+                unreachable!("this phase does not write the state file")
             }
         }
     }
 
-    fn in_sync(&mut self, out: &mut Vec<Output>) {
-        self.phase = Phase::Passive(Passive::InSync);
-        out.push(Output::Tell(Notice::InSync(self.age())));
+    fn enter_in_sync(&mut self, out: &mut Vec<Output>) {
+        self.phase = Phase::Passive(PassivePhase::InSync);
+        out.push(Output::Report(Diagnostic::InSync(self.sequence())));
         out.push(Output::SendInSync);
     }
 
-    /// Nobody accepts; somebody may later, and the register may say something else by then.
+    /// Retries later from the register read, because the value may have changed by then.
     pub(super) fn on_not_accepted(&mut self, out: &mut Vec<Output>) {
-        if self.phase == Phase::Passive(Passive::Seeking) {
-            out.push(Output::Arm(Timer::Seek));
+        if self.phase == Phase::Passive(PassivePhase::Discovering) {
+            out.push(Output::SetTimer(Timer::Discovery));
         }
     }
 
-    /// The copy is whole and durable. An active node has an age of at least 1.
-    pub(super) fn on_sync_done(&mut self, age: Age, out: &mut Vec<Output>) {
-        if self.phase != Phase::Passive(Passive::Copying) {
+    /// Persists the active node's sequence, which must be at least 1. The copy is already durable.
+    pub(super) fn on_sync_done(&mut self, sequence: ActivationSequence, out: &mut Vec<Output>) {
+        if self.phase != Phase::Passive(PassivePhase::Copying) {
             return;
         }
-        if age == Age::ZERO {
-            out.push(Output::Leave);
-            return self.hold(Held::Refused, None, out);
+        if sequence == ActivationSequence::ZERO {
+            out.push(Output::Disconnect);
+            return self.block(BlockReason::ProtocolViolation, None, out);
         }
-        self.own.vacant = false;
-        self.phase = Phase::Passive(Passive::Persisting { lost: false });
-        self.write(Standing::Valid(age), out);
+        self.local.is_empty = false;
+        self.phase = Phase::Passive(PassivePhase::Persisting { active_lost: false });
+        self.write_state(CopyState::Valid(sequence), out);
     }
 
-    pub(super) fn on_stop_called(&mut self, out: &mut Vec<Output>) {
-        if self.phase == Phase::Passive(Passive::InSync) {
-            out.push(Output::Arm(Timer::Takeover));
+    pub(super) fn on_active_stopping(&mut self, out: &mut Vec<Output>) {
+        if self.phase == Phase::Passive(PassivePhase::InSync) {
+            out.push(Output::SetTimer(Timer::Takeover));
         }
     }
 
-    /// In sync: this node tries to serve. Before that: it begins again, and is no candidate.
+    /// Starts over from the register read. Only a replica that was in sync can then take over.
     pub(super) fn on_active_lost(&mut self, out: &mut Vec<Output>) {
         let Phase::Passive(passive) = self.phase else { return };
         match passive {
-            // Nobody was found yet whose loss could matter.
-            Passive::Seeking => {}
-            Passive::Verifying | Passive::Copying => {
-                out.push(Output::Leave);
-                self.read(out);
+            // Not connected to an active node yet.
+            PassivePhase::Discovering => {}
+            PassivePhase::Verifying | PassivePhase::Copying => {
+                out.push(Output::Disconnect);
+                self.read_register(out);
             }
-            // What the file says is known when the write is answered.
-            Passive::Marking { .. } => {
-                out.push(Output::Leave);
-                self.phase = Phase::Passive(Passive::Marking { lost: true });
+            // The content of the state file is unknown until the write completes.
+            PassivePhase::Invalidating { .. } => {
+                out.push(Output::Disconnect);
+                self.phase = Phase::Passive(PassivePhase::Invalidating { active_lost: true });
             }
-            Passive::Persisting { .. } => {
-                out.push(Output::Leave);
-                self.phase = Phase::Passive(Passive::Persisting { lost: true });
+            PassivePhase::Persisting { .. } => {
+                out.push(Output::Disconnect);
+                self.phase = Phase::Passive(PassivePhase::Persisting { active_lost: true });
             }
-            Passive::InSync => {
-                out.push(Output::Tell(Notice::TakingOver(self.age())));
-                out.push(Output::Leave);
-                self.read(out);
+            PassivePhase::InSync => {
+                out.push(Output::Report(Diagnostic::TakingOver(self.sequence())));
+                out.push(Output::Disconnect);
+                self.read_register(out);
             }
         }
     }
 
-    /// Whoever cannot reach the quorum leaves the pair, and keeps its age: when the quorum is back,
-    /// it may turn out to be a candidate.
+    /// Disconnects but keeps the sequence, so that the copy may be a candidate once the quorum is
+    /// back.
     pub(super) fn on_quorum_lost(&mut self, out: &mut Vec<Output>) {
-        if self.phase == Phase::Passive(Passive::InSync) {
-            out.push(Output::Leave);
+        if self.phase == Phase::Passive(PassivePhase::InSync) {
+            out.push(Output::Disconnect);
             self.wait_for_quorum(out);
         }
     }

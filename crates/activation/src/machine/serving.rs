@@ -1,138 +1,160 @@
-//! Serving: with and without a replica, and how it ends.
+//! Active phases: attaching and losing a replica, stepping down and closing.
 
+use crate::diagnostic::Diagnostic;
 use crate::event::Timer;
-use crate::machine::{Machine, Mode, Phase, Step, Then, Why};
-use crate::notice::Notice;
+use crate::machine::{
+    ActivationMachine, ActiveMode, AfterClose, IncrementReason, IncrementStep, Phase,
+};
 use crate::output::Output;
-use crate::register::Token;
-use crate::rules::{Rule, broken};
+use crate::register::FencingToken;
+use crate::rules::{Rule, is_broken};
 
-impl Machine {
-    /// One replica at a time.
+impl ActivationMachine {
+    /// Accepts at most one replica at a time.
     pub(super) fn on_registration(&mut self, preferred: bool, out: &mut Vec<Output>) {
         match self.phase {
-            Phase::Active { token, mode: Mode::Unreplicated } => {
-                self.phase = Phase::Active { token, mode: Mode::Syncing { preferred } };
+            Phase::Active { token, mode: ActiveMode::Unreplicated } => {
+                self.phase = Phase::Active { token, mode: ActiveMode::Syncing { preferred } };
                 out.push(Output::Accept);
             }
             _ => out.push(Output::Decline),
         }
     }
 
-    /// From here on the replica may be a candidate, whether its answer is heard or not.
+    /// From here on the replica may be a candidate, even if its acknowledgement never arrives.
     pub(super) fn on_copy_sent(&mut self, out: &mut Vec<Output>) {
-        if let Phase::Active { token, mode: Mode::Syncing { preferred } } = self.phase {
-            self.phase = Phase::Active { token, mode: Mode::MaybeInSync { preferred } };
-            out.push(Output::SendSyncDone(self.age()));
+        if let Phase::Active { token, mode: ActiveMode::Syncing { preferred } } = self.phase {
+            self.phase = Phase::Active { token, mode: ActiveMode::MaybeInSync { preferred } };
+            out.push(Output::SendSyncDone(self.sequence()));
         }
     }
 
     pub(super) fn on_replica_in_sync(&mut self, out: &mut Vec<Output>) {
-        let Phase::Active { token, mode: Mode::MaybeInSync { preferred } } = self.phase else {
+        let Phase::Active { token, mode: ActiveMode::MaybeInSync { preferred } } = self.phase
+        else {
             return;
         };
-        out.push(Output::Tell(Notice::ReplicaInSync(self.age())));
+        out.push(Output::Report(Diagnostic::ReplicaInSync(self.sequence())));
         let failback = preferred && self.settings.allow_failback;
         if failback {
-            out.push(Output::Arm(Timer::Announcement));
+            out.push(Output::SetTimer(Timer::Announcement));
         } else if preferred {
-            out.push(Output::Tell(Notice::FailbackNotAllowed));
+            out.push(Output::Report(Diagnostic::FailbackNotAllowed));
         }
-        self.phase = Phase::Active { token, mode: Mode::Replicated { failback } };
+        self.phase = Phase::Active { token, mode: ActiveMode::Replicated { failback } };
     }
 
-    /// A breaking point, unless the replica cannot have been in sync. While the queues are being
-    /// closed it is none: nothing is confirmed any more.
+    /// Increments the sequence unless the replica cannot have been in sync. No increment is needed
+    /// while closing, because nothing more is confirmed.
     pub(super) fn on_replica_lost(&mut self, out: &mut Vec<Output>) {
         let Phase::Active { token, mode } = self.phase else { return };
-        let why = match mode {
-            Mode::Unreplicated => return,
-            Mode::Syncing { .. } => None,
-            Mode::MaybeInSync { .. } if broken(Rule::RaiseAfterUnheardSync) => None,
-            Mode::MaybeInSync { .. } => Some(Why::SyncUnheard),
-            Mode::Replicated { .. } if broken(Rule::RaiseAfterLoss) => None,
-            Mode::Replicated { .. } => Some(Why::ReplicaLost),
+        let reason = match mode {
+            ActiveMode::Unreplicated => return,
+            ActiveMode::Syncing { .. } => None,
+            ActiveMode::MaybeInSync { .. } if is_broken(Rule::IncrementAfterUnacknowledgedSync) => {
+                None
+            }
+            ActiveMode::MaybeInSync { .. } => Some(IncrementReason::SyncUnacknowledged),
+            ActiveMode::Replicated { .. } if is_broken(Rule::IncrementAfterLoss) => None,
+            ActiveMode::Replicated { .. } => Some(IncrementReason::ReplicaLost),
         };
         out.push(Output::DropReplica);
-        match why {
-            None => self.phase = Phase::Active { token, mode: Mode::Unreplicated },
-            Some(why) => {
-                out.push(Output::Tell(Notice::ReplicaLost(self.age())));
-                self.raise(token, Step::Claim, why, out);
+        match reason {
+            None => self.phase = Phase::Active { token, mode: ActiveMode::Unreplicated },
+            Some(reason) => {
+                out.push(Output::Report(Diagnostic::ReplicaLost(self.sequence())));
+                self.start_increment_step(token, IncrementStep::Claim, reason, out);
             }
         }
     }
 
-    /// The replica can serve, and this node cannot. Nothing is said to it when the queues are closed:
-    /// that takes the disk, and the lock may have ended with its lease long before. But if the disk goes
-    /// on sooner, the lock that is given back is not for this node, which is always the first to know.
-    pub(super) fn on_stalled(&mut self, out: &mut Vec<Output>) {
-        if let Phase::Active { token, mode: Mode::Replicated { .. } } = self.phase {
-            out.push(Output::Tell(Notice::Stalled));
-            self.close(Some(token), Then::GiveWay, out);
+    /// Yields to the in-sync replica.
+    ///
+    /// No switchover message is sent: closing needs the disk, so the lease may expire long before
+    /// it completes. If the disk recovers sooner, this node must not compete for the lock it
+    /// releases, since it would always win.
+    pub(super) fn on_disk_stalled(&mut self, out: &mut Vec<Output>) {
+        if let Phase::Active { token, mode: ActiveMode::Replicated { .. } } = self.phase {
+            out.push(Output::Report(Diagnostic::DiskStalled));
+            self.close(Some(token), AfterClose::Yield, out);
         }
     }
 
     pub(super) fn on_backup_announced(&mut self, out: &mut Vec<Output>) {
-        if let Phase::Active { mode: Mode::Replicated { failback: true }, .. } = self.phase {
+        if let Phase::Active { mode: ActiveMode::Replicated { failback: true }, .. } = self.phase {
             self.on_step_down(true, out);
         }
     }
 
-    pub(super) fn on_step_down(&mut self, stay: bool, out: &mut Vec<Output>) {
+    pub(super) fn on_step_down(&mut self, rejoin: bool, out: &mut Vec<Output>) {
         match self.phase {
-            Phase::Active { token, mode: Mode::Replicated { .. } } => {
-                out.push(Output::SendStopCalled);
-                self.close(Some(token), Then::HandOver { stay }, out);
+            Phase::Active { token, mode: ActiveMode::Replicated { .. } } => {
+                out.push(Output::SendStopping);
+                self.close(Some(token), AfterClose::SwitchOver { rejoin }, out);
             }
-            Phase::Active { .. } | Phase::Raising { .. } | Phase::Single { .. } => {
-                out.push(Output::Tell(Notice::CannotStepDown));
+            Phase::Active { .. } | Phase::Incrementing { .. } | Phase::Unpaired { .. } => {
+                out.push(Output::Report(Diagnostic::CannotStepDown));
             }
             _ => {}
         }
     }
 
-    /// Stops serving. The lock is the last thing that is given back.
-    pub(super) fn close(&mut self, token: Option<Token>, then: Then, out: &mut Vec<Output>) {
-        let replica =
-            matches!(self.phase, Phase::Active { mode, .. } if mode != Mode::Unreplicated);
-        if replica && !matches!(then, Then::HandOver { .. }) {
+    /// Stops serving. The lock is released only after the queues are closed.
+    pub(super) fn close(
+        &mut self,
+        token: Option<FencingToken>,
+        after_close: AfterClose,
+        out: &mut Vec<Output>,
+    ) {
+        let has_replica =
+            matches!(self.phase, Phase::Active { mode, .. } if mode != ActiveMode::Unreplicated);
+        if has_replica && !matches!(after_close, AfterClose::SwitchOver { .. }) {
             out.push(Output::DropReplica);
         }
-        self.phase = Phase::Closing { token, then };
+        self.phase = Phase::Closing { token, after_close };
         out.push(Output::Close);
     }
 
     pub(super) fn on_closed(&mut self, out: &mut Vec<Output>) {
-        let Phase::Closing { token, then } = self.phase else { return };
-        match then {
-            // Until the write is answered, the own age is not known.
-            Then::Again | Then::Stop if self.writing.is_some() => {
-                let then = Then::Written { stop: then == Then::Stop };
-                self.phase = Phase::Closing { token, then };
+        let Phase::Closing { token, after_close } = self.phase else { return };
+        match after_close {
+            // The local sequence is unknown until the write completes.
+            AfterClose::Restart | AfterClose::Stop if self.pending_write.is_some() => {
+                let after_close = AfterClose::AwaitWrite { stop: after_close == AfterClose::Stop };
+                self.phase = Phase::Closing { token, after_close };
             }
-            Then::Again | Then::Stop | Then::GiveWay | Then::HandOver { .. } => {
-                self.closed(token, then, out);
+            AfterClose::Restart
+            | AfterClose::Stop
+            | AfterClose::Yield
+            | AfterClose::SwitchOver { .. } => {
+                self.finish_close(token, after_close, out);
             }
-            Then::Written { .. } => {}
+            AfterClose::AwaitWrite { .. } => {}
         }
     }
 
-    pub(super) fn closed(&mut self, token: Option<Token>, then: Then, out: &mut Vec<Output>) {
-        if matches!(then, Then::HandOver { .. }) {
-            out.push(Output::SendHandOver);
+    pub(super) fn finish_close(
+        &mut self,
+        token: Option<FencingToken>,
+        after_close: AfterClose,
+        out: &mut Vec<Output>,
+    ) {
+        if matches!(after_close, AfterClose::SwitchOver { .. }) {
+            out.push(Output::SendSwitchover);
         }
         out.extend(token.map(Output::Release));
-        match then {
-            Then::HandOver { stay: true } | Then::GiveWay => {
-                self.phase = Phase::Succeeding { age: self.age() };
-                out.push(Output::Arm(Timer::Successor));
-                out.push(Output::Arm(Timer::Retry));
+        match after_close {
+            AfterClose::SwitchOver { rejoin: true } | AfterClose::Yield => {
+                self.phase = Phase::AwaitingSuccessor { sequence: self.sequence() };
+                out.push(Output::SetTimer(Timer::Successor));
+                out.push(Output::SetTimer(Timer::Retry));
             }
-            Then::HandOver { stay: false } | Then::Stop | Then::Written { stop: true } => {
+            AfterClose::SwitchOver { rejoin: false }
+            | AfterClose::Stop
+            | AfterClose::AwaitWrite { stop: true } => {
                 self.phase = Phase::Stopped;
             }
-            Then::Again | Then::Written { stop: false } => self.read(out),
+            AfterClose::Restart | AfterClose::AwaitWrite { stop: false } => self.read_register(out),
         }
     }
 }

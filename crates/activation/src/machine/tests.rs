@@ -1,238 +1,249 @@
-//! Single reactions of the machine. What whole pairs do is in `check`.
+//! Tests of individual transitions. Multi-node behaviour is covered by `model_check`.
 
 use super::*;
 use crate::register::Register;
 
-const TOKEN: Token = Token(7);
+const TOKEN: FencingToken = FencingToken(7);
 
-fn age(number: u64) -> Age {
-    Age::new(number).unwrap()
+fn sequence(number: u64) -> ActivationSequence {
+    ActivationSequence::new(number).unwrap()
 }
 
-/// A machine in a phase, with a whole copy of age 5.
-fn at(phase: Phase) -> Machine {
-    let record = Record { standing: Standing::Valid(age(5)), incarnation: Some(Incarnation(1)) };
-    let own = Own { record, vacant: false, founder: false };
+/// A state machine in `phase` with a valid copy at sequence 5.
+fn machine_in(phase: Phase) -> ActivationMachine {
+    let record =
+        StateRecord { state: CopyState::Valid(sequence(5)), incarnation: Some(Incarnation(1)) };
+    let local = LocalState { record, is_empty: false, is_initial_member: false };
     let settings = Settings { paired: true, allow_failback: true };
-    Machine { phase, ..Machine::new(settings, own) }
+    ActivationMachine { phase, ..ActivationMachine::new(settings, local) }
 }
 
-fn step(machine: &mut Machine, event: Event) -> Vec<Output> {
+fn step(machine: &mut ActivationMachine, event: Event) -> Vec<Output> {
     let mut out = Vec::new();
     machine.step(event, &mut out);
-    out.retain(|output| !matches!(output, Output::Tell(_)));
+    out.retain(|output| !matches!(output, Output::Report(_)));
     out
 }
 
-fn view(register: i64) -> View {
+fn view(register: i64) -> RegisterView {
     let register = Register::from_signed(register);
-    View { register, incarnation: Incarnation(1), adopted: None, holder: Some(TOKEN) }
+    RegisterView { register, incarnation: Incarnation(1), adopted: None, holder: Some(TOKEN) }
 }
 
-fn active(mode: Mode) -> Machine {
-    at(Phase::Active { token: TOKEN, mode })
+fn active(mode: ActiveMode) -> ActivationMachine {
+    machine_in(Phase::Active { token: TOKEN, mode })
 }
 
-/// Who waits for the quorum, for the lock or for a source can be stopped at once.
 #[test]
-fn ba_17_waiting_can_be_stopped() {
+fn waiting_phases_stop_immediately() {
     for phase in [
-        Phase::Waiting,
+        Phase::AwaitingQuorum,
         Phase::Reading { linearizable: false },
-        Phase::Pausing,
+        Phase::Backoff,
         Phase::Acquiring,
-        Phase::Succeeding { age: age(5) },
-        Phase::Held(Held::QuorumDataLost),
+        Phase::AwaitingSuccessor { sequence: sequence(5) },
+        Phase::Blocked(BlockReason::QuorumDataLost),
     ] {
-        let mut machine = at(phase);
+        let mut machine = machine_in(phase);
         assert_eq!(step(&mut machine, Event::Stop), []);
         assert_eq!(machine.phase, Phase::Stopped);
     }
-    let mut machine = at(Phase::Confirming(TOKEN));
+    let mut machine = machine_in(Phase::Revalidating(TOKEN));
     assert_eq!(step(&mut machine, Event::Stop), [Output::Release(TOKEN)]);
-    // The lock comes when nobody wants it any more.
-    assert_eq!(step(&mut machine, Event::Acquired(Token(8))), [Output::Release(Token(8))]);
+    // The lock is granted after the stop.
+    assert_eq!(
+        step(&mut machine, Event::Acquired(FencingToken(8))),
+        [Output::Release(FencingToken(8))]
+    );
 }
 
-/// A stop while the state file is being written ends when the write is answered.
 #[test]
-fn ba_13_a_stop_waits_for_the_file() {
-    let mut machine = at(Phase::Passive(Passive::Copying));
-    step(&mut machine, Event::SyncDone { age: age(6) });
-    assert_eq!(step(&mut machine, Event::Stop), [Output::Leave]);
+fn stop_waits_for_pending_write() {
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Copying));
+    step(&mut machine, Event::SyncDone { sequence: sequence(6) });
+    assert_eq!(step(&mut machine, Event::Stop), [Output::Disconnect]);
     assert_ne!(machine.phase, Phase::Stopped);
-    let standing = Standing::Valid(age(6));
-    step(&mut machine, Event::Written(Record { standing, incarnation: Some(Incarnation(1)) }));
+    let state = CopyState::Valid(sequence(6));
+    step(&mut machine, Event::Written(StateRecord { state, incarnation: Some(Incarnation(1)) }));
     assert_eq!(machine.phase, Phase::Stopped);
-    assert_eq!(machine.own.record.standing, standing);
+    assert_eq!(machine.local.record.state, state);
 }
 
-/// A stale copy is told at once, also if the lock is busy: it is not even asked for.
 #[test]
-fn ba_10_stale_does_not_wait_for_the_lock() {
-    let mut machine = at(Phase::Stopped);
+fn stale_copy_does_not_wait_for_lock() {
+    let mut machine = machine_in(Phase::Stopped);
     step(&mut machine, Event::Start);
-    assert_eq!(step(&mut machine, Event::Read(view(6))), [Output::Seek]);
-    let mut machine = at(Phase::Confirming(TOKEN));
+    assert_eq!(step(&mut machine, Event::Read(view(6))), [Output::DiscoverActive]);
+    let mut machine = machine_in(Phase::Revalidating(TOKEN));
     let outputs = step(&mut machine, Event::Read(view(6)));
-    assert_eq!(outputs, [Output::Release(TOKEN), Output::Seek]);
+    assert_eq!(outputs, [Output::Release(TOKEN), Output::DiscoverActive]);
 }
 
-/// A value that a late read shows is looked at again before it means anything.
 #[test]
-fn ba_4_ahead_is_read_again() {
-    let mut machine = at(Phase::Stopped);
+fn copy_ahead_triggers_linearizable_read() {
+    let mut machine = machine_in(Phase::Stopped);
     step(&mut machine, Event::Start);
-    let again = [Output::Read { linearizable: true }];
-    assert_eq!(step(&mut machine, Event::Read(view(4))), again);
+    let reread = [Output::Read { linearizable: true }];
+    assert_eq!(step(&mut machine, Event::Read(view(4))), reread);
     assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Acquire]);
-    let mut machine = at(Phase::Reading { linearizable: true });
-    assert_eq!(step(&mut machine, Event::Read(view(4))), [Output::Arm(Timer::Recheck)]);
-    assert_eq!(machine.phase, Phase::Held(Held::LocalAhead));
-    // It passes by itself.
-    assert_eq!(step(&mut machine, Event::Timer(Timer::Recheck)), again);
+    let mut machine = machine_in(Phase::Reading { linearizable: true });
+    assert_eq!(step(&mut machine, Event::Read(view(4))), [Output::SetTimer(Timer::Recheck)]);
+    assert_eq!(machine.phase, Phase::Blocked(BlockReason::LocalAhead));
+    // The block clears without operator intervention.
+    assert_eq!(step(&mut machine, Event::Timer(Timer::Recheck)), reread);
     assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Acquire]);
 }
 
 #[test]
-fn one_replica_at_a_time() {
-    let mut machine = active(Mode::Unreplicated);
+fn second_replica_is_declined() {
+    let mut machine = active(ActiveMode::Unreplicated);
     let registration = Event::Registration { preferred: false };
     assert_eq!(step(&mut machine, registration), [Output::Accept]);
     assert_eq!(step(&mut machine, registration), [Output::Decline]);
-    assert_eq!(step(&mut at(Phase::Loading(TOKEN)), registration), [Output::Decline]);
+    assert_eq!(step(&mut machine_in(Phase::Loading(TOKEN)), registration), [Output::Decline]);
 }
 
-/// Confirms stay held from the moment the replica is told that it is whole.
 #[test]
-fn ba_3_the_hand_over_to_in_sync_holds_confirms() {
-    let mut machine = active(Mode::Syncing { preferred: false });
-    assert_eq!(machine.gate(), Gate::Alone);
+fn unacknowledged_sync_holds_confirms() {
+    let mut machine = active(ActiveMode::Syncing { preferred: false });
+    assert_eq!(machine.gate(), ConfirmGate::LocalOnly);
     let outputs = step(&mut machine, Event::CopySent);
-    assert_eq!(outputs, [Output::Gate(Gate::Hold), Output::SendSyncDone(age(5))]);
+    assert_eq!(outputs, [Output::SetGate(ConfirmGate::Hold), Output::SendSyncDone(sequence(5))]);
     let outputs = step(&mut machine, Event::ReplicaLost);
-    let (from, to) = (Register::Committed(age(5)), Register::Claimed(age(6)));
+    let (from, to) = (Register::Committed(sequence(5)), Register::Claimed(sequence(6)));
     assert_eq!(
         outputs,
         [Output::DropReplica, Output::Swap { from, to, incarnation: Incarnation(1), token: TOKEN }]
     );
-    assert_eq!(machine.gate(), Gate::Hold);
+    assert_eq!(machine.gate(), ConfirmGate::Hold);
 }
 
-/// After the loss of a replica, what it has answered may go, and the rest after the commit.
+/// Until the commit, only operations that the replica acknowledged may be confirmed.
 #[test]
-fn ba_1_confirms_wait_for_the_commit() {
-    let mut machine = active(Mode::Replicated { failback: false });
+fn confirms_wait_for_commit_after_replica_loss() {
+    let mut machine = active(ActiveMode::Replicated { failback: false });
     step(&mut machine, Event::ReplicaLost);
-    assert_eq!(machine.gate(), Gate::Replica);
-    step(&mut machine, Event::Swapped { to: Register::Claimed(age(6)) });
-    let written = Record { standing: Standing::Valid(age(6)), incarnation: Some(Incarnation(1)) };
+    assert_eq!(machine.gate(), ConfirmGate::Replicated);
+    step(&mut machine, Event::Swapped { to: Register::Claimed(sequence(6)) });
+    let written =
+        StateRecord { state: CopyState::Valid(sequence(6)), incarnation: Some(Incarnation(1)) };
     step(&mut machine, Event::Written(written));
-    assert_eq!(machine.gate(), Gate::Replica);
-    let outputs = step(&mut machine, Event::Swapped { to: Register::Committed(age(6)) });
-    assert_eq!(outputs, [Output::Gate(Gate::Alone)]);
+    assert_eq!(machine.gate(), ConfirmGate::Replicated);
+    let outputs = step(&mut machine, Event::Swapped { to: Register::Committed(sequence(6)) });
+    assert_eq!(outputs, [Output::SetGate(ConfirmGate::LocalOnly)]);
 }
 
-/// Before anything else, also before the lock can go.
 #[test]
-fn ba_9_the_gate_closes_first() {
-    let mut machine = active(Mode::Replicated { failback: false });
+fn gate_closes_before_other_outputs() {
+    let mut machine = active(ActiveMode::Replicated { failback: false });
     let outputs = step(&mut machine, Event::Stop);
-    assert_eq!(outputs, [Output::Gate(Gate::Closed), Output::SendStopCalled, Output::Close]);
-    // Nothing is raised while it stops.
+    assert_eq!(
+        outputs,
+        [Output::SetGate(ConfirmGate::Closed), Output::SendStopping, Output::Close]
+    );
+    // No increment while stopping.
     assert_eq!(step(&mut machine, Event::ReplicaLost), []);
     let outputs = step(&mut machine, Event::Closed);
-    assert_eq!(outputs, [Output::SendHandOver, Output::Release(TOKEN)]);
+    assert_eq!(outputs, [Output::SendSwitchover, Output::Release(TOKEN)]);
     assert_eq!(machine.phase, Phase::Stopped);
 }
 
-/// The lock is never taken again to go on as before.
 #[test]
-fn ba_19_a_lost_lock_ends_it() {
-    for mode in [Mode::Unreplicated, Mode::Replicated { failback: false }] {
+fn lease_expiry_restarts_activation() {
+    for mode in [ActiveMode::Unreplicated, ActiveMode::Replicated { failback: false }] {
         let mut machine = active(mode);
-        let outputs = step(&mut machine, Event::LeaseEnded);
-        assert_eq!(outputs.first(), Some(&Output::Gate(Gate::Closed)));
+        let outputs = step(&mut machine, Event::LeaseExpired);
+        assert_eq!(outputs.first(), Some(&Output::SetGate(ConfirmGate::Closed)));
         let outputs = step(&mut machine, Event::Closed);
         let read = Output::Read { linearizable: false };
         assert_eq!(outputs, [Output::Release(TOKEN), read]);
     }
 }
 
-/// CP-34, second half: without a broken connection the replica takes over by the clock.
+/// The timer triggers the takeover even if the connection stays open.
 #[test]
-fn a_replica_that_was_told_of_a_stop_takes_over() {
-    let mut machine = at(Phase::Passive(Passive::InSync));
-    assert_eq!(step(&mut machine, Event::StopCalled), [Output::Arm(Timer::Takeover)]);
+fn replica_takes_over_after_stop_timeout() {
+    let mut machine = machine_in(Phase::Passive(PassivePhase::InSync));
+    assert_eq!(step(&mut machine, Event::ActiveStopping), [Output::SetTimer(Timer::Takeover)]);
     let outputs = step(&mut machine, Event::Timer(Timer::Takeover));
-    assert_eq!(outputs, [Output::Leave, Output::Read { linearizable: false }]);
-    // Once: what comes later finds another phase.
-    assert_eq!(step(&mut machine, Event::HandedOver), []);
+    assert_eq!(outputs, [Output::Disconnect, Output::Read { linearizable: false }]);
+    // Later events do not trigger a second takeover.
+    assert_eq!(step(&mut machine, Event::SwitchedOver), []);
     assert_eq!(step(&mut machine, Event::ActiveLost), []);
     assert_eq!(step(&mut machine, Event::Timer(Timer::Takeover)), []);
 }
 
-/// Whoever is not in sync is no candidate when the active node goes.
 #[test]
-fn only_in_sync_takes_over() {
-    let record = Record { standing: Standing::Syncing, incarnation: Some(Incarnation(1)) };
-    let mut machine = at(Phase::Passive(Passive::Copying));
-    machine.own.record = record;
+fn syncing_replica_does_not_take_over() {
+    let record = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Copying));
+    machine.local.record = record;
     step(&mut machine, Event::ActiveLost);
-    assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Seek]);
+    assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::DiscoverActive]);
 }
 
 #[test]
-fn a_replica_that_loses_the_quorum_leaves_and_keeps_its_age() {
-    let mut machine = at(Phase::Passive(Passive::InSync));
+fn replica_keeps_sequence_on_quorum_loss() {
+    let mut machine = machine_in(Phase::Passive(PassivePhase::InSync));
     let outputs = step(&mut machine, Event::QuorumLost);
-    assert_eq!(outputs, [Output::Leave, Output::Arm(Timer::Retry)]);
-    assert_eq!(machine.own.record.standing, Standing::Valid(age(5)));
+    assert_eq!(outputs, [Output::Disconnect, Output::SetTimer(Timer::Retry)]);
+    assert_eq!(machine.local.record.state, CopyState::Valid(sequence(5)));
     step(&mut machine, Event::Timer(Timer::Retry));
     assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Acquire]);
 }
 
 #[test]
-fn what_an_active_node_never_sends_is_refused() {
-    let mut machine = at(Phase::Passive(Passive::Copying));
-    assert_eq!(step(&mut machine, Event::SyncDone { age: Age::ZERO }), [Output::Leave]);
-    assert_eq!(machine.phase, Phase::Held(Held::Refused));
+fn sync_done_at_sequence_zero_is_rejected() {
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Copying));
+    assert_eq!(
+        step(&mut machine, Event::SyncDone { sequence: ActivationSequence::ZERO }),
+        [Output::Disconnect]
+    );
+    assert_eq!(machine.phase, Phase::Blocked(BlockReason::ProtocolViolation));
 }
 
-/// CP-45, and what `allow_failback` does.
 #[test]
-fn failback() {
-    let preferred = Mode::MaybeInSync { preferred: true };
+fn failback_requires_setting_and_announcement() {
+    let preferred = ActiveMode::MaybeInSync { preferred: true };
     let mut machine = active(preferred);
     let outputs = step(&mut machine, Event::ReplicaInSync);
-    assert_eq!(outputs, [Output::Gate(Gate::Replica), Output::Arm(Timer::Announcement)]);
+    assert_eq!(
+        outputs,
+        [Output::SetGate(ConfirmGate::Replicated), Output::SetTimer(Timer::Announcement)]
+    );
     let mut late = machine;
     assert_eq!(step(&mut late, Event::Timer(Timer::Announcement)), []);
-    assert_eq!(step(&mut late, Event::BackupAnnounced), [], "it was given up");
+    assert_eq!(step(&mut late, Event::BackupAnnounced), [], "failback has timed out");
     let outputs = step(&mut machine, Event::BackupAnnounced);
-    assert_eq!(outputs, [Output::Gate(Gate::Closed), Output::SendStopCalled, Output::Close]);
+    assert_eq!(
+        outputs,
+        [Output::SetGate(ConfirmGate::Closed), Output::SendStopping, Output::Close]
+    );
     let outputs = step(&mut machine, Event::Closed);
-    assert_eq!(outputs[..2], [Output::SendHandOver, Output::Release(TOKEN)]);
-    // It takes part again when the successor has committed, or has taken too long.
-    let retry = [Output::Arm(Timer::Retry)];
-    for (register, wanted) in [(5, &retry[..]), (-6, &retry[..])] {
+    assert_eq!(outputs[..2], [Output::SendSwitchover, Output::Release(TOKEN)]);
+    // The node rejoins once the successor commits or times out.
+    let retry = [Output::SetTimer(Timer::Retry)];
+    for (register, expected) in [(5, &retry[..]), (-6, &retry[..])] {
         let outputs = step(&mut machine, Event::Timer(Timer::Retry));
         assert_eq!(outputs, [Output::Read { linearizable: false }]);
-        assert_eq!(step(&mut machine, Event::Read(view(register))), wanted);
+        assert_eq!(step(&mut machine, Event::Read(view(register))), expected);
     }
     let mut slow = machine;
     let read = [Output::Read { linearizable: false }];
     assert_eq!(step(&mut slow, Event::Timer(Timer::Successor)), read);
     step(&mut machine, Event::Timer(Timer::Retry));
     assert_eq!(step(&mut machine, Event::Read(view(6))), read);
-    assert_eq!(step(&mut machine, Event::Read(view(6))), [Output::Seek]);
+    assert_eq!(step(&mut machine, Event::Read(view(6))), [Output::DiscoverActive]);
 
     let mut refused = active(preferred);
     refused.settings.allow_failback = false;
-    assert_eq!(step(&mut refused, Event::ReplicaInSync), [Output::Gate(Gate::Replica)]);
+    assert_eq!(
+        step(&mut refused, Event::ReplicaInSync),
+        [Output::SetGate(ConfirmGate::Replicated)]
+    );
     assert_eq!(step(&mut refused, Event::BackupAnnounced), []);
 
-    // It is taken back while the node waits, and counts for the next replica when it is given again.
+    // Disabling cancels a pending failback. Re-enabling applies only to the next sync.
     let mut machine = active(preferred);
     step(&mut machine, Event::ReplicaInSync);
     machine.set_allow_failback(false);
@@ -240,172 +251,189 @@ fn failback() {
     assert_eq!(step(&mut machine, Event::BackupAnnounced), []);
     let mut machine = active(preferred);
     machine.set_allow_failback(false);
-    assert_eq!(step(&mut machine, Event::ReplicaInSync), [Output::Gate(Gate::Replica)]);
+    assert_eq!(
+        step(&mut machine, Event::ReplicaInSync),
+        [Output::SetGate(ConfirmGate::Replicated)]
+    );
 }
 
-/// A failed write ends the node; the lock goes, so that another one can repair (CP-7).
+/// The lock is released so that another node can repair the claim.
 #[test]
-fn a_failed_write_stops_the_node() {
-    let why = Why::ReplicaLost;
-    let mut machine = at(Phase::Raising { token: TOKEN, step: Step::File, why });
+fn failed_write_stops_node() {
+    let reason = IncrementReason::ReplicaLost;
+    let mut machine =
+        machine_in(Phase::Incrementing { token: TOKEN, step: IncrementStep::WriteFile, reason });
     let outputs = step(&mut machine, Event::WriteFailed);
-    assert_eq!(outputs, [Output::Gate(Gate::Closed), Output::Release(TOKEN), Output::Fail]);
+    assert_eq!(
+        outputs,
+        [Output::SetGate(ConfirmGate::Closed), Output::Release(TOKEN), Output::Fail]
+    );
     assert_eq!(step(&mut machine, Event::WriteFailed), []);
 }
 
-/// Queues are loaded before the age is raised: a copy that cannot be loaded changes nothing.
+/// Loading precedes the increment, so a failure leaves the register unchanged.
 #[test]
-fn a_failed_load_gives_the_lock_back() {
-    let mut machine = at(Phase::Loading(TOKEN));
+fn failed_load_releases_lock() {
+    let mut machine = machine_in(Phase::Loading(TOKEN));
     assert_eq!(step(&mut machine, Event::LoadFailed), [Output::Release(TOKEN)]);
-    assert_eq!(machine.phase, Phase::Held(Held::Unloadable));
+    assert_eq!(machine.phase, Phase::Blocked(BlockReason::Unloadable));
 }
 
-/// For want of room nothing is wrong with the copy: it is tried again, and reported once.
+/// The copy is intact, so the load is retried. The condition is reported only once.
 #[test]
-fn a_load_without_room_is_tried_again() {
-    let mut machine = at(Phase::Loading(TOKEN));
-    let mut told = Vec::new();
-    machine.step(Event::NoRoom, &mut told);
-    let recheck = Output::Arm(Timer::Recheck);
-    let held = Output::Tell(Notice::Held(Held::NoRoom, None));
-    assert_eq!(told, [Output::Release(TOKEN), held, recheck]);
-    assert_eq!(machine.phase, Phase::Held(Held::NoRoom));
+fn load_is_retried_when_disk_is_full() {
+    let mut machine = machine_in(Phase::Loading(TOKEN));
+    let mut raw_outputs = Vec::new();
+    machine.step(Event::DiskFull, &mut raw_outputs);
+    let recheck = Output::SetTimer(Timer::Recheck);
+    let blocked = Output::Report(Diagnostic::Blocked(BlockReason::DiskFull, None));
+    assert_eq!(raw_outputs, [Output::Release(TOKEN), blocked, recheck]);
+    assert_eq!(machine.phase, Phase::Blocked(BlockReason::DiskFull));
     let outputs = step(&mut machine, Event::Timer(Timer::Recheck));
     assert_eq!(outputs, [Output::Read { linearizable: true }]);
     assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Acquire]);
     step(&mut machine, Event::Acquired(TOKEN));
     assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Load]);
-    told.clear();
-    machine.step(Event::NoRoom, &mut told);
-    assert_eq!(told, [Output::Release(TOKEN), recheck]);
-    // A journal on its own has no register to look at.
-    let mut machine = at(Phase::Single { serving: false });
+    raw_outputs.clear();
+    machine.step(Event::DiskFull, &mut raw_outputs);
+    assert_eq!(raw_outputs, [Output::Release(TOKEN), recheck]);
+    // An unpaired journal retries without reading a register.
+    let mut machine = machine_in(Phase::Unpaired { serving: false });
     machine.settings.paired = false;
-    assert_eq!(step(&mut machine, Event::NoRoom), [recheck]);
+    assert_eq!(step(&mut machine, Event::DiskFull), [recheck]);
     assert_eq!(step(&mut machine, Event::Timer(Timer::Recheck)), [Output::Load]);
-    assert_eq!(step(&mut machine, Event::Loaded), [Output::Gate(Gate::Alone), Output::Serve]);
+    assert_eq!(
+        step(&mut machine, Event::Loaded),
+        [Output::SetGate(ConfirmGate::LocalOnly), Output::Serve]
+    );
 }
 
-/// A state file that cannot be read is an operator's business, and nothing is done with the copy.
 #[test]
-fn an_unreadable_file_is_held() {
-    let mut machine = at(Phase::Stopped);
+fn unreadable_state_file_blocks_copy() {
+    let mut machine = machine_in(Phase::Stopped);
     assert_eq!(step(&mut machine, Event::Unreadable), []);
-    assert_eq!(machine.phase, Phase::Held(Held::Unreadable));
+    assert_eq!(machine.phase, Phase::Blocked(BlockReason::Unreadable));
     assert_eq!(step(&mut machine, Event::Timer(Timer::Recheck)), []);
 }
 
-/// A journal on its own needs nobody; paired, it goes on being served.
 #[test]
-fn pairing_does_not_interrupt() {
-    let own = Own { record: Record::NONE, vacant: false, founder: false };
-    let mut machine = Machine::new(Settings { paired: false, allow_failback: false }, own);
+fn pairing_does_not_interrupt_service() {
+    let local = LocalState { record: StateRecord::NONE, is_empty: false, is_initial_member: false };
+    let mut machine =
+        ActivationMachine::new(Settings { paired: false, allow_failback: false }, local);
     assert_eq!(step(&mut machine, Event::Start), [Output::Load]);
     let outputs = step(&mut machine, Event::Loaded);
-    assert_eq!(outputs, [Output::Gate(Gate::Alone), Output::Serve]);
+    assert_eq!(outputs, [Output::SetGate(ConfirmGate::LocalOnly), Output::Serve]);
     assert!(!machine.needs_lease());
-    let zero = Record { standing: Standing::Valid(Age::ZERO), incarnation: None };
-    assert_eq!(step(&mut machine, Event::Pair), [Output::Write(zero)]);
-    assert_eq!(step(&mut machine, Event::Written(zero)), [Output::CreateRegister]);
-    // The quorum may take its time.
-    assert_eq!(step(&mut machine, Event::Unavailable), [Output::Arm(Timer::Retry)]);
+    let record_zero =
+        StateRecord { state: CopyState::Valid(ActivationSequence::ZERO), incarnation: None };
+    assert_eq!(step(&mut machine, Event::Pair), [Output::Write(record_zero)]);
+    assert_eq!(step(&mut machine, Event::Written(record_zero)), [Output::CreateRegister]);
+    // Pairing retries while the quorum is unavailable.
+    assert_eq!(step(&mut machine, Event::Unavailable), [Output::SetTimer(Timer::Retry)]);
     assert_eq!(step(&mut machine, Event::Timer(Timer::Retry)), [Output::CreateRegister]);
-    assert_eq!(step(&mut machine, Event::Created(Incarnation(1))), [Output::Acquire]);
-    let (from, to) = (Register::Committed(Age::ZERO), Register::Claimed(age(1)));
+    assert_eq!(step(&mut machine, Event::RegisterCreated(Incarnation(1))), [Output::Acquire]);
+    let (from, to) =
+        (Register::Committed(ActivationSequence::ZERO), Register::Claimed(sequence(1)));
     let outputs = step(&mut machine, Event::Acquired(TOKEN));
     assert_eq!(outputs, [Output::Swap { from, to, incarnation: Incarnation(1), token: TOKEN }]);
-    let one = Record { standing: Standing::Valid(age(1)), incarnation: Some(Incarnation(1)) };
-    assert_eq!(step(&mut machine, Event::Swapped { to }), [Output::Write(one)]);
+    let record_one =
+        StateRecord { state: CopyState::Valid(sequence(1)), incarnation: Some(Incarnation(1)) };
+    assert_eq!(step(&mut machine, Event::Swapped { to }), [Output::Write(record_one)]);
     assert!(!machine.needs_lease());
-    let outputs = step(&mut machine, Event::Written(one));
-    let (from, to) = (Register::Claimed(age(1)), Register::Committed(age(1)));
+    let outputs = step(&mut machine, Event::Written(record_one));
+    let (from, to) = (Register::Claimed(sequence(1)), Register::Committed(sequence(1)));
     assert_eq!(outputs, [Output::Swap { from, to, incarnation: Incarnation(1), token: TOKEN }]);
     assert_eq!(step(&mut machine, Event::Swapped { to }), []);
-    assert_eq!(machine.phase, Phase::Active { token: TOKEN, mode: Mode::Unreplicated });
+    assert_eq!(machine.phase, Phase::Active { token: TOKEN, mode: ActiveMode::Unreplicated });
     assert!(machine.needs_lease());
 }
 
-/// A journal that an operator brought back has a state file of a register that is gone. Its ages say
-/// nothing to the new one: a founder that stops half-way goes on by itself with this one too.
+/// A restored journal's state file refers to a deleted register. Pairing must reset it so that the
+/// initial member can resume after an interruption.
 #[test]
-fn a_journal_that_was_brought_back_is_paired_anew() {
+fn pairing_restored_journal_resets_state_file() {
     for old in [6, 0] {
-        let record =
-            Record { standing: Standing::Valid(age(old)), incarnation: Some(Incarnation(7)) };
-        let own = Own { record, vacant: false, founder: false };
-        let mut machine = Machine::new(Settings { paired: false, allow_failback: false }, own);
+        let record = StateRecord {
+            state: CopyState::Valid(sequence(old)),
+            incarnation: Some(Incarnation(7)),
+        };
+        let local = LocalState { record, is_empty: false, is_initial_member: false };
+        let mut machine =
+            ActivationMachine::new(Settings { paired: false, allow_failback: false }, local);
         step(&mut machine, Event::Start);
         step(&mut machine, Event::Loaded);
-        let zero = Record { standing: Standing::Valid(Age::ZERO), incarnation: None };
-        assert_eq!(step(&mut machine, Event::Pair), [Output::Write(zero)]);
-        assert_eq!(step(&mut machine, Event::Written(zero)), [Output::CreateRegister]);
-        assert_eq!(step(&mut machine, Event::Created(Incarnation(1))), [Output::Acquire]);
+        let record_zero =
+            StateRecord { state: CopyState::Valid(ActivationSequence::ZERO), incarnation: None };
+        assert_eq!(step(&mut machine, Event::Pair), [Output::Write(record_zero)]);
+        assert_eq!(step(&mut machine, Event::Written(record_zero)), [Output::CreateRegister]);
+        assert_eq!(step(&mut machine, Event::RegisterCreated(Incarnation(1))), [Output::Acquire]);
         step(&mut machine, Event::Acquired(TOKEN));
         let outputs = step(&mut machine, Event::Unavailable);
-        assert_eq!(outputs, [Output::Gate(Gate::Closed), Output::Close]);
+        assert_eq!(outputs, [Output::SetGate(ConfirmGate::Closed), Output::Close]);
         step(&mut machine, Event::Closed);
         assert_eq!(step(&mut machine, Event::Read(view(0))), [Output::Acquire]);
-        // So does a new process, which has the file alone.
-        let own = Own { founder: true, ..machine.own };
-        let mut machine = Machine::new(Settings { paired: true, allow_failback: false }, own);
+        // A new process resumes too, using only the state file.
+        let local = LocalState { is_initial_member: true, ..machine.local };
+        let mut machine =
+            ActivationMachine::new(Settings { paired: true, allow_failback: false }, local);
         step(&mut machine, Event::Start);
         assert_eq!(step(&mut machine, Event::Read(view(0))), [Output::Acquire]);
     }
 }
 
-/// Half-way through its pairing, a founder serves again by itself (ADR 0031).
+/// The initial member reactivates without operator intervention (ADR 0031).
 #[test]
-fn a_pairing_that_stopped_goes_on() {
-    for (register, wanted) in [(0, Step::Claim), (-1, Step::RepairFile)] {
-        let record = Record { standing: Standing::Valid(Age::ZERO), incarnation: None };
-        let own = Own { record, vacant: false, founder: true };
-        let mut machine = Machine::new(Settings { paired: true, allow_failback: false }, own);
+fn interrupted_pairing_resumes() {
+    for (register, expected) in [(0, IncrementStep::Claim), (-1, IncrementStep::RepairFile)] {
+        let record =
+            StateRecord { state: CopyState::Valid(ActivationSequence::ZERO), incarnation: None };
+        let local = LocalState { record, is_empty: false, is_initial_member: true };
+        let mut machine =
+            ActivationMachine::new(Settings { paired: true, allow_failback: false }, local);
         step(&mut machine, Event::Start);
         assert_eq!(step(&mut machine, Event::Read(view(register))), [Output::Acquire]);
         step(&mut machine, Event::Acquired(TOKEN));
         assert_eq!(step(&mut machine, Event::Read(view(register))), [Output::Load]);
         step(&mut machine, Event::Loaded);
-        assert!(matches!(machine.phase, Phase::Raising { step, .. } if step == wanted));
+        assert!(matches!(machine.phase, Phase::Incrementing { step, .. } if step == expected));
     }
 }
 
-/// Notices are what operators read.
 #[test]
-fn notices_say_both_values() {
-    let notice = Notice::NotCandidate(crate::class::Class::Stale, Register::from_signed(6));
-    assert_eq!(notice.to_string(), "this copy is stale (coordinated 6), so it is not served");
-    let notice = Notice::Held(Held::QuorumDataLost, None);
-    assert!(notice.to_string().contains("(coordinated absent)"), "{notice}");
+fn diagnostics_include_coordinated_sequence() {
+    let diagnostic =
+        Diagnostic::NotCandidate(crate::class::CopyClass::Stale, Register::from_signed(6));
+    assert_eq!(diagnostic.to_string(), "this copy is stale (coordinated 6), so it is not served");
+    let diagnostic = Diagnostic::Blocked(BlockReason::QuorumDataLost, None);
+    assert!(diagnostic.to_string().contains("(coordinated absent)"), "{diagnostic}");
 }
 
-/// A disk that hangs is no error: the replica, which has finished what this node has not, gets its turn.
-/// Nobody gives way to one that is not in sync.
 #[test]
-fn a_node_whose_disk_hangs_gives_way() {
-    let mut machine = active(Mode::Replicated { failback: false });
-    let outputs = step(&mut machine, Event::Stalled);
-    assert_eq!(outputs, [Output::Gate(Gate::Closed), Output::DropReplica, Output::Close]);
-    // When it goes on after all the lock is the other's: this node does not ask for it, for a time.
+fn disk_stall_yields_to_in_sync_replica() {
+    let mut machine = active(ActiveMode::Replicated { failback: false });
+    let outputs = step(&mut machine, Event::DiskStalled);
+    assert_eq!(outputs, [Output::SetGate(ConfirmGate::Closed), Output::DropReplica, Output::Close]);
+    // If the disk recovers, the node waits for the successor instead of requesting the lock.
     let outputs = step(&mut machine, Event::Closed);
-    let timers = [Output::Arm(Timer::Successor), Output::Arm(Timer::Retry)];
+    let timers = [Output::SetTimer(Timer::Successor), Output::SetTimer(Timer::Retry)];
     assert_eq!(outputs, [Output::Release(TOKEN), timers[0], timers[1]]);
-    assert_eq!(machine.phase, Phase::Succeeding { age: age(5) });
-    // Somebody has claimed the next age: that is it.
+    assert_eq!(machine.phase, Phase::AwaitingSuccessor { sequence: sequence(5) });
+    // The successor commits the next sequence, which ends the wait.
     step(&mut machine, Event::Timer(Timer::Retry));
     let outputs = step(&mut machine, Event::Read(view(6)));
     assert_eq!(outputs, [Output::Read { linearizable: false }]);
-    // Nobody has: it tries again.
-    machine.phase = Phase::Succeeding { age: age(5) };
+    // Without a successor, the node competes again after the timeout.
+    machine.phase = Phase::AwaitingSuccessor { sequence: sequence(5) };
     let outputs = step(&mut machine, Event::Timer(Timer::Successor));
     assert_eq!(outputs, [Output::Read { linearizable: false }]);
-    // An order to stop is stronger.
-    let mut machine = active(Mode::Replicated { failback: false });
-    step(&mut machine, Event::Stalled);
+    // A stop takes precedence.
+    let mut machine = active(ActiveMode::Replicated { failback: false });
+    step(&mut machine, Event::DiskStalled);
     step(&mut machine, Event::Stop);
     assert_eq!(step(&mut machine, Event::Closed), [Output::Release(TOKEN)]);
     assert_eq!(machine.phase, Phase::Stopped);
-    for mode in [Mode::Unreplicated, Mode::Syncing { preferred: true }] {
-        assert_eq!(step(&mut active(mode), Event::Stalled), []);
+    for mode in [ActiveMode::Unreplicated, ActiveMode::Syncing { preferred: true }] {
+        assert_eq!(step(&mut active(mode), Event::DiskStalled), []);
     }
 }

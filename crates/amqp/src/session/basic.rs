@@ -1,28 +1,29 @@
-//! Consumers and settlements.
+//! Handlers for the `basic` methods that manage consumers and settle deliveries.
 
-use super::Session;
-use super::reply::{Answer, Consuming};
-use crate::request::{ChannelId, Consume, Error, Flow, Outcome, Request};
 use amq_protocol::protocol::{AMQPClass, basic};
 use wire::ack::Settlement;
 
+use super::Session;
+use super::reply::{ClientResponse, PendingConsumer};
+use crate::request::{ChannelId, Consume, Error, Flow, Outcome, Request};
+
 /// The pseudo queue of direct reply-to.
-const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+const REPLY_TO_QUEUE: &str = "amq.rabbitmq.reply-to";
 
 impl Session {
     pub(super) fn on_qos(&mut self, number: ChannelId, qos: &basic::Qos) {
-        let Some(channel) = self.channels.get(number) else { return };
+        let Some(channel) = self.channels.get_mut(number) else { return };
         if qos.global {
             let requests = &mut self.requests;
-            channel.set_limit(qos.prefetch_count, |consumer, queue| {
-                requests.push(Request::Limit { consumer, queue });
+            channel.set_global_prefetch(qos.prefetch_count, |consumer, queue| {
+                requests.push(Request::RequireGrants { consumer, queue });
             });
         } else {
             channel.prefetch = qos.prefetch_count;
         }
         let ok = basic::AMQPMethod::QosOk(basic::QosOk {});
-        self.outbox.method(number, &AMQPClass::Basic(ok));
-        self.grant(number);
+        self.outbox.write_method(number, &AMQPClass::Basic(ok));
+        self.issue_grants(number);
     }
 
     pub(super) fn on_consume(
@@ -31,32 +32,32 @@ impl Session {
         ids: (u16, u16),
         consume: basic::Consume,
     ) -> Result<(), Error> {
-        let queue = self.queue_name(number, consume.queue.into())?;
+        let queue = self.resolve_queue_name(number, consume.queue.into())?;
         let mut tag = String::from(consume.consumer_tag);
         if tag.is_empty() {
-            tag = self.make_tag();
+            tag = self.generate_consumer_tag();
         }
-        let consumers_max = self.config.consumers_max;
-        let Some(channel) = self.channels.get(number) else { return Ok(()) };
-        if queue == REPLY_TO {
+        let max_consumers = self.config.max_consumers;
+        let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
+        if queue == REPLY_TO_QUEUE {
             if !consume.no_ack {
                 return Err(Error::precondition_failed("reply consumer cannot acknowledge"));
             }
-            if channel.consumers.iter().any(|consumer| consumer.queue_name == REPLY_TO) {
+            if channel.consumers.iter().any(|consumer| consumer.queue_name == REPLY_TO_QUEUE) {
                 return Err(Error::precondition_failed("reply consumer already set"));
             }
         }
         if channel.consumers.by_tag(&tag).is_some() {
             return Err(Error::not_allowed(format!("attempt to reuse consumer tag '{tag}'")));
         }
-        if let Some(max) = consumers_max
+        if let Some(max) = max_consumers
             && channel.consumers.len() >= max
         {
             return Err(Error::not_allowed(format!(
                 "reached maximum ({max}) of consumers per channel"
             )));
         }
-        let limited = channel.limiter.is_counting() && !consume.no_ack;
+        let limited = channel.limiter.is_active() && !consume.no_ack;
         let prefetch = if consume.no_ack { 0 } else { channel.prefetch };
         let request = Request::Consume(Consume {
             channel: number,
@@ -67,7 +68,7 @@ impl Session {
             arguments: consume.arguments,
             flow: if limited { Flow::Granted } else { Flow::Prefetch(prefetch) },
         });
-        let consuming = Consuming {
+        let pending = PendingConsumer {
             queue_name: queue,
             tag,
             no_ack: consume.no_ack,
@@ -76,25 +77,30 @@ impl Session {
             limited,
             no_wait: consume.nowait,
         };
-        self.ask(number, ids, request, Answer::Consume(consuming));
+        self.submit_request(number, ids, request, ClientResponse::Consume(pending));
         Ok(())
     }
 
     pub(super) fn on_cancel(&mut self, number: ChannelId, ids: (u16, u16), cancel: basic::Cancel) {
-        let Some(channel) = self.channels.get(number) else { return };
+        let Some(channel) = self.channels.get_mut(number) else { return };
         let tag = String::from(cancel.consumer_tag);
         let no_wait = cancel.nowait;
         if let Some(consumer) = channel.consumers.by_tag(&tag) {
             let (consumer, queue) = (consumer.id, consumer.queue);
             let request = Request::Cancel { channel: number, consumer, queue };
-            self.ask(number, ids, request, Answer::Cancel { consumer, tag, no_wait });
+            self.submit_request(
+                number,
+                ids,
+                request,
+                ClientResponse::Cancel { consumer, tag, no_wait },
+            );
         } else if !no_wait {
             let ok = basic::CancelOk { consumer_tag: tag.into() };
-            self.outbox.method(number, &AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)));
+            self.outbox.write_method(number, &AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)));
         }
     }
 
-    /// `basic.ack`, `basic.nack`, `basic.reject`.
+    /// Handles `basic.ack`, `basic.nack` and `basic.reject`.
     pub(super) fn on_settlement(
         &mut self,
         number: ChannelId,
@@ -115,67 +121,75 @@ impl Session {
                 (delivery_tag, false, Outcome::Discard)
             }
         };
-        let Some(channel) = self.channels.get(number) else { return Ok(()) };
-        let held = channel.held.len();
-        let unknown = |_| Error::precondition_failed(format!("unknown delivery tag {tag}"));
+        let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
+        let unsettled_before = channel.unsettled.len();
+        let unknown_tag = |_| Error::precondition_failed(format!("unknown delivery tag {tag}"));
         if let Some(transaction) = &mut channel.transaction {
             if !multiple {
-                let message = channel.held.take(tag).map_err(unknown)?;
-                transaction.settle(outcome).push(crate::unsettled::Tagged { tag, message });
-            } else if channel.held.len() > 0 || tag != 0 {
-                let settled = transaction.settle(outcome);
-                channel.held.take_through(tag, |tagged| settled.push(tagged)).map_err(unknown)?;
+                let message = channel.unsettled.take(tag).map_err(unknown_tag)?;
+                transaction
+                    .settle_batch(outcome)
+                    .push(crate::unsettled::TaggedMessage { tag, message });
+            } else if channel.unsettled.len() > 0 || tag != 0 {
+                let settled = transaction.settle_batch(outcome);
+                channel
+                    .unsettled
+                    .take_up_to(tag, |tagged| settled.push(tagged))
+                    .map_err(unknown_tag)?;
             }
-            channel.count_accepted(outcome, held);
+            channel.count_accepted(outcome, unsettled_before);
             return Ok(());
         }
         if !multiple {
-            let message = channel.held.take(tag).map_err(unknown)?;
-            channel.count_accepted(outcome, held);
-            self.requests.settle(number, outcome).push(message);
-            if channel.limiter.is_counting() {
+            let message = channel.unsettled.take(tag).map_err(unknown_tag)?;
+            channel.count_accepted(outcome, unsettled_before);
+            self.requests.settle_batch(number, outcome).push(message);
+            if channel.limiter.is_active() {
                 channel.count_settled(&[message]);
-                self.grant(number);
+                self.issue_grants(number);
             }
             return Ok(());
         }
-        if channel.held.len() == 0 && tag == 0 {
+        if channel.unsettled.len() == 0 && tag == 0 {
             return Ok(());
         }
-        let gathered = self.requests.settle(number, outcome);
-        let before = gathered.len();
-        channel.held.take_through(tag, |tagged| gathered.push(tagged.message)).map_err(unknown)?;
-        channel.count_accepted(outcome, held);
-        if channel.limiter.is_counting() {
-            channel.count_settled(&gathered[before..]);
-            self.grant(number);
+        let batch = self.requests.settle_batch(number, outcome);
+        let before = batch.len();
+        channel
+            .unsettled
+            .take_up_to(tag, |tagged| batch.push(tagged.message))
+            .map_err(unknown_tag)?;
+        channel.count_accepted(outcome, unsettled_before);
+        if channel.limiter.is_active() {
+            channel.count_settled(&batch[before..]);
+            self.issue_grants(number);
         }
         Ok(())
     }
 
-    /// Everything unsettled goes back to its queue; what a transaction settled stays settled.
+    /// Requeues all unsettled messages, except those settled in an open transaction.
     pub(super) fn on_recover(&mut self, number: ChannelId, requeue: bool) -> Result<(), Error> {
         if !requeue {
             return Err(Error::not_implemented("requeue=false"));
         }
-        let Some(channel) = self.channels.get(number) else { return Ok(()) };
-        let gathered = self.requests.settle(number, Outcome::Return);
-        let before = gathered.len();
-        channel.held.take_all(|tagged| gathered.push(tagged.message));
-        channel.count_settled(&gathered[before..]);
-        self.grant(number);
+        let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
+        let batch = self.requests.settle_batch(number, Outcome::Return);
+        let before = batch.len();
+        channel.unsettled.take_all(|tagged| batch.push(tagged.message));
+        channel.count_settled(&batch[before..]);
+        self.issue_grants(number);
         Ok(())
     }
 
-    /// `amq.ctag-` and 22 characters.
-    fn make_tag(&mut self) -> String {
+    /// Returns `amq.ctag-` followed by 22 random characters.
+    fn generate_consumer_tag(&mut self) -> String {
         const ALPHABET: &[u8; 64] =
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         let mut tag = String::from("amq.ctag-");
         for _ in 0..2 {
             let mut bits = self.next_random();
             for _ in 0..11 {
-                // 11 × 6 bits: the last character of each half has only 4
+                // 64 bits yield 11 characters of 6 bits; the last gets only 4 bits.
                 tag.push(char::from(ALPHABET[(bits & 63) as usize]));
                 bits >>= 6;
             }
@@ -183,10 +197,10 @@ impl Session {
         tag
     }
 
-    /// `SplitMix64`: names must be different, not secret.
+    /// `SplitMix64`: consumer tags must be unique, but need not be unpredictable.
     fn next_random(&mut self) -> u64 {
-        self.entropy = self.entropy.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.entropy;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = self.rng_state;
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         bits ^ (bits >> 31)

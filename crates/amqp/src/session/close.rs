@@ -1,179 +1,179 @@
-//! Errors and ends: of a channel, of the connection.
+//! Error handling and the closing of channels and connections.
 
-use super::{Failure, Phase, Session};
-use crate::channel::Slot;
-use crate::error::{code, ends_channel_only};
-use crate::request::{ChannelId, Error, Request};
 use amq_protocol::protocol::{AMQPClass, channel, connection};
-use wire::frame::{FrameError, Kind, PROTOCOL_HEADER};
+use wire::frame::{FrameError, FrameKind, PROTOCOL_HEADER};
 use wire::method;
 
-/// How long a refused login waits for the end of its connection.
+use super::{MethodFailure, Phase, Session};
+use crate::channel::ChannelSlot;
+use crate::error::{code, is_channel_error};
+use crate::request::{ChannelId, Error, Request};
+
+/// How long the socket stays open after a refused login or a framing error.
 const LINGER_MS: u64 = 3_000;
-/// How long `close-ok` is waited for.
-const CLOSING_MS: u64 = 30_000;
+const CLOSE_OK_TIMEOUT_MS: u64 = 30_000;
 
 impl Session {
-    /// Ends the channel or the connection, as the code of the error says.
-    pub(super) fn fail(&mut self, failure: Failure) {
-        let Failure { channel, ids, error } = failure;
-        if channel != 0 && ends_channel_only(error.code) {
+    /// Closes the channel or the connection, depending on the reply code.
+    pub(super) fn fail(&mut self, failure: MethodFailure) {
+        let MethodFailure { channel, ids, error } = failure;
+        if channel != 0 && is_channel_error(error.code) {
             self.close_channel(channel, &error, ids);
         } else {
             self.close_connection(&error, ids);
         }
     }
 
-    pub(super) fn fail_frame(&mut self, error: &FrameError) {
+    pub(super) fn on_frame_error(&mut self, error: &FrameError) {
         if !matches!(self.phase, Phase::Closing | Phase::Lingering | Phase::Closed) {
             self.close_connection(&Error::new(code::FRAME_ERROR, error.to_string()), (0, 0));
-            // who does not write frames will hardly write `close-ok`
-            self.clock.close_within(LINGER_MS);
+            // A client that sends invalid frames is unlikely to send `close-ok`.
+            self.timers.close_within(LINGER_MS);
         }
     }
 
-    /// Sends `channel.close`, and gives back what the channel held.
+    /// Sends `channel.close` and releases the channel's consumers and unsettled messages.
     pub(super) fn close_channel(&mut self, number: ChannelId, error: &Error, ids: (u16, u16)) {
-        self.write_answers();
-        let Some(ended) = self.channels.take(number, Slot::Closing) else { return };
-        self.requests.push(ended.end(number));
-        self.channel_failures.push(Failure { channel: number, ids, error: error.clone() });
+        self.flush_confirms();
+        let Some(closed) = self.channels.take(number, ChannelSlot::Closing) else { return };
+        self.requests.push(closed.into_close_request(number));
+        self.channel_failures.push(MethodFailure { channel: number, ids, error: error.clone() });
         let close = channel::Close {
             reply_code: error.code,
             reply_text: error.reply_text().into(),
             class_id: ids.0,
             method_id: ids.1,
         };
-        self.outbox.method(number, &AMQPClass::Channel(channel::AMQPMethod::Close(close)));
+        self.outbox.write_method(number, &AMQPClass::Channel(channel::AMQPMethod::Close(close)));
     }
 
-    /// Sends `connection.close`, and ends all channels.
+    /// Closes all channels and sends `connection.close`.
     pub(super) fn close_connection(&mut self, error: &Error, ids: (u16, u16)) {
         match self.phase {
             Phase::Closing | Phase::Lingering | Phase::Closed => return,
-            Phase::Greeting => {
+            Phase::AwaitingHeader => {
                 self.phase = Phase::Closed;
                 return;
             }
             Phase::Starting | Phase::Tuning | Phase::Opening | Phase::Running => {}
         }
-        self.end_channels();
+        self.close_all_channels();
         let text = error.reply_text();
-        self.end.get_or_insert_with(|| format!("{} {text}", error.code));
+        self.close_reason.get_or_insert_with(|| format!("{} {text}", error.code));
         let close = connection::Close {
             reply_code: error.code,
             reply_text: text.into(),
             class_id: ids.0,
             method_id: ids.1,
         };
-        self.outbox.method(0, &AMQPClass::Connection(connection::AMQPMethod::Close(close)));
+        self.outbox.write_method(0, &AMQPClass::Connection(connection::AMQPMethod::Close(close)));
         self.phase = Phase::Closing;
-        // a blocked publisher's close-ok must be read
-        self.alarm.blocks = false;
-        self.clock.close_within(CLOSING_MS);
+        // Resume reading, so that a blocked publisher's `close-ok` is received.
+        self.alarm.blocked = false;
+        self.timers.close_within(CLOSE_OK_TIMEOUT_MS);
     }
 
-    /// Ends without a word, after a while.
-    pub(super) fn linger(&mut self, why: String) {
-        self.end.get_or_insert(why);
+    /// Closes the connection after a delay, without sending `connection.close`.
+    pub(super) fn linger(&mut self, reason: String) {
+        self.close_reason.get_or_insert(reason);
         self.phase = Phase::Lingering;
-        self.clock.close_within(LINGER_MS);
+        self.timers.close_within(LINGER_MS);
     }
 
-    /// The time for an orderly end is over.
-    pub(super) fn close_now(&mut self, why: &str) {
-        self.end.get_or_insert_with(|| why.to_owned());
-        self.end_channels();
+    /// Closes the connection immediately, without the close handshake.
+    pub(super) fn close_now(&mut self, reason: &str) {
+        self.close_reason.get_or_insert_with(|| reason.to_owned());
+        self.close_all_channels();
         self.phase = Phase::Closed;
     }
 
-    pub(super) fn refuse_greeting(&mut self, bytes: [u8; 8]) {
-        self.end = Some(describe_greeting(bytes));
-        self.outbox.raw(&PROTOCOL_HEADER);
+    pub(super) fn refuse_protocol_header(&mut self, bytes: [u8; 8]) {
+        self.close_reason = Some(describe_protocol_header(bytes));
+        self.outbox.write_raw(&PROTOCOL_HEADER);
         self.phase = Phase::Closed;
     }
 
-    /// Gives back what all channels hold.
-    pub(super) fn end_channels(&mut self) {
-        self.write_answers();
-        for number in self.channels.running() {
-            if let Some(ended) = self.channels.take(number, Slot::Free) {
-                self.requests.push(ended.end(number));
+    /// Releases the consumers and unsettled messages of all channels.
+    pub(super) fn close_all_channels(&mut self) {
+        self.flush_confirms();
+        for number in self.channels.running_ids() {
+            if let Some(closed) = self.channels.take(number, ChannelSlot::Free) {
+                self.requests.push(closed.into_close_request(number));
             }
         }
     }
 
-    /// The socket is gone. [`Session::next_request`] then gives what remains to be done for the
-    /// channels, and `None`.
+    /// Handles the loss of the socket. Afterwards, [`Session::next_request`] returns the remaining
+    /// cleanup requests and then `None`.
     pub fn on_disconnected(&mut self) {
-        self.waiting = None;
+        self.pending = None;
         match self.phase {
             Phase::Running => self.close_now("client unexpectedly closed the connection"),
             Phase::Starting | Phase::Tuning | Phase::Opening => {
                 self.close_now("client closed the connection during the handshake");
             }
-            // who only looked whether the port is open; or the reason is known
-            Phase::Greeting | Phase::Closing | Phase::Lingering | Phase::Closed => {
-                self.end_channels();
+            // Either a port probe, which is not an error, or the reason is already recorded.
+            Phase::AwaitingHeader | Phase::Closing | Phase::Lingering | Phase::Closed => {
+                self.close_all_channels();
                 self.phase = Phase::Closed;
             }
         }
     }
 
     /// The errors that have closed channels since the last call, for the log.
-    pub fn take_channel_failures(&mut self) -> Vec<Failure> {
+    pub fn take_channel_failures(&mut self) -> Vec<MethodFailure> {
         std::mem::take(&mut self.channel_failures)
     }
 
-    /// Why the connection ended, for the log; `None` if the client closed it in good order.
-    pub fn end_reason(&self) -> Option<&str> {
-        self.end.as_deref()
+    /// Why the connection closed, for the log; `None` if the client closed it cleanly.
+    pub fn close_reason(&self) -> Option<&str> {
+        self.close_reason.as_deref()
     }
 
-    /// A frame on a channel whose `close` was sent: all but the end of it is discarded.
+    /// Handles a frame after `channel.close` was sent. Discards all but `close` and `close-ok`.
     pub(super) fn on_closing_channel_frame(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         number: ChannelId,
         payload: &[u8],
     ) {
-        if kind != Kind::Method {
+        if kind != FrameKind::Method {
             return;
         }
         match method::ids(payload) {
             Some((20, 41)) => self.channels.free(number),
             Some((20, 40)) => {
-                // both sides closed at the same time: the client's close-ok is yet to come
+                // Both sides closed simultaneously; the client's `close-ok` is still expected.
                 let ok = channel::AMQPMethod::CloseOk(channel::CloseOk {});
-                self.outbox.method(number, &AMQPClass::Channel(ok));
+                self.outbox.write_method(number, &AMQPClass::Channel(ok));
             }
             _ => {}
         }
     }
 
-    /// `channel.close` from the client.
+    /// Handles `channel.close` from the client.
     pub(super) fn on_channel_close(&mut self, number: ChannelId) {
-        self.write_answers();
-        let Some(ended) = self.channels.take(number, Slot::Free) else { return };
-        self.requests.push(ended.end(number));
+        self.flush_confirms();
+        let Some(closed) = self.channels.take(number, ChannelSlot::Free) else { return };
+        self.requests.push(closed.into_close_request(number));
         let ok = channel::AMQPMethod::CloseOk(channel::CloseOk {});
-        self.outbox.method(number, &AMQPClass::Channel(ok));
+        self.outbox.write_method(number, &AMQPClass::Channel(ok));
     }
 
-    /// `connection.close` from the client.
+    /// Handles `connection.close` from the client.
     pub(super) fn on_connection_close(&mut self) {
         if self.phase == Phase::Running {
-            self.end_channels();
+            self.close_all_channels();
             self.requests.push(Request::Closing);
-            self.waiting = Some(super::reply::Waiting::Closing);
+            self.pending = Some(super::reply::PendingRequest::Closing);
         } else {
-            self.confirm_close();
+            self.send_close_ok();
         }
     }
 
-    pub(super) fn confirm_close(&mut self) {
+    pub(super) fn send_close_ok(&mut self) {
         let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
-        self.outbox.method(0, &AMQPClass::Connection(ok));
+        self.outbox.write_method(0, &AMQPClass::Connection(ok));
         self.phase = Phase::Closed;
         self.sent_close_ok = true;
     }
@@ -185,8 +185,8 @@ impl Session {
     }
 }
 
-/// What a client that speaks something else may have meant.
-fn describe_greeting(bytes: [u8; 8]) -> String {
+/// Describes an unsupported protocol header for the log, recognizing HTTP and TLS.
+fn describe_protocol_header(bytes: [u8; 8]) -> String {
     match &bytes {
         [b'G', b'E', b'T', b' ', ..]
         | [b'P', b'O', b'S', b'T', ..]

@@ -1,57 +1,56 @@
-//! Channel 0: handshake, login, alarms.
+//! Channel 0: handshake, authentication and resource alarms.
 
-use super::malformed::bad_method;
-use super::reply::Waiting;
-use super::{Failure, Phase, Session, unexpected_frame, unknown_frame};
-use crate::config::{CHANNEL_MAX_MIN, FRAME_MAX_MIN, Offer};
-use crate::error::code;
-use crate::request::{Error, Mechanism, Request};
 use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::AMQPValue;
-use wire::frame::Kind;
+use wire::frame::FrameKind;
 use wire::{method, table};
 
-/// What the client said about itself.
+use super::malformed::malformed_method;
+use super::reply::PendingRequest;
+use super::{MethodFailure, Phase, Session, unexpected_frame, unknown_frame};
+use crate::config::{MIN_CHANNEL_MAX, MIN_FRAME_MAX, SaslMechanism};
+use crate::error::code;
+use crate::request::{Error, Request, SaslCredentials};
+
+/// The client's identity and capabilities, from the handshake.
 #[derive(Debug, Default)]
-pub(super) struct Client {
-    /// `client_properties` of `start-ok`, encoded: parsed they can take a hundred times as much.
+pub(super) struct ClientInfo {
+    /// `client_properties` of `start-ok`. Kept encoded, because the parsed table can be a hundred
+    /// times larger.
     pub(super) properties: Vec<u8>,
-    /// It understands `basic.cancel` from the server.
-    pub(super) takes_cancel: bool,
-    /// It understands `connection.blocked`.
-    pub(super) takes_blocked: bool,
-    /// It wants `connection.close` when its login is refused.
-    pub(super) takes_refusal: bool,
-    /// The mechanism that it chose.
-    pub(super) mechanism: Option<Offer>,
-    /// Its login.
+    /// The client accepts `basic.cancel` from the server.
+    pub(super) supports_cancel_notify: bool,
+    /// The client accepts `connection.blocked`.
+    pub(super) supports_blocked: bool,
+    /// The client expects `connection.close` when its login is refused.
+    pub(super) supports_auth_failure_close: bool,
+    pub(super) mechanism: Option<SaslMechanism>,
     pub(super) user: String,
     pub(super) vhost: String,
 }
 
-/// Alarms, as far as this connection is concerned.
+/// The effect of resource alarms on this connection.
 #[derive(Debug, Default)]
-pub(super) struct Alarm {
-    /// Why there is one.
+pub(super) struct AlarmState {
+    /// Present while an alarm is active.
     reason: Option<String>,
-    /// This connection published since it began: nothing more is read.
-    pub(super) blocks: bool,
-    /// The client was told.
-    told: bool,
+    /// The connection has published during the alarm, so reading is paused.
+    pub(super) blocked: bool,
+    /// `connection.blocked` was sent.
+    notified: bool,
 }
 
-impl Alarm {
+impl AlarmState {
     #[inline]
-    pub(super) fn is_on(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         self.reason.is_some()
     }
 }
 
 impl Session {
-    /// The protocol header was right.
-    pub(super) fn start(&mut self) {
-        let mechanisms: Vec<&str> =
-            self.config.mechanisms.iter().map(|offer| offer.name()).collect();
+    /// Sends `connection.start` after a valid protocol header.
+    pub(super) fn send_start(&mut self) {
+        let mechanisms: Vec<&str> = self.config.mechanisms.iter().map(|sasl| sasl.name()).collect();
         let start = connection::Start {
             version_major: 0,
             version_minor: 9,
@@ -59,27 +58,27 @@ impl Session {
             mechanisms: mechanisms.join(" ").into(),
             locales: "en_US".into(),
         };
-        self.send(connection::AMQPMethod::Start(start));
+        self.send_connection_method(connection::AMQPMethod::Start(start));
         self.phase = Phase::Starting;
     }
 
-    pub(super) fn send(&mut self, method: connection::AMQPMethod) {
-        self.outbox.method(0, &AMQPClass::Connection(method));
+    pub(super) fn send_connection_method(&mut self, method: connection::AMQPMethod) {
+        self.outbox.write_method(0, &AMQPClass::Connection(method));
     }
 
     pub(super) fn on_connection_frame(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         payload: &[u8],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), MethodFailure> {
         match kind {
-            Kind::Heartbeat => Ok(()),
-            Kind::Method => {
+            FrameKind::Heartbeat => Ok(()),
+            FrameKind::Method => {
                 if matches!(self.phase, Phase::Closing) {
-                    // all but the end is ignored, readable or not
+                    // Ignore everything except `close` and `close-ok`, including malformed methods.
                     match method::ids(payload) {
                         // A client that closes at the same time does not answer our `close`.
-                        Some((10, 50)) => self.confirm_close(),
+                        Some((10, 50)) => self.send_close_ok(),
                         Some((10, 51)) => self.phase = Phase::Closed,
                         _ => {}
                     }
@@ -89,21 +88,21 @@ impl Session {
                     return Err(unknown_frame(kind, 0, payload));
                 };
                 let parsed =
-                    method::parse(payload).map_err(|error| bad_method(0, payload, &error))?;
+                    method::parse(payload).map_err(|error| malformed_method(0, payload, &error))?;
                 let result = match parsed {
                     AMQPClass::Connection(method) => self.on_connection_method(method),
                     _ => Err(self.unexpected_method()),
                 };
-                result.map_err(|error| Failure { channel: 0, ids, error })
+                result.map_err(|error| MethodFailure { channel: 0, ids, error })
             }
-            Kind::Header | Kind::Body if self.phase == Phase::Closing => Ok(()),
-            Kind::Header | Kind::Body => Err(unexpected_frame(kind, 0, payload)),
+            FrameKind::Header | FrameKind::Body if self.phase == Phase::Closing => Ok(()),
+            FrameKind::Header | FrameKind::Body => Err(unexpected_frame(kind, 0, payload)),
         }
     }
 
     fn unexpected_method(&self) -> Error {
         let state = match self.phase {
-            Phase::Greeting | Phase::Starting => "starting",
+            Phase::AwaitingHeader | Phase::Starting => "starting",
             Phase::Tuning => "tuning",
             Phase::Opening => "opening",
             Phase::Running => "running",
@@ -123,13 +122,13 @@ impl Session {
                 let vhost = String::from(open.virtual_host);
                 self.client.vhost.clone_from(&vhost);
                 self.requests.push(Request::Open { vhost });
-                self.waiting = Some(Waiting::Open);
+                self.pending = Some(PendingRequest::Open);
                 Ok(())
             }
             (M::UpdateSecret(update), Phase::Running) => {
                 let secret = update.new_secret.as_bytes().to_vec();
                 self.requests.push(Request::UpdateSecret { secret });
-                self.waiting = Some(Waiting::UpdateSecret);
+                self.pending = Some(PendingRequest::UpdateSecret);
                 Ok(())
             }
             (M::Close(_), _) => {
@@ -142,28 +141,29 @@ impl Session {
 
     fn on_start_ok(&mut self, start_ok: connection::StartOk) -> Result<(), Error> {
         let name = start_ok.mechanism.as_str();
-        let offer = self.config.mechanisms.iter().find(|offer| offer.name() == name);
-        let Some(&offer) = offer else {
+        let sasl = self.config.mechanisms.iter().find(|sasl| sasl.name() == name);
+        let Some(&sasl) = sasl else {
             let text = format!("unknown authentication mechanism '{name}'");
             return Err(Error::new(code::COMMAND_INVALID, text));
         };
-        let capable = |name: &str| match start_ok.client_properties.inner().get("capabilities") {
-            Some(AMQPValue::FieldTable(capabilities)) => {
-                matches!(capabilities.inner().get(name), Some(AMQPValue::Boolean(true)))
-            }
-            _ => false,
-        };
-        self.client.takes_cancel = capable("consumer_cancel_notify");
-        self.client.takes_blocked = capable("connection.blocked");
-        self.client.takes_refusal = capable("authentication_failure_close");
-        self.client.mechanism = Some(offer);
+        let has_capability =
+            |name: &str| match start_ok.client_properties.inner().get("capabilities") {
+                Some(AMQPValue::FieldTable(capabilities)) => {
+                    matches!(capabilities.inner().get(name), Some(AMQPValue::Boolean(true)))
+                }
+                _ => false,
+            };
+        self.client.supports_cancel_notify = has_capability("consumer_cancel_notify");
+        self.client.supports_blocked = has_capability("connection.blocked");
+        self.client.supports_auth_failure_close = has_capability("authentication_failure_close");
+        self.client.mechanism = Some(sasl);
         self.client.properties = table::encode(&start_ok.client_properties).split_off(4);
         let response = start_ok.response.as_bytes();
-        let mechanism = match offer {
-            Offer::Plain => plain(response),
-            Offer::Amqplain => amqplain(response),
-            Offer::External => Some(Mechanism::External),
-            Offer::Anonymous => Some(Mechanism::Anonymous),
+        let mechanism = match sasl {
+            SaslMechanism::Plain => parse_plain(response),
+            SaslMechanism::Amqplain => parse_amqplain(response),
+            SaslMechanism::External => Some(SaslCredentials::External),
+            SaslMechanism::Anonymous => Some(SaslCredentials::Anonymous),
         };
         let Some(mechanism) = mechanism else {
             self.refuse_login("malformed response");
@@ -173,14 +173,14 @@ impl Session {
             mechanism,
             client_properties: start_ok.client_properties,
         });
-        self.waiting = Some(Waiting::Authenticate);
+        self.pending = Some(PendingRequest::Authenticate);
         Ok(())
     }
 
     pub(super) fn on_authenticated(&mut self, user: String) {
         self.client.user = user;
         self.frame_max_in = self.config.frame_max;
-        self.send(connection::AMQPMethod::Tune(connection::Tune {
+        self.send_connection_method(connection::AMQPMethod::Tune(connection::Tune {
             channel_max: self.config.channel_max,
             frame_max: self.config.frame_max,
             heartbeat: self.config.heartbeat,
@@ -188,70 +188,73 @@ impl Session {
         self.phase = Phase::Tuning;
     }
 
-    /// Tells a capable client with 403, and lets the others guess.
-    pub(super) fn refuse_login(&mut self, why: &str) {
-        let mechanism = self.client.mechanism.map_or("PLAIN", Offer::name);
-        if self.client.takes_refusal {
+    /// Closes with 403 if the client supports `authentication_failure_close`, and silently
+    /// otherwise.
+    pub(super) fn refuse_login(&mut self, reason: &str) {
+        let mechanism = self.client.mechanism.map_or("PLAIN", SaslMechanism::name);
+        if self.client.supports_auth_failure_close {
             let text = format!(
                 "Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
             );
-            self.end = Some(format!("login refused: {why}"));
+            self.close_reason = Some(format!("login refused: {reason}"));
             self.close_connection(&Error::new(code::ACCESS_REFUSED, text), (0, 0));
         } else {
-            self.linger(format!("login refused: {why}"));
+            self.linger(format!("login refused: {reason}"));
         }
     }
 
     fn on_tune_ok(&mut self, tune_ok: &connection::TuneOk) -> Result<(), Error> {
         let config = &self.config;
-        check_negotiated("frame_max", tune_ok.frame_max, FRAME_MAX_MIN, config.frame_max)?;
+        check_negotiated("frame_max", tune_ok.frame_max, MIN_FRAME_MAX, config.frame_max)?;
         check_negotiated(
             "channel_max",
             tune_ok.channel_max.into(),
-            CHANNEL_MAX_MIN.into(),
+            MIN_CHANNEL_MAX.into(),
             config.channel_max.into(),
         )?;
         self.frame_max_in = tune_ok.frame_max;
         self.outbox.frame_max = tune_ok.frame_max;
         self.channel_max = tune_ok.channel_max;
-        self.clock.set_heartbeat(tune_ok.heartbeat);
+        self.timers.set_heartbeat(tune_ok.heartbeat);
         self.phase = Phase::Opening;
         Ok(())
     }
 
     pub(super) fn on_opened(&mut self) {
-        self.send(connection::AMQPMethod::OpenOk(connection::OpenOk {}));
+        self.send_connection_method(connection::AMQPMethod::OpenOk(connection::OpenOk {}));
         self.phase = Phase::Running;
-        self.clock.end_handshake();
+        self.timers.end_handshake();
     }
 
     pub(super) fn on_alarm(&mut self, reason: String) {
         self.alarm.reason = Some(reason);
     }
 
-    pub(super) fn on_alarm_ended(&mut self) {
-        let told = self.alarm.told;
-        self.alarm = Alarm::default();
-        if told && self.phase == Phase::Running {
-            self.send(connection::AMQPMethod::Unblocked(connection::Unblocked {}));
+    pub(super) fn on_alarm_cleared(&mut self) {
+        let notified = self.alarm.notified;
+        self.alarm = AlarmState::default();
+        if notified && self.phase == Phase::Running {
+            self.send_connection_method(connection::AMQPMethod::Unblocked(
+                connection::Unblocked {},
+            ));
         }
     }
 
-    /// The client published during an alarm: this was the last thing to be read from it for now.
+    /// Pauses reading because the client has published during an alarm.
     pub(super) fn block(&mut self) {
-        self.alarm.blocks = true;
-        if self.alarm.told || !self.client.takes_blocked {
+        self.alarm.blocked = true;
+        if self.alarm.notified || !self.client.supports_blocked {
             return;
         }
-        self.alarm.told = true;
+        self.alarm.notified = true;
         let mut reason = self.alarm.reason.clone().unwrap_or_default();
         reason.truncate(reason.floor_char_boundary(255));
         let blocked = connection::Blocked { reason: reason.into() };
-        self.send(connection::AMQPMethod::Blocked(blocked));
+        self.send_connection_method(connection::AMQPMethod::Blocked(blocked));
     }
 }
 
-/// A client may lower a limit, not raise it, and 0 (no limit) is higher than any.
+/// Checks that the client has not raised a limit. 0 (unlimited) is higher than any other value.
 fn check_negotiated(field: &str, client: u32, min: u32, server: u32) -> Result<(), Error> {
     let (relation, bound, allowed) = if client != 0 && client < min {
         ("lower", "minimum", min)
@@ -266,16 +269,16 @@ fn check_negotiated(field: &str, client: u32, min: u32, server: u32) -> Result<(
     )))
 }
 
-/// `[authorization id] 0 login 0 password`
-fn plain(response: &[u8]) -> Option<Mechanism> {
+/// Parses `[authorization ID] NUL user NUL password`.
+fn parse_plain(response: &[u8]) -> Option<SaslCredentials> {
     let mut parts = response.splitn(3, |&byte| byte == 0);
     let (_, user, password) = (parts.next()?, parts.next()?, parts.next()?);
     let user = String::from_utf8(user.to_vec()).ok()?;
-    Some(Mechanism::Password { name: "PLAIN", user, password: password.to_vec() })
+    Some(SaslCredentials::Password { name: "PLAIN", user, password: password.to_vec() })
 }
 
-/// The entries of a field table, without the length before them.
-fn amqplain(response: &[u8]) -> Option<Mechanism> {
+/// Parses a field table that has no length prefix.
+fn parse_amqplain(response: &[u8]) -> Option<SaslCredentials> {
     let table = table::parse(response).ok()?;
     let text = |name: &str| match table.inner().get(name)? {
         AMQPValue::LongString(text) => Some(text.as_bytes().to_vec()),
@@ -283,5 +286,5 @@ fn amqplain(response: &[u8]) -> Option<Mechanism> {
         _ => None,
     };
     let user = String::from_utf8(text("LOGIN")?).ok()?;
-    Some(Mechanism::Password { name: "AMQPLAIN", user, password: text("PASSWORD")? })
+    Some(SaslCredentials::Password { name: "AMQPLAIN", user, password: text("PASSWORD")? })
 }

@@ -1,46 +1,47 @@
-//! Publishes: from three kinds of frames to one message.
+//! Assembles published messages from method, header and body frames.
 
-use super::malformed::bad_method;
-use super::{Failure, Session, unknown_frame};
-use crate::channel::{Content, Slot};
-use crate::error::code;
-use crate::request::{ChannelId, Error, Publish};
 use bytes::BytesMut;
 use model::message::Message;
-use wire::content::{Assembly, ContentHeader};
-use wire::frame::{self, Kind};
+use wire::content::{ContentHeader, MessageAssembler};
+use wire::frame::{self, FrameKind};
 use wire::publish;
 
-type Published = Result<Option<Publish>, Failure>;
+use super::malformed::malformed_method;
+use super::{MethodFailure, Session, unknown_frame};
+use crate::channel::{ChannelSlot, ContentState};
+use crate::error::code;
+use crate::request::{ChannelId, Error, Publish};
+
+type PublishResult = Result<Option<Publish>, MethodFailure>;
 
 impl Session {
-    /// The fast path: a publish that lies in the input whole becomes a message without a copy.
-    /// `None` in every other case.
+    /// Fast path: decodes a publish that is completely in `input`, without copying. Returns `None`
+    /// otherwise.
     #[inline]
-    pub(super) fn whole_publish(&mut self, input: &mut BytesMut) -> Option<Published> {
+    pub(super) fn try_decode_publish(&mut self, input: &mut BytesMut) -> Option<PublishResult> {
         let &[_, c0, c1, _, _, _, _, _, _, _, 40] = input.first_chunk::<11>()? else { return None };
         if self.phase != super::Phase::Running {
             return None;
         }
-        let channel = self.channels.get(ChannelId::from_be_bytes([c0, c1]))?;
-        if !matches!(channel.content, Content::Idle) {
+        let channel = self.channels.get_mut(ChannelId::from_be_bytes([c0, c1]))?;
+        if !matches!(channel.content, ContentState::Idle) {
             return None;
         }
-        let whole = publish::decode_whole(input, self.frame_max_in)?;
+        let decoded = publish::decode_complete(input, self.frame_max_in)?;
         self.frames_in += 1;
-        if whole.immediate {
-            return Some(Err(immediate(whole.channel)));
+        if decoded.immediate {
+            return Some(Err(immediate_not_implemented(decoded.channel)));
         }
-        let size = whole.message.body().len() as u64;
-        if size > self.config.message_size_max {
-            return Some(Err(self.too_large(whole.channel, size)));
+        let size = decoded.message.body().len() as u64;
+        if size > self.config.max_message_size {
+            return Some(Err(self.message_too_large(decoded.channel, size)));
         }
-        Some(self.on_published(whole.channel, whole.mandatory, whole.message))
+        Some(self.on_message_complete(decoded.channel, decoded.mandatory, decoded.message))
     }
 
-    /// Whether the frame of `length` bytes at the front is a publish whose body will come in one
-    /// frame that is not here yet: then waiting is better than copying what is here.
-    pub(super) fn waits_for_body(
+    /// Whether the first frame, of `length` bytes, starts a publish whose single body frame has not
+    /// fully arrived. Waiting lets the fast path decode the message without a copy.
+    pub(super) fn should_wait_for_body(
         &self,
         input: &BytesMut,
         number: ChannelId,
@@ -50,22 +51,22 @@ impl Session {
             return false;
         }
         match self.channels.slot(number) {
-            Slot::Running(channel) if matches!(channel.content, Content::Idle) => {}
-            Slot::Running(_) | Slot::Closing | Slot::Free => return false,
+            ChannelSlot::Running(channel) if matches!(channel.content, ContentState::Idle) => {}
+            ChannelSlot::Running(_) | ChannelSlot::Closing | ChannelSlot::Free => return false,
         }
-        // the client may be slow: what is here must be the beginning of just that
-        let head = |at: usize| {
-            let &[kind, c0, c1, s0, s1, s2, s3] = input.get(at..)?.first_chunk::<7>()?;
+        // Wait only while the buffered bytes are a valid prefix of such a publish.
+        let peek_header = |offset: usize| {
+            let &[kind, c0, c1, s0, s1, s2, s3] = input.get(offset..)?.first_chunk::<7>()?;
             let size = u32::from_be_bytes([s0, s1, s2, s3]);
-            let belongs = ChannelId::from_be_bytes([c0, c1]) == number;
-            let allowed = self.frame_max_in == 0 || size <= self.frame_max_in;
-            Some((kind, size as usize, belongs && allowed))
+            let same_channel = ChannelId::from_be_bytes([c0, c1]) == number;
+            let within_limit = self.frame_max_in == 0 || size <= self.frame_max_in;
+            Some((kind, size as usize, same_channel && within_limit))
         };
-        let Some((kind, size, fits)) = head(length) else {
-            // an `immediate` one is refused at once
+        let Some((kind, size, is_valid)) = peek_header(length) else {
+            // A publish with `immediate` is refused without waiting.
             return input.get(length - 2).is_some_and(|bits| bits & 2 == 0);
         };
-        if kind != Kind::Header as u8 || !fits || size < 14 {
+        if kind != FrameKind::Header as u8 || !is_valid || size < 14 {
             return false;
         }
         let Some(header) = input.get(length..length + frame::OVERHEAD + size) else { return true };
@@ -73,50 +74,51 @@ impl Session {
             return false;
         };
         if (content.class, content.weight) != (60, 0)
-            || content.body_size > self.config.message_size_max
+            || content.body_size > self.config.max_message_size
         {
             return false;
         }
-        let body_at = length + header.len();
-        match head(body_at) {
+        let body_offset = length + header.len();
+        match peek_header(body_offset) {
             None => content.body_size != 0,
-            Some((kind, size, fits)) => {
-                fits && kind == Kind::Body as u8
+            Some((kind, size, is_valid)) => {
+                is_valid
+                    && kind == FrameKind::Body as u8
                     && size as u64 == content.body_size
-                    && input.len() < body_at + frame::OVERHEAD + size
+                    && input.len() < body_offset + frame::OVERHEAD + size
             }
         }
     }
 
-    /// `basic.publish`, the method alone.
-    pub(super) fn on_publish_method(&mut self, number: ChannelId, payload: &[u8]) -> Published {
+    /// Handles the method frame of `basic.publish`.
+    pub(super) fn on_publish_method(&mut self, number: ChannelId, payload: &[u8]) -> PublishResult {
         let publish =
-            publish::parse(payload).map_err(|error| bad_method(number, payload, &error))?;
+            publish::parse(payload).map_err(|error| malformed_method(number, payload, &error))?;
         if publish.immediate {
-            return Err(immediate(number));
+            return Err(immediate_not_implemented(number));
         }
-        if let Some(channel) = self.channels.get(number) {
-            channel.content = Content::Header { method: payload.to_vec() };
+        if let Some(channel) = self.channels.get_mut(number) {
+            channel.content = ContentState::Header { method: payload.to_vec() };
         }
         Ok(None)
     }
 
-    /// A frame where a content is expected.
+    /// Handles a content frame, or any frame that arrives while content is expected.
     pub(super) fn on_content_frame(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         number: ChannelId,
         payload: &[u8],
-    ) -> Published {
-        let Some(channel) = self.channels.get(number) else { return Ok(None) };
+    ) -> PublishResult {
+        let Some(channel) = self.channels.get_mut(number) else { return Ok(None) };
         match std::mem::take(&mut channel.content) {
-            Content::Idle => Err(out_of_order(
+            ContentState::Idle => Err(out_of_order(
                 number,
                 (0, 0),
                 "expected method frame, got non method frame instead",
             )),
-            Content::Header { method } => {
-                if kind != Kind::Header {
+            ContentState::Header { method } => {
+                if kind != FrameKind::Header {
                     return Err(out_of_order(
                         number,
                         publish::IDS,
@@ -139,18 +141,18 @@ impl Session {
                         "expected content header for class 60, got non content header frame instead",
                     ));
                 }
-                // refused before its body comes, which is then discarded with the channel
-                if header.body_size > self.config.message_size_max {
-                    return Err(self.too_large(number, header.body_size));
+                // Refuse before the body arrives; the closing channel discards the body frames.
+                if header.body_size > self.config.max_message_size {
+                    return Err(self.message_too_large(number, header.body_size));
                 }
-                let publish =
-                    publish::parse(&method).map_err(|error| bad_method(number, &method, &error))?;
-                let assembly = Assembly::new(&publish, &header);
+                let publish = publish::parse(&method)
+                    .map_err(|error| malformed_method(number, &method, &error))?;
+                let assembly = MessageAssembler::new(&publish, &header);
                 let mandatory = publish.mandatory;
-                self.on_assembly(number, mandatory, assembly)
+                self.continue_assembly(number, mandatory, assembly)
             }
-            Content::Body { mandatory, mut assembly } => {
-                if kind != Kind::Body {
+            ContentState::Body { mandatory, mut assembly } => {
+                if kind != FrameKind::Body {
                     return Err(out_of_order(
                         number,
                         publish::IDS,
@@ -160,37 +162,47 @@ impl Session {
                 if assembly.push(payload).is_err() {
                     let text = "content body frame exceeds remaining content size";
                     let error = Error::new(code::FRAME_ERROR, text);
-                    return Err(Failure { channel: number, ids: publish::IDS, error });
+                    return Err(MethodFailure { channel: number, ids: publish::IDS, error });
                 }
-                self.on_assembly(number, mandatory, assembly)
+                self.continue_assembly(number, mandatory, assembly)
             }
         }
     }
 
-    fn on_assembly(&mut self, number: ChannelId, mandatory: bool, assembly: Assembly) -> Published {
+    fn continue_assembly(
+        &mut self,
+        number: ChannelId,
+        mandatory: bool,
+        assembly: MessageAssembler,
+    ) -> PublishResult {
         if assembly.is_complete() {
-            return self.on_published(number, mandatory, assembly.finish());
+            return self.on_message_complete(number, mandatory, assembly.finish());
         }
-        if let Some(channel) = self.channels.get(number) {
-            channel.content = Content::Body { mandatory, assembly };
+        if let Some(channel) = self.channels.get_mut(number) {
+            channel.content = ContentState::Body { mandatory, assembly };
         }
-        // each channel may have a large message half read: together they would outgrow any limit
-        if self.alarm.is_on() {
+        // Block within a message: large partial messages on many channels could exhaust memory.
+        if self.alarm.is_active() {
             self.block();
         }
         Ok(None)
     }
 
-    /// A message is complete: it goes to the broker, or waits for the commit.
+    /// Returns the publish for the broker, or buffers it in the open transaction.
     #[inline]
-    fn on_published(&mut self, number: ChannelId, mandatory: bool, message: Message) -> Published {
-        if self.alarm.is_on() {
+    fn on_message_complete(
+        &mut self,
+        number: ChannelId,
+        mandatory: bool,
+        message: Message,
+    ) -> PublishResult {
+        if self.alarm.is_active() {
             self.block();
         }
-        let Some(channel) = self.channels.get(number) else { return Ok(None) };
+        let Some(channel) = self.channels.get_mut(number) else { return Ok(None) };
         channel.counts.published += 1;
-        let confirm = channel.confirms.as_mut().map(|confirms| confirms.take_number());
-        self.confirm_number = self.confirm_number.max(confirm.unwrap_or(0));
+        let confirm = channel.confirms.as_mut().map(|confirms| confirms.allocate_number());
+        self.max_confirm_number = self.max_confirm_number.max(confirm.unwrap_or(0));
         let publish = Publish { channel: number, confirm, mandatory, message };
         let Some(transaction) = &mut channel.transaction else { return Ok(Some(publish)) };
         transaction.publish(&publish);
@@ -198,20 +210,20 @@ impl Session {
         Ok(None)
     }
 
-    fn too_large(&self, channel: ChannelId, size: u64) -> Failure {
+    fn message_too_large(&self, channel: ChannelId, size: u64) -> MethodFailure {
         let text = format!(
             "message size {size} is larger than configured max size {}",
-            self.config.message_size_max
+            self.config.max_message_size
         );
-        Failure { channel, ids: publish::IDS, error: Error::precondition_failed(text) }
+        MethodFailure { channel, ids: publish::IDS, error: Error::precondition_failed(text) }
     }
 }
 
-fn immediate(channel: ChannelId) -> Failure {
+fn immediate_not_implemented(channel: ChannelId) -> MethodFailure {
     let error = Error::not_implemented("immediate=true");
-    Failure { channel, ids: publish::IDS, error }
+    MethodFailure { channel, ids: publish::IDS, error }
 }
 
-pub(super) fn out_of_order(channel: ChannelId, ids: (u16, u16), text: &str) -> Failure {
-    Failure { channel, ids, error: Error::new(code::UNEXPECTED_FRAME, text) }
+pub(super) fn out_of_order(channel: ChannelId, ids: (u16, u16), text: &str) -> MethodFailure {
+    MethodFailure { channel, ids, error: Error::new(code::UNEXPECTED_FRAME, text) }
 }

@@ -1,15 +1,16 @@
-//! What the broker tells without being asked.
+//! Handles asynchronous events from the broker.
 
-use super::{Phase, Session};
-use crate::confirms::Answer;
-use crate::request::{ChannelId, Delivery, Event, Request, Unsettled};
 use amq_protocol::protocol::{AMQPClass, basic};
 use model::id::ConsumerId;
 use wire::ack::Settlement;
 use wire::deliver::Deliver;
 
+use super::{Phase, Session};
+use crate::confirms::ConfirmFrame;
+use crate::request::{ChannelId, Delivery, Event, Request, Unsettled};
+
 impl Session {
-    /// Takes one event. May make requests, so [`Session::next_request`] is to be called after.
+    /// Handles one event. This may queue requests, so call [`Session::next_request`] afterwards.
     pub fn on_event(&mut self, event: Event) {
         match event {
             Event::Deliver(delivery) => {
@@ -19,49 +20,51 @@ impl Session {
                 self.on_confirmed(channel, number, accepted);
             }
             Event::ConfirmedUnrouted { channel, number } => {
-                self.write_answers();
+                self.flush_confirms();
                 self.on_confirmed(channel, number, true);
-                self.write_answers();
+                self.flush_confirms();
             }
             Event::Returned { channel, reply_code, reply_text, message } => {
-                if let Some(running) = self.channels.get(channel) {
-                    running.counts.returned += 1;
-                    self.outbox.returned(channel, reply_code, reply_text, &message);
+                if let Some(state) = self.channels.get_mut(channel) {
+                    state.counts.returned += 1;
+                    self.outbox.write_return(channel, reply_code, reply_text, &message);
                 }
             }
-            Event::ConsumerCancelled { channel, consumer } => self.cancel(channel, consumer),
+            Event::ConsumerCancelled { channel, consumer } => {
+                self.cancel_consumer(channel, consumer)
+            }
             Event::ConsumerTimedOut { channel, consumer, error } => {
-                if !self.client.takes_cancel {
+                if !self.client.supports_cancel_notify {
                     self.close_channel(channel, &error, (0, 0));
                     return;
                 }
-                let Some(running) = self.channels.get(channel) else { return };
-                let Some(timed_out) = running.consumers.get(consumer) else { return };
+                let Some(state) = self.channels.get_mut(channel) else { return };
+                let Some(timed_out) = state.consumers.get_mut(consumer) else { return };
                 let queue = timed_out.queue;
-                self.cancel(channel, consumer);
+                self.cancel_consumer(channel, consumer);
                 self.requests.push(Request::ConsumerEnded { consumer, queue });
             }
             Event::Demand { channel, consumer } => {
-                let Some(running) = self.channels.get(channel) else { return };
-                let Some(consumer) = running.consumers.get(consumer) else { return };
-                consumer.wants = true;
-                self.grant(channel);
+                let Some(state) = self.channels.get_mut(channel) else { return };
+                let Some(consumer) = state.consumers.get_mut(consumer) else { return };
+                consumer.has_demand = true;
+                self.issue_grants(channel);
             }
             Event::GrantUnused { channel, consumer, count } => {
-                let Some(running) = self.channels.get(channel) else { return };
-                let Some(consumer) = running.consumers.get(consumer) else { return };
+                let Some(state) = self.channels.get_mut(channel) else { return };
+                let Some(consumer) = state.consumers.get_mut(consumer) else { return };
                 let count = count.min(consumer.granted);
                 consumer.granted -= count;
-                running.limiter.on_unused(count);
-                self.grant(channel);
+                state.limiter.on_unused(count);
+                self.issue_grants(channel);
             }
             Event::CreditRequest(_) => {}
             Event::Blocked { reason } => self.on_alarm(reason),
-            Event::Unblocked => self.on_alarm_ended(),
+            Event::Unblocked => self.on_alarm_cleared(),
             Event::CloseChannel { channel, error } => self.close_channel(channel, &error, (0, 0)),
             Event::Close(error) => {
-                // before the login there is nobody to tell
-                if matches!(self.phase, Phase::Greeting | Phase::Starting) {
+                // Unauthenticated clients get no `connection.close`.
+                if matches!(self.phase, Phase::AwaitingHeader | Phase::Starting) {
                     self.close_now(&error.text);
                 } else {
                     self.close_connection(&error, (0, 0));
@@ -70,25 +73,26 @@ impl Session {
         }
     }
 
-    /// The broker ends a consumer; the client hears of it if it can.
-    fn cancel(&mut self, channel: ChannelId, consumer: ConsumerId) {
-        let Some(ended) = self.end_consumer(channel, consumer) else { return };
-        if self.client.takes_cancel {
-            let cancel = basic::Cancel { consumer_tag: ended.tag.into(), nowait: true };
+    /// Removes a consumer cancelled by the broker and sends `basic.cancel` if the client supports
+    /// it.
+    fn cancel_consumer(&mut self, channel: ChannelId, consumer: ConsumerId) {
+        let Some(removed) = self.remove_consumer(channel, consumer) else { return };
+        if self.client.supports_cancel_notify {
+            let cancel = basic::Cancel { consumer_tag: removed.tag.into(), nowait: true };
             let method = AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel));
-            self.outbox.method(channel, &method);
+            self.outbox.write_method(channel, &method);
         }
     }
 
-    /// A delivery for a consumer that ended is ignored: its queue took the message back then.
-    /// Otherwise returns the consumer's `no_ack` flag.
+    /// Writes a delivery and returns the consumer's `no_ack` flag. Returns `None` if the consumer
+    /// no longer exists; its queue has already requeued the message.
     #[inline]
     pub(crate) fn on_delivery(&mut self, delivery: &Delivery) -> Option<bool> {
         let id = delivery.consumer?;
-        let channel = self.channels.get(delivery.channel)?;
-        let consumer = channel.consumers.get(id)?;
-        channel.tag += 1;
-        let tag = channel.tag;
+        let channel = self.channels.get_mut(delivery.channel)?;
+        let consumer = channel.consumers.get_mut(id)?;
+        channel.last_tag += 1;
+        let tag = channel.last_tag;
         channel.counts.redelivered += u64::from(delivery.redelivered);
         if consumer.no_ack {
             channel.counts.delivered_no_ack += 1;
@@ -96,8 +100,8 @@ impl Session {
             channel.counts.delivered += 1;
             let message =
                 Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: Some(id) };
-            channel.held.push(tag, message);
-            if channel.limiter.is_counting() {
+            channel.unsettled.push(tag, message);
+            if channel.limiter.is_active() {
                 let was_granted = consumer.granted > 0;
                 if consumer.limited {
                     consumer.granted = consumer.granted.saturating_sub(1);
@@ -111,38 +115,44 @@ impl Session {
             delivery_tag: tag,
             redelivered: delivery.redelivered,
         };
-        self.outbox.deliver(delivery.channel, &deliver, id, delivery.queue, &delivery.message);
+        self.outbox.write_deliver(
+            delivery.channel,
+            &deliver,
+            id,
+            delivery.queue,
+            &delivery.message,
+        );
         Some(consumer.no_ack)
     }
 
     #[inline]
     fn on_confirmed(&mut self, number: ChannelId, confirm: u64, accepted: bool) {
-        let Some(channel) = self.channels.get(number) else { return };
+        let Some(channel) = self.channels.get_mut(number) else { return };
         let Some(confirms) = &mut channel.confirms else { return };
-        confirms.decide(confirm, accepted);
+        confirms.resolve(confirm, accepted);
         channel.counts.confirmed += u64::from(accepted);
-        if !channel.has_answers {
-            channel.has_answers = true;
-            self.answering.push(number);
+        if !channel.has_unsent_confirms {
+            channel.has_unsent_confirms = true;
+            self.channels_with_confirms.push(number);
         }
     }
 
-    /// Writes the confirms that were gathered.
-    pub(super) fn write_answers(&mut self) {
-        for number in self.answering.drain(..) {
-            // the channel may have been closed, and another opened under its number
-            let Some(channel) = self.channels.get(number) else { continue };
-            channel.has_answers = false;
+    /// Writes the unsent confirms of all channels to the outbox.
+    pub(super) fn flush_confirms(&mut self) {
+        for number in self.channels_with_confirms.drain(..) {
+            // The channel may have been closed, or closed and reopened.
+            let Some(channel) = self.channels.get_mut(number) else { continue };
+            channel.has_unsent_confirms = false;
             let Some(confirms) = &mut channel.confirms else { continue };
             let outbox = &mut self.outbox;
-            confirms.flush(|Answer { number: tag, multiple, accepted }| {
+            confirms.flush(|ConfirmFrame { number: tag, multiple, accepted }| {
                 let settlement = if accepted {
                     Settlement::Ack { delivery_tag: tag, multiple }
                 } else {
-                    // the flag means nothing here; RabbitMQ sets it
+                    // `requeue` has no meaning in a confirm, but RabbitMQ sets it.
                     Settlement::Nack { delivery_tag: tag, multiple, requeue: true }
                 };
-                outbox.settlement(number, settlement);
+                outbox.write_settlement(number, settlement);
             });
         }
     }

@@ -1,24 +1,34 @@
-//! Methods that cannot be read, with RabbitMQ's codes and words where it has any.
+//! Errors for malformed methods, using RabbitMQ's codes and texts where they exist.
 
-use super::Failure;
+use wire::method::{ArgumentsError, MethodError};
+
+use super::MethodFailure;
 use crate::error::code;
 use crate::request::{ChannelId, Error};
-use wire::method::{MethodError, Reason};
 
-/// The failure for a method frame's payload that `wire` refused.
-pub(super) fn bad_method(channel: ChannelId, payload: &[u8], error: &MethodError) -> Failure {
-    let failure = |ids, code, text: String| Failure { channel, ids, error: Error::new(code, text) };
+/// Converts a method decoding error into the failure to send to the client.
+pub(super) fn malformed_method(
+    channel: ChannelId,
+    payload: &[u8],
+    error: &MethodError,
+) -> MethodFailure {
+    let failure =
+        |ids, code, text: String| MethodFailure { channel, ids, error: Error::new(code, text) };
     match error {
         MethodError::UnknownClass { class, method }
         | MethodError::UnknownMethod { class, method } => {
             failure((*class, *method), code::COMMAND_INVALID, error.to_string())
         }
-        MethodError::Syntax { class, method, reason: Reason::Table(_) } => {
+        MethodError::Syntax { class, method, reason: ArgumentsError::Table(_) } => {
             failure((*class, *method), code::SYNTAX_ERROR, error.to_string())
         }
-        MethodError::Syntax { class, method, reason: Reason::Truncated | Reason::Trailing } => {
+        MethodError::Syntax {
+            class,
+            method,
+            reason: ArgumentsError::Truncated | ArgumentsError::TrailingBytes,
+        } => {
             let arguments = payload.get(4..).unwrap_or_default();
-            if has_bad_text((*class, *method), arguments) {
+            if has_invalid_utf8((*class, *method), arguments) {
                 let text = "Malformed UTF-8 in shortstr".to_owned();
                 return failure((0, 0), code::FRAME_ERROR, text);
             }
@@ -30,8 +40,8 @@ pub(super) fn bad_method(channel: ChannelId, payload: &[u8], error: &MethodError
 }
 
 /// Whether one of the names at the beginning of the arguments is not UTF-8.
-fn has_bad_text(ids: (u16, u16), arguments: &[u8]) -> bool {
-    // bytes to pass over, then short strings
+fn has_invalid_utf8(ids: (u16, u16), arguments: &[u8]) -> bool {
+    // The number of bytes to skip, and of short strings that follow them.
     let (skip, count) = match ids {
         (10, 40) | (60, 30) => (0, 1),
         (40, 20) | (50, 10 | 30 | 40) | (60, 70) => (2, 1),

@@ -1,10 +1,10 @@
 //! The memory that a session holds outside queues.
 
-use super::{Failure, Phase, Session};
+use super::{MethodFailure, Phase, Session};
 use crate::error::code;
 use crate::request::{ChannelId, CreditRequest, Error};
 
-/// Room for the route and properties of a message of the maximum size, beyond one frame.
+/// Allowance for the route and properties of a maximum-size message, in addition to one frame.
 const MESSAGE_MARGIN: u64 = 1 << 20;
 
 impl Session {
@@ -20,7 +20,7 @@ impl Session {
 
     /// Bytes of memory that unwritten output keeps alive.
     pub(crate) fn output_held(&self) -> u64 {
-        self.outbox.retained()
+        self.outbox.retained_bytes()
     }
 
     /// Detaches stalled output from the larger buffers that it is part of. Call it periodically.
@@ -30,16 +30,16 @@ impl Session {
 
     /// Whether an alarm keeps the socket from being read.
     pub(crate) fn is_blocked(&self) -> bool {
-        self.alarm.blocks
+        self.alarm.blocked
     }
 
     /// Whether the consumer of a request is still subscribed.
     pub(crate) fn has_consumer(&mut self, request: &CreditRequest) -> bool {
-        let channel = self.channels.get(request.channel);
-        channel.is_some_and(|channel| channel.consumers.get(request.consumer).is_some())
+        let channel = self.channels.get_mut(request.channel);
+        channel.is_some_and(|channel| channel.consumers.get_mut(request.consumer).is_some())
     }
 
-    /// Frees what the session holds, and closes the connection with 506.
+    /// Frees the session's buffers and closes the connection with 506.
     pub(crate) fn evict(&mut self, text: &str) {
         self.outbox.discard();
         if self.phase == Phase::Running {
@@ -50,15 +50,15 @@ impl Session {
     }
 
     /// Refuses a channel's last publish if the connection now holds more than its share.
-    pub(super) fn check_input_held(&mut self, channel: ChannelId) -> Result<(), Failure> {
-        self.channels.count_input(channel);
+    pub(super) fn check_input_held(&mut self, channel: ChannelId) -> Result<(), MethodFailure> {
+        self.channels.update_input_held(channel);
         let (config, held) = (&self.config, self.input_held());
         let margin = MESSAGE_MARGIN + u64::from(config.frame_max);
-        let one_message = config.message_size_max.saturating_add(margin);
-        if held <= one_message {
+        let single_message_limit = config.max_message_size.saturating_add(margin);
+        if held <= single_message_limit {
             return Ok(());
         }
-        let limit = one_message.max(config.memory.incoming.capacity() / 4 * 3);
+        let limit = single_message_limit.max(config.memory.incoming.capacity() / 4 * 3);
         if held <= limit {
             return Ok(());
         }
@@ -66,6 +66,6 @@ impl Session {
             "uncommitted transactions and incomplete messages of this connection exceed {limit} \
              bytes; commit more often or raise memory.limit"
         ));
-        Err(Failure { channel, ids: wire::publish::IDS, error })
+        Err(MethodFailure { channel, ids: wire::publish::IDS, error })
     }
 }

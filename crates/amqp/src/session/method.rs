@@ -1,28 +1,28 @@
-//! Methods on channels: what only needs to be passed on, after what a session alone can check.
+//! Dispatches channel methods: validates them against session state and turns them into requests.
+
+use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchange, queue, tx};
+use wire::frame::FrameKind;
+use wire::{ack, method};
 
 use super::content::out_of_order;
-use super::malformed::bad_method;
-use super::reply::{Answer, Waiting};
-use super::{Failure, Session, unknown_frame};
-use crate::channel::Content;
-use crate::confirms::Confirms;
+use super::malformed::malformed_method;
+use super::reply::{ClientResponse, PendingRequest};
+use super::{MethodFailure, Session, unknown_frame};
+use crate::channel::ContentState;
+use crate::confirms::ConfirmTracker;
 use crate::error::code;
 use crate::request::{Binding, ChannelId, Error, ExchangeDeclare, Publish, QueueDeclare, Request};
-use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchange, queue, tx};
-use wire::ack;
-use wire::frame::Kind;
-use wire::method;
 
 impl Session {
-    /// A frame on a channel that was never opened, or is closed.
+    /// Handles a frame on a channel that is not open. Only `channel.open` is valid.
     pub(super) fn on_free_channel_frame(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         number: ChannelId,
         payload: &[u8],
-    ) -> Result<(), Failure> {
-        let failure = |ids, error| Err(Failure { channel: number, ids, error });
-        if kind != Kind::Method {
+    ) -> Result<(), MethodFailure> {
+        let failure = |ids, error| Err(MethodFailure { channel: number, ids, error });
+        if kind != FrameKind::Method {
             let text = "expected method frame, got non method frame instead";
             return Err(out_of_order(number, (0, 0), text));
         }
@@ -33,8 +33,8 @@ impl Session {
             0 => ChannelId::MAX,
             max => max,
         };
-        if self.channels.used() >= usize::from(max) {
-            let count = self.channels.used();
+        if self.channels.in_use() >= usize::from(max) {
+            let count = self.channels.in_use();
             let text = format!(
                 "number of channels opened ({count}) has reached the negotiated channel_max ({max})"
             );
@@ -49,24 +49,24 @@ impl Session {
             let error = Error::new(code::CHANNEL_ERROR, "expected 'channel.open'");
             return failure(ids, error);
         }
-        method::parse(payload).map_err(|error| bad_method(number, payload, &error))?;
+        method::parse(payload).map_err(|error| malformed_method(number, payload, &error))?;
         self.requests.push(Request::ChannelOpen { channel: number });
-        self.waiting = Some(Waiting::ChannelOpen { channel: number });
+        self.pending = Some(PendingRequest::ChannelOpen { channel: number });
         Ok(())
     }
 
-    /// A frame on a running channel.
+    /// Handles a frame on a running channel.
     pub(super) fn on_channel_frame(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         number: ChannelId,
         payload: &[u8],
-    ) -> Result<Option<Publish>, Failure> {
+    ) -> Result<Option<Publish>, MethodFailure> {
         let idle = self
             .channels
-            .get(number)
-            .is_some_and(|channel| matches!(channel.content, Content::Idle));
-        if kind != Kind::Method || !idle {
+            .get_mut(number)
+            .is_some_and(|channel| matches!(channel.content, ContentState::Idle));
+        if kind != FrameKind::Method || !idle {
             return self.on_content_frame(kind, number, payload);
         }
         let Some(ids) = method::ids(payload) else {
@@ -78,15 +78,15 @@ impl Session {
         let result = if let Some(settlement) = ack::parse(payload) {
             self.on_settlement(number, settlement)
         } else if ids == (60, 10) && payload.get(4..8).is_some_and(|size| size != [0; 4]) {
-            // amq-protocol passes over this field
+            // `amq-protocol` skips `prefetch_size`, so it is decoded here.
             let size = payload[4..8].iter().fold(0, |size, &byte| size << 8 | u32::from(byte));
             Err(Error::not_implemented(format!("prefetch_size!=0 ({size})")))
         } else {
-            let parsed =
-                method::parse(payload).map_err(|error| bad_method(number, payload, &error))?;
+            let parsed = method::parse(payload)
+                .map_err(|error| malformed_method(number, payload, &error))?;
             self.on_method(number, ids, parsed)
         };
-        result.map(|()| None).map_err(|error| Failure { channel: number, ids, error })
+        result.map(|()| None).map_err(|error| MethodFailure { channel: number, ids, error })
     }
 
     fn on_method(
@@ -99,7 +99,7 @@ impl Session {
             AMQPClass::Channel(method) => self.on_channel_method(number, &method),
             AMQPClass::Access(access::AMQPMethod::Request(_)) => {
                 let ok = access::AMQPMethod::RequestOk(access::RequestOk {});
-                self.outbox.method(number, &AMQPClass::Access(ok));
+                self.outbox.write_method(number, &AMQPClass::Access(ok));
                 Ok(())
             }
             AMQPClass::Exchange(method) => self.on_exchange_method(number, ids, method),
@@ -115,16 +115,16 @@ impl Session {
         }
     }
 
-    /// Sends a request whose answer goes to the client.
-    pub(super) fn ask(
+    /// Queues a request and records how to respond to the client when the reply arrives.
+    pub(super) fn submit_request(
         &mut self,
         channel: ChannelId,
         ids: (u16, u16),
         request: Request,
-        answer: Answer,
+        response: ClientResponse,
     ) {
         self.requests.push(request);
-        self.waiting = Some(Waiting::Channel { channel, ids, answer });
+        self.pending = Some(PendingRequest::Channel { channel, ids, response });
     }
 
     fn on_channel_method(
@@ -141,7 +141,7 @@ impl Session {
             }
             M::Flow(channel::Flow { active: true }) => {
                 let ok = M::FlowOk(channel::FlowOk { active: true });
-                self.outbox.method(number, &AMQPClass::Channel(ok));
+                self.outbox.write_method(number, &AMQPClass::Channel(ok));
                 Ok(())
             }
             M::Flow(channel::Flow { active: false }) => Err(Error::not_implemented("active=false")),
@@ -160,7 +160,7 @@ impl Session {
             M::Declare(declare) => (
                 Request::ExchangeDeclare(ExchangeDeclare {
                     channel: number,
-                    exchange: without_line_ends(declare.exchange.into()),
+                    exchange: strip_line_breaks(declare.exchange.into()),
                     kind: declare.kind.into(),
                     passive: declare.passive,
                     durable: declare.durable,
@@ -174,7 +174,7 @@ impl Session {
             M::Delete(delete) => (
                 Request::ExchangeDelete {
                     channel: number,
-                    exchange: without_line_ends(delete.exchange.into()),
+                    exchange: strip_line_breaks(delete.exchange.into()),
                     if_unused: delete.if_unused,
                 },
                 M::DeleteOk(exchange::DeleteOk {}),
@@ -183,8 +183,8 @@ impl Session {
             M::Bind(bind) => (
                 Request::Bind(Binding {
                     channel: number,
-                    source: without_line_ends(bind.source.into()),
-                    destination: without_line_ends(bind.destination.into()),
+                    source: strip_line_breaks(bind.source.into()),
+                    destination: strip_line_breaks(bind.destination.into()),
                     to_queue: false,
                     routing_key: bind.routing_key.into(),
                     arguments: bind.arguments,
@@ -195,8 +195,8 @@ impl Session {
             M::Unbind(unbind) => (
                 Request::Unbind(Binding {
                     channel: number,
-                    source: without_line_ends(unbind.source.into()),
-                    destination: without_line_ends(unbind.destination.into()),
+                    source: strip_line_breaks(unbind.source.into()),
+                    destination: strip_line_breaks(unbind.destination.into()),
                     to_queue: false,
                     routing_key: unbind.routing_key.into(),
                     arguments: unbind.arguments,
@@ -208,7 +208,12 @@ impl Session {
                 return Err(unimplemented_method());
             }
         };
-        self.ask(number, ids, request, Answer::Method { method: AMQPClass::Exchange(ok), no_wait });
+        self.submit_request(
+            number,
+            ids,
+            request,
+            ClientResponse::Method { method: AMQPClass::Exchange(ok), no_wait },
+        );
         Ok(())
     }
 
@@ -219,101 +224,106 @@ impl Session {
         method: queue::AMQPMethod,
     ) -> Result<(), Error> {
         use queue::AMQPMethod as M;
-        let (request, answer) = match method {
+        let (request, response) = match method {
             M::Declare(declare) => (
                 Request::QueueDeclare(QueueDeclare {
                     channel: number,
-                    queue: without_line_ends(declare.queue.into()),
+                    queue: strip_line_breaks(declare.queue.into()),
                     passive: declare.passive,
                     durable: declare.durable,
                     exclusive: declare.exclusive,
                     auto_delete: declare.auto_delete,
                     arguments: declare.arguments,
                 }),
-                Answer::QueueDeclare { no_wait: declare.nowait },
+                ClientResponse::QueueDeclare { no_wait: declare.nowait },
             ),
             M::Bind(bind) => {
-                let key = self.routing_key(number, &bind.queue, bind.routing_key.into())?;
+                let key = self.resolve_routing_key(number, &bind.queue, bind.routing_key.into())?;
                 let request = Request::Bind(Binding {
                     channel: number,
-                    source: without_line_ends(bind.exchange.into()),
-                    destination: self.queue_name(number, bind.queue.into())?,
+                    source: strip_line_breaks(bind.exchange.into()),
+                    destination: self.resolve_queue_name(number, bind.queue.into())?,
                     to_queue: true,
                     routing_key: key,
                     arguments: bind.arguments,
                 });
                 let ok = AMQPClass::Queue(M::BindOk(queue::BindOk {}));
-                (request, Answer::Method { method: ok, no_wait: bind.nowait })
+                (request, ClientResponse::Method { method: ok, no_wait: bind.nowait })
             }
             M::Unbind(unbind) => {
-                let key = self.routing_key(number, &unbind.queue, unbind.routing_key.into())?;
+                let key =
+                    self.resolve_routing_key(number, &unbind.queue, unbind.routing_key.into())?;
                 let request = Request::Unbind(Binding {
                     channel: number,
-                    source: without_line_ends(unbind.exchange.into()),
-                    destination: self.queue_name(number, unbind.queue.into())?,
+                    source: strip_line_breaks(unbind.exchange.into()),
+                    destination: self.resolve_queue_name(number, unbind.queue.into())?,
                     to_queue: true,
                     routing_key: key,
                     arguments: unbind.arguments,
                 });
                 let ok = AMQPClass::Queue(M::UnbindOk(queue::UnbindOk {}));
-                (request, Answer::Method { method: ok, no_wait: false })
+                (request, ClientResponse::Method { method: ok, no_wait: false })
             }
             M::Purge(purge) => (
                 Request::QueuePurge {
                     channel: number,
-                    queue: self.queue_name(number, purge.queue.into())?,
+                    queue: self.resolve_queue_name(number, purge.queue.into())?,
                 },
-                Answer::Purge { no_wait: purge.nowait },
+                ClientResponse::Purge { no_wait: purge.nowait },
             ),
             M::Delete(delete) => (
                 Request::QueueDelete {
                     channel: number,
-                    queue: self.queue_name(number, delete.queue.into())?,
+                    queue: self.resolve_queue_name(number, delete.queue.into())?,
                     if_unused: delete.if_unused,
                     if_empty: delete.if_empty,
                 },
-                Answer::Delete { no_wait: delete.nowait },
+                ClientResponse::Delete { no_wait: delete.nowait },
             ),
             M::DeclareOk(_) | M::BindOk(_) | M::PurgeOk(_) | M::DeleteOk(_) | M::UnbindOk(_) => {
                 return Err(unimplemented_method());
             }
         };
-        self.ask(number, ids, request, answer);
+        self.submit_request(number, ids, request, response);
         Ok(())
     }
 
-    /// The queue that is meant: an empty name stands for the one that was declared last.
-    pub(super) fn queue_name(&mut self, number: ChannelId, name: String) -> Result<String, Error> {
+    /// Strips line breaks, or resolves an empty name to the channel's last declared queue.
+    pub(super) fn resolve_queue_name(
+        &mut self,
+        number: ChannelId,
+        name: String,
+    ) -> Result<String, Error> {
         if !name.is_empty() {
-            return Ok(without_line_ends(name));
+            return Ok(strip_line_breaks(name));
         }
-        let last = self.channels.get(number).map(|channel| channel.last_queue.clone());
-        last.filter(|last| !last.is_empty()).ok_or_else(no_queue)
+        let last = self.channels.get_mut(number).map(|channel| channel.last_queue.clone());
+        last.filter(|last| !last.is_empty()).ok_or_else(no_declared_queue)
     }
 
-    /// With an empty queue name, an empty key stands for that queue's name as well.
-    fn routing_key(
+    /// If both the queue name and the key are empty, the key is the last declared queue's name.
+    fn resolve_routing_key(
         &mut self,
         number: ChannelId,
         queue: &amq_protocol::types::ShortString,
         key: String,
     ) -> Result<String, Error> {
         if queue.as_str().is_empty() && key.is_empty() {
-            return self.queue_name(number, String::new());
+            return self.resolve_queue_name(number, String::new());
         }
         Ok(key)
     }
 
     fn on_confirm_select(&mut self, number: ChannelId, no_wait: bool) -> Result<(), Error> {
-        let Some(channel) = self.channels.get(number) else { return Ok(()) };
+        let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
         if channel.transaction.is_some() {
             return Err(Error::precondition_failed("cannot switch from tx to confirm mode"));
         }
-        let given = self.confirm_number;
-        channel.confirms.get_or_insert_with(|| Box::new(Confirms::new(given)));
+        let offset = self.max_confirm_number;
+        channel.confirms.get_or_insert_with(|| Box::new(ConfirmTracker::new(offset)));
         if !no_wait {
             let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
-            self.outbox.method(number, &AMQPClass::Confirm(ok));
+            self.outbox.write_method(number, &AMQPClass::Confirm(ok));
         }
         Ok(())
     }
@@ -325,7 +335,7 @@ impl Session {
         method: &tx::AMQPMethod,
     ) -> Result<(), Error> {
         use tx::AMQPMethod as M;
-        let Some(channel) = self.channels.get(number) else { return Ok(()) };
+        let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
         match method {
             M::Select(_) => {
                 if channel.confirms.is_some() {
@@ -334,7 +344,7 @@ impl Session {
                     ));
                 }
                 channel.transaction.get_or_insert_default();
-                self.outbox.method(number, &AMQPClass::Tx(M::SelectOk(tx::SelectOk {})));
+                self.outbox.write_method(number, &AMQPClass::Tx(M::SelectOk(tx::SelectOk {})));
             }
             M::Commit(_) => {
                 let transaction = channel.transaction.as_mut().ok_or_else(not_transactional)?;
@@ -352,15 +362,20 @@ impl Session {
                 }
                 let request = Request::Commit { channel: number, publishes, settlements };
                 let ok = AMQPClass::Tx(M::CommitOk(tx::CommitOk {}));
-                self.ask(number, ids, request, Answer::Method { method: ok, no_wait: false });
-                self.grant(number);
+                self.submit_request(
+                    number,
+                    ids,
+                    request,
+                    ClientResponse::Method { method: ok, no_wait: false },
+                );
+                self.issue_grants(number);
             }
             M::Rollback(_) => {
                 let transaction = channel.transaction.as_mut().ok_or_else(not_transactional)?;
                 drop(transaction.take_publishes());
                 let settled = transaction.take_settled();
-                channel.held.restore(settled);
-                self.outbox.method(number, &AMQPClass::Tx(M::RollbackOk(tx::RollbackOk {})));
+                channel.unsettled.restore(settled);
+                self.outbox.write_method(number, &AMQPClass::Tx(M::RollbackOk(tx::RollbackOk {})));
             }
             M::SelectOk(_) | M::CommitOk(_) | M::RollbackOk(_) => {
                 return Err(unimplemented_method());
@@ -387,20 +402,21 @@ impl Session {
                 Ok(())
             }
             M::Get(get) => {
-                let queue = self.queue_name(number, get.queue.into())?;
+                let queue = self.resolve_queue_name(number, get.queue.into())?;
                 let no_ack = get.no_ack;
                 let request = Request::Get { channel: number, queue, no_ack, max_bytes: u64::MAX };
-                self.ask(number, ids, request, Answer::Get { no_ack });
+                self.submit_request(number, ids, request, ClientResponse::Get { no_ack });
                 Ok(())
             }
             M::Recover(basic::Recover { requeue }) => {
                 self.on_recover(number, requeue)?;
                 let ok = AMQPClass::Basic(M::RecoverOk(basic::RecoverOk {}));
-                self.outbox.method(number, &ok);
+                self.outbox.write_method(number, &ok);
                 Ok(())
             }
             M::RecoverAsync(basic::RecoverAsync { requeue }) => self.on_recover(number, requeue),
-            // well-formed ones were dealt with, and `parse` refuses the others
+            // `on_channel_frame` has handled these if they are well-formed, and `parse` rejects the
+            // rest.
             M::Ack(_) | M::Nack(_) | M::Reject(_) | M::Publish(_) => Err(unimplemented_method()),
             M::QosOk(_)
             | M::ConsumeOk(_)
@@ -414,18 +430,18 @@ impl Session {
     }
 }
 
-/// Names lose their line ends when they are declared, bound or deleted.
-fn without_line_ends(mut name: String) -> String {
+/// Removes CR and LF from a queue or exchange name.
+fn strip_line_breaks(mut name: String) -> String {
     name.retain(|character| character != '\r' && character != '\n');
     name
 }
 
-/// Methods that only a server sends.
+/// The error for methods that only a server may send.
 fn unimplemented_method() -> Error {
     Error::new(code::COMMAND_INVALID, "unimplemented method")
 }
 
-fn no_queue() -> Error {
+fn no_declared_queue() -> Error {
     Error::not_found("no previously declared queue")
 }
 

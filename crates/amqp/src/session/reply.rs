@@ -1,14 +1,15 @@
-//! Answers of the broker, and what they answer.
+//! Matches the broker's replies to pending requests and responds to the client.
 
-use super::{Failure, Phase, Session};
-use crate::consumers::Consumer;
-use crate::error::code;
-use crate::request::{ChannelId, Error, Fetched, Reply, Request, Unsettled};
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
 
-/// The request that is open, and what its answer needs.
+use super::{MethodFailure, Phase, Session};
+use crate::consumers::Consumer;
+use crate::error::code;
+use crate::request::{ChannelId, Error, FetchedMessage, Reply, Request, Unsettled};
+
+/// The request awaiting a reply, with the state needed to handle that reply.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(super) enum PendingRequest {
     Authenticate,
     Open,
     UpdateSecret,
@@ -19,27 +20,27 @@ pub(super) enum Waiting {
     Channel {
         channel: ChannelId,
         ids: (u16, u16),
-        answer: Answer,
+        response: ClientResponse,
     },
-    /// A consumer of a channel that ended meanwhile is cancelled.
-    Forgotten,
+    /// Cancellation of a consumer whose channel closed while `basic.consume` was pending.
+    OrphanCancel,
 }
 
-/// What is sent to the client when its request was granted. `no_wait`: nothing.
+/// The response to send to the client if its request succeeds. `no_wait` suppresses it.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum ClientResponse {
     Method { method: AMQPClass, no_wait: bool },
     QueueDeclare { no_wait: bool },
     Purge { no_wait: bool },
     Delete { no_wait: bool },
-    Consume(Consuming),
+    Consume(PendingConsumer),
     Cancel { consumer: model::id::ConsumerId, tag: String, no_wait: bool },
     Get { no_ack: bool },
 }
 
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "these are flags of the method")]
-pub(super) struct Consuming {
+pub(super) struct PendingConsumer {
     pub(super) queue_name: String,
     pub(super) tag: String,
     pub(super) no_ack: bool,
@@ -50,93 +51,99 @@ pub(super) struct Consuming {
 }
 
 impl Session {
-    pub(super) fn on_answer(&mut self, waiting: Waiting, reply: Reply) {
-        // closed by an event while the request was open
+    pub(super) fn dispatch_reply(&mut self, pending: PendingRequest, reply: Reply) {
+        // An event closed the connection while the request was pending.
         if matches!(self.phase, Phase::Closing | Phase::Lingering | Phase::Closed)
-            && !matches!(waiting, Waiting::Closing)
+            && !matches!(pending, PendingRequest::Closing)
         {
-            if let Waiting::Channel { channel, .. } = waiting {
-                self.forget(channel, reply);
+            if let PendingRequest::Channel { channel, .. } = pending {
+                self.release_orphaned_reply(channel, reply);
             }
             return;
         }
         if let Reply::Refused(error) = reply {
-            self.on_refused(&waiting, error);
+            self.on_refused(&pending, error);
             return;
         }
-        match (waiting, reply) {
-            (Waiting::Authenticate, Reply::Authenticated { user }) => self.on_authenticated(user),
-            (Waiting::Open, Reply::Done) => self.on_opened(),
-            (Waiting::UpdateSecret, Reply::Done) => {
-                self.send(connection::AMQPMethod::UpdateSecretOk(connection::UpdateSecretOk {}));
+        match (pending, reply) {
+            (PendingRequest::Authenticate, Reply::Authenticated { user }) => {
+                self.on_authenticated(user)
             }
-            (Waiting::Closing, Reply::Done) => self.confirm_close(),
-            (Waiting::ChannelOpen { channel: number }, Reply::Done) => {
+            (PendingRequest::Open, Reply::Done) => self.on_opened(),
+            (PendingRequest::UpdateSecret, Reply::Done) => {
+                self.send_connection_method(connection::AMQPMethod::UpdateSecretOk(
+                    connection::UpdateSecretOk {},
+                ));
+            }
+            (PendingRequest::Closing, Reply::Done) => self.send_close_ok(),
+            (PendingRequest::ChannelOpen { channel: number }, Reply::Done) => {
                 self.channels.open(number);
                 let ok = channel::AMQPMethod::OpenOk(channel::OpenOk {});
-                self.outbox.method(number, &AMQPClass::Channel(ok));
+                self.outbox.write_method(number, &AMQPClass::Channel(ok));
             }
-            (Waiting::Forgotten, _) => {}
-            (Waiting::Channel { channel, ids, answer }, reply) => {
-                if let Err(reply) = self.on_channel_answer(channel, answer, reply) {
-                    self.on_wrong_reply(channel, ids, &reply);
+            (PendingRequest::OrphanCancel, _) => {}
+            (PendingRequest::Channel { channel, ids, response }, reply) => {
+                if let Err(reply) = self.on_channel_reply(channel, response, reply) {
+                    self.on_mismatched_reply(channel, ids, &reply);
                 }
             }
             (
-                Waiting::Authenticate
-                | Waiting::Open
-                | Waiting::UpdateSecret
-                | Waiting::Closing
-                | Waiting::ChannelOpen { .. },
+                PendingRequest::Authenticate
+                | PendingRequest::Open
+                | PendingRequest::UpdateSecret
+                | PendingRequest::Closing
+                | PendingRequest::ChannelOpen { .. },
                 reply,
-            ) => self.on_wrong_reply(0, (0, 0), &reply),
+            ) => self.on_mismatched_reply(0, (0, 0), &reply),
         }
     }
 
-    fn on_refused(&mut self, waiting: &Waiting, error: Error) {
-        match waiting {
-            Waiting::Authenticate if error.code == code::ACCESS_REFUSED => {
+    fn on_refused(&mut self, pending: &PendingRequest, error: Error) {
+        match pending {
+            PendingRequest::Authenticate if error.code == code::ACCESS_REFUSED => {
                 self.refuse_login(&error.text);
             }
-            Waiting::Authenticate => self.close_connection(&error, (10, 11)),
-            Waiting::Open => self.close_connection(&error, (10, 40)),
-            Waiting::UpdateSecret => self.close_connection(&error, (10, 70)),
-            // the client leaves anyway
-            Waiting::Closing => self.confirm_close(),
-            &Waiting::ChannelOpen { channel } => {
-                self.fail(Failure { channel, ids: (20, 10), error });
+            PendingRequest::Authenticate => self.close_connection(&error, (10, 11)),
+            PendingRequest::Open => self.close_connection(&error, (10, 40)),
+            PendingRequest::UpdateSecret => self.close_connection(&error, (10, 70)),
+            // The client is disconnecting anyway.
+            PendingRequest::Closing => self.send_close_ok(),
+            &PendingRequest::ChannelOpen { channel } => {
+                self.fail(MethodFailure { channel, ids: (20, 10), error });
             }
-            &Waiting::Channel { channel, ids, .. } => self.fail(Failure { channel, ids, error }),
-            Waiting::Forgotten => {}
+            &PendingRequest::Channel { channel, ids, .. } => {
+                self.fail(MethodFailure { channel, ids, error })
+            }
+            PendingRequest::OrphanCancel => {}
         }
     }
 
-    fn on_wrong_reply(&mut self, channel: ChannelId, ids: (u16, u16), reply: &Reply) {
-        debug_assert!(false, "reply {reply:?} does not answer method {ids:?}");
+    fn on_mismatched_reply(&mut self, channel: ChannelId, ids: (u16, u16), reply: &Reply) {
+        debug_assert!(false, "reply {reply:?} does not match method {ids:?}");
         let error = Error::new(code::INTERNAL_ERROR, "internal error");
-        self.fail(Failure { channel, ids, error });
+        self.fail(MethodFailure { channel, ids, error });
     }
 
     /// # Errors
-    /// The reply, if it is not one for this request.
-    fn on_channel_answer(
+    /// Returns the reply if its type does not match the request.
+    fn on_channel_reply(
         &mut self,
         number: ChannelId,
-        answer: Answer,
+        response: ClientResponse,
         reply: Reply,
     ) -> Result<(), Box<Reply>> {
-        // the channel may have been closed by an event meanwhile
-        let Some(running) = self.channels.get(number) else {
-            self.forget(number, reply);
+        // An event may have closed the channel while the request was pending.
+        let Some(state) = self.channels.get_mut(number) else {
+            self.release_orphaned_reply(number, reply);
             return Ok(());
         };
-        let (method, no_wait) = match (answer, reply) {
-            (Answer::Method { method, no_wait }, Reply::Done) => (method, no_wait),
+        let (method, no_wait) = match (response, reply) {
+            (ClientResponse::Method { method, no_wait }, Reply::Done) => (method, no_wait),
             (
-                Answer::QueueDeclare { no_wait },
+                ClientResponse::QueueDeclare { no_wait },
                 Reply::QueueDeclared { queue, messages, consumers },
             ) => {
-                running.last_queue.clone_from(&queue);
+                state.last_queue.clone_from(&queue);
                 let ok = queue::DeclareOk {
                     queue: queue.into(),
                     message_count: messages,
@@ -144,120 +151,129 @@ impl Session {
                 };
                 (AMQPClass::Queue(queue::AMQPMethod::DeclareOk(ok)), no_wait)
             }
-            (Answer::Purge { no_wait }, Reply::Count(message_count)) => {
+            (ClientResponse::Purge { no_wait }, Reply::Count(message_count)) => {
                 let ok = queue::PurgeOk { message_count };
                 (AMQPClass::Queue(queue::AMQPMethod::PurgeOk(ok)), no_wait)
             }
-            (Answer::Delete { no_wait }, Reply::Count(message_count)) => {
+            (ClientResponse::Delete { no_wait }, Reply::Count(message_count)) => {
                 let ok = queue::DeleteOk { message_count };
                 (AMQPClass::Queue(queue::AMQPMethod::DeleteOk(ok)), no_wait)
             }
-            (Answer::Consume(consuming), Reply::Consuming { consumer, queue, timeout }) => {
-                let no_wait = consuming.no_wait;
-                let ok = basic::ConsumeOk { consumer_tag: consuming.tag.clone().into() };
-                running.consumers.insert(Consumer {
+            (
+                ClientResponse::Consume(pending),
+                Reply::Consuming { consumer, queue, timeout: ack_timeout },
+            ) => {
+                let no_wait = pending.no_wait;
+                let ok = basic::ConsumeOk { consumer_tag: pending.tag.clone().into() };
+                state.consumers.insert(Consumer {
                     id: consumer,
                     queue,
-                    queue_name: consuming.queue_name,
-                    tag: consuming.tag,
-                    no_ack: consuming.no_ack,
-                    exclusive: consuming.exclusive,
-                    timeout,
-                    prefetch: consuming.prefetch,
-                    limited: consuming.limited,
+                    queue_name: pending.queue_name,
+                    tag: pending.tag,
+                    no_ack: pending.no_ack,
+                    exclusive: pending.exclusive,
+                    ack_timeout,
+                    prefetch: pending.prefetch,
+                    limited: pending.limited,
                     granted: 0,
                     unsettled: 0,
-                    wants: false,
+                    has_demand: false,
                 });
                 (AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(ok)), no_wait)
             }
-            (Answer::Cancel { consumer, tag, no_wait }, Reply::Done) => {
-                if let Some(timeout) = running.consumers.get(consumer).and_then(|it| it.timeout) {
-                    for tag in running.held.tags_of(consumer) {
+            (ClientResponse::Cancel { consumer, tag, no_wait }, Reply::Done) => {
+                if let Some(timeout) =
+                    state.consumers.get_mut(consumer).and_then(|entry| entry.ack_timeout)
+                {
+                    for tag in state.unsettled.tags_for_consumer(consumer) {
                         self.start_ack_timeout(number, tag, timeout);
                     }
                 }
-                self.end_consumer(number, consumer);
+                self.remove_consumer(number, consumer);
                 let ok = basic::CancelOk { consumer_tag: tag.into() };
                 (AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)), no_wait)
             }
-            (Answer::Get { .. }, Reply::Got(None)) => {
-                running.counts.got_empty += 1;
+            (ClientResponse::Get { .. }, Reply::Get(None)) => {
+                state.counts.get_empty += 1;
                 (AMQPClass::Basic(basic::AMQPMethod::GetEmpty(basic::GetEmpty {})), false)
             }
             (
-                Answer::Get { no_ack },
-                Reply::Got(Some(Fetched { delivery, remaining, timeout })),
+                ClientResponse::Get { no_ack },
+                Reply::Get(Some(FetchedMessage { delivery, remaining, timeout })),
             ) => {
-                let tag = running.next_tag();
-                running.counts.redelivered += u64::from(delivery.redelivered);
+                let tag = state.next_tag();
+                state.counts.redelivered += u64::from(delivery.redelivered);
                 if no_ack {
-                    running.counts.got_no_ack += 1;
+                    state.counts.get_no_ack += 1;
                 } else {
-                    running.counts.got += 1;
+                    state.counts.get += 1;
                     let message =
                         Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: None };
-                    running.held.push(tag, message);
+                    state.unsettled.push(tag, message);
                     if let Some(timeout) = timeout {
                         self.start_ack_timeout(number, tag, timeout);
                     }
                 }
-                self.outbox.got(number, tag, delivery.redelivered, remaining, &delivery.message);
+                self.outbox.write_get_ok(
+                    number,
+                    tag,
+                    delivery.redelivered,
+                    remaining,
+                    &delivery.message,
+                );
                 return Ok(());
             }
             (_, reply) => return Err(Box::new(reply)),
         };
         if !no_wait {
-            self.outbox.method(number, &method);
+            self.outbox.write_method(number, &method);
         }
         Ok(())
     }
 
-    /// A reply for a channel that is no more: what it gave must go back.
-    fn forget(&mut self, channel: ChannelId, reply: Reply) {
+    /// Cancels the consumer or requeues the message of a reply whose channel has closed.
+    fn release_orphaned_reply(&mut self, channel: ChannelId, reply: Reply) {
         match reply {
             Reply::Consuming { consumer, queue, .. } => {
                 self.requests.push(Request::Cancel { channel, consumer, queue });
-                self.waiting = Some(Waiting::Forgotten);
+                self.pending = Some(PendingRequest::OrphanCancel);
             }
-            Reply::Got(Some(Fetched { delivery, .. })) => {
-                self.requests.settle(channel, crate::request::Outcome::Return).push(Unsettled {
-                    queue: delivery.queue,
-                    seq: delivery.seq,
-                    consumer: None,
-                });
+            Reply::Get(Some(FetchedMessage { delivery, .. })) => {
+                self.requests
+                    .settle_batch(channel, crate::request::Outcome::Return)
+                    .push(Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: None });
             }
             Reply::Done
             | Reply::Authenticated { .. }
             | Reply::QueueDeclared { .. }
             | Reply::Count(_)
-            | Reply::Got(None)
+            | Reply::Get(None)
             | Reply::TooLarge(_)
             | Reply::Refused(_) => {}
         }
     }
 
-    /// Forgets a consumer; what it holds stays with the channel.
-    pub(super) fn end_consumer(
+    /// Removes a consumer. Its unsettled deliveries stay with the channel.
+    pub(super) fn remove_consumer(
         &mut self,
         number: ChannelId,
         consumer: model::id::ConsumerId,
     ) -> Option<Consumer> {
-        let running = self.channels.get(number)?;
-        let ended = running.consumers.remove(consumer)?;
-        running.limiter.on_unused(ended.granted);
-        self.grant(number);
-        Some(ended)
+        let state = self.channels.get_mut(number)?;
+        let removed = state.consumers.remove(consumer)?;
+        state.limiter.on_unused(removed.granted);
+        self.issue_grants(number);
+        Some(removed)
     }
 
-    /// Hands free places of the channel's limit to its consumers.
-    pub(super) fn grant(&mut self, number: ChannelId) {
-        let Some(running) = self.channels.get(number) else { return };
-        if !running.limiter.is_counting() {
+    /// Grants the channel's free prefetch slots to its consumers.
+    pub(super) fn issue_grants(&mut self, number: ChannelId) {
+        let Some(state) = self.channels.get_mut(number) else { return };
+        if !state.limiter.is_active() {
             return;
         }
         let requests = &mut self.requests;
-        running.limiter.grant(&mut running.consumers, |grant| {
+        state.limiter.grant(&mut state.consumers, |grant| {
             requests.push(Request::Grant {
                 consumer: grant.consumer,
                 queue: grant.queue,

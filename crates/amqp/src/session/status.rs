@@ -1,51 +1,51 @@
-//! What the management API shows of a connection.
+//! Connection, channel and consumer snapshots for the management API.
+
+use amq_protocol::types::FieldTable;
+use model::id::{ConsumerId, QueueId};
 
 use super::{Phase, Session};
 use crate::channel::ChannelCounts;
-use crate::config::Offer;
+use crate::config::SaslMechanism;
 use crate::request::ChannelId;
 use crate::transaction::Transaction;
-use amq_protocol::types::FieldTable;
-use model::id::{ConsumerId, QueueId};
 
 /// A snapshot of a connection.
 #[derive(Debug, Clone)]
 pub struct SessionStatus {
-    /// `starting`, `tuning`, `opening`, `running`, `blocking` (an alarm is on, but it has not
-    /// published), `blocked`, `closing` or `closed`.
+    /// `starting`, `tuning`, `opening`, `running`, `blocking` (an alarm is active, but the
+    /// connection has not published), `blocked`, `closing` or `closed`.
     pub state: &'static str,
-    /// The login; empty before it.
+    /// Empty before authentication.
     pub user: String,
     /// The virtual host; empty before `open`.
     pub vhost: String,
     /// The SASL mechanism; empty before the login.
     pub mechanism: &'static str,
-    /// What the client said about itself.
+    /// From `connection.start-ok`.
     pub client_properties: FieldTable,
-    /// Negotiated, in bytes; 0 is no limit.
+    /// The negotiated limit in bytes; 0 means unlimited.
     pub frame_max: u32,
-    /// Negotiated; 0 is no limit.
+    /// The negotiated limit; 0 means unlimited.
     pub channel_max: u16,
-    /// Negotiated, in seconds; 0 is none.
+    /// The negotiated interval in seconds; 0 means disabled.
     pub heartbeat: u64,
-    /// Frames and contents read.
+    /// Frames received. A publish decoded in one piece counts once.
     pub frames_in: u64,
-    /// Frames and contents queued for writing.
+    /// Methods queued for writing. Content frames are not counted separately.
     pub frames_out: u64,
-    /// Its channels, by number.
+    /// Sorted by channel number.
     pub channels: Vec<ChannelStatus>,
 }
 
 /// A snapshot of a channel.
 #[derive(Debug, Clone)]
 pub struct ChannelStatus {
-    /// Its number.
     pub number: ChannelId,
-    /// For consumers to come; 0 is no limit.
+    /// The prefetch count for new consumers; 0 means unlimited.
     pub prefetch: u16,
-    /// For all its consumers together; 0 is no limit.
+    /// The prefetch count shared by all consumers; 0 means unlimited.
     pub global_prefetch: u32,
-    /// Messages that it holds unsettled, those settled in an open transaction not included.
+    /// Unsettled deliveries, excluding those settled in an open transaction.
     pub unsettled: usize,
     /// Publishes without a confirm.
     pub unconfirmed: u64,
@@ -57,33 +57,28 @@ pub struct ChannelStatus {
     pub uncommitted: usize,
     /// Settlements that wait for a commit.
     pub uncommitted_settlements: usize,
-    /// What it has done.
     pub counts: ChannelCounts,
-    /// Its consumers, oldest first.
+    /// Oldest first.
     pub consumers: Vec<ConsumerStatus>,
 }
 
 /// A snapshot of a consumer.
 #[derive(Debug, Clone)]
 pub struct ConsumerStatus {
-    /// Its id.
     pub id: ConsumerId,
-    /// Its queue.
     pub queue: QueueId,
-    /// Its queue's name.
     pub queue_name: String,
-    /// Its tag.
     pub tag: String,
     /// Messages are settled when they are sent.
     pub no_ack: bool,
     /// The only consumer of its queue.
     pub exclusive: bool,
-    /// Its own limit; 0 is none.
+    /// The per-consumer prefetch count; 0 means unlimited.
     pub prefetch: u16,
 }
 
 impl Session {
-    /// The login; empty before it.
+    /// The user name; empty before authentication.
     pub fn user(&self) -> &str {
         &self.client.user
     }
@@ -93,14 +88,15 @@ impl Session {
         &self.client.vhost
     }
 
-    /// A snapshot for the management API. Costs time in proportion to channels and consumers.
+    /// Takes a snapshot for the management API, in time linear in the number of channels and
+    /// consumers.
     pub fn status(&self) -> SessionStatus {
         let state = match self.phase {
-            Phase::Greeting | Phase::Starting => "starting",
+            Phase::AwaitingHeader | Phase::Starting => "starting",
             Phase::Tuning => "tuning",
             Phase::Opening => "opening",
-            Phase::Running if self.alarm.blocks => "blocked",
-            Phase::Running if self.alarm.is_on() => "blocking",
+            Phase::Running if self.alarm.blocked => "blocked",
+            Phase::Running if self.alarm.is_active() => "blocking",
             Phase::Running => "running",
             Phase::Closing | Phase::Lingering => "closing",
             Phase::Closed => "closed",
@@ -109,11 +105,11 @@ impl Session {
             state,
             user: self.client.user.clone(),
             vhost: self.client.vhost.clone(),
-            mechanism: self.client.mechanism.map_or("", Offer::name),
+            mechanism: self.client.mechanism.map_or("", SaslMechanism::name),
             client_properties: wire::table::parse(&self.client.properties).unwrap_or_default(),
             frame_max: self.frame_max_in,
             channel_max: self.channel_max,
-            heartbeat: self.clock.heartbeat_s(),
+            heartbeat: self.timers.heartbeat_secs(),
             frames_in: self.frames_in,
             frames_out: self.outbox.frames_total(),
             channels: self
@@ -125,11 +121,11 @@ impl Session {
                         number,
                         prefetch: channel.prefetch,
                         global_prefetch: channel.limiter.limit(),
-                        unsettled: channel.held.len(),
-                        unconfirmed: channel.confirms.as_ref().map_or(0, |c| c.undecided()),
+                        unsettled: channel.unsettled.len(),
+                        unconfirmed: channel.confirms.as_ref().map_or(0, |c| c.pending()),
                         confirm: channel.confirms.is_some(),
                         transactional: transaction.is_some(),
-                        uncommitted: transaction.map_or(0, Transaction::publishes),
+                        uncommitted: transaction.map_or(0, Transaction::publish_count),
                         uncommitted_settlements: transaction.map_or(0, |tx| {
                             tx.settlements.iter().map(|(tagged, _)| tagged.len()).sum()
                         }),

@@ -1,38 +1,40 @@
-//! A broker that does what it is told and writes down what it was asked.
+//! A fake broker that accepts and records all requests.
 
-use amqp::broker::Broker;
-use amqp::mailbox::Mailbox;
-use amqp::outbox::Written;
-use amqp::request::{CreditRequest, Delivery, Error, Event, Fetched, Publish, Reply, Request};
-use model::id::{ConsumerId, QueueId, Seq};
-use model::message::Message;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+
+use amqp::client_session::ClientSession;
+use amqp::mailbox::Mailbox;
+use amqp::outbox::WrittenDeliveries;
+use amqp::request::{
+    CreditRequest, Delivery, Error, Event, FetchedMessage, Publish, Reply, Request,
+};
+use model::id::{ConsumerId, QueueId, Seq};
+use model::message::Message;
 use tokio::sync::Notify;
 
-/// The size of the messages that `basic.get` gives.
-pub(crate) const GOT: usize = 100_000;
+pub(crate) const GET_BODY_BYTES: usize = 100_000;
 
-/// What tests see and steer.
+/// State through which tests observe and control the broker.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
+pub(crate) struct BrokerState {
     pub(crate) log: Mutex<Vec<String>>,
     pub(crate) changed: Notify,
     pub(crate) full: AtomicBool,
-    /// It becomes full by the last of so many publishes; 0: it does not.
+    /// The number of publishes after which `full` is set; 0 means never.
     pub(crate) full_after: AtomicUsize,
-    pub(crate) room: Notify,
-    pub(crate) written: Mutex<Vec<Written>>,
+    pub(crate) capacity_freed: Notify,
+    pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
 
-impl Shared {
-    pub(crate) fn note(&self, text: impl Into<String>) {
+impl BrokerState {
+    pub(crate) fn record(&self, text: impl Into<String>) {
         self.log.lock().unwrap().push(text.into());
         self.changed.notify_waiters();
     }
 
     /// Waits until the condition holds for the log.
-    pub(crate) async fn until(&self, mut condition: impl FnMut(&[String]) -> bool) {
+    pub(crate) async fn wait_until(&self, mut condition: impl FnMut(&[String]) -> bool) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -45,15 +47,15 @@ impl Shared {
     }
 
     /// Messages that have been written to consumers.
-    pub(crate) fn written(&self) -> u32 {
+    pub(crate) fn written_count(&self) -> u32 {
         self.written.lock().unwrap().iter().map(|written| written.count).sum()
     }
 }
 
-/// One connection's broker. What is published to it is delivered to its consumer and confirmed.
+/// Confirms each publish and delivers it to the connection's own consumer.
 #[derive(Debug)]
-pub(crate) struct Echo {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct EchoBroker {
+    pub(crate) shared: Arc<BrokerState>,
     pub(crate) mailbox: Mailbox,
     pub(crate) user: Option<String>,
     consumer: Option<ConsumerId>,
@@ -61,20 +63,20 @@ pub(crate) struct Echo {
     events: Vec<Event>,
 }
 
-impl Echo {
-    pub(crate) fn new(shared: Arc<Shared>, mailbox: Mailbox) -> Self {
+impl EchoBroker {
+    pub(crate) fn new(shared: Arc<BrokerState>, mailbox: Mailbox) -> Self {
         Self { shared, mailbox, user: None, consumer: None, seq: 0, events: Vec::new() }
     }
 }
 
-impl Broker for Echo {
+impl ClientSession for EchoBroker {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         let Publish { channel, confirm, message, .. } = publish;
-        self.shared.note(format!("publish {}", message.body().len()));
-        let left = self.shared.full_after.load(Ordering::SeqCst);
-        if left > 0 {
-            self.shared.full_after.store(left - 1, Ordering::SeqCst);
-            self.shared.full.store(left == 1, Ordering::SeqCst);
+        self.shared.record(format!("publish {}", message.body().len()));
+        let remaining = self.shared.full_after.load(Ordering::SeqCst);
+        if remaining > 0 {
+            self.shared.full_after.store(remaining - 1, Ordering::SeqCst);
+            self.shared.full.store(remaining == 1, Ordering::SeqCst);
         }
         if let Some(consumer) = self.consumer {
             self.seq += 1;
@@ -97,7 +99,7 @@ impl Broker for Echo {
         match request {
             Request::Authenticate { mechanism, .. } => {
                 let user = self.user.clone().unwrap_or_else(|| format!("{mechanism:?}"));
-                self.shared.note(format!("login {user}"));
+                self.shared.record(format!("login {user}"));
                 Reply::Authenticated { user }
             }
             Request::Consume(_) => {
@@ -108,7 +110,7 @@ impl Broker for Echo {
                 Reply::TooLarge(1 << 20)
             }
             Request::Get { channel, .. } => {
-                self.shared.note("get");
+                self.shared.record("get");
                 self.seq += 1;
                 let delivery = Delivery {
                     channel,
@@ -116,12 +118,12 @@ impl Broker for Echo {
                     queue: QueueId(1),
                     seq: Seq(self.seq),
                     redelivered: false,
-                    message: Message::from_parts("", "q", &[0, 0], &vec![7; GOT]),
+                    message: Message::from_parts("", "q", &[0, 0], &vec![7; GET_BODY_BYTES]),
                 };
-                Reply::Got(Some(Fetched { delivery, remaining: 1, timeout: None }))
+                Reply::Get(Some(FetchedMessage { delivery, remaining: 1, timeout: None }))
             }
             Request::Closing => {
-                self.shared.note("closing");
+                self.shared.record("closing");
                 Reply::Done
             }
             _ => Reply::Done,
@@ -131,10 +133,10 @@ impl Broker for Echo {
     fn cast(&mut self, request: Request) {
         match request {
             Request::Settle { unsettled, .. } => {
-                self.shared.note(format!("settle {}", unsettled.len()));
+                self.shared.record(format!("settle {}", unsettled.len()));
             }
             Request::ChannelClosed { unsettled, .. } => {
-                self.shared.note(format!("channel closed {}", unsettled.len()));
+                self.shared.record(format!("channel closed {}", unsettled.len()));
             }
             _ => {}
         }
@@ -144,13 +146,13 @@ impl Broker for Echo {
         self.mailbox.post(&mut self.events);
     }
 
-    fn written(&mut self, written: Written) {
+    fn on_written(&mut self, written: WrittenDeliveries) {
         self.shared.written.lock().unwrap().push(written);
         self.shared.changed.notify_waiters();
     }
 
     fn grant_credit(&mut self, request: CreditRequest) {
-        self.shared.note("credit");
+        self.shared.record("credit");
         let CreditRequest { channel, consumer, queue, last: seq, bytes } = request;
         let message = Message::from_parts("", "q", &[0, 0], &vec![7; bytes as usize]);
         let consumer = Some(consumer);
@@ -168,17 +170,17 @@ impl Broker for Echo {
         !self.shared.full.load(Ordering::SeqCst)
     }
 
-    async fn capacity(&mut self) {
-        let room = self.shared.room.notified();
-        tokio::pin!(room);
-        room.as_mut().enable();
+    async fn wait_for_capacity(&mut self) {
+        let capacity_freed = self.shared.capacity_freed.notified();
+        tokio::pin!(capacity_freed);
+        notified.as_mut().enable();
         if self.has_capacity() {
             return;
         }
-        room.await;
+        notified.await;
     }
 
-    async fn disconnected(&mut self) {
-        self.shared.note("disconnected");
+    async fn on_disconnected(&mut self) {
+        self.shared.record("disconnected");
     }
 }

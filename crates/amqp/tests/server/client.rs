@@ -1,9 +1,9 @@
-//! A client that writes frames and reads frames.
+//! A minimal frame-level AMQP client.
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection};
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use wire::frame::{self, Frame, Kind};
+use wire::frame::{self, Frame, FrameKind};
 use wire::method;
 
 pub(crate) struct Client<S> {
@@ -12,22 +12,22 @@ pub(crate) struct Client<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
-    /// A client after the handshake, with channel 1 open.
+    /// Performs the handshake and opens channel 1.
     pub(crate) async fn open(stream: S, mechanism: &str) -> Self {
         let mut client = Self { stream, input: BytesMut::new() };
         client.stream.write_all(b"AMQP\x00\x00\x09\x01").await.unwrap();
-        client.method().await;
+        client.next_method().await;
         let start_ok = connection::StartOk {
             mechanism: mechanism.into(),
             response: "\0u\0p".into(),
             ..connection::StartOk::default()
         };
         client.send(0, connection::AMQPMethod::StartOk(start_ok)).await;
-        client.method().await;
+        client.next_method().await;
         let tune_ok = connection::TuneOk { channel_max: 10, frame_max: 131_072, heartbeat: 10 };
         client.send(0, connection::AMQPMethod::TuneOk(tune_ok)).await;
         client.send(0, connection::AMQPMethod::Open(connection::Open::default())).await;
-        client.method().await;
+        client.next_method().await;
         client.call(AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}))).await;
         client
     }
@@ -42,7 +42,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         let mut bytes = BytesMut::new();
         method::write_method(&mut bytes, 1, &class);
         self.stream.write_all(&bytes).await.unwrap();
-        self.method().await
+        self.next_method().await
     }
 
     pub(crate) async fn consume(&mut self) {
@@ -54,7 +54,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.call(AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await;
     }
 
-    pub(crate) async fn confirm(&mut self) {
+    pub(crate) async fn enable_confirms(&mut self) {
         let select = confirm::Select { nowait: false };
         self.call(AMQPClass::Confirm(confirm::AMQPMethod::Select(select))).await;
     }
@@ -77,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     pub(crate) async fn close_session(&mut self) {
         self.send(0, connection::AMQPMethod::Close(connection::Close::default())).await;
         assert!(matches!(
-            self.method().await,
+            self.next_method().await,
             AMQPClass::Connection(connection::AMQPMethod::CloseOk(_))
         ));
     }
@@ -85,28 +85,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     pub(crate) async fn close(&mut self) {
         self.close_session().await;
         self.stream.shutdown().await.unwrap();
-        assert_eq!(self.frame().await, None);
+        assert_eq!(self.next_frame().await, None);
     }
 
-    /// The next frame; `None` at the end.
-    pub(crate) async fn frame(&mut self) -> Option<Frame> {
+    /// Returns `None` at the end of the stream.
+    pub(crate) async fn next_frame(&mut self) -> Option<Frame> {
         loop {
-            if let Some(frame) = frame::decode(&mut self.input, 0).expect("a frame") {
+            if let Some(frame) = frame::decode(&mut self.input, 0).expect("invalid frame") {
                 return Some(frame);
             }
             if self.stream.read_buf(&mut self.input).await.unwrap() == 0 {
-                assert!(self.input.is_empty(), "half a frame");
+                assert!(self.input.is_empty(), "stream ended with a partial frame");
                 return None;
             }
         }
     }
 
-    /// The next method; heartbeats and contents are passed over.
-    pub(crate) async fn method(&mut self) -> AMQPClass {
+    /// Skips heartbeats and content frames.
+    pub(crate) async fn next_method(&mut self) -> AMQPClass {
         loop {
-            let frame = self.frame().await.expect("the connection lives");
-            if frame.kind == Kind::Method {
-                return method::parse(&frame.payload).expect("a method");
+            let frame = self.next_frame().await.expect("connection closed unexpectedly");
+            if frame.kind == FrameKind::Method {
+                return method::parse(&frame.payload).expect("invalid method");
             }
         }
     }

@@ -1,15 +1,15 @@
-//! The connection loop over real streams: a broker by script, and clients that speak frames.
+//! Tests of the server over real streams, with a fake broker and frame-level clients.
 
 #![allow(
     clippy::unwrap_used,
     clippy::default_trait_access,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "tests: a failure is a panic, and numbers are small"
+    reason = "tests panic on failure and use small numbers"
 )]
 
 mod broker;
 mod client;
-mod loops;
+mod driver;
 mod memory;
-mod secure;
+mod tls;

@@ -1,15 +1,17 @@
 //! Connections under the memory budget, on a paused clock.
 
-use crate::client::Client;
-use crate::loops::{Running, start_with};
+use std::time::Duration;
+
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amqp::config::SessionConfig;
 use amqp::request::{CreditRequest, Error, Event};
 use budget::{MemoryBudget, Pool};
 use model::id::{ConsumerId, QueueId, Seq};
-use std::time::Duration;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
+
+use crate::client::Client;
+use crate::driver::{ServerHandle, start_with};
 
 const MIB: usize = 1 << 20;
 
@@ -18,26 +20,26 @@ fn budget() -> MemoryBudget {
     MemoryBudget { incoming, deliveries, overflow: Pool::new(1), ..MemoryBudget::default() }
 }
 
-async fn connect(memory: &MemoryBudget) -> (Client<DuplexStream>, Running) {
+async fn connect(memory: &MemoryBudget) -> (Client<DuplexStream>, ServerHandle) {
     let config = SessionConfig {
         memory: memory.clone(),
-        message_size_max: 1 << 20,
+        max_message_size: 1 << 20,
         ..SessionConfig::default()
     };
-    let (stream, running) = start_with(4096, config);
-    (Client::open(stream, "PLAIN").await, running)
+    let (stream, server) = start_with(4096, config);
+    (Client::open(stream, "PLAIN").await, server)
 }
 
-async fn request_credit(running: &Running, last: u64) {
+async fn request_credit(server: &ServerHandle, last: u64) {
     let (consumer, queue) = (ConsumerId(1), QueueId(1));
     let request = CreditRequest { channel: 1, consumer, queue, last: Seq(last), bytes: 1 << 20 };
-    running.mailbox.post_one(Event::CreditRequest(request));
-    running.mailbox.ask_status().await.unwrap();
+    server.mailbox.post_one(Event::CreditRequest(request));
+    server.mailbox.request_status().await.unwrap();
 }
 
 async fn close_code(client: &mut Client<DuplexStream>) -> u16 {
     loop {
-        match client.method().await {
+        match client.next_method().await {
             AMQPClass::Connection(connection::AMQPMethod::Close(close)) => return close.reply_code,
             AMQPClass::Channel(channel::AMQPMethod::Close(close)) => return close.reply_code,
             _ => {}
@@ -47,14 +49,18 @@ async fn close_code(client: &mut Client<DuplexStream>) -> u16 {
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_gets_no_more_credit_until_it_reads() {
-    let (mut client, running) = connect(&budget()).await;
+    let (mut client, server) = connect(&budget()).await;
     client.consume().await;
-    request_credit(&running, 1).await;
-    request_credit(&running, 2).await;
-    let both = running.shared.until(|log| log.iter().filter(|line| *line == "credit").count() == 2);
+    request_credit(&server, 1).await;
+    request_credit(&server, 2).await;
+    let both =
+        server.shared.wait_until(|log| log.iter().filter(|line| *line == "credit").count() == 2);
     assert!(timeout(Duration::from_secs(8), both).await.is_err());
     for _ in 0..2 {
-        assert!(matches!(client.method().await, AMQPClass::Basic(basic::AMQPMethod::Deliver(_))));
+        assert!(matches!(
+            client.next_method().await,
+            AMQPClass::Basic(basic::AMQPMethod::Deliver(_))
+        ));
     }
 }
 
@@ -63,13 +69,13 @@ async fn stalled_consumers_are_closed_so_that_a_get_is_served() {
     let memory = budget();
     let mut stalled = Vec::new();
     for _ in 0..30 {
-        let (mut client, running) = connect(&memory).await;
+        let (mut client, server) = connect(&memory).await;
         client.consume().await;
-        request_credit(&running, 1).await;
+        request_credit(&server, 1).await;
         stalled.push(client);
     }
     assert!(memory.deliveries.used() < 3 << 20);
-    let (mut client, _running) = connect(&memory).await;
+    let (mut client, _server) = connect(&memory).await;
     let get = basic::AMQPMethod::Get(basic::Get { queue: "large".into(), no_ack: true });
     let reply = timeout(Duration::from_secs(6), client.call(AMQPClass::Basic(get))).await;
     assert!(matches!(reply, Ok(AMQPClass::Basic(basic::AMQPMethod::GetOk(_)))));
@@ -79,7 +85,7 @@ async fn stalled_consumers_are_closed_so_that_a_get_is_served() {
 #[tokio::test(start_paused = true)]
 async fn unread_output_that_needs_no_credit_closes_the_connection() {
     let memory = budget();
-    let (mut client, _running) = connect(&memory).await;
+    let (mut client, _server) = connect(&memory).await;
     client.consume().await;
     for _ in 0..8 {
         client.publish(MIB).await;
@@ -91,7 +97,7 @@ async fn unread_output_that_needs_no_credit_closes_the_connection() {
 #[tokio::test(start_paused = true)]
 async fn an_oversized_transaction_closes_its_channel() {
     let memory = budget();
-    let (mut client, _running) = connect(&memory).await;
+    let (mut client, _server) = connect(&memory).await;
     client.call(AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}))).await;
     for _ in 0..3 {
         client.publish(MIB).await;
@@ -101,17 +107,17 @@ async fn an_oversized_transaction_closes_its_channel() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn abandoned_partial_messages_make_way_for_a_publisher() {
+async fn stalled_partial_messages_are_evicted_for_active_publisher() {
     let memory = budget();
     let mut bytes = bytes::BytesMut::new();
     wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &vec![7; MIB], 4096);
     let mut stalled = Vec::new();
     for _ in 0..30 {
-        let (mut client, _running) = connect(&memory).await;
+        let (mut client, _server) = connect(&memory).await;
         client.stream.write_all(&bytes[..2_000]).await.unwrap();
         stalled.push(client);
     }
-    let (mut client, _running) = connect(&memory).await;
+    let (mut client, _server) = connect(&memory).await;
     assert!((2 << 20..3 << 20).contains(&memory.incoming.used()));
     timeout(Duration::from_millis(1), client.publish(100_000)).await.unwrap();
     timeout(Duration::from_secs(6), client.publish(MIB)).await.unwrap();
@@ -119,24 +125,24 @@ async fn abandoned_partial_messages_make_way_for_a_publisher() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocked_publisher_that_hangs_up_is_noticed() {
-    let (mut client, running) = connect(&budget()).await;
-    running.mailbox.post_one(Event::Blocked { reason: "low on memory".into() });
+async fn disconnect_of_blocked_publisher_is_detected() {
+    let (mut client, server) = connect(&budget()).await;
+    server.mailbox.post_one(Event::Blocked { reason: "low on memory".into() });
     client.publish(1).await;
-    running.shared.until(|log| log.iter().any(|line| line == "publish 1")).await;
+    server.shared.wait_until(|log| log.iter().any(|line| line == "publish 1")).await;
     drop(client);
     // Sooner than the first regular heartbeat.
-    timeout(Duration::from_secs(3), running.task).await.unwrap().unwrap();
+    timeout(Duration::from_secs(3), server.task).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_partly_written_body_is_charged_in_full() {
     let memory = budget();
-    let (mut client, running) = connect(&memory).await;
+    let (mut client, server) = connect(&memory).await;
     client.consume().await;
-    request_credit(&running, 1).await;
+    request_credit(&server, 1).await;
     for _ in 0..8 {
-        client.frame().await.unwrap();
+        client.next_frame().await.unwrap();
     }
     assert!(memory.deliveries.used() >= 1 << 20);
 }
@@ -145,13 +151,13 @@ async fn a_partly_written_body_is_charged_in_full() {
 async fn a_waiting_get_takes_no_message_after_its_channel_has_closed() {
     let memory = budget();
     let exhausted = (memory.deliveries.charge(4 << 20), memory.overflow.charge(4 << 20));
-    let (mut client, running) = connect(&memory).await;
+    let (mut client, server) = connect(&memory).await;
     let get = basic::AMQPMethod::Get(basic::Get { queue: "large".into(), no_ack: true });
     assert!(timeout(Duration::from_secs(1), client.call(AMQPClass::Basic(get))).await.is_err());
     let error = Error::new(406, "timed out");
-    running.mailbox.post_one(Event::CloseChannel { channel: 1, error });
+    server.mailbox.post_one(Event::CloseChannel { channel: 1, error });
     assert_eq!(close_code(&mut client).await, 406);
     drop(exhausted);
     client.close().await;
-    assert!(!running.shared.log.lock().unwrap().iter().any(|line| line == "get"));
+    assert!(!server.shared.log.lock().unwrap().iter().any(|line| line == "get"));
 }

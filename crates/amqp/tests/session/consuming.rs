@@ -1,12 +1,13 @@
-//! Consumers, settlements, limits.
+//! Tests of consumers, settlements, prefetch limits and timeouts.
 
-use crate::harness::{Bench, Got, ack, consume, delivery, nack};
 use amq_protocol::protocol::{AMQPClass, basic, tx};
 use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
-use amqp::request::{Error, Event, Fetched, Flow, Outcome, Reply, Request};
+use amqp::request::{Error, Event, FetchedMessage, Flow, Outcome, Reply, Request};
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
+
+use crate::harness::{Harness, ReceivedFrame, ack, consume, delivery, nack};
 
 fn recover(requeue: bool) -> AMQPClass {
     AMQPClass::Basic(basic::AMQPMethod::Recover(basic::Recover { requeue }))
@@ -27,27 +28,27 @@ fn qos(count: u16, global: bool) -> AMQPClass {
     AMQPClass::Basic(basic::AMQPMethod::Qos(basic::Qos { prefetch_count: count, global }))
 }
 
-fn holding(count: u64) -> (Bench, ConsumerId) {
-    let mut bench = Bench::open();
-    let consumer = bench.consume("c", false);
+fn with_unsettled(count: u64) -> (Harness, ConsumerId) {
+    let mut harness = Harness::open();
+    let consumer = harness.consume("c", false);
     for seq in 1..=count {
-        bench.deliver(1, consumer, seq);
+        harness.deliver(1, consumer, seq);
     }
-    bench.requests.clear();
-    bench.take();
-    (bench, consumer)
+    harness.requests.clear();
+    harness.take_frames();
+    (harness, consumer)
 }
 
 #[test]
-fn a_tag_is_made_for_who_gives_none() {
-    let mut bench = Bench::open();
-    bench.take();
-    bench.methods(1, [consume("q", "", false), consume("q", "", false)]);
-    let tags: Vec<String> = bench
-        .take()
+fn missing_consumer_tag_is_generated() {
+    let mut harness = Harness::open();
+    harness.take_frames();
+    harness.send_methods(1, [consume("q", "", false), consume("q", "", false)]);
+    let tags: Vec<String> = harness
+        .take_frames()
         .into_iter()
-        .map(|got| match got {
-            Got::Method(1, AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(ok))) => {
+        .map(|frame| match frame {
+            ReceivedFrame::Method(1, AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(ok))) => {
                 ok.consumer_tag.into()
             }
             other => panic!("{other:?}"),
@@ -58,42 +59,42 @@ fn a_tag_is_made_for_who_gives_none() {
 }
 
 #[test]
-fn a_tag_is_used_once_on_a_channel() {
-    let mut bench = Bench::open();
-    bench.consume("c", false);
-    bench.open_channel(2);
-    bench.method(2, consume("q", "c", false));
-    bench.take();
-    bench.method(1, consume("q", "c", false));
-    bench.expect_close(530, "NOT_ALLOWED - attempt to reuse consumer tag 'c'");
+fn consumer_tags_are_unique_per_channel() {
+    let mut harness = Harness::open();
+    harness.consume("c", false);
+    harness.open_channel(2);
+    harness.send_method(2, consume("q", "c", false));
+    harness.take_frames();
+    harness.send_method(1, consume("q", "c", false));
+    harness.expect_close(530, "NOT_ALLOWED - attempt to reuse consumer tag 'c'");
 }
 
 #[test]
-fn consumers_may_be_limited() {
-    let config = SessionConfig { consumers_max: Some(1), ..SessionConfig::default() };
-    let mut bench = Bench::open_with(config, &FieldTable::default());
-    bench.consume("c", false);
-    bench.method(1, consume("q", "d", false));
-    bench.expect_close(530, "NOT_ALLOWED - reached maximum (1) of consumers per channel");
+fn consumer_limit_is_enforced() {
+    let config = SessionConfig { max_consumers: Some(1), ..SessionConfig::default() };
+    let mut harness = Harness::open_with(config, &FieldTable::default());
+    harness.consume("c", false);
+    harness.send_method(1, consume("q", "d", false));
+    harness.expect_close(530, "NOT_ALLOWED - reached maximum (1) of consumers per channel");
 }
 
 #[test]
-fn case_061_one_reply_consumer_without_acks() {
-    let mut bench = Bench::open();
-    bench.take();
-    bench.method(1, consume("amq.rabbitmq.reply-to", "c", false));
-    bench.expect_channel_close(1, 406, "PRECONDITION_FAILED - reply consumer cannot acknowledge");
-    let mut bench = Bench::open();
-    bench.method(1, consume("amq.rabbitmq.reply-to", "c", true));
-    bench.take();
-    bench.method(1, consume("amq.rabbitmq.reply-to", "d", true));
-    bench.expect_channel_close(1, 406, "PRECONDITION_FAILED - reply consumer already set");
+fn direct_reply_to_allows_one_no_ack_consumer() {
+    let mut harness = Harness::open();
+    harness.take_frames();
+    harness.send_method(1, consume("amq.rabbitmq.reply-to", "c", false));
+    harness.expect_channel_close(1, 406, "PRECONDITION_FAILED - reply consumer cannot acknowledge");
+    let mut harness = Harness::open();
+    harness.send_method(1, consume("amq.rabbitmq.reply-to", "c", true));
+    harness.take_frames();
+    harness.send_method(1, consume("amq.rabbitmq.reply-to", "d", true));
+    harness.expect_channel_close(1, 406, "PRECONDITION_FAILED - reply consumer already set");
 }
 
 #[test]
-fn settlements_are_gathered_without_being_reordered() {
-    let (mut bench, _) = holding(10);
-    bench.methods(
+fn settlements_are_batched_in_order() {
+    let (mut harness, _) = with_unsettled(10);
+    harness.send_methods(
         1,
         [
             ack(1, false),
@@ -107,7 +108,7 @@ fn settlements_are_gathered_without_being_reordered() {
         ],
     );
     assert_eq!(
-        bench.settlements(),
+        harness.take_settlements(),
         [
             (vec![1, 2, 3], Outcome::Accept),
             (vec![4], Outcome::Return),
@@ -117,22 +118,22 @@ fn settlements_are_gathered_without_being_reordered() {
         ]
     );
     let mut bytes = bytes::BytesMut::new();
-    let (mut bench, _) = holding(2);
+    let (mut harness, _) = with_unsettled(2);
     wire::method::write_method(&mut bytes, 1, &ack(1, false));
     wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], b"x", 0);
     wire::method::write_method(&mut bytes, 1, &ack(2, false));
-    bench.bytes(&bytes);
+    harness.feed(&bytes);
     assert!(matches!(
-        &bench.requests[..],
+        &harness.requests[..],
         [Request::Settle { .. }, Request::Publish(_), Request::Settle { .. }]
     ));
 }
 
 #[test]
-fn acks_in_any_order() {
-    let (mut bench, _) = holding(5);
-    bench.methods(1, [ack(4, false), ack(2, false), ack(5, true)]);
-    assert_eq!(bench.settlements(), [(vec![4, 2, 1, 3, 5], Outcome::Accept)]);
+fn out_of_order_acks_are_accepted() {
+    let (mut harness, _) = with_unsettled(5);
+    harness.send_methods(1, [ack(4, false), ack(2, false), ack(5, true)]);
+    assert_eq!(harness.take_settlements(), [(vec![4, 2, 1, 3, 5], Outcome::Accept)]);
 }
 
 #[test]
@@ -148,9 +149,9 @@ fn unknown_tags_close_the_channel() {
         (vec![reject(9, true)], 9),
         (vec![ack(u64::MAX, false)], u64::MAX),
     ] {
-        let (mut bench, _) = holding(5);
-        bench.methods(1, methods);
-        bench.expect_channel_close(
+        let (mut harness, _) = with_unsettled(5);
+        harness.send_methods(1, methods);
+        harness.expect_channel_close(
             1,
             406,
             &format!("PRECONDITION_FAILED - unknown delivery tag {tag}"),
@@ -159,218 +160,224 @@ fn unknown_tags_close_the_channel() {
 }
 
 #[test]
-fn acknowledging_all_of_nothing_is_fine() {
-    let mut bench = Bench::open();
-    bench.take();
-    bench.methods(1, [ack(0, true), nack(0, true, true)]);
-    assert_eq!(bench.take(), []);
-    assert!(bench.requests.is_empty());
+fn ack_all_without_deliveries_is_a_no_op() {
+    let mut harness = Harness::open();
+    harness.take_frames();
+    harness.send_methods(1, [ack(0, true), nack(0, true, true)]);
+    assert_eq!(harness.take_frames(), []);
+    assert!(harness.requests.is_empty());
 }
 
 #[test]
-fn case_004_everything_returned_then_acknowledged() {
-    let (mut bench, _) = holding(5);
-    bench.method(1, nack(0, true, true));
-    assert_eq!(bench.settlements(), [(vec![1, 2, 3, 4, 5], Outcome::Return)]);
-    bench.method(1, ack(1, false));
-    bench.expect_channel_close(1, 406, "PRECONDITION_FAILED - unknown delivery tag 1");
+fn ack_after_nack_all_closes_channel() {
+    let (mut harness, _) = with_unsettled(5);
+    harness.send_method(1, nack(0, true, true));
+    assert_eq!(harness.take_settlements(), [(vec![1, 2, 3, 4, 5], Outcome::Return)]);
+    harness.send_method(1, ack(1, false));
+    harness.expect_channel_close(1, 406, "PRECONDITION_FAILED - unknown delivery tag 1");
 }
 
 #[test]
-fn case_007_recover() {
-    let (mut bench, _) = holding(2);
-    bench.method(1, recover(true));
+fn recover_requeues_unsettled_messages() {
+    let (mut harness, _) = with_unsettled(2);
+    harness.send_method(1, recover(true));
     assert_eq!(
-        bench.take_method(1),
+        harness.take_method(1),
         AMQPClass::Basic(basic::AMQPMethod::RecoverOk(basic::RecoverOk {}))
     );
-    assert_eq!(bench.settlements(), [(vec![1, 2], Outcome::Return)]);
-    // nothing left: still answered
-    bench.method(1, recover(true));
-    bench.take_method(1);
-    assert!(bench.requests.is_empty());
-    bench.method(1, recover(false));
-    bench.expect_close(540, "NOT_IMPLEMENTED - requeue=false");
-    let (mut bench, _) = holding(2);
-    bench.method(
+    assert_eq!(harness.take_settlements(), [(vec![1, 2], Outcome::Return)]);
+    // `recover-ok` is sent even if nothing is unsettled.
+    harness.send_method(1, recover(true));
+    harness.take_method(1);
+    assert!(harness.requests.is_empty());
+    harness.send_method(1, recover(false));
+    harness.expect_close(540, "NOT_IMPLEMENTED - requeue=false");
+    let (mut harness, _) = with_unsettled(2);
+    harness.send_method(
         1,
         AMQPClass::Basic(basic::AMQPMethod::RecoverAsync(basic::RecoverAsync { requeue: true })),
     );
-    assert_eq!(bench.take(), []);
-    assert_eq!(bench.settlements(), [(vec![1, 2], Outcome::Return)]);
+    assert_eq!(harness.take_frames(), []);
+    assert_eq!(harness.take_settlements(), [(vec![1, 2], Outcome::Return)]);
 }
 
 #[test]
-fn case_008_a_cancelled_consumer_still_holds() {
-    let (mut bench, consumer) = holding(3);
-    bench.method(1, cancel("c"));
+fn deliveries_stay_unsettled_after_cancel() {
+    let (mut harness, consumer) = with_unsettled(3);
+    harness.send_method(1, cancel("c"));
     assert_eq!(
-        bench.take_method(1),
+        harness.take_method(1),
         AMQPClass::Basic(basic::AMQPMethod::CancelOk(basic::CancelOk { consumer_tag: "c".into() }))
     );
     assert!(matches!(
-        &bench.requests[..],
+        &harness.requests[..],
         [Request::Cancel { consumer: cancelled, .. }] if *cancelled == consumer
     ));
-    bench.deliver(1, consumer, 4);
-    assert_eq!(bench.take(), []);
-    bench.method(1, ack(3, true));
-    assert_eq!(bench.settlements(), [(vec![1, 2, 3], Outcome::Accept)]);
-    // and its tag is free again
-    bench.consume("c", false);
+    harness.deliver(1, consumer, 4);
+    assert_eq!(harness.take_frames(), []);
+    harness.send_method(1, ack(3, true));
+    assert_eq!(harness.take_settlements(), [(vec![1, 2, 3], Outcome::Accept)]);
+    // The consumer tag can be reused.
+    harness.consume("c", false);
 }
 
 #[test]
-fn cancelling_nobody_is_answered() {
-    let mut bench = Bench::open();
-    bench.take();
-    bench.method(1, cancel("nobody"));
+fn cancel_of_unknown_consumer_succeeds() {
+    let mut harness = Harness::open();
+    harness.take_frames();
+    harness.send_method(1, cancel("nobody"));
     assert!(matches!(
-        bench.take_method(1),
+        harness.take_method(1),
         AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)) if ok.consumer_tag.as_str() == "nobody"
     ));
-    assert!(bench.requests.is_empty());
+    assert!(harness.requests.is_empty());
 }
 
 #[test]
-fn case_009_deliveries_before_cancel_ok_are_delivered() {
-    let mut bench = Bench::open();
-    let consumer = bench.consume("c", false);
+fn in_flight_deliveries_precede_cancel_ok() {
+    let mut harness = Harness::open();
+    let consumer = harness.consume("c", false);
     let mut input = bytes::BytesMut::new();
     wire::method::write_method(&mut input, 1, &cancel("c"));
-    assert!(matches!(bench.session.next_request(&mut input), Some(Request::Cancel { .. })));
-    assert!(bench.session.takes_events_before_reply());
-    bench.session.on_event(Event::Deliver(delivery(1, Some(consumer), 1, b"x")));
-    bench.session.on_reply(Reply::Done);
-    bench.bytes(b"");
-    let frames = bench.take();
-    assert!(matches!(&frames[0], Got::Method(1, AMQPClass::Basic(basic::AMQPMethod::Deliver(_)))));
-    assert!(matches!(&frames[3], Got::Method(1, AMQPClass::Basic(basic::AMQPMethod::CancelOk(_)))));
-    bench.requests.clear();
-    bench.method(1, ack(1, false));
-    assert_eq!(bench.settlements(), [(vec![1], Outcome::Accept)]);
+    assert!(matches!(harness.session.next_request(&mut input), Some(Request::Cancel { .. })));
+    assert!(harness.session.wants_events_before_reply());
+    harness.session.on_event(Event::Deliver(delivery(1, Some(consumer), 1, b"x")));
+    harness.session.on_reply(Reply::Done);
+    harness.feed(b"");
+    let frames = harness.take_frames();
+    assert!(matches!(
+        &frames[0],
+        ReceivedFrame::Method(1, AMQPClass::Basic(basic::AMQPMethod::Deliver(_)))
+    ));
+    assert!(matches!(
+        &frames[3],
+        ReceivedFrame::Method(1, AMQPClass::Basic(basic::AMQPMethod::CancelOk(_)))
+    ));
+    harness.requests.clear();
+    harness.send_method(1, ack(1, false));
+    assert_eq!(harness.take_settlements(), [(vec![1], Outcome::Accept)]);
 }
 
 #[test]
 fn consume_ok_comes_before_deliveries() {
-    let mut bench = Bench::open();
+    let mut harness = Harness::open();
     let mut input = bytes::BytesMut::new();
     wire::method::write_method(&mut input, 1, &consume("q", "c", false));
-    assert!(matches!(bench.session.next_request(&mut input), Some(Request::Consume(_))));
-    assert!(!bench.session.takes_events_before_reply());
+    assert!(matches!(harness.session.next_request(&mut input), Some(Request::Consume(_))));
+    assert!(!harness.session.wants_events_before_reply());
 }
 
 #[test]
-fn case_022_cancel_notification_for_those_who_understand() {
-    let (mut bench, consumer) = holding(1);
-    bench.event(Event::ConsumerCancelled { channel: 1, consumer });
-    bench.event(Event::ConsumerCancelled { channel: 1, consumer });
+fn cancel_notification_requires_capability() {
+    let (mut harness, consumer) = with_unsettled(1);
+    harness.event(Event::ConsumerCancelled { channel: 1, consumer });
+    harness.event(Event::ConsumerCancelled { channel: 1, consumer });
     assert_eq!(
-        bench.take_method(1),
+        harness.take_method(1),
         AMQPClass::Basic(basic::AMQPMethod::Cancel(basic::Cancel {
             consumer_tag: "c".into(),
             nowait: true
         }))
     );
-    bench.method(1, ack(1, false));
-    assert_eq!(bench.settlements().len(), 1);
-    let mut bench = Bench::open_with(SessionConfig::default(), &FieldTable::default());
-    let consumer = bench.consume("c", false);
-    bench.event(Event::ConsumerCancelled { channel: 1, consumer });
-    assert_eq!(bench.take(), []);
-    // the answer to a notification that came anyway is no error
-    assert!(bench.session.is_running());
+    harness.send_method(1, ack(1, false));
+    assert_eq!(harness.take_settlements().len(), 1);
+    let mut harness = Harness::open_with(SessionConfig::default(), &FieldTable::default());
+    let consumer = harness.consume("c", false);
+    harness.event(Event::ConsumerCancelled { channel: 1, consumer });
+    assert_eq!(harness.take_frames(), []);
+    // The connection stays open without the notification.
+    assert!(harness.session.is_running());
 }
 
 #[test]
-fn deliveries_without_ack_have_tags_and_are_not_held() {
-    let mut bench = Bench::open();
-    let free = bench.consume("free", true);
-    let held = bench.consume("held", false);
-    bench.deliver(1, free, 1);
-    bench.deliver(1, held, 2);
-    bench.deliver(1, free, 3);
-    bench.deliver(1, held, 4);
-    bench.requests.clear();
-    bench.take();
-    bench.method(1, ack(4, true));
-    assert_eq!(bench.settlements(), [(vec![2, 4], Outcome::Accept)]);
-    bench.method(1, ack(3, false));
-    bench.expect_channel_close(1, 406, "PRECONDITION_FAILED - unknown delivery tag 3");
+fn no_ack_deliveries_use_tags_but_are_not_tracked() {
+    let mut harness = Harness::open();
+    let auto_ack = harness.consume("free", true);
+    let manual_ack = harness.consume("held", false);
+    harness.deliver(1, auto_ack, 1);
+    harness.deliver(1, manual_ack, 2);
+    harness.deliver(1, auto_ack, 3);
+    harness.deliver(1, manual_ack, 4);
+    harness.requests.clear();
+    harness.take_frames();
+    harness.send_method(1, ack(4, true));
+    assert_eq!(harness.take_settlements(), [(vec![2, 4], Outcome::Accept)]);
+    harness.send_method(1, ack(3, false));
+    harness.expect_channel_close(1, 406, "PRECONDITION_FAILED - unknown delivery tag 3");
 }
 
 #[test]
-fn get() {
-    let mut bench = Bench::open();
-    bench.take();
+fn get_returns_message_or_empty() {
+    let mut harness = Harness::open();
+    harness.take_frames();
     let get =
         |no_ack| AMQPClass::Basic(basic::AMQPMethod::Get(basic::Get { queue: "q".into(), no_ack }));
-    bench.method(1, get(false));
+    harness.send_method(1, get(false));
     assert_eq!(
-        bench.take_method(1),
+        harness.take_method(1),
         AMQPClass::Basic(basic::AMQPMethod::GetEmpty(basic::GetEmpty {}))
     );
     for (no_ack, seq) in [(true, 1), (false, 2)] {
-        bench.replies.push(Reply::Got(Some(Fetched {
+        harness.replies.push(Reply::Get(Some(FetchedMessage {
             delivery: delivery(1, None, seq, b"body"),
             remaining: 7,
             timeout: None,
         })));
-        bench.method(1, get(no_ack));
-        let frames = bench.take();
+        harness.send_method(1, get(no_ack));
+        let frames = harness.take_frames();
         assert!(matches!(
             &frames[0],
-            Got::Method(1, AMQPClass::Basic(basic::AMQPMethod::GetOk(ok)))
+            ReceivedFrame::Method(1, AMQPClass::Basic(basic::AMQPMethod::GetOk(ok)))
                 if ok.delivery_tag == seq && ok.message_count == 7 && !ok.redelivered
         ));
-        assert_eq!(frames[2], Got::Body(1, b"body".to_vec()));
+        assert_eq!(frames[2], ReceivedFrame::Body(1, b"body".to_vec()));
     }
-    bench.requests.clear();
-    bench.method(1, ack(0, true));
-    assert_eq!(bench.settlements(), [(vec![2], Outcome::Accept)]);
+    harness.requests.clear();
+    harness.send_method(1, ack(0, true));
+    assert_eq!(harness.take_settlements(), [(vec![2], Outcome::Accept)]);
 }
 
 #[test]
-fn large_answers_that_nobody_reads_stop_the_reading() {
-    let mut bench = Bench::open();
-    bench.take();
+fn large_unread_replies_pause_input() {
+    let mut harness = Harness::open();
+    harness.take_frames();
     let get = basic::Get { queue: "q".into(), no_ack: true };
     let get = AMQPClass::Basic(basic::AMQPMethod::Get(get));
     let body = vec![7; 1 << 20];
     for seq in 1..=20 {
-        bench.replies.push(Reply::Got(Some(Fetched {
+        harness.replies.push(Reply::Get(Some(FetchedMessage {
             delivery: delivery(1, None, seq, &body),
             remaining: 20 - seq as u32,
             timeout: None,
         })));
     }
-    // all in one read; what the session has to say leaves only after it has taken what it wants
-    bench.methods(1, vec![get; 20]);
-    assert_eq!(bench.requests.len(), 4);
-    let mut answered = 0;
+    // All methods arrive in one read, and the harness drains the output only after parsing pauses.
+    harness.send_methods(1, vec![get; 20]);
+    assert_eq!(harness.requests.len(), 4);
+    let mut frame_count = 0;
     for rounds in 1.. {
-        answered += bench.take().len();
-        if bench.session.takes_input() && bench.replies.is_empty() {
+        frame_count += harness.take_frames().len();
+        if harness.session.wants_read() && harness.replies.is_empty() {
             assert_eq!(rounds, 5);
             break;
         }
-        bench.bytes(b"");
+        harness.feed(b"");
     }
-    // a method, a header and nine frames of body for each
-    assert_eq!(answered, 20 * 11);
+    // Each reply has a method frame, a header frame and nine body frames.
+    assert_eq!(frame_count, 20 * 11);
 }
 
 #[test]
-fn a_size_limit_is_not_implemented() {
-    let mut bench = Bench::open();
-    bench.bytes(&[1, 0, 1, 0, 0, 0, 11, 0, 60, 0, 10, 0, 0, 1, 0, 0, 5, 0, 0xce]);
-    bench.expect_close(540, "NOT_IMPLEMENTED - prefetch_size!=0 (256)");
+fn prefetch_size_is_not_implemented() {
+    let mut harness = Harness::open();
+    harness.feed(&[1, 0, 1, 0, 0, 0, 11, 0, 60, 0, 10, 0, 0, 1, 0, 0, 5, 0, 0xce]);
+    harness.expect_close(540, "NOT_IMPLEMENTED - prefetch_size!=0 (256)");
 }
 
 #[test]
-fn a_prefetch_is_for_consumers_to_come() {
-    let mut bench = Bench::open();
-    bench.methods(
+fn prefetch_applies_only_to_new_consumers() {
+    let mut harness = Harness::open();
+    harness.send_methods(
         1,
         [
             consume("q", "a", false),
@@ -381,7 +388,7 @@ fn a_prefetch_is_for_consumers_to_come() {
             consume("q", "d", false),
         ],
     );
-    let flows: Vec<_> = bench
+    let flows: Vec<_> = harness
         .requests
         .iter()
         .map(|request| match request {
@@ -392,116 +399,118 @@ fn a_prefetch_is_for_consumers_to_come() {
     assert_eq!(flows, [Flow::Prefetch(0), Flow::Prefetch(5), Flow::Prefetch(0), Flow::Prefetch(0)]);
 }
 
-/// A queue with endless messages behind consumers with a common limit.
-fn demand(bench: &mut Bench, consumer: ConsumerId, seq: &mut u64) -> u32 {
-    bench.requests.clear();
-    bench.event(Event::Demand { channel: 1, consumer });
-    serve(bench, seq)
+/// Simulates demand from a queue that never runs empty. Returns the number of deliveries.
+fn signal_demand(harness: &mut Harness, consumer: ConsumerId, seq: &mut u64) -> u32 {
+    harness.requests.clear();
+    harness.event(Event::Demand { channel: 1, consumer });
+    serve_grants(harness, seq)
 }
 
-fn serve(bench: &mut Bench, seq: &mut u64) -> u32 {
+fn serve_grants(harness: &mut Harness, seq: &mut u64) -> u32 {
     let mut delivered = 0;
     while let Some(position) =
-        bench.requests.iter().position(|request| matches!(request, Request::Grant { .. }))
+        harness.requests.iter().position(|request| matches!(request, Request::Grant { .. }))
     {
-        let Request::Grant { consumer, count, .. } = bench.requests.remove(position) else {
+        let Request::Grant { consumer, count, .. } = harness.requests.remove(position) else {
             unreachable!()
         };
         for _ in 0..count {
             *seq += 1;
             delivered += 1;
-            bench.deliver(1, consumer, *seq);
+            harness.deliver(1, consumer, *seq);
         }
-        bench.event(Event::Demand { channel: 1, consumer });
+        harness.event(Event::Demand { channel: 1, consumer });
     }
     delivered
 }
 
 #[test]
-fn case_057_a_limit_for_all_consumers_of_a_channel() {
-    let mut bench = Bench::open();
+fn global_prefetch_limits_all_consumers() {
+    let mut harness = Harness::open();
     let mut seq = 0;
-    bench.method(1, qos(4, true));
-    let a = bench.consume("a", false);
-    let b = bench.consume("b", false);
-    assert!(bench.requests.iter().all(
+    harness.send_method(1, qos(4, true));
+    let a = harness.consume("a", false);
+    let b = harness.consume("b", false);
+    assert!(harness.requests.iter().all(
         |request| !matches!(request, Request::Consume(consume) if consume.flow != Flow::Granted)
     ));
-    assert_eq!(demand(&mut bench, a, &mut seq), 4);
-    assert_eq!(demand(&mut bench, b, &mut seq), 0);
-    // one settled: one more
-    bench.method(1, ack(1, false));
-    assert_eq!(serve(&mut bench, &mut seq), 1);
-    // reduced below what is held: nothing until enough is settled
-    bench.method(1, qos(2, true));
-    bench.methods(1, [ack(2, false), ack(3, false)]);
-    assert_eq!(serve(&mut bench, &mut seq), 0);
-    bench.method(1, ack(4, false));
-    assert_eq!(serve(&mut bench, &mut seq), 1);
-    // raised: at once
-    bench.method(1, qos(10, true));
-    assert_eq!(serve(&mut bench, &mut seq), 8);
-    assert_eq!(bench.session.status().channels[0].unsettled, 10);
-    bench.method(1, ack(0, true));
-    assert_eq!(serve(&mut bench, &mut seq), 10);
+    assert_eq!(signal_demand(&mut harness, a, &mut seq), 4);
+    assert_eq!(signal_demand(&mut harness, b, &mut seq), 0);
+    // Each settlement frees one slot.
+    harness.send_method(1, ack(1, false));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 1);
+    // A limit below the unsettled count stops deliveries until enough are settled.
+    harness.send_method(1, qos(2, true));
+    harness.send_methods(1, [ack(2, false), ack(3, false)]);
+    assert_eq!(serve_grants(&mut harness, &mut seq), 0);
+    harness.send_method(1, ack(4, false));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 1);
+    // A higher limit takes effect immediately.
+    harness.send_method(1, qos(10, true));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 8);
+    assert_eq!(harness.session.status().channels[0].unsettled, 10);
+    harness.send_method(1, ack(0, true));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 10);
 }
 
 #[test]
-fn a_common_limit_is_for_consumers_that_are_here_too() {
-    let mut bench = Bench::open();
+fn global_prefetch_applies_to_existing_consumers() {
+    let mut harness = Harness::open();
     let mut seq = 0;
-    let a = bench.consume("a", false);
-    bench.method(1, qos(2, false));
-    let b = bench.consume("b", false);
-    bench.consume("no acks", true);
-    bench.deliver(1, a, 101);
-    bench.deliver(1, b, 102);
-    bench.requests.clear();
-    bench.method(1, qos(4, true));
-    let limited: Vec<_> = bench
+    let a = harness.consume("a", false);
+    harness.send_method(1, qos(2, false));
+    let b = harness.consume("b", false);
+    harness.consume("no acks", true);
+    harness.deliver(1, a, 101);
+    harness.deliver(1, b, 102);
+    harness.requests.clear();
+    harness.send_method(1, qos(4, true));
+    let limited: Vec<_> = harness
         .requests
         .iter()
         .map(|request| match request {
-            Request::Limit { consumer, .. } => *consumer,
+            Request::RequireGrants { consumer, .. } => *consumer,
             other => panic!("{other:?}"),
         })
         .collect();
     assert_eq!(limited, [a, b]);
-    // two are held; b's own limit leaves room for one
-    assert_eq!(demand(&mut bench, b, &mut seq), 1);
-    assert_eq!(demand(&mut bench, a, &mut seq), 1);
-    // what was on its way counts when it comes
-    bench.deliver(1, a, 103);
-    bench.method(1, ack(1, false));
-    assert_eq!(serve(&mut bench, &mut seq), 0);
-    bench.method(1, ack(4, false));
-    assert_eq!(serve(&mut bench, &mut seq), 1);
-    // another limit changes nothing about that
-    bench.method(1, qos(5, true));
-    assert!(!bench.requests.iter().any(|request| matches!(request, Request::Limit { .. })));
-    assert_eq!(serve(&mut bench, &mut seq), 1);
+    // Two messages are unsettled, and the prefetch count of `b` allows one more.
+    assert_eq!(signal_demand(&mut harness, b, &mut seq), 1);
+    assert_eq!(signal_demand(&mut harness, a, &mut seq), 1);
+    // An in-flight delivery is counted on arrival.
+    harness.deliver(1, a, 103);
+    harness.send_method(1, ack(1, false));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 0);
+    harness.send_method(1, ack(4, false));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 1);
+    // Changing the limit does not notify the queues again.
+    harness.send_method(1, qos(5, true));
+    assert!(
+        !harness.requests.iter().any(|request| matches!(request, Request::RequireGrants { .. }))
+    );
+    assert_eq!(serve_grants(&mut harness, &mut seq), 1);
 }
 
 #[test]
-fn a_common_limit_counts_what_a_transaction_has_settled() {
-    let (mut bench, consumer) = holding(2);
+fn global_prefetch_counts_uncommitted_acks() {
+    let (mut harness, consumer) = with_unsettled(2);
     let mut seq = 2;
-    bench.method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));
-    bench.methods(1, [ack(2, true), qos(3, true)]);
-    assert_eq!(demand(&mut bench, consumer, &mut seq), 1);
-    bench.method(1, AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {})));
-    assert_eq!(serve(&mut bench, &mut seq), 2);
+    harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));
+    harness.send_methods(1, [ack(2, true), qos(3, true)]);
+    assert_eq!(signal_demand(&mut harness, consumer, &mut seq), 1);
+    harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {})));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 2);
 }
 
 #[test]
-fn a_common_limit_is_shared_fairly() {
-    let mut bench = Bench::open();
-    bench.method(1, qos(10, true));
-    let a = bench.consume("a", false);
-    let b = bench.consume("b", false);
-    bench.requests.clear();
-    let grants = |bench: &mut Bench| -> Vec<(ConsumerId, u32)> {
-        bench
+fn global_prefetch_is_shared_fairly() {
+    let mut harness = Harness::open();
+    harness.send_method(1, qos(10, true));
+    let a = harness.consume("a", false);
+    let b = harness.consume("b", false);
+    harness.requests.clear();
+    let grants = |harness: &mut Harness| -> Vec<(ConsumerId, u32)> {
+        harness
             .requests
             .drain(..)
             .filter_map(|request| match request {
@@ -510,43 +519,43 @@ fn a_common_limit_is_shared_fairly() {
             })
             .collect()
     };
-    bench.event(Event::Demand { channel: 1, consumer: a });
-    assert_eq!(grants(&mut bench), [(a, 10)]);
-    bench.event(Event::Demand { channel: 1, consumer: b });
-    assert_eq!(grants(&mut bench), []);
-    // what a's queue cannot use goes to b
-    bench.event(Event::GrantUnused { channel: 1, consumer: a, count: 7 });
-    assert_eq!(grants(&mut bench), [(b, 7)]);
+    harness.event(Event::Demand { channel: 1, consumer: a });
+    assert_eq!(grants(&mut harness), [(a, 10)]);
+    harness.event(Event::Demand { channel: 1, consumer: b });
+    assert_eq!(grants(&mut harness), []);
+    // Slots unused by `a` go to `b`.
+    harness.event(Event::GrantUnused { channel: 1, consumer: a, count: 7 });
+    assert_eq!(grants(&mut harness), [(b, 7)]);
     for seq in 1..=3 {
-        bench.deliver(1, a, seq);
+        harness.deliver(1, a, seq);
     }
-    bench.event(Event::Demand { channel: 1, consumer: a });
-    assert_eq!(grants(&mut bench), []);
-    bench.method(1, ack(2, true));
-    assert_eq!(grants(&mut bench), [(a, 2)]);
-    // what a cancelled consumer was granted is free again
-    bench.event(Event::Demand { channel: 1, consumer: a });
-    bench.method(1, cancel("b"));
-    assert_eq!(grants(&mut bench), [(a, 7)]);
+    harness.event(Event::Demand { channel: 1, consumer: a });
+    assert_eq!(grants(&mut harness), []);
+    harness.send_method(1, ack(2, true));
+    assert_eq!(grants(&mut harness), [(a, 2)]);
+    // Cancelling a consumer frees its grants.
+    harness.event(Event::Demand { channel: 1, consumer: a });
+    harness.send_method(1, cancel("b"));
+    assert_eq!(grants(&mut harness), [(a, 7)]);
 }
 
 #[test]
-fn a_common_limit_passes_nobody_over() {
-    let mut bench = Bench::open();
-    bench.method(1, qos(5, true));
-    let consumers = ["a", "b", "c", "d", "e"].map(|tag| bench.consume(tag, false));
-    bench.requests.clear();
-    bench.event(Event::Demand { channel: 1, consumer: consumers[0] });
+fn global_prefetch_skips_no_consumer() {
+    let mut harness = Harness::open();
+    harness.send_method(1, qos(5, true));
+    let consumers = ["a", "b", "c", "d", "e"].map(|tag| harness.consume(tag, false));
+    harness.requests.clear();
+    harness.event(Event::Demand { channel: 1, consumer: consumers[0] });
     for seq in 1..=5 {
-        bench.deliver(1, consumers[0], seq);
+        harness.deliver(1, consumers[0], seq);
     }
     for consumer in consumers {
-        bench.event(Event::Demand { channel: 1, consumer });
+        harness.event(Event::Demand { channel: 1, consumer });
     }
-    bench.requests.clear();
-    // five places become free, and five want one
-    bench.method(1, ack(5, true));
-    let mut granted: Vec<(ConsumerId, u32)> = bench
+    harness.requests.clear();
+    // Five slots become free for five waiting consumers.
+    harness.send_method(1, ack(5, true));
+    let mut granted: Vec<(ConsumerId, u32)> = harness
         .requests
         .iter()
         .filter_map(|request| match request {
@@ -559,136 +568,139 @@ fn a_common_limit_passes_nobody_over() {
 }
 
 #[test]
-fn both_limits_hold() {
-    let mut bench = Bench::open();
+fn global_and_consumer_prefetch_both_apply() {
+    let mut harness = Harness::open();
     let mut seq = 0;
-    bench.methods(1, [qos(10, true), qos(3, false)]);
-    let a = bench.consume("a", false);
-    let b = bench.consume("b", false);
-    assert_eq!(demand(&mut bench, a, &mut seq), 3);
-    assert_eq!(demand(&mut bench, b, &mut seq), 3);
-    bench.method(1, ack(1, false));
-    assert_eq!(serve(&mut bench, &mut seq), 1);
+    harness.send_methods(1, [qos(10, true), qos(3, false)]);
+    let a = harness.consume("a", false);
+    let b = harness.consume("b", false);
+    assert_eq!(signal_demand(&mut harness, a, &mut seq), 3);
+    assert_eq!(signal_demand(&mut harness, b, &mut seq), 3);
+    harness.send_method(1, ack(1, false));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 1);
 }
 
 #[test]
-fn a_common_limit_can_be_lifted() {
-    let mut bench = Bench::open();
-    bench.method(1, qos(1, true));
-    let a = bench.consume("a", false);
-    bench.method(1, qos(0, true));
-    bench.requests.clear();
-    bench.event(Event::Demand { channel: 1, consumer: a });
-    assert!(matches!(&bench.requests[..], [Request::Grant { count: 1000, .. }]));
+fn global_prefetch_can_be_removed() {
+    let mut harness = Harness::open();
+    harness.send_method(1, qos(1, true));
+    let a = harness.consume("a", false);
+    harness.send_method(1, qos(0, true));
+    harness.requests.clear();
+    harness.event(Event::Demand { channel: 1, consumer: a });
+    assert!(matches!(&harness.requests[..], [Request::Grant { count: 1000, .. }]));
 }
 
 #[test]
-fn what_is_fetched_does_not_count() {
-    let mut bench = Bench::open();
+fn get_does_not_count_against_global_prefetch() {
+    let mut harness = Harness::open();
     let mut seq = 0;
-    bench.method(1, qos(1, true));
-    let a = bench.consume("a", false);
-    bench.replies.push(Reply::Got(Some(Fetched {
+    harness.send_method(1, qos(1, true));
+    let a = harness.consume("a", false);
+    harness.replies.push(Reply::Get(Some(FetchedMessage {
         delivery: delivery(1, None, 100, b""),
         remaining: 0,
         timeout: None,
     })));
-    bench.method(
+    harness.send_method(
         1,
         AMQPClass::Basic(basic::AMQPMethod::Get(basic::Get { queue: "q".into(), no_ack: false })),
     );
-    assert_eq!(demand(&mut bench, a, &mut seq), 1);
-    bench.method(1, ack(1, false));
-    assert_eq!(serve(&mut bench, &mut seq), 0);
+    assert_eq!(signal_demand(&mut harness, a, &mut seq), 1);
+    harness.send_method(1, ack(1, false));
+    assert_eq!(serve_grants(&mut harness, &mut seq), 0);
 }
 
 #[test]
-fn heartbeats_go_both_ways() {
-    let mut bench = Bench::open();
-    bench.take();
-    // negotiated: 60 s
-    assert_eq!(bench.session.deadline(), 30_000);
-    bench.tick(30_000);
-    assert_eq!(bench.take(), [], "the handshake was traffic");
-    bench.tick(60_000);
-    assert_eq!(bench.take(), [Got::Heartbeat]);
-    bench.method(1, qos(1, false));
-    bench.take();
-    bench.tick(90_000);
-    assert_eq!(bench.take(), [], "the answer to qos was traffic");
+fn heartbeats_are_sent_and_monitored() {
+    let mut harness = Harness::open();
+    harness.take_frames();
+    // The negotiated heartbeat interval is 60 s.
+    assert_eq!(harness.session.deadline(), 30_000);
+    harness.tick(30_000);
+    assert_eq!(harness.take_frames(), [], "the handshake counts as traffic");
+    harness.tick(60_000);
+    assert_eq!(harness.take_frames(), [ReceivedFrame::Heartbeat]);
+    harness.send_method(1, qos(1, false));
+    harness.take_frames();
+    harness.tick(90_000);
+    assert_eq!(harness.take_frames(), [], "qos-ok counts as traffic");
     for now in [120_000, 150_000, 180_000] {
-        bench.tick(now);
-        assert_eq!(bench.take(), [Got::Heartbeat]);
+        harness.tick(now);
+        assert_eq!(harness.take_frames(), [ReceivedFrame::Heartbeat]);
     }
-    assert!(bench.session.is_running());
-    bench.tick(210_000);
-    assert!(bench.session.wants_close());
-    assert_eq!(bench.session.end_reason(), Some("missed heartbeats from client, timeout: 60s"));
+    assert!(harness.session.is_running());
+    harness.tick(210_000);
+    assert!(harness.session.wants_close());
+    assert_eq!(harness.session.close_reason(), Some("missed heartbeats from client, timeout: 60s"));
 }
 
 #[test]
-fn silence_is_no_fault_of_a_client_that_is_not_read() {
-    let mut bench = Bench::open();
-    bench.event(Event::Blocked { reason: String::new() });
-    bench.publish(1, "", "q", b"x");
+fn blocked_connection_has_no_heartbeat_timeout() {
+    let mut harness = Harness::open();
+    harness.event(Event::Blocked { reason: String::new() });
+    harness.publish(1, "", "q", b"x");
     for now in 1..20 {
-        bench.tick(now * 30_000);
+        harness.tick(now * 30_000);
     }
-    assert!(bench.session.is_running());
+    assert!(harness.session.is_running());
 }
 
 #[test]
 fn refused_subscriptions_leave_no_consumer() {
-    let mut bench = Bench::open();
-    bench.take();
+    let mut harness = Harness::open();
+    harness.take_frames();
     let text = "queue 'q' in vhost '/' in exclusive use";
-    bench.replies.push(Reply::Refused(Error::new(403, text)));
-    bench.method(1, consume("q", "c", false));
-    bench.expect_channel_close(1, 403, &format!("ACCESS_REFUSED - {text}"));
+    harness.replies.push(Reply::Refused(Error::new(403, text)));
+    harness.send_method(1, consume("q", "c", false));
+    harness.expect_channel_close(1, 403, &format!("ACCESS_REFUSED - {text}"));
 }
 
-fn get_with_timeout(bench: &mut Bench, seq: u64) {
+fn get_with_timeout(harness: &mut Harness, seq: u64) {
     let (delivery, timeout) = (delivery(1, None, seq, b""), Some(Millis(100)));
-    bench.replies.push(Reply::Got(Some(Fetched { delivery, remaining: 0, timeout })));
+    harness.replies.push(Reply::Get(Some(FetchedMessage { delivery, remaining: 0, timeout })));
     let get = basic::Get { queue: "q".into(), no_ack: false };
-    bench.method(1, AMQPClass::Basic(basic::AMQPMethod::Get(get)));
+    harness.send_method(1, AMQPClass::Basic(basic::AMQPMethod::Get(get)));
 }
 
-fn expect_ack_timeout(bench: &mut Bench, at: u64) {
-    bench.take();
-    bench.tick(at - 1);
-    assert_eq!((bench.take(), bench.session.deadline()), (vec![], at));
-    bench.tick(at);
-    bench.expect_channel_close(1, 406, &Error::ack_timeout(1, 100).reply_text());
+fn expect_ack_timeout(harness: &mut Harness, at: u64) {
+    harness.take_frames();
+    harness.tick(at - 1);
+    assert_eq!((harness.take_frames(), harness.session.deadline()), (vec![], at));
+    harness.tick(at);
+    harness.expect_channel_close(1, 406, &Error::ack_timeout(1, 100).reply_text());
 }
 
 #[test]
 fn only_an_unacknowledged_get_times_out() {
-    let mut bench = Bench::open();
-    get_with_timeout(&mut bench, 1);
-    bench.tick(50);
-    get_with_timeout(&mut bench, 2);
-    bench.method(1, ack(1, false));
-    expect_ack_timeout(&mut bench, 150);
-    assert_eq!(bench.settlements(), [(vec![1], Outcome::Accept), (vec![2], Outcome::Return)]);
+    let mut harness = Harness::open();
+    get_with_timeout(&mut harness, 1);
+    harness.tick(50);
+    get_with_timeout(&mut harness, 2);
+    harness.send_method(1, ack(1, false));
+    expect_ack_timeout(&mut harness, 150);
+    assert_eq!(
+        harness.take_settlements(),
+        [(vec![1], Outcome::Accept), (vec![2], Outcome::Return)]
+    );
 }
 
 #[test]
 fn an_uncommitted_acknowledgement_does_not_stop_the_timeout() {
-    let mut bench = Bench::open();
-    bench.method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));
-    get_with_timeout(&mut bench, 1);
-    bench.method(1, ack(1, false));
-    expect_ack_timeout(&mut bench, 100);
+    let mut harness = Harness::open();
+    harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));
+    get_with_timeout(&mut harness, 1);
+    harness.send_method(1, ack(1, false));
+    expect_ack_timeout(&mut harness, 100);
 }
 
 #[test]
 fn a_delivery_of_a_cancelled_consumer_times_out() {
-    let mut bench = Bench::open();
+    let mut harness = Harness::open();
     let (consumer, timeout) = (ConsumerId(7), Some(Millis(100)));
-    bench.replies.push(Reply::Consuming { consumer, queue: QueueId(1), timeout });
-    bench.consume("c", false);
-    bench.deliver(1, consumer, 1);
-    bench.method(1, cancel("c"));
-    expect_ack_timeout(&mut bench, 100);
+    harness.replies.push(Reply::Consuming { consumer, queue: QueueId(1), timeout });
+    harness.consume("c", false);
+    harness.deliver(1, consumer, 1);
+    harness.send_method(1, cancel("c"));
+    expect_ack_timeout(&mut harness, 100);
 }

@@ -1,96 +1,117 @@
-//! Frames that are wrong, and contents out of order.
+//! Tests of malformed frames and content assembly.
 
-use crate::harness::{Bench, Got, capabilities, close_ok};
 use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amqp::config::SessionConfig;
 use amqp::request::{Event, Request};
 use bytes::BytesMut;
-use wire::frame::{self, Kind};
+use wire::frame::{self, FrameKind};
 
-fn frame(kind: Kind, channel: u16, payload: &[u8]) -> Vec<u8> {
+use crate::harness::{Harness, ReceivedFrame, capabilities, close_ok};
+
+fn frame(kind: FrameKind, channel: u16, payload: &[u8]) -> Vec<u8> {
     let mut bytes = BytesMut::new();
     frame::write(&mut bytes, kind, channel, payload);
     bytes.to_vec()
 }
 
 fn publish_method() -> Vec<u8> {
-    frame(Kind::Method, 1, &[0, 60, 0, 40, 0, 0, 1, b'x', 1, b'k', 0])
+    frame(FrameKind::Method, 1, &[0, 60, 0, 40, 0, 0, 1, b'x', 1, b'k', 0])
 }
 
 fn header(size: u64) -> Vec<u8> {
     let mut payload = vec![0, 60, 0, 0];
     payload.extend(size.to_be_bytes());
     payload.extend([0, 0]);
-    frame(Kind::Header, 1, &payload)
+    frame(FrameKind::Header, 1, &payload)
 }
 
 #[track_caller]
-fn closes(bytes: &[u8], code: u16, text: &str) {
-    let mut bench = Bench::open();
-    bench.bytes(bytes);
-    bench.expect_close(code, text);
-    // what follows is discarded
-    bench.bytes(b"\x01\0\x01\0\0\0\x05\0\x14\0\x0a\0\xce");
-    assert_eq!(bench.take(), []);
-    assert!(!bench.session.wants_close());
+fn assert_closes(bytes: &[u8], code: u16, text: &str) {
+    let mut harness = Harness::open();
+    harness.feed(bytes);
+    harness.expect_close(code, text);
+    // Subsequent input is discarded.
+    harness.feed(b"\x01\0\x01\0\0\0\x05\0\x14\0\x0a\0\xce");
+    assert_eq!(harness.take_frames(), []);
+    assert!(!harness.session.wants_close());
 }
 
 #[test]
-fn case_001_heartbeat_on_a_channel() {
-    closes(&[8, 0, 1, 0, 0, 0, 0, 0xce], 505, "UNEXPECTED_FRAME - type 8, all octets = <<>>");
-    let mut bench = Bench::open();
-    bench.bytes(&frame::HEARTBEAT);
-    assert_eq!(bench.take(), []);
+fn heartbeat_is_only_valid_on_channel_zero() {
+    assert_closes(
+        &[8, 0, 1, 0, 0, 0, 0, 0xce],
+        505,
+        "UNEXPECTED_FRAME - type 8, all octets = <<>>",
+    );
+    let mut harness = Harness::open();
+    harness.feed(&frame::HEARTBEAT);
+    assert_eq!(harness.take_frames(), []);
 }
 
 #[test]
-fn frames_that_are_none() {
-    closes(
+fn malformed_frames_close_connection() {
+    assert_closes(
         &[1, 0, 1, 0xff, 0, 0, 0],
         501,
         "FRAME_ERROR - type 1, all octets = <<>>: {frame_too_large,4278190080,131064}",
     );
-    closes(
+    assert_closes(
         &[1, 0, 1, 0, 0, 0, 4, b'a', b'b', b'c', b'd', 0xcf],
         501,
         "FRAME_ERROR - type 1, all octets = <<\"abcd\">>: {invalid_frame_end_marker,207}",
     );
-    closes(
+    assert_closes(
         &[9, 0, 1, 0, 0, 0, 1, 0, 0xce],
         501,
         "FRAME_ERROR - type 9, all octets = <<0>>: unknown_frame",
     );
-    closes(
-        &frame(Kind::Method, 1, &[0, 60]),
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 60]),
         501,
         "FRAME_ERROR - type 1, all octets = <<0,60>>: unknown_frame",
     );
-    closes(&frame(Kind::Body, 0, b"x"), 505, "UNEXPECTED_FRAME - type 3, all octets = <<\"x\">>");
+    assert_closes(
+        &frame(FrameKind::Body, 0, b"x"),
+        505,
+        "UNEXPECTED_FRAME - type 3, all octets = <<\"x\">>",
+    );
 }
 
 #[test]
-fn methods_that_are_none() {
-    closes(&frame(Kind::Method, 1, &[0, 99, 0, 1]), 503, "COMMAND_INVALID - unknown method 99.1");
-    closes(&frame(Kind::Method, 1, &[0, 60, 0, 99]), 503, "COMMAND_INVALID - unknown method 60.99");
-    closes(&frame(Kind::Method, 1, &[0, 50, 0, 10, 0]), 501, "FRAME_ERROR - cannot decode <<0>>");
-    closes(
-        &frame(Kind::Method, 1, &[0, 50, 0, 10, 0, 0, 1, b'q', 4, 0, 0, 0, 0, b'x']),
+fn malformed_methods_close_connection() {
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 99, 0, 1]),
+        503,
+        "COMMAND_INVALID - unknown method 99.1",
+    );
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 60, 0, 99]),
+        503,
+        "COMMAND_INVALID - unknown method 60.99",
+    );
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 50, 0, 10, 0]),
+        501,
+        "FRAME_ERROR - cannot decode <<0>>",
+    );
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 50, 0, 10, 0, 0, 1, b'q', 4, 0, 0, 0, 0, b'x']),
         501,
         "FRAME_ERROR - cannot decode <<0,0,1,113,4,0,0,0,0,120>>",
     );
-    closes(
-        &frame(Kind::Method, 1, &[0, 50, 0, 10, 0, 0, 1, b'q', 4, 0, 0, 0, 3, 1, b'k', b'Z']),
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 50, 0, 10, 0, 0, 1, b'q', 4, 0, 0, 0, 3, 1, b'k', b'Z']),
         502,
         "SYNTAX_ERROR - field table holds a value of unknown type 'Z'",
     );
-    closes(
-        &frame(Kind::Header, 2, &[0; 14]),
+    assert_closes(
+        &frame(FrameKind::Header, 2, &[0; 14]),
         505,
         "UNEXPECTED_FRAME - expected method frame, got non method frame instead",
     );
-    // queue.declare-ok comes only from servers
-    closes(
-        &frame(Kind::Method, 1, &[0, 50, 0, 11, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
+    // Only servers send `queue.declare-ok`.
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 50, 0, 11, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
         503,
         "COMMAND_INVALID - unimplemented method",
     );
@@ -98,78 +119,83 @@ fn methods_that_are_none() {
 
 #[test]
 fn names_must_be_utf8() {
-    closes(
-        &frame(Kind::Method, 1, &[0, 50, 0, 10, 0, 0, 1, 0xff, 0, 0, 0, 0, 0]),
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 50, 0, 10, 0, 0, 1, 0xff, 0, 0, 0, 0, 0]),
         501,
         "FRAME_ERROR - Malformed UTF-8 in shortstr",
     );
 }
 
 #[test]
-fn contents_out_of_order() {
-    closes(
+fn out_of_order_content_closes_connection() {
+    assert_closes(
         &header(1),
         505,
         "UNEXPECTED_FRAME - expected method frame, got non method frame instead",
     );
-    closes(
-        &[publish_method(), frame(Kind::Body, 1, b"x")].concat(),
+    assert_closes(
+        &[publish_method(), frame(FrameKind::Body, 1, b"x")].concat(),
         505,
         "UNEXPECTED_FRAME - expected content header for class 60, got non content header frame instead",
     );
-    closes(
+    assert_closes(
         &[publish_method(), publish_method()].concat(),
         505,
         "UNEXPECTED_FRAME - expected content header for class 60, got non content header frame instead",
     );
-    closes(
-        &[publish_method(), frame(Kind::Header, 1, &[0, 50, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0])]
-            .concat(),
+    assert_closes(
+        &[
+            publish_method(),
+            frame(FrameKind::Header, 1, &[0, 50, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]),
+        ]
+        .concat(),
         505,
         "UNEXPECTED_FRAME - expected content header for class 60, got one for class 50 instead",
     );
-    closes(
-        &[publish_method(), header(5), frame(Kind::Body, 1, b"123"), header(2)].concat(),
+    assert_closes(
+        &[publish_method(), header(5), frame(FrameKind::Body, 1, b"123"), header(2)].concat(),
         505,
         "UNEXPECTED_FRAME - expected content body, got non content body frame instead",
     );
-    closes(
-        &[publish_method(), header(2), frame(Kind::Body, 1, b"123")].concat(),
+    assert_closes(
+        &[publish_method(), header(2), frame(FrameKind::Body, 1, b"123")].concat(),
         501,
         "FRAME_ERROR - content body frame exceeds remaining content size",
     );
-    closes(
-        &frame(Kind::Method, 1, &[0, 60, 0, 40, 0, 0, 0, 0, 2]),
+    assert_closes(
+        &frame(FrameKind::Method, 1, &[0, 60, 0, 40, 0, 0, 0, 0, 2]),
         540,
         "NOT_IMPLEMENTED - immediate=true",
     );
 }
 
 #[test]
-fn bodies_come_in_any_pieces() {
-    for pieces in [vec![], vec![5_usize], vec![1, 1, 3], vec![0, 5], vec![4096, 4096, 17]] {
-        let size: usize = pieces.iter().sum();
+fn bodies_are_reassembled_from_any_split() {
+    for frame_sizes in [vec![], vec![5_usize], vec![1, 1, 3], vec![0, 5], vec![4096, 4096, 17]] {
+        let size: usize = frame_sizes.iter().sum();
         let body: Vec<u8> = (0..size).map(|index| (index % 251) as u8).collect();
         let mut bytes = [publish_method(), header(size as u64)].concat();
-        let mut at = 0;
-        for piece in pieces {
-            bytes.extend(frame(Kind::Body, 1, &body[at..at + piece]));
-            at += piece;
+        let mut offset = 0;
+        for chunk in frame_sizes {
+            bytes.extend(frame(FrameKind::Body, 1, &body[offset..offset + chunk]));
+            offset += chunk;
         }
-        // whole, byte by byte, and cut once at each place
-        let mut cuts = vec![vec![bytes.len()], vec![1; bytes.len()]];
-        cuts.extend((1..bytes.len().min(80)).map(|cut| vec![cut, bytes.len() - cut]));
-        for cuts in cuts {
-            let mut bench = Bench::open();
+        // Feed the input at once, byte by byte, and split in two at each offset.
+        let mut read_sizes = vec![vec![bytes.len()], vec![1; bytes.len()]];
+        read_sizes.extend(
+            (1..bytes.len().min(80)).map(|read_size| vec![read_size, bytes.len() - read_size]),
+        );
+        for read_sizes in read_sizes {
+            let mut harness = Harness::open();
             let mut rest = &bytes[..];
-            for cut in cuts {
-                let (now, later) = rest.split_at(cut);
-                bench.bytes(now);
-                rest = later;
+            for read_size in read_sizes {
+                let (current, remaining) = rest.split_at(read_size);
+                harness.feed(current);
+                rest = remaining;
             }
-            assert_eq!(bench.requests.len(), 1, "body of {size}");
-            let Request::Publish(publish) = &bench.requests[0] else {
-                panic!("{:?}", bench.requests[0]);
+            assert_eq!(harness.requests.len(), 1, "body of {size}");
+            let Request::Publish(publish) = &harness.requests[0] else {
+                panic!("{:?}", harness.requests[0]);
             };
             assert_eq!(publish.message.body(), body);
             assert_eq!(publish.message.exchange(), "x");
@@ -180,21 +206,21 @@ fn bodies_come_in_any_pieces() {
 
 #[test]
 fn contents_of_two_channels_interleave() {
-    let mut bench = Bench::open();
-    bench.open_channel(2);
-    bench.requests.clear();
-    let other = |bytes: Vec<u8>| {
+    let mut harness = Harness::open();
+    harness.open_channel(2);
+    harness.requests.clear();
+    let on_channel_two = |bytes: Vec<u8>| {
         let mut bytes = bytes;
         bytes[2] = 2;
         bytes
     };
-    bench.bytes(&publish_method());
-    bench.bytes(&other(publish_method()));
-    bench.bytes(&header(2));
-    bench.bytes(&other(header(3)));
-    bench.bytes(&other(frame(Kind::Body, 1, b"abc")));
-    bench.bytes(&frame(Kind::Body, 1, b"xy"));
-    let bodies: Vec<_> = bench
+    harness.feed(&publish_method());
+    harness.feed(&on_channel_two(publish_method()));
+    harness.feed(&header(2));
+    harness.feed(&on_channel_two(header(3)));
+    harness.feed(&on_channel_two(frame(FrameKind::Body, 1, b"abc")));
+    harness.feed(&frame(FrameKind::Body, 1, b"xy"));
+    let bodies: Vec<_> = harness
         .requests
         .iter()
         .map(|request| match request {
@@ -206,42 +232,42 @@ fn contents_of_two_channels_interleave() {
 }
 
 #[test]
-fn large_messages_are_refused_before_their_body_comes() {
-    let config = SessionConfig { message_size_max: 10, ..SessionConfig::default() };
-    let mut bench = Bench::open_with(config, &capabilities());
-    bench.take();
-    bench.bytes(&[publish_method(), header(10), frame(Kind::Body, 1, &[0; 10])].concat());
-    assert_eq!(bench.take(), []);
-    // in one piece, and the header alone
-    for (size, body) in [(11, frame(Kind::Body, 1, &[0; 11])), (u64::MAX, Vec::new())] {
-        bench.bytes(&[publish_method(), header(size), body].concat());
-        bench.expect_channel_close(
+fn oversized_messages_are_refused_at_the_header() {
+    let config = SessionConfig { max_message_size: 10, ..SessionConfig::default() };
+    let mut harness = Harness::open_with(config, &capabilities());
+    harness.take_frames();
+    harness.feed(&[publish_method(), header(10), frame(FrameKind::Body, 1, &[0; 10])].concat());
+    assert_eq!(harness.take_frames(), []);
+    // First a complete message, then a header without its body.
+    for (size, body) in [(11, frame(FrameKind::Body, 1, &[0; 11])), (u64::MAX, Vec::new())] {
+        harness.feed(&[publish_method(), header(size), body].concat());
+        harness.expect_channel_close(
             1,
             406,
             &format!(
                 "PRECONDITION_FAILED - message size {size} is larger than configured max size 10"
             ),
         );
-        bench.bytes(&frame(Kind::Body, 1, b"discarded"));
-        bench.method(1, close_ok());
-        bench.open_channel(1);
+        harness.feed(&frame(FrameKind::Body, 1, b"discarded"));
+        harness.send_method(1, close_ok());
+        harness.open_channel(1);
     }
 }
 
 #[test]
-fn frames_for_the_client_keep_to_its_limit() {
+fn outgoing_frames_respect_frame_max() {
     let config = SessionConfig { frame_max: 4096, ..SessionConfig::default() };
-    let mut bench = Bench::open_with(config, &capabilities());
-    let consumer = bench.consume("c", true);
+    let mut harness = Harness::open_with(config, &capabilities());
+    let consumer = harness.consume("c", true);
     let body: Vec<u8> = (0..20_000).map(|index| (index % 251) as u8).collect();
-    bench.event(Event::Deliver(crate::harness::delivery(1, Some(consumer), 1, &body)));
-    let frames = bench.take();
+    harness.event(Event::Deliver(crate::harness::delivery(1, Some(consumer), 1, &body)));
+    let frames = harness.take_frames();
     let mut received = Vec::new();
     for frame in &frames[2..] {
         match frame {
-            Got::Body(1, piece) => {
-                assert!(piece.len() <= 4088);
-                received.extend_from_slice(piece);
+            ReceivedFrame::Body(1, chunk) => {
+                assert!(chunk.len() <= 4088);
+                received.extend_from_slice(chunk);
             }
             other => panic!("{other:?}"),
         }
@@ -255,8 +281,8 @@ fn properties_larger_than_a_frame_are_delivered_unchanged() {
     use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
     let deliver = |headers: &FieldTable| {
         let config = SessionConfig { frame_max: 4096, ..SessionConfig::default() };
-        let mut bench = Bench::open_with(config, &capabilities());
-        let consumer = bench.consume("c", true);
+        let mut harness = Harness::open_with(config, &capabilities());
+        let consumer = harness.consume("c", true);
         let table = wire::table::encode(headers);
         let properties = wire::properties::Properties {
             headers: Some(&table[4..]),
@@ -266,10 +292,10 @@ fn properties_larger_than_a_frame_are_delivered_unchanged() {
         let mut delivery = crate::harness::delivery(1, Some(consumer), 1, b"body");
         delivery.message =
             model::message::Message::from_parts("x", "k", &properties.encode(), b"body");
-        bench.event(Event::Deliver(delivery));
-        let frames = bench.take();
-        assert_eq!(frames[2], Got::Body(1, b"body".to_vec()));
-        assert_eq!(frames[1], Got::Header(1, 4, properties.encode()));
+        harness.event(Event::Deliver(delivery));
+        let frames = harness.take_frames();
+        assert_eq!(frames[2], ReceivedFrame::Body(1, b"body".to_vec()));
+        assert_eq!(frames[1], ReceivedFrame::Header(1, 4, properties.encode()));
     };
     let mut headers = FieldTable::default();
     headers.insert("mine".into(), AMQPValue::LongInt(5));
@@ -281,27 +307,30 @@ fn properties_larger_than_a_frame_are_delivered_unchanged() {
 }
 
 #[test]
-fn only_the_end_is_read_after_a_connection_error() {
-    let mut bench = Bench::open();
-    bench.bytes(&[8, 0, 1, 0, 0, 0, 0, 0xce]);
-    bench.take();
-    bench.requests.clear();
-    bench.publish(1, "", "q", b"lost");
-    bench.method(0, AMQPClass::Connection(connection::AMQPMethod::Open(Default::default())));
-    bench.method(1, AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})));
-    assert!(bench.requests.is_empty());
-    assert_eq!(bench.take(), []);
-    bench.method(0, AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {})));
-    assert!(bench.session.wants_close());
+fn input_is_discarded_until_connection_close_ok() {
+    let mut harness = Harness::open();
+    harness.feed(&[8, 0, 1, 0, 0, 0, 0, 0xce]);
+    harness.take_frames();
+    harness.requests.clear();
+    harness.publish(1, "", "q", b"lost");
+    harness.send_method(0, AMQPClass::Connection(connection::AMQPMethod::Open(Default::default())));
+    harness.send_method(1, AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})));
+    assert!(harness.requests.is_empty());
+    assert_eq!(harness.take_frames(), []);
+    harness.send_method(
+        0,
+        AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {})),
+    );
+    assert!(harness.session.wants_close());
 }
 
 #[test]
-fn a_client_that_never_confirms_the_close_is_dropped() {
-    let mut bench = Bench::open();
-    bench.tick(1000);
-    bench.bytes(&[8, 0, 1, 0, 0, 0, 0, 0xce]);
-    bench.tick(30_999);
-    assert!(!bench.session.wants_close());
-    bench.tick(31_000);
-    assert!(bench.session.wants_close());
+fn missing_close_ok_times_out() {
+    let mut harness = Harness::open();
+    harness.tick(1000);
+    harness.feed(&[8, 0, 1, 0, 0, 0, 0, 0xce]);
+    harness.tick(30_999);
+    assert!(!harness.session.wants_close());
+    harness.tick(31_000);
+    assert!(harness.session.wants_close());
 }

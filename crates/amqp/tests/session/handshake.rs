@@ -1,29 +1,30 @@
-//! Protocol header, login, negotiation.
+//! Tests of the protocol header, authentication and negotiation.
 
-use crate::harness::{Bench, Got, capabilities, open, start_ok, tune_ok};
 use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
-use amqp::config::{Offer, SessionConfig};
-use amqp::request::{Error, Mechanism, Reply, Request};
+use amqp::config::{SaslMechanism, SessionConfig};
+use amqp::request::{Error, Reply, Request, SaslCredentials};
+
+use crate::harness::{Harness, ReceivedFrame, capabilities, open, start_ok, tune_ok};
 
 const HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
 
-fn started() -> Bench {
-    let mut bench = Bench::fresh(SessionConfig::default());
-    bench.bytes(HEADER);
-    bench.take();
-    bench
+fn awaiting_start_ok() -> Harness {
+    let mut harness = Harness::new(SessionConfig::default());
+    harness.feed(HEADER);
+    harness.take_frames();
+    harness
 }
 
-fn tuning() -> Bench {
-    let mut bench = started();
-    bench.method(0, start_ok(&capabilities()));
-    bench.take();
-    bench
+fn awaiting_tune_ok() -> Harness {
+    let mut harness = awaiting_start_ok();
+    harness.send_method(0, start_ok(&capabilities()));
+    harness.take_frames();
+    harness
 }
 
 #[test]
-fn wrong_protocol_headers_are_answered_with_ours() {
+fn unsupported_header_receives_amqp_header() {
     for (header, reason) in [
         (&b"AMQP\x00\x01\x00\x00"[..], "protocol version 0.1.0.0 is not supported"),
         (b"AMQP\x03\x01\x00\x00", "protocol version 3.1.0.0 is not supported"),
@@ -37,39 +38,39 @@ fn wrong_protocol_headers_are_answered_with_ours() {
         ),
         (b"\0\0\0\0\0\0\0\0\0", r"bad protocol header '\x00\x00\x00\x00\x00\x00\x00\x00'"),
     ] {
-        let mut bench = Bench::fresh(SessionConfig::default());
-        bench.bytes(header);
-        assert_eq!(bench.take_bytes(), HEADER);
-        assert!(bench.session.wants_close());
-        assert_eq!(bench.session.end_reason(), Some(reason));
+        let mut harness = Harness::new(SessionConfig::default());
+        harness.feed(header);
+        assert_eq!(harness.take_bytes(), HEADER);
+        assert!(harness.session.wants_close());
+        assert_eq!(harness.session.close_reason(), Some(reason));
     }
 }
 
 #[test]
-fn nothing_is_sent_before_the_header_is_whole() {
-    let mut bench = Bench::fresh(SessionConfig::default());
-    bench.bytes(&HEADER[..7]);
-    assert!(bench.take_bytes().is_empty());
-    bench.bytes(&HEADER[7..]);
-    assert_eq!(bench.take().len(), 1);
+fn nothing_is_sent_before_header_is_complete() {
+    let mut harness = Harness::new(SessionConfig::default());
+    harness.feed(&HEADER[..7]);
+    assert!(harness.take_bytes().is_empty());
+    harness.feed(&HEADER[7..]);
+    assert_eq!(harness.take_frames().len(), 1);
 }
 
 #[test]
-fn the_older_header_is_taken() {
-    let mut bench = Bench::fresh(SessionConfig::default());
-    bench.bytes(b"AMQP\x01\x01\x00\x09");
+fn amqp_0_9_header_is_accepted() {
+    let mut harness = Harness::new(SessionConfig::default());
+    harness.feed(b"AMQP\x01\x01\x00\x09");
     assert!(matches!(
-        bench.take_method(0),
+        harness.take_method(0),
         AMQPClass::Connection(connection::AMQPMethod::Start(_))
     ));
 }
 
 #[test]
 fn all_capabilities_are_advertised() {
-    let mut bench = Bench::fresh(SessionConfig::default());
-    bench.bytes(HEADER);
-    let AMQPClass::Connection(connection::AMQPMethod::Start(start)) = bench.take_method(0) else {
-        panic!("not started");
+    let mut harness = Harness::new(SessionConfig::default());
+    harness.feed(HEADER);
+    let AMQPClass::Connection(connection::AMQPMethod::Start(start)) = harness.take_method(0) else {
+        panic!("expected connection.start");
     };
     let Some(AMQPValue::FieldTable(capabilities)) =
         start.server_properties.inner().get("capabilities")
@@ -98,12 +99,12 @@ fn all_capabilities_are_advertised() {
     );
 }
 
-fn login(mechanism: &str, response: &[u8], offers: Vec<Offer>) -> Bench {
-    let config = SessionConfig { mechanisms: offers, ..SessionConfig::default() };
-    let mut bench = Bench::fresh(config);
-    bench.bytes(HEADER);
-    bench.take();
-    bench.method(
+fn login(mechanism: &str, response: &[u8], mechanisms: Vec<SaslMechanism>) -> Harness {
+    let config = SessionConfig { mechanisms, ..SessionConfig::default() };
+    let mut harness = Harness::new(config);
+    harness.feed(HEADER);
+    harness.take_frames();
+    harness.send_method(
         0,
         AMQPClass::Connection(connection::AMQPMethod::StartOk(connection::StartOk {
             client_properties: capabilities(),
@@ -112,14 +113,24 @@ fn login(mechanism: &str, response: &[u8], offers: Vec<Offer>) -> Bench {
             locale: "en_US".into(),
         })),
     );
-    bench
+    harness
 }
 
 #[test]
-fn every_mechanism_is_read() {
-    let all = || vec![Offer::Plain, Offer::Amqplain, Offer::External, Offer::Anonymous];
-    let password =
-        |name| Mechanism::Password { name, user: "joe".to_owned(), password: b"se\0cret".to_vec() };
+fn all_sasl_mechanisms_are_parsed() {
+    let all = || {
+        vec![
+            SaslMechanism::Plain,
+            SaslMechanism::Amqplain,
+            SaslMechanism::External,
+            SaslMechanism::Anonymous,
+        ]
+    };
+    let password = |name| SaslCredentials::Password {
+        name,
+        user: "joe".to_owned(),
+        password: b"se\0cret".to_vec(),
+    };
     for (mechanism, response, expected) in [
         ("PLAIN", &b"\0joe\0se\0cret"[..], password("PLAIN")),
         ("PLAIN", b"other\0joe\0se\0cret", password("PLAIN")),
@@ -128,16 +139,16 @@ fn every_mechanism_is_read() {
             b"\x05LOGINS\0\0\0\x03joe\x08PASSWORDS\0\0\0\x07se\0cret",
             password("AMQPLAIN"),
         ),
-        ("EXTERNAL", b"", Mechanism::External),
-        ("ANONYMOUS", b"anything", Mechanism::Anonymous),
+        ("EXTERNAL", b"", SaslCredentials::External),
+        ("ANONYMOUS", b"anything", SaslCredentials::Anonymous),
     ] {
-        let mut bench = login(mechanism, response, all());
-        match bench.requests.remove(0) {
+        let mut harness = login(mechanism, response, all());
+        match harness.requests.remove(0) {
             Request::Authenticate { mechanism, .. } => assert_eq!(mechanism, expected),
             other => panic!("{other:?}"),
         }
         assert!(matches!(
-            bench.take_method(0),
+            harness.take_method(0),
             AMQPClass::Connection(connection::AMQPMethod::Tune(_))
         ));
     }
@@ -145,9 +156,9 @@ fn every_mechanism_is_read() {
 
 #[test]
 fn unknown_mechanisms_are_refused() {
-    let mut bench = login("EXTERNAL", b"", vec![Offer::Plain]);
-    bench.expect_close(503, "COMMAND_INVALID - unknown authentication mechanism 'EXTERNAL'");
-    assert!(bench.requests.is_empty());
+    let mut harness = login("EXTERNAL", b"", vec![SaslMechanism::Plain]);
+    harness.expect_close(503, "COMMAND_INVALID - unknown authentication mechanism 'EXTERNAL'");
+    assert!(harness.requests.is_empty());
 }
 
 #[test]
@@ -155,163 +166,171 @@ fn malformed_responses_are_refused_logins() {
     for (mechanism, response) in
         [("PLAIN", &b"joe"[..]), ("PLAIN", b""), ("AMQPLAIN", b"\x05LOGIN"), ("AMQPLAIN", b"")]
     {
-        let mut bench = login(mechanism, response, vec![Offer::Plain, Offer::Amqplain]);
+        let mut harness =
+            login(mechanism, response, vec![SaslMechanism::Plain, SaslMechanism::Amqplain]);
         let text = format!(
             "ACCESS_REFUSED - Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
         );
-        bench.expect_close(403, &text);
-        assert!(bench.requests.is_empty());
+        harness.expect_close(403, &text);
+        assert!(harness.requests.is_empty());
     }
 }
 
 #[test]
-fn a_refused_login_is_told_to_a_capable_client() {
-    let mut bench = started();
-    bench.replies.push(Reply::Refused(Error::new(403, "user 'guest' - invalid credentials")));
-    bench.method(0, start_ok(&capabilities()));
-    bench.expect_close(
+fn refused_login_sends_close_to_capable_client() {
+    let mut harness = awaiting_start_ok();
+    harness.replies.push(Reply::Refused(Error::new(403, "user 'guest' - invalid credentials")));
+    harness.send_method(0, start_ok(&capabilities()));
+    harness.expect_close(
         403,
         "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN. For details see the broker logfile.",
     );
-    assert!(!bench.session.wants_close());
-    bench.method(0, AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {})));
-    assert!(bench.session.wants_close());
+    assert!(!harness.session.wants_close());
+    harness.send_method(
+        0,
+        AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {})),
+    );
+    assert!(harness.session.wants_close());
     assert_eq!(
-        bench.session.end_reason(),
+        harness.session.close_reason(),
         Some("login refused: user 'guest' - invalid credentials")
     );
 }
 
 #[test]
-fn a_refused_login_of_another_client_ends_in_silence_after_a_while() {
-    let mut bench = started();
-    bench.replies.push(Reply::Refused(Error::new(403, "no")));
-    bench.method(0, start_ok(&FieldTable::default()));
-    assert_eq!(bench.take(), []);
-    bench.tick(2_999);
-    assert!(!bench.session.wants_close());
-    bench.bytes(b"more");
-    bench.tick(3_000);
-    assert!(bench.session.wants_close());
-    assert_eq!(bench.take(), []);
+fn refused_login_without_capability_closes_after_delay() {
+    let mut harness = awaiting_start_ok();
+    harness.replies.push(Reply::Refused(Error::new(403, "no")));
+    harness.send_method(0, start_ok(&FieldTable::default()));
+    assert_eq!(harness.take_frames(), []);
+    harness.tick(2_999);
+    assert!(!harness.session.wants_close());
+    harness.feed(b"more");
+    harness.tick(3_000);
+    assert!(harness.session.wants_close());
+    assert_eq!(harness.take_frames(), []);
 }
 
 #[test]
 fn limits_may_be_lowered_and_not_raised() {
-    let refused = |channel_max, frame_max, text: &str| {
-        let mut bench = tuning();
-        bench.method(0, tune_ok(channel_max, frame_max, 0));
-        bench.expect_close(530, &format!("NOT_ALLOWED - {text}"));
+    let assert_refused = |channel_max, frame_max, text: &str| {
+        let mut harness = awaiting_tune_ok();
+        harness.send_method(0, tune_ok(channel_max, frame_max, 0));
+        harness.expect_close(530, &format!("NOT_ALLOWED - {text}"));
     };
-    refused(
+    assert_refused(
         2047,
         131_073,
         "negotiated frame_max = 131073 is higher than the maximum allowed value (131072)",
     );
-    refused(2047, 0, "negotiated frame_max = 0 is higher than the maximum allowed value (131072)");
-    refused(
+    assert_refused(
+        2047,
+        0,
+        "negotiated frame_max = 0 is higher than the maximum allowed value (131072)",
+    );
+    assert_refused(
         2047,
         4095,
         "negotiated frame_max = 4095 is lower than the minimum allowed value (4096)",
     );
-    refused(
+    assert_refused(
         2048,
         131_072,
         "negotiated channel_max = 2048 is higher than the maximum allowed value (2047)",
     );
-    refused(
+    assert_refused(
         0,
         131_072,
         "negotiated channel_max = 0 (no limit) is higher than the maximum allowed value (2047)",
     );
-    let mut bench = tuning();
-    bench.method(0, tune_ok(1, 4096, 5));
-    bench.method(0, open("v"));
+    let mut harness = awaiting_tune_ok();
+    harness.send_method(0, tune_ok(1, 4096, 5));
+    harness.send_method(0, open("v"));
     assert!(matches!(
-        bench.take_method(0),
+        harness.take_method(0),
         AMQPClass::Connection(connection::AMQPMethod::OpenOk(_))
     ));
-    let status = bench.session.status();
+    let status = harness.session.status();
     assert_eq!((status.channel_max, status.frame_max, status.heartbeat), (1, 4096, 5));
     assert_eq!((status.user.as_str(), status.vhost.as_str()), ("guest", "v"));
 }
 
 #[test]
-fn a_refused_vhost_closes() {
-    let mut bench = tuning();
-    bench.method(0, tune_ok(1, 4096, 5));
-    bench.replies.push(Reply::Refused(Error::not_allowed("vhost v not found")));
-    bench.method(0, open("v"));
-    bench.expect_close(530, "NOT_ALLOWED - vhost v not found");
+fn refused_vhost_closes_connection() {
+    let mut harness = awaiting_tune_ok();
+    harness.send_method(0, tune_ok(1, 4096, 5));
+    harness.replies.push(Reply::Refused(Error::not_allowed("vhost v not found")));
+    harness.send_method(0, open("v"));
+    harness.expect_close(530, "NOT_ALLOWED - vhost v not found");
 }
 
 #[test]
 fn methods_in_the_wrong_state_are_channel_errors() {
-    let mut bench = started();
-    bench.method(0, open("/"));
-    bench.expect_close(504, "CHANNEL_ERROR - unexpected method in connection state starting");
-    let mut bench = tuning();
-    bench.method(0, open("/"));
-    bench.expect_close(504, "CHANNEL_ERROR - unexpected method in connection state tuning");
-    let mut bench = Bench::open();
-    bench.method(0, open("/"));
-    bench.expect_close(504, "CHANNEL_ERROR - unexpected method in connection state running");
+    let mut harness = awaiting_start_ok();
+    harness.send_method(0, open("/"));
+    harness.expect_close(504, "CHANNEL_ERROR - unexpected method in connection state starting");
+    let mut harness = awaiting_tune_ok();
+    harness.send_method(0, open("/"));
+    harness.expect_close(504, "CHANNEL_ERROR - unexpected method in connection state tuning");
+    let mut harness = Harness::open();
+    harness.send_method(0, open("/"));
+    harness.expect_close(504, "CHANNEL_ERROR - unexpected method in connection state running");
 }
 
 #[test]
 fn channels_must_wait_for_the_handshake() {
-    let mut bench = tuning();
-    bench.bytes(&[1, 0, 1, 0, 0, 0, 5, 0, 20, 0, 10, 0, 0xce]);
-    bench.expect_close(505, "UNEXPECTED_FRAME - type 1, all octets = <<0,20,0,10,0>>");
+    let mut harness = awaiting_tune_ok();
+    harness.feed(&[1, 0, 1, 0, 0, 0, 5, 0, 20, 0, 10, 0, 0xce]);
+    harness.expect_close(505, "UNEXPECTED_FRAME - type 1, all octets = <<0,20,0,10,0>>");
 }
 
 #[test]
-fn a_start_ok_larger_than_the_first_limit_is_refused() {
-    let mut bench = started();
+fn start_ok_above_initial_frame_max_is_refused() {
+    let mut harness = awaiting_start_ok();
     let mut properties = capabilities();
     properties.insert("noise".into(), AMQPValue::LongString(vec![7; 9000].into()));
-    bench.method(0, start_ok(&properties));
-    let frames = bench.take();
-    let Some(Got::Method(0, AMQPClass::Connection(connection::AMQPMethod::Close(close)))) =
+    harness.send_method(0, start_ok(&properties));
+    let frames = harness.take_frames();
+    let Some(ReceivedFrame::Method(0, AMQPClass::Connection(connection::AMQPMethod::Close(close)))) =
         frames.last()
     else {
-        panic!("not closed: {frames:?}");
+        panic!("expected connection.close, got {frames:?}");
     };
     assert_eq!(close.reply_code, 501);
     assert!(close.reply_text.as_str().contains("{frame_too_large,"), "{}", close.reply_text);
 }
 
 #[test]
-fn the_handshake_must_end_in_time() {
-    let mut bench = tuning();
-    bench.tick(9_999);
-    assert!(!bench.session.wants_close());
-    bench.tick(10_000);
-    assert!(bench.session.wants_close());
-    assert_eq!(bench.session.end_reason(), Some("handshake timeout"));
-    let mut bench = Bench::open_with(
+fn incomplete_handshake_times_out() {
+    let mut harness = awaiting_tune_ok();
+    harness.tick(9_999);
+    assert!(!harness.session.wants_close());
+    harness.tick(10_000);
+    assert!(harness.session.wants_close());
+    assert_eq!(harness.session.close_reason(), Some("handshake timeout"));
+    let mut harness = Harness::open_with(
         SessionConfig { handshake_timeout_ms: 10, ..SessionConfig::default() },
         &capabilities(),
     );
-    bench.tick(11);
-    assert!(!bench.session.wants_close());
+    harness.tick(11);
+    assert!(!harness.session.wants_close());
 }
 
 #[test]
-fn a_new_secret_is_passed_on() {
+fn update_secret_is_forwarded_to_broker() {
     let update = || {
         AMQPClass::Connection(connection::AMQPMethod::UpdateSecret(connection::UpdateSecret {
             new_secret: "s".into(),
             reason: "r".into(),
         }))
     };
-    let mut bench = Bench::open();
-    bench.method(0, update());
+    let mut harness = Harness::open();
+    harness.send_method(0, update());
     assert!(matches!(
-        bench.take_method(0),
+        harness.take_method(0),
         AMQPClass::Connection(connection::AMQPMethod::UpdateSecretOk(_))
     ));
-    bench.replies.push(Reply::Refused(Error::not_allowed("no")));
-    bench.method(0, update());
-    bench.expect_close(530, "NOT_ALLOWED - no");
+    harness.replies.push(Reply::Refused(Error::not_allowed("no")));
+    harness.send_method(0, update());
+    harness.expect_close(530, "NOT_ALLOWED - no");
 }

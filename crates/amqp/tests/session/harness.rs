@@ -1,4 +1,6 @@
-//! A client that feeds bytes and reads bytes, and a broker that answers by script.
+//! A test harness that plays both the client and the broker of a session.
+
+use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -8,38 +10,37 @@ use amqp::session::Session;
 use bytes::BytesMut;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
-use std::sync::Arc;
 use wire::content::ContentHeader;
-use wire::frame::{self, Frame, Kind};
+use wire::frame::{self, Frame, FrameKind};
 use wire::method;
 
-/// A session in the hands of a test.
-pub(crate) struct Bench {
+/// Drives a session synchronously and records its requests and output.
+pub(crate) struct Harness {
     pub(crate) session: Session,
     input: BytesMut,
     output: BytesMut,
-    /// What the session asked of the broker.
+    /// The requests issued by the session, in order.
     pub(crate) requests: Vec<Request>,
-    /// Answers to come, in order; without one the broker does as it is asked.
+    /// Scripted replies, in order. If empty, requests succeed.
     pub(crate) replies: Vec<Reply>,
-    /// Publishes that are refused, by the text of the error.
+    /// If set, publishes are refused with this error.
     pub(crate) refuse_publish: Option<Error>,
     next_consumer: u64,
-    read: u64,
+    read_total: u64,
 }
 
 /// A frame from the session.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Got {
+pub(crate) enum ReceivedFrame {
     Method(u16, AMQPClass),
     Header(u16, u64, Vec<u8>),
     Body(u16, Vec<u8>),
     Heartbeat,
 }
 
-impl Bench {
-    /// A session that has seen nothing yet.
-    pub(crate) fn fresh(config: SessionConfig) -> Self {
+impl Harness {
+    /// Creates a session that expects the protocol header.
+    pub(crate) fn new(config: SessionConfig) -> Self {
         Self {
             session: Session::new(Arc::new(config), 7, 0),
             input: BytesMut::new(),
@@ -48,7 +49,7 @@ impl Bench {
             replies: Vec::new(),
             refuse_publish: None,
             next_consumer: 1,
-            read: 0,
+            read_total: 0,
         }
     }
 
@@ -59,70 +60,74 @@ impl Bench {
 
     pub(crate) fn open_with(config: SessionConfig, properties: &FieldTable) -> Self {
         let frame_max = config.frame_max;
-        let mut bench = Self::fresh(config);
-        bench.bytes(b"AMQP\x00\x00\x09\x01");
-        bench.method(0, start_ok(properties));
-        bench.method(0, tune_ok(2047, frame_max, 60));
-        bench.method(0, open("/"));
-        bench.open_channel(1);
-        bench.requests.clear();
-        bench
+        let mut harness = Self::new(config);
+        harness.feed(b"AMQP\x00\x00\x09\x01");
+        harness.send_method(0, start_ok(properties));
+        harness.send_method(0, tune_ok(2047, frame_max, 60));
+        harness.send_method(0, open("/"));
+        harness.open_channel(1);
+        harness.requests.clear();
+        harness
     }
 
     pub(crate) fn open_channel(&mut self, number: u16) {
-        self.take();
-        self.method(number, AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})));
+        self.take_frames();
+        self.send_method(number, AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})));
         assert_eq!(
-            self.take(),
-            [Got::Method(
+            self.take_frames(),
+            [ReceivedFrame::Method(
                 number,
                 AMQPClass::Channel(channel::AMQPMethod::OpenOk(channel::OpenOk {}))
             )]
         );
     }
 
-    /// Feeds bytes, and serves all requests that they make.
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
-        self.input.extend_from_slice(bytes);
-        self.read += bytes.len() as u64;
-        self.serve();
+    /// Feeds input to the session and serves the resulting requests.
+    pub(crate) fn feed(&mut self, data: &[u8]) {
+        self.input.extend_from_slice(data);
+        self.read_total += data.len() as u64;
+        self.serve_requests();
     }
 
-    pub(crate) fn method(&mut self, channel: u16, class: AMQPClass) {
-        self.methods(channel, [class]);
+    pub(crate) fn send_method(&mut self, channel: u16, class: AMQPClass) {
+        self.send_methods(channel, [class]);
     }
 
-    /// Several methods in one read.
-    pub(crate) fn methods(&mut self, channel: u16, classes: impl IntoIterator<Item = AMQPClass>) {
+    /// Sends several methods in one read.
+    pub(crate) fn send_methods(
+        &mut self,
+        channel: u16,
+        classes: impl IntoIterator<Item = AMQPClass>,
+    ) {
         let mut bytes = BytesMut::new();
         for class in classes {
             method::write_method(&mut bytes, channel, &class);
         }
-        self.bytes(&bytes);
+        self.feed(&bytes);
     }
 
     pub(crate) fn publish(&mut self, channel: u16, exchange: &str, key: &str, body: &[u8]) {
         let mut bytes = BytesMut::new();
         wire::publish::write(&mut bytes, channel, exchange, key, false, &[0, 0], body, 131_072);
-        self.bytes(&bytes);
+        self.feed(&bytes);
     }
 
     pub(crate) fn event(&mut self, event: Event) {
         self.session.on_event(event);
-        self.serve();
+        self.serve_requests();
     }
 
-    /// A delivery of message `seq` of queue 1.
+    /// Delivers message `seq` of queue 1.
     pub(crate) fn deliver(&mut self, channel: u16, consumer: ConsumerId, seq: u64) {
         self.event(Event::Deliver(delivery(channel, Some(consumer), seq, b"hello")));
     }
 
     pub(crate) fn tick(&mut self, now: u64) {
-        self.session.on_tick(now, self.read, true);
-        self.serve();
+        self.session.on_tick(now, self.read_total, true);
+        self.serve_requests();
     }
 
-    fn serve(&mut self) {
+    fn serve_requests(&mut self) {
         while let Some(request) = self.session.next_request(&mut self.input) {
             if let Request::Publish(Publish { channel, .. }) = &request {
                 let channel = *channel;
@@ -132,12 +137,15 @@ impl Bench {
                 }
                 continue;
             }
-            if !request.is_answered() {
+            if !request.expects_reply() {
                 self.requests.push(request);
                 continue;
             }
-            let reply =
-                if self.replies.is_empty() { self.obey(&request) } else { self.replies.remove(0) };
+            let reply = if self.replies.is_empty() {
+                self.default_reply(&request)
+            } else {
+                self.replies.remove(0)
+            };
             self.requests.push(request);
             self.session.on_reply(reply);
         }
@@ -146,7 +154,7 @@ impl Bench {
         self.output.extend_from_slice(&bytes);
     }
 
-    fn obey(&mut self, request: &Request) -> Reply {
+    fn default_reply(&mut self, request: &Request) -> Reply {
         match request {
             Request::Authenticate { .. } => Reply::Authenticated { user: "guest".to_owned() },
             Request::QueueDeclare(declare) => Reply::QueueDeclared {
@@ -166,90 +174,93 @@ impl Bench {
                     timeout: None,
                 }
             }
-            Request::Get { .. } => Reply::Got(None),
+            Request::Get { .. } => Reply::Get(None),
             _ => Reply::Done,
         }
     }
 
-    /// What the client has received since it looked last.
-    pub(crate) fn take(&mut self) -> Vec<Got> {
+    /// Returns the frames received since the last call.
+    pub(crate) fn take_frames(&mut self) -> Vec<ReceivedFrame> {
         let mut frames = Vec::new();
         while let Some(Frame { kind, channel, payload }) =
-            frame::decode(&mut self.output, 0).expect("the session writes frames")
+            frame::decode(&mut self.output, 0).expect("session wrote an invalid frame")
         {
             frames.push(match kind {
-                Kind::Method => Got::Method(
+                FrameKind::Method => ReceivedFrame::Method(
                     channel,
-                    method::parse(&payload).expect("the session writes methods"),
+                    method::parse(&payload).expect("session wrote an invalid method"),
                 ),
-                Kind::Header => {
+                FrameKind::Header => {
                     let header = ContentHeader::parse(&payload).unwrap();
-                    Got::Header(channel, header.body_size, header.properties.to_vec())
+                    ReceivedFrame::Header(channel, header.body_size, header.properties.to_vec())
                 }
-                Kind::Body => Got::Body(channel, payload.to_vec()),
-                Kind::Heartbeat => Got::Heartbeat,
+                FrameKind::Body => ReceivedFrame::Body(channel, payload.to_vec()),
+                FrameKind::Heartbeat => ReceivedFrame::Heartbeat,
             });
         }
-        assert!(self.output.is_empty(), "half a frame was written");
+        assert!(self.output.is_empty(), "output ends with a partial frame");
         frames
     }
 
-    /// Raw bytes instead.
+    /// Returns the raw bytes received since the last call.
     pub(crate) fn take_bytes(&mut self) -> Vec<u8> {
         self.output.split().to_vec()
     }
 
-    /// The one method that has come, and nothing else.
+    /// Asserts that exactly one frame was received, a method on `channel`, and returns the method.
     pub(crate) fn take_method(&mut self, channel: u16) -> AMQPClass {
-        let frames = self.take();
-        match <[Got; 1]>::try_from(frames) {
-            Ok([Got::Method(number, method)]) if number == channel => method,
+        let frames = self.take_frames();
+        match <[ReceivedFrame; 1]>::try_from(frames) {
+            Ok([ReceivedFrame::Method(number, method)]) if number == channel => method,
             Ok([frame]) => panic!("not a method on channel {channel}: {frame:?}"),
-            Err(frames) => panic!("not one frame: {frames:?}"),
+            Err(frames) => panic!("expected exactly one frame, got {frames:?}"),
         }
     }
 
-    /// Expects that the channel was closed.
+    /// Asserts that the only received frame is `channel.close`.
     #[track_caller]
     pub(crate) fn expect_channel_close(&mut self, channel: u16, code: u16, text: &str) {
         match self.take_method(channel) {
             AMQPClass::Channel(channel::AMQPMethod::Close(close)) => {
                 assert_eq!((close.reply_code, close.reply_text.as_str()), (code, text));
             }
-            other => panic!("not closed: {other:?}"),
+            other => panic!("expected channel.close, got {other:?}"),
         }
     }
 
-    /// Expects that the connection was closed, last.
+    /// Asserts that the last received frame is `connection.close`.
     #[track_caller]
     pub(crate) fn expect_close(&mut self, code: u16, text: &str) {
-        match self.take().pop() {
-            Some(Got::Method(0, AMQPClass::Connection(connection::AMQPMethod::Close(close)))) => {
+        match self.take_frames().pop() {
+            Some(ReceivedFrame::Method(
+                0,
+                AMQPClass::Connection(connection::AMQPMethod::Close(close)),
+            )) => {
                 assert_eq!((close.reply_code, close.reply_text.as_str()), (code, text));
             }
-            other => panic!("not closed: {other:?}"),
+            other => panic!("expected connection.close, got {other:?}"),
         }
     }
 
-    /// Subscribes on channel 1 to `q`; the consumer's id.
+    /// Subscribes to queue `q` on channel 1.
     pub(crate) fn consume(&mut self, tag: &str, no_ack: bool) -> ConsumerId {
-        self.take();
-        self.method(1, consume("q", tag, no_ack));
-        let got = self.take_method(1);
+        self.take_frames();
+        self.send_method(1, consume("q", tag, no_ack));
+        let received = self.take_method(1);
         assert!(
-            matches!(got, AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(_))),
-            "not subscribed: {got:?}"
+            matches!(received, AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(_))),
+            "expected basic.consume-ok, got {received:?}"
         );
         ConsumerId(self.next_consumer - 1)
     }
 
-    /// The settlements that were asked for, as (tags' seqs, outcome).
-    pub(crate) fn settlements(&mut self) -> Vec<(Vec<u64>, amqp::request::Outcome)> {
+    /// Drains the requests and returns the settlements as (sequence numbers, outcome).
+    pub(crate) fn take_settlements(&mut self) -> Vec<(Vec<u64>, amqp::request::Outcome)> {
         self.requests
             .drain(..)
             .filter_map(|request| match request {
                 Request::Settle { unsettled, outcome, .. } => {
-                    Some((unsettled.iter().map(|held| held.seq.0).collect(), outcome))
+                    Some((unsettled.iter().map(|message| message.seq.0).collect(), outcome))
                 }
                 _ => None,
             })

@@ -1,19 +1,19 @@
-//! Sessions, seen from both sides: the client's bytes and the broker's requests.
+//! Tests of the session state machine through its client bytes and broker requests.
 
 #![allow(
     clippy::unwrap_used,
     clippy::default_trait_access,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "tests: a failure is a panic, and numbers are small"
+    reason = "tests panic on failure and use small numbers"
 )]
 
 mod channels;
 mod consuming;
-mod first;
 mod framing;
 mod handshake;
+mod happy_path;
 mod harness;
+mod properties;
 mod publishing;
 mod queues;
-mod random;

@@ -1,8 +1,9 @@
-//! Exchanges, queues and bindings: names, and the absence of answers.
+//! Tests of exchange, queue and binding methods: name resolution, responses and `no-wait`.
 
-use crate::harness::{Bench, Got};
 use amq_protocol::protocol::{AMQPClass, basic, channel, exchange, queue};
 use amqp::request::{Error, Reply, Request};
+
+use crate::harness::{Harness, ReceivedFrame};
 
 fn declare(name: &str, passive: bool, nowait: bool) -> AMQPClass {
     AMQPClass::Queue(queue::AMQPMethod::Declare(queue::Declare {
@@ -28,8 +29,8 @@ fn purge(queue: &str) -> AMQPClass {
 
 #[test]
 fn an_empty_name_means_the_last_declared_queue() {
-    let mut bench = Bench::open();
-    bench.methods(
+    let mut harness = Harness::open();
+    harness.send_methods(
         1,
         [
             declare("", false, false),
@@ -42,7 +43,7 @@ fn an_empty_name_means_the_last_declared_queue() {
             AMQPClass::Queue(queue::AMQPMethod::Delete(queue::Delete::default())),
         ],
     );
-    let names: Vec<String> = bench
+    let names: Vec<String> = harness
         .requests
         .iter()
         .map(|request| match request {
@@ -71,7 +72,7 @@ fn an_empty_name_means_the_last_declared_queue() {
 }
 
 #[test]
-fn without_a_declared_queue_an_empty_name_means_nothing() {
+fn empty_name_without_declared_queue_is_not_found() {
     for method in [
         bind("", ""),
         bind("", "key"),
@@ -81,30 +82,30 @@ fn without_a_declared_queue_an_empty_name_means_nothing() {
         AMQPClass::Queue(queue::AMQPMethod::Unbind(queue::Unbind::default())),
         AMQPClass::Queue(queue::AMQPMethod::Delete(queue::Delete::default())),
     ] {
-        let mut bench = Bench::open();
-        bench.method(1, method);
-        bench.expect_channel_close(1, 404, "NOT_FOUND - no previously declared queue");
+        let mut harness = Harness::open();
+        harness.send_method(1, method);
+        harness.expect_channel_close(1, 404, "NOT_FOUND - no previously declared queue");
     }
 }
 
 #[test]
-fn the_last_queue_belongs_to_its_channel() {
-    let mut bench = Bench::open();
-    bench.method(1, declare("q", true, true));
-    bench.open_channel(2);
-    bench.method(2, purge(""));
-    bench.expect_channel_close(2, 404, "NOT_FOUND - no previously declared queue");
-    bench.method(1, purge(""));
+fn last_declared_queue_is_per_channel() {
+    let mut harness = Harness::open();
+    harness.send_method(1, declare("q", true, true));
+    harness.open_channel(2);
+    harness.send_method(2, purge(""));
+    harness.expect_channel_close(2, 404, "NOT_FOUND - no previously declared queue");
+    harness.send_method(1, purge(""));
     assert!(matches!(
-        bench.take_method(1),
+        harness.take_method(1),
         AMQPClass::Queue(queue::AMQPMethod::PurgeOk(queue::PurgeOk { message_count: 3 }))
     ));
 }
 
 #[test]
-fn line_ends_are_stripped_from_names() {
-    let mut bench = Bench::open();
-    bench.methods(
+fn line_breaks_are_stripped_from_names() {
+    let mut harness = Harness::open();
+    harness.send_methods(
         1,
         [
             declare("a\r\nb", false, false),
@@ -115,18 +116,20 @@ fn line_ends_are_stripped_from_names() {
             })),
         ],
     );
-    assert!(matches!(&bench.requests[0], Request::QueueDeclare(declare) if declare.queue == "ab"));
     assert!(
-        matches!(&bench.requests[1], Request::ExchangeDeclare(declare) if declare.exchange == "x")
+        matches!(&harness.requests[0], Request::QueueDeclare(declare) if declare.queue == "ab")
+    );
+    assert!(
+        matches!(&harness.requests[1], Request::ExchangeDeclare(declare) if declare.exchange == "x")
     );
 }
 
 #[test]
-fn no_wait_means_no_answer() {
-    let mut bench = Bench::open();
-    bench.take();
+fn no_wait_suppresses_response() {
+    let mut harness = Harness::open();
+    harness.take_frames();
     let exchange = |method| AMQPClass::Exchange(method);
-    bench.methods(
+    harness.send_methods(
         1,
         [
             declare("q", false, true),
@@ -178,15 +181,15 @@ fn no_wait_means_no_answer() {
             )),
         ],
     );
-    assert_eq!(bench.take(), []);
-    assert_eq!(bench.requests.len(), 10);
+    assert_eq!(harness.take_frames(), []);
+    assert_eq!(harness.requests.len(), 10);
 }
 
 #[test]
-fn every_method_has_its_answer() {
-    let mut bench = Bench::open();
-    bench.take();
-    bench.methods(
+fn each_method_gets_matching_response() {
+    let mut harness = Harness::open();
+    harness.take_frames();
+    harness.send_methods(
         1,
         [
             declare("q", false, false),
@@ -206,11 +209,13 @@ fn every_method_has_its_answer() {
             AMQPClass::Exchange(exchange::AMQPMethod::Delete(exchange::Delete::default())),
         ],
     );
-    let ids: Vec<(u16, u16)> = bench
-        .take()
+    let ids: Vec<(u16, u16)> = harness
+        .take_frames()
         .into_iter()
-        .map(|got| match got {
-            Got::Method(1, class) => (class.get_amqp_class_id(), class.get_amqp_method_id()),
+        .map(|frame| match frame {
+            ReceivedFrame::Method(1, class) => {
+                (class.get_amqp_class_id(), class.get_amqp_method_id())
+            }
             other => panic!("{other:?}"),
         })
         .collect();
@@ -221,33 +226,33 @@ fn every_method_has_its_answer() {
 }
 
 #[test]
-fn case_010_errors_close_channel_or_connection_by_their_code() {
+fn reply_code_selects_channel_or_connection_close() {
     let locked = "cannot obtain exclusive access to locked queue 'q' in vhost '/'. It could be originally declared on another connection or the exclusive property value does not match that of the original declaration.";
-    let mut bench = Bench::open();
-    bench.take();
-    bench.replies.push(Reply::Refused(Error::new(405, locked)));
-    bench.method(1, declare("q", false, false));
-    bench.expect_channel_close(1, 405, &format!("RESOURCE_LOCKED - {locked}"));
-    let mut bench = Bench::open();
-    bench.replies.push(Reply::Refused(Error::not_found("no queue 'q' in vhost '/'")));
-    bench.take();
-    bench.method(1, declare("q", true, false));
-    bench.expect_channel_close(1, 404, "NOT_FOUND - no queue 'q' in vhost '/'");
-    let mut bench = Bench::open();
-    bench.replies.push(Reply::Refused(Error::new(503, "unknown exchange type 'x'")));
-    bench.method(
+    let mut harness = Harness::open();
+    harness.take_frames();
+    harness.replies.push(Reply::Refused(Error::new(405, locked)));
+    harness.send_method(1, declare("q", false, false));
+    harness.expect_channel_close(1, 405, &format!("RESOURCE_LOCKED - {locked}"));
+    let mut harness = Harness::open();
+    harness.replies.push(Reply::Refused(Error::not_found("no queue 'q' in vhost '/'")));
+    harness.take_frames();
+    harness.send_method(1, declare("q", true, false));
+    harness.expect_channel_close(1, 404, "NOT_FOUND - no queue 'q' in vhost '/'");
+    let mut harness = Harness::open();
+    harness.replies.push(Reply::Refused(Error::new(503, "unknown exchange type 'x'")));
+    harness.send_method(
         1,
         AMQPClass::Exchange(exchange::AMQPMethod::Declare(exchange::Declare::default())),
     );
-    bench.expect_close(503, "COMMAND_INVALID - unknown exchange type 'x'");
+    harness.expect_close(503, "COMMAND_INVALID - unknown exchange type 'x'");
 }
 
 #[test]
 fn methods_after_an_error_in_the_same_read_are_discarded() {
-    let mut bench = Bench::open();
-    bench.take();
-    bench.replies.push(Reply::Refused(Error::not_found("x")));
-    bench.methods(1, [declare("q", true, false), declare("r", false, false), bind("r", "")]);
-    assert!(matches!(bench.take_method(1), AMQPClass::Channel(channel::AMQPMethod::Close(_))));
-    assert_eq!(bench.requests.len(), 2);
+    let mut harness = Harness::open();
+    harness.take_frames();
+    harness.replies.push(Reply::Refused(Error::not_found("x")));
+    harness.send_methods(1, [declare("q", true, false), declare("r", false, false), bind("r", "")]);
+    assert!(matches!(harness.take_method(1), AMQPClass::Channel(channel::AMQPMethod::Close(_))));
+    assert_eq!(harness.requests.len(), 2);
 }

@@ -1,20 +1,21 @@
-//! Who may be a peer, and what it means if another node does not want this one.
+//! Peer admission checks, and handling of refusals received from peers.
 //!
 //! ```text
-//!  facts = version u8 (3) · has a topology u8 · data set u64 · queue machine u8 · (start u64)*
+//!  handshake info = version u8 (3) · has cluster ID u8 · cluster ID u64
+//!                   · queue state machine version u8 · (boot nonce u64)*
 //! ```
 //!
-//! A *data set* is one life of the cluster's topology. It ends when a majority of the nodes is lost
-//! for good and the topology is recovered from one that is left: nodes that still have the former
-//! one would go on without what was decided since, so they are refused, and do not talk to the new
-//! one either. The first data set is a random number chosen by the founder, so it also tells
-//! apart clusters with the same name and secret. A node stores it before its first Raft message.
+//! The *cluster ID* identifies one history of the metadata. The bootstrapping node chooses it at
+//! random, so it distinguishes clusters with the same name and secret. Each node persists it before
+//! sending its first Raft message. Recovering the metadata from a survivor, after permanent loss of
+//! the majority, assigns a new ID. Nodes with the old ID would continue a diverged history, so the
+//! two sides refuse each other.
 //!
-//! A *start* of a node is known by its number, which the data directory counts, and by what it has
-//! drawn, which the directory remembers. If the last one that is known ran on this directory, all is well,
-//! even if it was long ago and who knows it has been away since; else it ran on a copy, or on the one of
-//! which this is a backup, and this one would vote again on what was voted on. The directory keeps in mind
-//! that it was refused for that, so that nobody lets it in later who has not heard of the other one.
+//! A *boot* is identified by a counter and a random *nonce*, both stored in the data directory. A
+//! peer is admitted if its directory contains the nonce of its last boot recorded in the local
+//! metadata, even if that record is outdated. Otherwise the directory is a copy or a restored
+//! backup, and the node could vote twice in a term. The refused node persists the refusal so that a
+//! peer with older metadata cannot admit it later.
 
 use std::sync::atomic::Ordering;
 
@@ -23,72 +24,72 @@ use metadata::state::State;
 use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 
-use crate::cluster::{Cluster, Group, identity};
-use crate::replicated::numbered::Sender;
+use crate::cluster::{Cluster, MetadataGroup, identity};
+use crate::replicated::sequencing::NodeBoot;
 use crate::replicated::version;
 
 const VERSION: u8 = 3;
 
-/// What a node tells its peers of itself beside its identity.
+/// Application data sent with the node's identity in the link handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Facts {
-    /// What starts on its directory have drawn; see [`PutNode`](metadata::command::PutNode).
-    pub(crate) starts: Vec<u64>,
-    /// The data set that its topology is of; `None`: it has none yet.
-    pub(crate) data_set: Option<u64>,
-    /// The newest version of the queue machine that it knows.
-    pub(crate) machine: u8,
+pub(crate) struct HandshakeInfo {
+    /// Nonces of the boots on this data directory; see [`PutNode`](metadata::command::PutNode).
+    pub(crate) boot_nonces: Vec<u64>,
+    /// `None` if the node does not belong to a cluster yet.
+    pub(crate) cluster_id: Option<u64>,
+    /// Highest supported version of the quorum queue state machine.
+    pub(crate) machine_version: u8,
 }
 
-impl Facts {
+impl HandshakeInfo {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(11 + 8 * self.starts.len());
+        let mut out = BytesMut::with_capacity(11 + 8 * self.boot_nonces.len());
         out.put_u8(VERSION);
-        out.put_u8(self.data_set.is_some().into());
-        out.put_u64_le(self.data_set.unwrap_or_default());
-        out.put_u8(self.machine);
-        for start in &self.starts {
-            out.put_u64_le(*start);
+        out.put_u8(self.cluster_id.is_some().into());
+        out.put_u64_le(self.cluster_id.unwrap_or_default());
+        out.put_u8(self.machine_version);
+        for nonce in &self.boot_nonces {
+            out.put_u64_le(*nonce);
         }
         out.freeze()
     }
 
-    /// Reads what [`Facts::encode`] writes; `None`: it is something else.
+    /// Returns `None` if `bytes` is malformed or has an unsupported version.
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         if bytes.try_get_u8().ok()? != VERSION {
             return None;
         }
-        let has = bytes.try_get_u8().ok()?;
-        let data_set = bytes.try_get_u64_le().ok()?;
-        let machine = bytes.try_get_u8().ok()?;
-        let mut starts = Vec::new();
+        let has_cluster_id = bytes.try_get_u8().ok()?;
+        let cluster_id = bytes.try_get_u64_le().ok()?;
+        let machine_version = bytes.try_get_u8().ok()?;
+        let mut boot_nonces = Vec::new();
         while bytes.has_remaining() {
-            starts.push(bytes.try_get_u64_le().ok()?);
+            boot_nonces.push(bytes.try_get_u64_le().ok()?);
         }
-        let data_set = (has == 1).then_some(data_set);
-        (has <= 1).then_some(Self { starts, data_set, machine })
+        let cluster_id = (has_cluster_id == 1).then_some(cluster_id);
+        (has_cluster_id <= 1).then_some(Self { boot_nonces, cluster_id, machine_version })
     }
 }
 
-/// Whether a node may be a peer of one that has this topology, which is of `data_set` if it is of a
-/// cluster at all.
+/// Checks `peer` against the local cluster ID and metadata.
 ///
 /// # Errors
-/// Why not.
-fn admit(peer: &Identity, data_set: Option<u64>, state: &State) -> Result<(), Refusal> {
-    let Some(facts) = Facts::decode(&peer.facts) else {
-        let detail = "what it says of itself is of another version";
+/// Refuses a peer that has an incompatible version, belongs to another cluster, was forgotten or
+/// replaced, or runs on an outdated data directory.
+fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), Refusal> {
+    let Some(info) = HandshakeInfo::decode(&peer.handshake_info) else {
+        let detail = "handshake info is malformed or has an unsupported version";
         return Err(Refusal::new(Reason::NotAdmitted, detail));
     };
-    if let (Some(mine), Some(theirs)) = (data_set, facts.data_set)
-        && mine != theirs
+    if let (Some(local_cluster), Some(peer_cluster)) = (cluster_id, info.cluster_id)
+        && local_cluster != peer_cluster
     {
         return Err(Refusal::new(
             Reason::OtherCluster,
             format!(
-                "node {} belongs to another cluster (data set {theirs:016x}, expected {mine:016x}): \
-                 the cluster was rebuilt or recovered without one of the two nodes, whose data \
-                 directory must be emptied before it can join",
+                "node {} belongs to another cluster (cluster ID {peer_cluster:016x}, expected \
+                 {local_cluster:016x}): the cluster was rebuilt or recovered without one of the \
+                 two nodes, whose data directory must be emptied before it can join",
                 peer.name
             ),
         ));
@@ -97,99 +98,107 @@ fn admit(peer: &Identity, data_set: Option<u64>, state: &State) -> Result<(), Re
         let detail = format!("node {} was forgotten", peer.id);
         return Err(Refusal::new(Reason::Removed, detail));
     }
-    let Some(known) = state.node(peer.id) else { return Ok(()) };
-    if known.lost {
-        let detail = format!("node {} was replaced by another one with its name", peer.id);
+    let Some(record) = state.node(peer.id) else { return Ok(()) };
+    if record.lost {
+        let detail = format!("node {} was replaced by a new node with the same name", peer.id);
         return Err(Refusal::new(Reason::Removed, detail));
     }
-    if known.has_overtaken(peer.boot, &facts.starts) {
-        if !known.would_be_remembered(peer.boot, &facts.starts) {
-            // Whichever of the two is wrong: the other one must not stop for it.
+    if record.supersedes(peer.boot, &info.boot_nonces) {
+        if !record.is_within_boot_history(peer.boot, &info.boot_nonces) {
+            // Either side may be the outdated one, so use a reason that does not stop the peer.
             let detail = format!(
-                "start {} of node {} is known here, and that directory does not remember so far back: if \
-                 this node was away all the time, empty its data directory",
-                known.boot, peer.id
+                "recorded boot {} of node {} is older than the boot history in its data \
+                 directory; if the refusing node has been offline since then, empty the refusing \
+                 node's data directory",
+                record.boot, peer.id
             );
             return Err(Refusal::new(Reason::NotAdmitted, detail));
         }
         let detail = format!(
-            "start {} of node {} is known here, and it did not run on that directory",
-            known.boot, peer.id
+            "recorded boot {} of node {} did not run on that data directory",
+            record.boot, peer.id
         );
-        return Err(Refusal::new(Reason::LaterStart, detail));
+        return Err(Refusal::new(Reason::StaleBoot, detail));
     }
     Ok(())
 }
 
-/// Whether a refusal says that this start of the node must not go on. `is_known`: the cluster has
-/// taken note of this very start, so that another one that claims to be it is the wrong one.
-fn is_final(reason: Reason, is_known: bool) -> bool {
+/// Returns whether the local node must stop after being refused. If `is_registered`, the metadata
+/// records the current boot, so a duplicate identity means that the other process is the copy.
+fn is_fatal(reason: Reason, is_registered: bool) -> bool {
     match reason {
-        Reason::LaterStart | Reason::Removed => true,
-        Reason::DuplicateIdentity => !is_known,
+        Reason::StaleBoot | Reason::Removed => true,
+        Reason::DuplicateIdentity => !is_registered,
         Reason::WrongVersion
         | Reason::OtherCluster
         | Reason::WrongSecret
         | Reason::WrongName
         | Reason::NameTaken
-        | Reason::Stale
-        | Reason::Oneself
+        | Reason::StaleSession
+        | Reason::SelfConnection
         | Reason::NotAdmitted
         | Reason::Unknown => false,
     }
 }
 
-/// What to tell whoever has made two of one node.
-fn copied(what: &str) -> String {
+/// Appends recovery instructions for a copied or restored data directory to `cause`.
+fn copied_directory_error(cause: &str) -> String {
     format!(
-        "{what}; this data directory is a copy, or was put back from a backup, and the node has run \
-         elsewhere since: stop one of them, and run `leveret reincarnate DIRECTORY` on this one"
+        "{cause}; this data directory is a copy or a restored backup, and the node has since run \
+         elsewhere: stop one of the two instances and run `leveret reincarnate DIRECTORY` on this \
+         directory"
     )
 }
 
-impl Group {
-    /// The data directory is not the node's any more.
-    fn overtaken(&self) {
-        if let Err(error) = identity::update(&self.directory, |identity| identity.overtaken = true)
+impl MetadataGroup {
+    /// Persists that the node has since booted from another data directory.
+    fn mark_superseded(&self) {
+        if let Err(error) = identity::update(&self.data_dir, |identity| identity.superseded = true)
         {
-            tracing::error!(error, "cannot write the node's identity");
+            tracing::error!(
+                error,
+                "failed to mark the data directory as superseded in the identity file"
+            );
         }
     }
 }
 
 impl Cluster {
-    /// What this node tells its peers.
-    pub(crate) fn facts(&self) -> Facts {
-        Facts {
-            starts: self.starts.clone(),
-            data_set: *self.data_set.lock(),
-            machine: version::NEWEST,
+    pub(crate) fn handshake_info(&self) -> HandshakeInfo {
+        HandshakeInfo {
+            boot_nonces: self.boot_nonces.clone(),
+            cluster_id: *self.cluster_id.lock(),
+            machine_version: version::LATEST,
         }
     }
 
-    /// What this start has drawn.
-    pub(crate) fn start(&self) -> u64 {
-        self.starts.last().copied().unwrap_or_default()
+    /// Returns the nonce of the current boot.
+    pub(crate) fn boot_nonce(&self) -> u64 {
+        self.boot_nonces.last().copied().unwrap_or_default()
     }
 
     /// Durably binds this node to a cluster, and starts its member of the metadata group.
-    pub(super) async fn enter(&self, data_set: u64) -> Result<(), String> {
-        let (Some(group), Some(links)) = (&self.group, self.road.links()) else { return Ok(()) };
-        identity::update(&group.directory, |identity| identity.data_set = data_set)?;
-        *self.data_set.lock() = Some(data_set);
-        links.set_facts(self.facts().encode()).expect("they are few");
+    pub(super) async fn enter_cluster(&self, cluster_id: u64) -> Result<(), String> {
+        let (Some(group), Some(links)) = (&self.metadata_group, self.transport.links()) else {
+            return Ok(());
+        };
+        identity::update(&group.data_dir, |identity| identity.cluster_id = cluster_id)?;
+        *self.cluster_id.lock() = Some(cluster_id);
+        links
+            .set_handshake_info(self.handshake_info().encode())
+            .expect("handshake info fits the size limit");
         self.disconnect_foreign_peers();
-        self.start_group().await
+        self.start_metadata_group().await
     }
 
     /// Disconnects nodes of other clusters that were admitted while this node belonged to none.
     pub(super) fn disconnect_foreign_peers(&self) {
-        let Some(links) = self.road.links() else { return };
+        let Some(links) = self.transport.links() else { return };
         for peer in links.peers() {
             if let Some(Err(refusal)) = peer.up.map(|identity| self.admit(&identity))
                 && refusal.reason == Reason::OtherCluster
             {
-                tracing::warn!(peer = &*peer.name, %refusal, "disconnecting a peer");
+                tracing::warn!(peer = &*peer.name, %refusal, "disconnecting peer that belongs to another cluster");
                 links.remove_peer(&peer.name);
                 if let Some(address) = &peer.address {
                     links.add_peer(&peer.name, address);
@@ -198,73 +207,75 @@ impl Cluster {
         }
     }
 
-    /// Whether this node has reached only nodes of another cluster, and is no majority by itself.
+    /// Returns whether this node has reached only nodes of another cluster and is not a majority by
+    /// itself.
     pub(crate) fn is_foreign(&self) -> bool {
         self.refused_as_foreign.load(Ordering::Relaxed)
-            && self.up.lock().is_empty()
+            && self.peers.lock().is_empty()
             && self.metadata_leader().is_none()
     }
 
-    /// Whether a node may be a peer.
     pub(super) fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
-        let Some(group) = &self.group else { return Ok(()) };
-        admit(peer, *self.data_set.lock(), &group.part.topology.state())
+        let Some(group) = &self.metadata_group else { return Ok(()) };
+        admit(peer, *self.cluster_id.lock(), &group.replica.metadata.state())
     }
 
-    /// A node does not want this one.
-    pub(super) fn on_refused(&self, by: &str, refusal: &Refusal) {
-        let Some(group) = &self.group else { return };
-        let state = group.part.topology.state();
-        let me = self.me;
-        let is_known = state
-            .node(me.node)
-            .is_some_and(|known| (known.boot, known.start) == (me.boot, self.start()));
+    /// Handles a handshake refused by `peer`, stopping the node if the refusal is fatal.
+    pub(super) fn on_refused(&self, peer: &str, refusal: &Refusal) {
+        let Some(group) = &self.metadata_group else { return };
+        let state = group.replica.metadata.state();
+        let local = self.local;
+        let is_registered = state.node(local.node).is_some_and(|record| {
+            (record.boot, record.boot_nonce) == (local.boot, self.boot_nonce())
+        });
         if refusal.reason == Reason::OtherCluster {
             self.refused_as_foreign.store(true, Ordering::Relaxed);
         }
-        if refusal.reason == Reason::LaterStart {
-            group.overtaken();
+        if refusal.reason == Reason::StaleBoot {
+            group.mark_superseded();
         }
-        if is_final(refusal.reason, is_known) {
-            let refused = format!("node {by} refuses this one: {refusal}");
+        if is_fatal(refusal.reason, is_registered) {
+            let message = format!("refused by node {peer}: {refusal}");
             self.fail(&if refusal.reason == Reason::Removed {
                 format!(
-                    "{refused}; what this data directory has is not the cluster's any more: `leveretctl \
-                     reset DIRECTORY` empties it, and the node comes in as a new one"
+                    "{message}; this data directory no longer belongs to the cluster: run \
+                     `leveretctl reset DIRECTORY` to empty it and join as a new node"
                 )
             } else {
-                copied(&refused)
+                copied_directory_error(&message)
             });
         }
     }
 
-    /// Stops the node if its cluster knows another start of it that has overtaken this one.
-    pub(crate) fn stop_if_overtaken(&self, state: &State) {
-        let Sender { node, boot } = self.me;
-        if let Some(known) = state.node(node).filter(|it| it.has_overtaken(boot, &self.starts)) {
-            if let Some(group) = &self.group {
-                group.overtaken();
+    /// Stops the node if the metadata records a boot that supersedes the current one.
+    pub(crate) fn stop_if_superseded(&self, state: &State) {
+        let NodeBoot { node, boot } = self.local;
+        if let Some(record) =
+            state.node(node).filter(|record| record.supersedes(boot, &self.boot_nonces))
+        {
+            if let Some(group) = &self.metadata_group {
+                group.mark_superseded();
             }
-            self.fail(&copied(&format!(
-                "start {} of this node is known to its cluster and did not run on this directory, \
-                 and this is start {boot}",
-                known.boot
+            self.fail(&copied_directory_error(&format!(
+                "the cluster has recorded boot {} of this node, which did not run on this \
+                 directory (current boot: {boot})",
+                record.boot
             )));
         }
     }
 
     fn fail(&self, reason: &str) {
-        let Some(group) = &self.group else { return };
-        // The first reason is the one that counts.
-        let first = group.part.failed.send_if_modified(|failed| {
-            let first = failed.is_none();
-            if first {
+        let Some(group) = &self.metadata_group else { return };
+        // Keep the first failure reason.
+        let is_first = group.replica.failed.send_if_modified(|failed| {
+            let is_first = failed.is_none();
+            if is_first {
                 *failed = Some(reason.to_owned());
             }
-            first
+            is_first
         });
-        if first {
-            tracing::error!(%reason, "the node stops");
+        if is_first {
+            tracing::error!(%reason, "cluster admission failed; stopping the node");
         }
     }
 }
@@ -277,47 +288,52 @@ mod tests {
 
     use super::*;
 
-    fn peer(boot: u64, starts: &[u64], data_set: Option<u64>) -> Identity {
+    fn peer(boot: u64, boot_nonces: &[u64], cluster_id: Option<u64>) -> Identity {
         Identity {
             name: "c".into(),
             id: NodeId(3),
             boot,
             address: String::new(),
-            facts: Facts { starts: starts.to_vec(), data_set, machine: 1 }.encode(),
+            handshake_info: HandshakeInfo {
+                boot_nonces: boot_nonces.to_vec(),
+                cluster_id,
+                machine_version: 1,
+            }
+            .encode(),
         }
     }
 
-    fn put(id: u64, boot: u64, start: u64) -> Command {
+    fn put_node(id: u64, boot: u64, nonce: u64) -> Command {
         let (name, address, role) = ("c".into(), String::new(), NodeRole::Full);
-        let starts = vec![start];
-        Command::PutNode(PutNode { id, name, address, role, boot, starts, zone: None })
+        let boot_nonces = vec![nonce];
+        Command::PutNode(PutNode { id, name, address, role, boot, boot_nonces, zone: None })
     }
 
-    fn refused(peer: &Identity, data_set: Option<u64>, state: &State) -> Option<Reason> {
-        admit(peer, data_set, state).err().map(|refusal| refusal.reason)
+    fn refusal_reason(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Option<Reason> {
+        admit(peer, cluster_id, state).err().map(|refusal| refusal.reason)
     }
 
     #[test]
-    fn facts_come_back_and_others_are_seen() {
-        for data_set in [None, Some(0), Some(u64::MAX)] {
-            let facts = Facts { starts: vec![7, 8], data_set, machine: 9 };
-            let bytes = facts.encode();
-            assert_eq!(Facts::decode(&bytes), Some(facts));
+    fn handshake_info_round_trips_and_rejects_invalid_input() {
+        for cluster_id in [None, Some(0), Some(u64::MAX)] {
+            let info = HandshakeInfo { boot_nonces: vec![7, 8], cluster_id, machine_version: 9 };
+            let bytes = info.encode();
+            assert_eq!(HandshakeInfo::decode(&bytes), Some(info));
             for length in 0..bytes.len() {
-                // A start more or less is no damage.
-                let whole = length >= 11 && (length - 11) % 8 == 0;
-                assert_eq!(Facts::decode(&bytes[..length]).is_some(), whole, "{length}");
+                // Truncation at a nonce boundary yields a valid encoding.
+                let is_valid = length >= 11 && (length - 11) % 8 == 0;
+                assert_eq!(HandshakeInfo::decode(&bytes[..length]).is_some(), is_valid, "{length}");
             }
             let mut newer = bytes.to_vec();
             newer[0] = VERSION + 1;
-            assert_eq!(Facts::decode(&newer), None);
+            assert_eq!(HandshakeInfo::decode(&newer), None);
         }
     }
 
     #[test]
-    fn nodes_of_another_data_set_are_refused_and_new_ones_are_not() {
+    fn only_conflicting_cluster_ids_are_refused() {
         let state = State::new();
-        for (mine, theirs, expected) in [
+        for (local_cluster, peer_cluster, expected) in [
             (None, None, None),
             (None, Some(5), None),
             (Some(0), None, None),
@@ -326,55 +342,55 @@ mod tests {
             (Some(5), Some(0), Some(Reason::OtherCluster)),
         ] {
             assert_eq!(
-                refused(&peer(1, &[1], theirs), mine, &state),
+                refusal_reason(&peer(1, &[1], peer_cluster), local_cluster, &state),
                 expected,
-                "{mine:?} {theirs:?}"
+                "{local_cluster:?} {peer_cluster:?}"
             );
         }
-        let silent = Identity { facts: Bytes::new(), ..peer(1, &[1], None) };
-        assert_eq!(refused(&silent, None, &state), Some(Reason::NotAdmitted));
+        let without_info = Identity { handshake_info: Bytes::new(), ..peer(1, &[1], None) };
+        assert_eq!(refusal_reason(&without_info, None, &state), Some(Reason::NotAdmitted));
     }
 
     #[test]
-    fn a_start_that_was_overtaken_is_refused() {
+    fn superseded_boot_is_refused() {
         let mut state = State::new();
-        state.apply(put(3, 6, 66)).expect("it is new");
-        for (boot, starts, expected) in [
-            (5, &[55][..], Some(Reason::LaterStart)),
+        state.apply(put_node(3, 6, 66)).expect("register node");
+        for (boot, boot_nonces, expected) in [
+            (5, &[55][..], Some(Reason::StaleBoot)),
             (6, &[55, 66], None),
-            (6, &[55, 67], Some(Reason::LaterStart)),
-            (8, &[55, 67, 78], Some(Reason::LaterStart)),
+            (6, &[55, 67], Some(Reason::StaleBoot)),
+            (8, &[55, 67, 78], Some(Reason::StaleBoot)),
             (7, &[66, 77], None),
-            // The cluster may have taken note of 7, and who is asked here has been away since.
+            // The admitting node may have been offline when boot 7 was recorded.
             (8, &[66, 77, 88], None),
             (600, &[599, 600], Some(Reason::NotAdmitted)),
         ] {
-            let peer = peer(boot, starts, None);
-            assert_eq!(refused(&peer, None, &state), expected, "{boot} {starts:?}");
+            let peer = peer(boot, boot_nonces, None);
+            assert_eq!(refusal_reason(&peer, None, &state), expected, "{boot} {boot_nonces:?}");
         }
-        state.apply(put(4, 1, 44)).expect("another incarnation");
-        assert_eq!(refused(&peer(7, &[66, 77], None), None, &state), Some(Reason::Removed));
+        state.apply(put_node(4, 1, 44)).expect("register new incarnation");
+        assert_eq!(refusal_reason(&peer(7, &[66, 77], None), None, &state), Some(Reason::Removed));
     }
 
-    /// Whatever it says of itself: what it has is not the cluster's any more.
+    /// The refusal also applies if the node presents no cluster ID.
     #[test]
-    fn who_was_forgotten_is_refused_for_good() {
+    fn forgotten_node_is_refused_permanently() {
         let mut state = State::new();
-        state.apply(put(3, 6, 66)).expect("it is new");
-        state.apply(put(4, 1, 44)).expect("another incarnation");
-        state.apply(Command::ForgetNode { id: 3 }).expect("it is known");
-        for data_set in [None, Some(0)] {
-            let forgotten = peer(7, &[66, 77], data_set);
-            assert_eq!(refused(&forgotten, Some(0), &state), Some(Reason::Removed));
+        state.apply(put_node(3, 6, 66)).expect("register node");
+        state.apply(put_node(4, 1, 44)).expect("register new incarnation");
+        state.apply(Command::ForgetNode { id: 3 }).expect("forget node");
+        for cluster_id in [None, Some(0)] {
+            let forgotten = peer(7, &[66, 77], cluster_id);
+            assert_eq!(refusal_reason(&forgotten, Some(0), &state), Some(Reason::Removed));
         }
-        assert!(is_final(Reason::Removed, false) && is_final(Reason::Removed, true));
+        assert!(is_fatal(Reason::Removed, false) && is_fatal(Reason::Removed, true));
     }
 
     #[test]
-    fn a_copy_stops_and_what_was_copied_goes_on() {
-        assert!(is_final(Reason::LaterStart, true), "a later start is known");
-        assert!(is_final(Reason::DuplicateIdentity, false));
-        assert!(!is_final(Reason::DuplicateIdentity, true), "the other one is the copy");
-        assert!(!is_final(Reason::NameTaken, false), "what stands in the way may be over soon");
+    fn refusal_is_fatal_for_the_copy_but_not_the_original() {
+        assert!(is_fatal(Reason::StaleBoot, true), "a later boot is recorded");
+        assert!(is_fatal(Reason::DuplicateIdentity, false));
+        assert!(!is_fatal(Reason::DuplicateIdentity, true), "the other process is the copy");
+        assert!(!is_fatal(Reason::NameTaken, false), "a name conflict may be temporary");
     }
 }

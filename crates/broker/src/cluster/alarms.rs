@@ -1,8 +1,8 @@
-//! An alarm of one node stops publishers on all of them, for what they publish may be kept there:
-//! every node tells the others which of its own are on.
+//! Propagates resource alarms to peers. An alarm on one node blocks publishers on all nodes,
+//! because their messages may be stored on the affected node.
 //!
 //! ```text
-//!  word = which are on u8: 1 memory, 2 disk
+//!  message = flags u8 (1 = memory, 2 = disk)
 //! ```
 
 use std::sync::Arc;
@@ -13,51 +13,49 @@ use model::id::NodeId;
 use crate::cluster::{Cluster, channel};
 use crate::limits::alarms::Alarms;
 
-const MEMORY: u8 = 1;
-const DISK: u8 = 2;
+const MEMORY_FLAG: u8 = 1;
+const DISK_FLAG: u8 = 2;
 
 impl Cluster {
-    /// Tells the other nodes when alarms of this one begin and end, for as long as the node lives.
-    pub(crate) async fn spread_alarms(self: Arc<Self>) {
-        let mut own = self.pressure.subscribe_own();
+    /// Sends every change of the local alarms to all peers. Runs until shutdown.
+    pub(crate) async fn broadcast_alarms(self: Arc<Self>) {
+        let mut local_alarms = self.alarms.subscribe_local();
         loop {
-            own.mark_unchanged();
-            for peer in self.connected() {
-                self.tell_alarms(peer.id);
+            local_alarms.mark_unchanged();
+            for peer in self.connected_peers() {
+                self.send_alarms(peer.id);
             }
-            if own.changed().await.is_err() {
+            if local_alarms.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Tells a node which alarms are on now.
-    pub(super) fn tell_alarms(&self, to: NodeId) {
-        // The last word that is sent is the one that counts.
-        let _in_order = self.alarm_word.lock();
-        // Who is lost hears of it when it is back.
-        self.lanes.send(to, channel::ALARMS, encode(self.pressure.alarms()));
+    pub(super) fn send_alarms(&self, to: NodeId) {
+        // Read and send under one lock so that the last message carries the latest state.
+        let _guard = self.alarm_send_lock.lock();
+        // A disconnected peer receives the state when it reconnects.
+        self.send_queues.send(to, channel::ALARMS, encode(self.alarms.local_alarms()));
     }
 
-    /// Another node says which of its alarms are on.
-    pub(super) fn on_alarms(&self, from: NodeId, word: &[u8]) {
-        let Some(alarms) = decode(word) else {
-            return tracing::warn!(%from, "a word on alarms that this version does not know");
+    pub(super) fn on_alarms(&self, from: NodeId, message: &[u8]) {
+        let Some(alarms) = decode(message) else {
+            return tracing::warn!(%from, "failed to decode alarm message from peer");
         };
-        self.pressure.elsewhere(from, alarms);
+        self.alarms.set_remote(from, alarms);
     }
 }
 
 fn encode(alarms: Alarms) -> Bytes {
-    let memory = if alarms.memory { MEMORY } else { 0 };
-    let disk = if alarms.disk { DISK } else { 0 };
+    let memory = if alarms.memory { MEMORY_FLAG } else { 0 };
+    let disk = if alarms.disk { DISK_FLAG } else { 0 };
     Bytes::copy_from_slice(&[memory | disk])
 }
 
-fn decode(word: &[u8]) -> Option<Alarms> {
-    match *word {
-        [on] if on & !(MEMORY | DISK) == 0 => {
-            Some(Alarms { memory: on & MEMORY != 0, disk: on & DISK != 0 })
+fn decode(message: &[u8]) -> Option<Alarms> {
+    match *message {
+        [flags] if flags & !(MEMORY_FLAG | DISK_FLAG) == 0 => {
+            Some(Alarms { memory: flags & MEMORY_FLAG != 0, disk: flags & DISK_FLAG != 0 })
         }
         _ => None,
     }
@@ -68,12 +66,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_come_back_and_others_are_refused() {
-        for on in 0..=u8::MAX {
-            let alarms = decode(&[on]);
-            assert_eq!(alarms.is_some(), on < 4);
+    fn alarms_round_trip_and_reject_invalid_input() {
+        for flags in 0..=u8::MAX {
+            let alarms = decode(&[flags]);
+            assert_eq!(alarms.is_some(), flags < 4);
             if let Some(alarms) = alarms {
-                assert_eq!(*encode(alarms), [on]);
+                assert_eq!(*encode(alarms), [flags]);
             }
         }
         assert_eq!(decode(&[]), None);

@@ -1,28 +1,28 @@
-//! The channels of the links between nodes. Their numbers are never given twice.
+//! Channel numbers of the peer links. A number must never be reused for another purpose.
 
-/// What the hosts of Raft groups ask each other.
+/// Request/response traffic between Raft hosts.
 pub(crate) const RAFT_REQUESTS: u8 = 1;
-/// What they tell each other.
+/// One-way messages between Raft hosts.
 pub(crate) const RAFT_MESSAGES: u8 = 2;
-/// Orders to the leader of a queue.
-pub(crate) const ORDERS: u8 = 3;
-/// What a queue's leader tells the nodes of publishers and consumers.
-pub(crate) const NOTICES: u8 = 4;
-/// Metadata commands to the leader of their group; back come the indexes that nodes have applied.
+/// Commands sent to a queue's leader.
+pub(crate) const QUEUE_COMMANDS: u8 = 3;
+/// Responses from a queue's leader to the nodes of its publishers and consumers.
+pub(crate) const QUEUE_RESPONSES: u8 = 4;
+/// Proposals sent to the metadata leader, and applied indexes reported to the proposing node.
 pub(crate) const METADATA: u8 = 5;
-/// Who leads which queue.
-pub(crate) const ANNOUNCEMENTS: u8 = 6;
-/// Questions about the cluster.
-pub(crate) const QUERIES: u8 = 7;
-/// What operators want to know of another node, or do to it.
-pub(crate) const INQUIRIES: u8 = 8;
-/// Which alarms of a node are on.
+/// Announcements of queue leadership.
+pub(crate) const LEADER_ANNOUNCEMENTS: u8 = 6;
+/// Status, bootstrap, join and leave requests.
+pub(crate) const FORMATION: u8 = 7;
+/// Management operations executed on another node.
+pub(crate) const ADMIN_REQUESTS: u8 = 8;
+/// The sender's resource alarm state.
 pub(crate) const ALARMS: u8 = 9;
-/// What the two nodes of a pair say to each other.
+/// Traffic between the two nodes of a journal pair.
 pub(crate) const PAIRS: u8 = 10;
-/// Bodies that a member of a quorum queue asks another one for.
-pub(crate) const LOANS: u8 = 11;
-/// Replies to requesters of another node; and questions whether somebody waits for one.
-pub(crate) const REPLIES: u8 = 12;
+/// Message bodies fetched from another replica of a quorum queue.
+pub(crate) const BODY_FETCH: u8 = 11;
+/// Direct reply-to messages, and checks whether a reply consumer exists.
+pub(crate) const DIRECT_REPLIES: u8 = 12;
 /// Requests for the number of connections or channels of a user or vhost.
 pub(crate) const CLIENT_COUNTS: u8 = 13;

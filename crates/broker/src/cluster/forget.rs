@@ -1,62 +1,64 @@
-//! Taking a node that does not come back out of the cluster.
+//! Permanently removes a node from the cluster.
 //!
-//! The order is: whoever decides is asked whether it may be, its members of quorum queues go (whoever
-//! asks does both first), queues that are only there, its vote on the topology, its record. Cut
-//! anywhere, doing it again goes on; what is left of members whose node is not recorded any more is
-//! found as dangling.
+//! The caller first has the metadata leader check the preconditions, then removes the node's quorum
+//! queue members. After that the queues hosted only on that node, its metadata vote and its node
+//! record are removed. An interrupted removal can be retried. Members that outlive their node
+//! record are reported as dangling.
 
 use metadata::command::Command;
 use metadata::refusal::Refusal;
 use model::id::NodeId;
-use quorum::change::Change;
+use quorum::change::MembershipChange;
 
-use crate::cluster::members::Members;
+use crate::cluster::members::MembershipService;
 use crate::cluster::proposer::no_majority;
 
-impl Members {
-    /// On the leader of the metadata group: whether a node may be forgotten now. Nothing changes.
+impl MembershipService {
+    /// Checks that `node` can be forgotten, without changing anything. Must run on the metadata
+    /// leader.
     ///
     /// # Errors
-    /// If the node runs or is not known, or there is no majority for it.
-    pub(crate) async fn may_forget(&self, node: NodeId) -> Result<(), Refusal> {
-        let state = self.topology.state();
-        let known = state.node(node);
-        let Some(known) = known else {
+    /// Fails if the node is running or unknown, or if no majority is reachable.
+    pub(crate) async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
+        let state = self.metadata.state();
+        let record = state.node(node);
+        let Some(record) = record else {
             return Err(Refusal::not_found(format!("no node '{node}'")));
         };
         if self.is_up(node) {
             return Err(Refusal::precondition(format!(
                 "node '{}' is running; it must be stopped before it can be forgotten",
-                known.name
+                record.name
             )));
         }
-        let Some(group) = &self.cluster.group else {
-            return Err(Refusal::not_allowed("this node is on its own"));
+        let Some(group) = &self.cluster.metadata_group else {
+            return Err(Refusal::not_allowed("this node is not clustered"));
         };
-        if group.proposer.leader() != Some(self.cluster.me.node) {
+        if group.proposer.leader() != Some(self.cluster.local.node) {
             return Err(no_majority());
         }
-        // A command that changes nothing: a majority agrees that this node decides.
-        self.topology.submit(Command::MembersStarted(Vec::new())).await.map(drop)
+        // Commit a no-op to confirm that a majority is reachable.
+        self.metadata.submit(Command::MembersStarted(Vec::new())).await.map(drop)
     }
 
-    /// On the leader of the metadata group: does that with a node whose members are gone.
+    /// Removes `node` from the metadata group and deletes its record. Must run on the metadata
+    /// leader, after the node's queue members have been removed.
     ///
     /// # Errors
-    /// As [`may_forget`](Self::may_forget).
-    pub(crate) async fn forget(&self, node: NodeId) -> Result<(), Refusal> {
-        self.may_forget(node).await?;
-        let Some(group) = &self.cluster.group else { return Err(no_majority()) };
+    /// See [`check_forget`](Self::check_forget).
+    pub(crate) async fn forget_node(&self, node: NodeId) -> Result<(), Refusal> {
+        self.check_forget(node).await?;
+        let Some(group) = &self.cluster.metadata_group else { return Err(no_majority()) };
         let (voters, learners) = group.proposer.members();
         if voters.contains(&node) || learners.contains(&node) {
             self.cluster
-                .change_metadata_members(Change::Remove(node))
+                .change_metadata_members(MembershipChange::Remove(node))
                 .await
                 .map_err(|error| Refusal::unavailable(error.to_string()))?;
         }
-        let state = self.topology.state();
-        let name = state.node(node).map(|known| &*known.name).unwrap_or_default();
-        tracing::warn!(node = name, id = %node, "a node is forgotten");
-        self.topology.submit(Command::ForgetNode { id: node.0 }).await.map(drop)
+        let state = self.metadata.state();
+        let name = state.node(node).map(|record| &*record.name).unwrap_or_default();
+        tracing::warn!(node = name, id = %node, "forgetting node");
+        self.metadata.submit(Command::ForgetNode { id: node.0 }).await.map(drop)
     }
 }

@@ -1,136 +1,140 @@
-//! How nodes become a cluster: what they ask each other, and what a node without a group does.
+//! Cluster formation: the protocol, and the decision logic of a node that has no metadata group
+//! yet.
 //!
 //! ```text
-//!  everybody listed is connected, nobody has a group ─► the first by name founds it with all
-//!  somebody has a group, and this node is in it      ─► this node starts its part
-//!  somebody has a group without this node            ─► this node asks to be let in
-//!  else                                              ─► wait
+//!  all configured peers connected, none has a group ─► the lowest name bootstraps the group
+//!  a peer has a group that includes this node       ─► start the local replica
+//!  a peer has a group without this node             ─► ask the leader to join
+//!  otherwise                                        ─► wait
 //! ```
 //!
-//! A node has a group once its journal has a trace of one. A wiped node is another node under the
-//! same name: it finds the group and is let in instead of its old self.
+//! A node has a group once its journal contains records of one. A wiped node has a new ID under the
+//! same name; it joins the existing group and replaces its previous incarnation.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metadata::objects::Name;
 use model::id::NodeId;
 
-/// Bytes that are no query and no answer of this version.
+/// A formation request or response could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a query: {0}")]
-pub(crate) struct Malformed(&'static str);
+#[error("malformed formation message: {0}")]
+pub(crate) struct DecodeError(&'static str);
 
-/// What a node asks another one.
+/// A request on the formation channel. Except for `Status`, the response is written by
+/// [`encode_result`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Query {
-    /// How far it is; answered by a [`Standing`].
-    Standing,
-    /// Will it be in the group that the asker founds with these? Its names are told so that nodes
-    /// with other lists refuse. Answered by an [`agreement`].
-    Found { names: Vec<String>, members: Vec<NodeId>, data_set: u64 },
-    /// Lets the asker into the group; only the leader can. Answered by an [`agreement`].
+pub(crate) enum FormationRequest {
+    /// Requests the peer's [`FormationStatus`].
+    Status,
+    /// Asks the peer to be an initial member of a new group. The peer refuses if its configured
+    /// node names differ from `names`.
+    Bootstrap { names: Vec<String>, members: Vec<NodeId>, cluster_id: u64 },
+    /// Asks the leader to add the sender to the group.
     Join { name: String },
-    /// Removes the sender, whose log has lost data, from the group. Answered by an [`agreement`].
+    /// Asks the leader to remove the sender, whose log has lost data.
     Leave,
 }
 
-/// What a node says of itself.
+/// A node's view of its metadata group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
-    /// The data set of its group, if it has a group. Never 0.
-    pub(crate) data_set: Option<u64>,
-    /// The group's members.
+pub(crate) struct FormationStatus {
+    /// `None` if the node has no group. Never 0.
+    pub(crate) cluster_id: Option<u64>,
+    /// Voters and learners.
     pub(crate) members: Vec<NodeId>,
-    /// Who leads it, if a majority is reachable.
+    /// `None` unless the leader and a majority are reachable.
     pub(crate) leader: Option<NodeId>,
-    /// Names and addresses of the other nodes, so that who knows one of them finds them all.
+    /// Names and addresses of the other nodes, for peer discovery.
     pub(crate) nodes: Vec<(Name, String)>,
 }
 
-const STANDING: u8 = 1;
-const FOUND: u8 = 2;
-const JOIN: u8 = 3;
-const LEAVE: u8 = 4;
+const TAG_STATUS: u8 = 1;
+const TAG_BOOTSTRAP: u8 = 2;
+const TAG_JOIN: u8 = 3;
+const TAG_LEAVE: u8 = 4;
 
-impl Query {
+impl FormationRequest {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {
-            Self::Standing => out.put_u8(STANDING),
-            Self::Leave => out.put_u8(LEAVE),
-            Self::Found { names, members, data_set } => {
-                out.put_u8(FOUND);
-                out.put_u64_le(*data_set);
+            Self::Status => out.put_u8(TAG_STATUS),
+            Self::Leave => out.put_u8(TAG_LEAVE),
+            Self::Bootstrap { names, members, cluster_id } => {
+                out.put_u8(TAG_BOOTSTRAP);
+                out.put_u64_le(*cluster_id);
                 put_count(&mut out, names.len());
                 for name in names {
-                    put_text(&mut out, name);
+                    put_string(&mut out, name);
                 }
                 put_nodes(&mut out, members);
             }
             Self::Join { name } => {
-                out.put_u8(JOIN);
-                put_text(&mut out, name);
+                out.put_u8(TAG_JOIN);
+                put_string(&mut out, name);
             }
         }
         out.freeze()
     }
 
-    /// Reads what [`Query::encode`] writes.
+    /// Decodes a request.
     ///
     /// # Errors
-    /// If it is something else.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let query = match bytes.try_get_u8().map_err(cut)? {
-            STANDING => Self::Standing,
-            LEAVE => Self::Leave,
-            FOUND => {
-                let data_set = bytes.try_get_u64_le().map_err(cut)?;
-                let count = bytes.try_get_u32_le().map_err(cut)?;
-                let names =
-                    (0..count).map(|_| text(&mut bytes)).collect::<Result<_, Malformed>>()?;
-                Self::Found { names, members: nodes(&mut bytes)?, data_set }
+    /// Returns an error if `bytes` is not exactly one valid request.
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let request = match bytes.try_get_u8().map_err(truncated_error)? {
+            TAG_STATUS => Self::Status,
+            TAG_LEAVE => Self::Leave,
+            TAG_BOOTSTRAP => {
+                let cluster_id = bytes.try_get_u64_le().map_err(truncated_error)?;
+                let count = bytes.try_get_u32_le().map_err(truncated_error)?;
+                let names = (0..count)
+                    .map(|_| get_string(&mut bytes))
+                    .collect::<Result<_, DecodeError>>()?;
+                Self::Bootstrap { names, members: get_nodes(&mut bytes)?, cluster_id }
             }
-            JOIN => Self::Join { name: text(&mut bytes)? },
-            _ => return Err(Malformed("an unknown query")),
+            TAG_JOIN => Self::Join { name: get_string(&mut bytes)? },
+            _ => return Err(DecodeError("unknown request type")),
         };
         if bytes.has_remaining() {
-            return Err(Malformed("more bytes than fields"));
+            return Err(DecodeError("trailing bytes"));
         }
-        Ok(query)
+        Ok(request)
     }
 }
 
-impl Standing {
+impl FormationStatus {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u64_le(self.data_set.unwrap_or(0));
+        out.put_u64_le(self.cluster_id.unwrap_or(0));
         out.put_u64_le(self.leader.map_or(0, |leader| leader.0));
         put_nodes(&mut out, &self.members);
         put_count(&mut out, self.nodes.len());
         for (name, address) in &self.nodes {
-            put_text(&mut out, name);
-            put_text(&mut out, address);
+            put_string(&mut out, name);
+            put_string(&mut out, address);
         }
         out.freeze()
     }
 
-    /// Reads what [`Standing::encode`] writes.
+    /// Decodes a status response.
     ///
     /// # Errors
-    /// If it is something else.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let data_set = Some(bytes.try_get_u64_le().map_err(cut)?).filter(|it| *it != 0);
-        let leader =
-            Some(NodeId(bytes.try_get_u64_le().map_err(cut)?)).filter(|leader| leader.0 != 0);
-        let members = nodes(&mut bytes)?;
-        let count = bytes.try_get_u32_le().map_err(cut)?;
-        let mut node = || Ok((text(&mut bytes)?.into(), text(&mut bytes)?));
-        let nodes = (0..count).map(|_| node()).collect::<Result<_, Malformed>>()?;
-        Ok(Self { data_set, members, leader, nodes })
+    /// Returns an error if `bytes` is truncated or contains invalid UTF-8.
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let cluster_id =
+            Some(bytes.try_get_u64_le().map_err(truncated_error)?).filter(|id| *id != 0);
+        let leader = Some(NodeId(bytes.try_get_u64_le().map_err(truncated_error)?))
+            .filter(|leader| leader.0 != 0);
+        let members = get_nodes(&mut bytes)?;
+        let count = bytes.try_get_u32_le().map_err(truncated_error)?;
+        let mut get_node = || Ok((get_string(&mut bytes)?.into(), get_string(&mut bytes)?));
+        let nodes = (0..count).map(|_| get_node()).collect::<Result<_, DecodeError>>()?;
+        Ok(Self { cluster_id, members, leader, nodes })
     }
 }
 
 fn put_count(out: &mut BytesMut, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("clusters are small"));
+    out.put_u32_le(u32::try_from(count).expect("count fits in u32"));
 }
 
 fn put_nodes(out: &mut BytesMut, nodes: &[NodeId]) {
@@ -140,113 +144,122 @@ fn put_nodes(out: &mut BytesMut, nodes: &[NodeId]) {
     }
 }
 
-fn put_text(out: &mut BytesMut, text: &str) {
+fn put_string(out: &mut BytesMut, text: &str) {
     put_count(out, text.len());
     out.put_slice(text.as_bytes());
 }
 
-fn cut<E>(_: E) -> Malformed {
-    Malformed("it is cut off")
+fn truncated_error<E>(_: E) -> DecodeError {
+    DecodeError("truncated input")
 }
 
-fn text(bytes: &mut Bytes) -> Result<String, Malformed> {
-    let length = bytes.try_get_u32_le().map_err(cut)? as usize;
+fn get_string(bytes: &mut Bytes) -> Result<String, DecodeError> {
+    let length = bytes.try_get_u32_le().map_err(truncated_error)? as usize;
     if length > bytes.len() {
-        return Err(cut(()));
+        return Err(truncated_error(()));
     }
-    String::from_utf8(bytes.split_to(length).to_vec()).map_err(|_| Malformed("no text"))
+    String::from_utf8(bytes.split_to(length).to_vec()).map_err(|_| DecodeError("invalid UTF-8"))
 }
 
-fn nodes(bytes: &mut Bytes) -> Result<Vec<NodeId>, Malformed> {
-    let count = bytes.try_get_u32_le().map_err(cut)?;
-    (0..count).map(|_| bytes.try_get_u64_le().map(NodeId).map_err(cut)).collect()
+fn get_nodes(bytes: &mut Bytes) -> Result<Vec<NodeId>, DecodeError> {
+    let count = bytes.try_get_u32_le().map_err(truncated_error)?;
+    (0..count).map(|_| bytes.try_get_u64_le().map(NodeId).map_err(truncated_error)).collect()
 }
 
-/// The answer that a query was carried out; anything else says why not.
-const YES: &[u8] = b"yes";
+/// The success response. Any other response is an error message.
+const RESULT_OK: &[u8] = b"yes";
 
-/// Whether a query was carried out, as an answer.
-pub(crate) fn agreement(done: Result<(), String>) -> Bytes {
-    done.map_or_else(Bytes::from, |()| Bytes::from_static(YES))
+/// Encodes the response to a bootstrap, join or leave request.
+pub(crate) fn encode_result(result: Result<(), String>) -> Bytes {
+    result.map_or_else(Bytes::from, |()| Bytes::from_static(RESULT_OK))
 }
 
-/// Reads what [`agreement`] writes.
+/// Decodes a response written by [`encode_result`].
 ///
 /// # Errors
-/// Why the query was not carried out.
-pub(crate) fn agreed(answer: &[u8]) -> Result<(), String> {
-    if answer == YES { Ok(()) } else { Err(String::from_utf8_lossy(answer).into_owned()) }
+/// Returns the peer's error message.
+pub(crate) fn decode_result(response: &[u8]) -> Result<(), String> {
+    if response == RESULT_OK { Ok(()) } else { Err(String::from_utf8_lossy(response).into_owned()) }
 }
 
-/// A connected node, and what it said when it was asked; `None`: nothing yet.
+/// A connected peer and its status, which is `None` if the peer did not respond.
 #[derive(Debug, Clone)]
-pub(crate) struct Neighbour {
+pub(crate) struct PeerStatus {
     pub(crate) name: String,
     pub(crate) id: NodeId,
-    pub(crate) standing: Option<Standing>,
+    pub(crate) status: Option<FormationStatus>,
 }
 
-/// What a node without a group does next.
+/// The next action of a node that has no metadata group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum FormationStep {
     Wait,
-    /// A listed node has a group, but no leader that could add this node.
+    /// A configured peer has a group, but no leader that could add this node.
     AwaitLeader,
-    /// Found the group with these, oneself among them.
-    Found(Vec<NodeId>),
-    /// Start one's part of a group that knows this node already.
+    /// Bootstrap the group with these members, which include the local node.
+    Bootstrap(Vec<NodeId>),
+    /// Start the local replica of a group that already includes this node.
     Start {
-        data_set: u64,
+        cluster_id: u64,
     },
-    /// Ask this node to be let in.
+    /// Send a join request to `leader`.
     Join {
         leader: NodeId,
-        data_set: u64,
+        cluster_id: u64,
     },
 }
 
-/// Decides that. `listed`: the names of all nodes that are configured, with or without this one.
-pub(crate) fn next(me: NodeId, name: &str, listed: &[String], up: &[Neighbour]) -> Step {
+/// Chooses the next formation step. `configured` holds the configured node names and may include
+/// the local node.
+pub(crate) fn next_step(
+    local_id: NodeId,
+    name: &str,
+    configured: &[String],
+    peers: &[PeerStatus],
+) -> FormationStep {
     let mut groups = Vec::new();
-    for peer in up {
-        if let Some(Standing { data_set: Some(data_set), members, leader, .. }) = &peer.standing {
-            if members.contains(&me) {
-                return Step::Start { data_set: *data_set };
-            }
-            groups.push((listed.contains(&peer.name), *data_set, *leader));
-        }
-    }
-    // An unlisted node may be left over from another cluster, so listed nodes take precedence.
-    let of_listed: Vec<u64> = groups
-        .iter()
-        .filter_map(|(is_listed, data_set, _)| is_listed.then_some(*data_set))
-        .collect();
-    for (_, data_set, leader) in groups {
-        if let Some(leader) = leader
-            && (of_listed.is_empty() || of_listed.contains(&data_set))
+    for peer in peers {
+        if let Some(FormationStatus { cluster_id: Some(cluster_id), members, leader, .. }) =
+            &peer.status
         {
-            return Step::Join { leader, data_set };
+            if members.contains(&local_id) {
+                return FormationStep::Start { cluster_id: *cluster_id };
+            }
+            groups.push((configured.contains(&peer.name), *cluster_id, *leader));
         }
     }
-    if !of_listed.is_empty() {
-        return Step::AwaitLeader;
+    // Other peers may be left over from another cluster, so configured peers take precedence.
+    let configured_clusters: Vec<u64> = groups
+        .iter()
+        .filter_map(|(is_configured, cluster_id, _)| is_configured.then_some(*cluster_id))
+        .collect();
+    for (_, cluster_id, leader) in groups {
+        if let Some(leader) = leader
+            && (configured_clusters.is_empty() || configured_clusters.contains(&cluster_id))
+        {
+            return FormationStep::Join { leader, cluster_id };
+        }
     }
-    let mut members = vec![me];
-    for other in listed.iter().filter(|other| *other != name) {
-        match up.iter().find(|one| one.name == *other) {
-            Some(Neighbour { id, standing: Some(_), .. }) if name < other.as_str() => {
+    if !configured_clusters.is_empty() {
+        return FormationStep::AwaitLeader;
+    }
+    let mut members = vec![local_id];
+    for other in configured.iter().filter(|other| *other != name) {
+        match peers.iter().find(|peer| peer.name == *other) {
+            Some(PeerStatus { id, status: Some(_), .. }) if name < other.as_str() => {
                 members.push(*id);
             }
-            _ => return Step::Wait,
+            _ => return FormationStep::Wait,
         }
     }
-    Step::Found(members)
+    FormationStep::Bootstrap(members)
 }
 
-/// All configured names, oneself among them, in order: what all founding nodes must agree on.
-pub(crate) fn names(me: &str, listed: &[String]) -> Vec<String> {
-    let mut names: Vec<String> = listed.to_vec();
-    names.push(me.to_owned());
+/// Returns the sorted configured names including the local name. All initial members must agree on
+/// this list.
+pub(crate) fn bootstrap_names(local_name: &str, configured: &[String]) -> Vec<String> {
+    let mut names: Vec<String> = configured.to_vec();
+    names.push(local_name.to_owned());
     names.sort_unstable();
     names.dedup();
     names
@@ -260,94 +273,115 @@ mod tests {
     const B: NodeId = NodeId(0xb);
     const C: NodeId = NodeId(0xc);
 
-    fn neighbour(name: &str, id: NodeId, standing: Option<Standing>) -> Neighbour {
-        Neighbour { name: name.into(), id, standing }
+    fn peer_status(name: &str, id: NodeId, status: Option<FormationStatus>) -> PeerStatus {
+        PeerStatus { name: name.into(), id, status }
     }
 
-    fn empty(name: &str, id: NodeId) -> Neighbour {
-        neighbour(name, id, Some(Standing::default()))
+    fn unformed(name: &str, id: NodeId) -> PeerStatus {
+        peer_status(name, id, Some(FormationStatus::default()))
     }
 
-    fn formed(members: &[NodeId], leader: Option<NodeId>) -> Standing {
-        Standing { data_set: Some(7), members: members.to_vec(), leader, nodes: vec![] }
+    fn formed(members: &[NodeId], leader: Option<NodeId>) -> FormationStatus {
+        FormationStatus { cluster_id: Some(7), members: members.to_vec(), leader, nodes: vec![] }
     }
 
-    fn listed() -> Vec<String> {
+    fn configured() -> Vec<String> {
         ["b", "a", "c"].map(str::to_owned).to_vec()
     }
 
     #[test]
-    fn the_first_by_name_founds_once_all_are_there_and_have_nothing() {
-        let listed = listed();
-        assert_eq!(next(A, "a", &listed, &[]), Step::Wait);
-        assert_eq!(next(A, "a", &listed, &[empty("b", B)]), Step::Wait);
-        let silent = neighbour("c", C, None);
-        assert_eq!(next(A, "a", &listed, &[empty("b", B), silent]), Step::Wait);
-        let all = [empty("b", B), empty("c", C), empty("stranger", NodeId(9))];
-        assert_eq!(next(A, "a", &listed, &all), Step::Found(vec![A, B, C]));
-        assert_eq!(next(B, "b", &listed, &[empty("a", A), empty("c", C)]), Step::Wait);
+    fn lowest_name_bootstraps_once_all_peers_report_unformed() {
+        let configured = configured();
+        assert_eq!(next_step(A, "a", &configured, &[]), FormationStep::Wait);
+        assert_eq!(next_step(A, "a", &configured, &[unformed("b", B)]), FormationStep::Wait);
+        let unresponsive = peer_status("c", C, None);
+        assert_eq!(
+            next_step(A, "a", &configured, &[unformed("b", B), unresponsive]),
+            FormationStep::Wait
+        );
+        let all = [unformed("b", B), unformed("c", C), unformed("unknown", NodeId(9))];
+        assert_eq!(next_step(A, "a", &configured, &all), FormationStep::Bootstrap(vec![A, B, C]));
+        assert_eq!(
+            next_step(B, "b", &configured, &[unformed("a", A), unformed("c", C)]),
+            FormationStep::Wait
+        );
         // Whether a node lists itself makes no difference.
         let others = ["b".to_owned(), "c".to_owned()];
-        assert_eq!(next(A, "a", &others, &all), Step::Found(vec![A, B, C]));
-        assert_eq!(names("a", &others), names("b", &listed));
+        assert_eq!(next_step(A, "a", &others, &all), FormationStep::Bootstrap(vec![A, B, C]));
+        assert_eq!(bootstrap_names("a", &others), bootstrap_names("b", &configured));
     }
 
     #[test]
-    fn a_group_that_exists_is_joined_or_started() {
-        let listed = listed();
-        let up = [empty("a", A), neighbour("c", C, Some(formed(&[A, C, NodeId(1)], Some(A))))];
-        assert_eq!(next(B, "b", &listed, &up), Step::Join { leader: A, data_set: 7 });
-        let up = [neighbour("c", C, Some(formed(&[A, C], None)))];
-        assert_eq!(next(B, "b", &listed, &up), Step::AwaitLeader);
-        let up = [empty("a", A), neighbour("c", C, Some(formed(&[A, B, C], None)))];
-        assert_eq!(next(B, "b", &listed, &up), Step::Start { data_set: 7 });
-        // Even the first by name joins.
-        let up = [empty("b", B), neighbour("c", C, Some(formed(&[B, C], Some(C))))];
-        assert_eq!(next(A, "a", &listed, &up), Step::Join { leader: C, data_set: 7 });
+    fn existing_group_is_joined_or_started() {
+        let configured = configured();
+        let peers =
+            [unformed("a", A), peer_status("c", C, Some(formed(&[A, C, NodeId(1)], Some(A))))];
+        assert_eq!(
+            next_step(B, "b", &configured, &peers),
+            FormationStep::Join { leader: A, cluster_id: 7 }
+        );
+        let peers = [peer_status("c", C, Some(formed(&[A, C], None)))];
+        assert_eq!(next_step(B, "b", &configured, &peers), FormationStep::AwaitLeader);
+        let peers = [unformed("a", A), peer_status("c", C, Some(formed(&[A, B, C], None)))];
+        assert_eq!(next_step(B, "b", &configured, &peers), FormationStep::Start { cluster_id: 7 });
+        // The lowest name also joins instead of bootstrapping.
+        let peers = [unformed("b", B), peer_status("c", C, Some(formed(&[B, C], Some(C))))];
+        assert_eq!(
+            next_step(A, "a", &configured, &peers),
+            FormationStep::Join { leader: C, cluster_id: 7 }
+        );
     }
 
     #[test]
-    fn a_node_of_another_cluster_neither_attracts_nor_blocks_a_new_node() {
-        let (listed, old) = (listed(), NodeId(1));
+    fn foreign_node_does_not_affect_formation() {
+        let (configured, old) = (configured(), NodeId(1));
         let foreign = |name, leader| {
-            neighbour(name, old, Some(Standing { data_set: Some(9), ..formed(&[old], leader) }))
+            peer_status(
+                name,
+                old,
+                Some(FormationStatus { cluster_id: Some(9), ..formed(&[old], leader) }),
+            )
         };
         for foreign in [foreign("b", None), foreign("d", None), foreign("d", Some(old))] {
-            let up = [foreign, neighbour("c", C, Some(formed(&[C], Some(C))))];
-            assert_eq!(next(A, "a", &listed, &up), Step::Join { leader: C, data_set: 7 });
+            let peers = [foreign, peer_status("c", C, Some(formed(&[C], Some(C))))];
+            assert_eq!(
+                next_step(A, "a", &configured, &peers),
+                FormationStep::Join { leader: C, cluster_id: 7 }
+            );
         }
-        let up = [foreign("d", None), empty("b", B), empty("c", C)];
-        assert_eq!(next(A, "a", &listed, &up), Step::Found(vec![A, B, C]));
+        let peers = [foreign("d", None), unformed("b", B), unformed("c", C)];
+        assert_eq!(next_step(A, "a", &configured, &peers), FormationStep::Bootstrap(vec![A, B, C]));
     }
 
     #[test]
-    fn agreements_come_back() {
-        for done in [Ok(()), Err("this node does not lead the group".to_owned())] {
-            assert_eq!(agreed(&agreement(done.clone())), done);
+    fn results_round_trip() {
+        for result in [Ok(()), Err("this node is not the metadata leader".to_owned())] {
+            assert_eq!(decode_result(&encode_result(result.clone())), result);
         }
     }
 
     #[test]
-    fn queries_come_back() {
-        for query in [
-            Query::Standing,
-            Query::Found { names: listed(), members: vec![A, B], data_set: 7 },
-            Query::Leave,
-            Query::Join { name: "a".into() },
+    fn requests_and_status_round_trip() {
+        for request in [
+            FormationRequest::Status,
+            FormationRequest::Bootstrap { names: configured(), members: vec![A, B], cluster_id: 7 },
+            FormationRequest::Leave,
+            FormationRequest::Join { name: "a".into() },
         ] {
-            let bytes = query.encode();
+            let bytes = request.encode();
             for length in 0..bytes.len() {
-                assert!(Query::decode(bytes.slice(..length)).is_err());
+                assert!(FormationRequest::decode(bytes.slice(..length)).is_err());
             }
-            assert_eq!(Query::decode(bytes), Ok(query));
+            assert_eq!(FormationRequest::decode(bytes), Ok(request));
         }
         for leader in [None, Some(B)] {
             let nodes = vec![("a".into(), "host:1".to_owned()), ("b".into(), String::new())];
-            let standing = Standing { data_set: Some(7), members: vec![A, B], leader, nodes };
-            for length in 0..standing.encode().len() {
-                assert!(Standing::decode(standing.encode().slice(..length)).is_err());
+            let status =
+                FormationStatus { cluster_id: Some(7), members: vec![A, B], leader, nodes };
+            for length in 0..status.encode().len() {
+                assert!(FormationStatus::decode(status.encode().slice(..length)).is_err());
             }
-            assert_eq!(Standing::decode(standing.encode()), Ok(standing));
+            assert_eq!(FormationStatus::decode(status.encode()), Ok(status));
         }
     }
 }

@@ -1,23 +1,23 @@
-//! Who this node is, kept in its data directory.
+//! The node's identity file in the data directory.
 //!
 //! ```text
-//!  leveret identity 2    the format version of the whole data directory
-//!  node 3f0c…            drawn at random when the directory is made
-//!  boot 17               raised at each start, before anything else is done
-//!  start 5b90…           drawn at each start, the oldest first
-//!  noted 77d1…           … the last one that the cluster took note of, as far as is known here
-//!  start 03ab…           … and the last one is the present one
-//!  overtaken             the cluster knows a later start, which did not run on this directory
-//!  formed                the journal has a part of a cluster's topology
-//!  set 51c8…             the cluster that it belongs to (its data set)
-//!  recovering            its recovery has begun and not ended
-//!  journal 1c07…         the uid of the node's journal
+//!  leveret identity 2    format version of the whole data directory
+//!  node 3f0c…            node ID, generated when the directory is created
+//!  boot 17               boot counter, incremented first thing on every boot
+//!  start 5b90…           boot nonces, oldest first
+//!  noted 77d1…           … the latest nonce known to be registered with the cluster
+//!  start 03ab…           … the last nonce belongs to the current boot
+//!  overtaken             the cluster has recorded a later boot from another directory
+//!  formed                the journal contains a replica of the metadata group
+//!  set 51c8…             cluster ID
+//!  recovering            metadata recovery has started but not finished
+//!  journal 1c07…         UID of the node's journal
 //!  resync                the journal has lost data, and its Raft logs must not be used
 //!  checksum 9a33…
 //! ```
 //!
-//! The file is replaced as a whole and synced, so that no start ever sees an older boot number: what
-//! an earlier start has sent can be told from what this one sends.
+//! The file is replaced atomically and synced, so a boot number is never reused and peers can tell
+//! messages from different boots apart.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -26,32 +26,33 @@ use std::path::Path;
 
 use model::id::NodeId;
 
-use crate::replicated::numbered::Sender;
+use crate::replicated::sequencing::NodeBoot;
 
-const FILE: &str = "identity";
-const HEAD: &str = "leveret identity ";
-/// The format version of the data directory. Raise it when any stored format changes.
+const FILE_NAME: &str = "identity";
+const HEADER_PREFIX: &str = "leveret identity ";
+/// Format version of the data directory. Increment it when any stored format changes.
 const VERSION: u32 = 2;
-/// How many starts are remembered: a node that was away during all of them takes this one for a copy.
-const STARTS_MAX: usize = 512;
+/// Length of the boot history. A peer that was offline for all of these boots cannot distinguish
+/// this directory from a copy.
+const MAX_BOOT_NONCES: usize = 512;
 
-/// What a data directory says of its node.
+/// The contents of the identity file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "one for each optional line of the file")]
-pub(crate) struct Raised {
-    /// This start of the node.
-    pub(crate) me: Sender,
-    /// What starts have drawn; see [`PutNode`](metadata::command::PutNode).
-    pub(crate) starts: Vec<u64>,
-    /// Which of them is the last that the cluster took note of, as far as is known here.
-    pub(crate) noted: usize,
-    /// The cluster has refused it for good: it is a copy, or was put back from a backup.
-    pub(crate) overtaken: bool,
-    /// Its journal has to have a part of a cluster's topology.
+pub(crate) struct NodeIdentity {
+    /// Node ID and current boot number.
+    pub(crate) local: NodeBoot,
+    /// One random value per boot, oldest first; see [`PutNode`](metadata::command::PutNode).
+    pub(crate) boot_nonces: Vec<u64>,
+    /// Index in `boot_nonces` of the latest boot known to be registered with the cluster.
+    pub(crate) registered_index: usize,
+    /// The cluster has permanently refused this directory as a copy or a restored backup.
+    pub(crate) superseded: bool,
+    /// The journal must contain a replica of the metadata group.
     pub(crate) formed: bool,
-    /// The data set that it is of, or 0; see [`crate::cluster::admission`].
-    pub(crate) data_set: u64,
-    /// The topology is being recovered: the journal is of use to nobody until that is done.
+    /// 0 if the node belongs to no cluster; see [`crate::cluster::admission`].
+    pub(crate) cluster_id: u64,
+    /// Metadata recovery is in progress, and the journal is unusable until it completes.
     pub(crate) recovering: bool,
     /// The uid of the node's journal, once it has one.
     pub(crate) journal: Option<u64>,
@@ -59,18 +60,18 @@ pub(crate) struct Raised {
     pub(crate) resync: bool,
 }
 
-impl Raised {
-    /// The first start of a node that nobody knows yet, but for its number.
-    fn unborn() -> Self {
-        let me = Sender { node: NodeId(random()), boot: 0 };
-        let (starts, noted, overtaken) = (Vec::new(), 0, false);
+impl NodeIdentity {
+    /// Creates an identity with a random node ID and no boots.
+    fn generate() -> Self {
+        let local = NodeBoot { node: NodeId(random_nonzero()), boot: 0 };
+        let (boot_nonces, registered_index, superseded) = (Vec::new(), 0, false);
         Self {
-            me,
-            starts,
-            noted,
-            overtaken,
+            local,
+            boot_nonces,
+            registered_index,
+            superseded,
             formed: false,
-            data_set: 0,
+            cluster_id: 0,
             recovering: false,
             journal: None,
             resync: false,
@@ -78,38 +79,42 @@ impl Raised {
     }
 }
 
-/// Raises the boot number in a data directory and returns who this start of the node is. Makes the
-/// identity if there is none. `change` is applied in the same write.
+/// Durably increments the boot counter and adds a boot nonce, creating the identity if there is
+/// none. `change` is applied in the same write.
 ///
 /// # Errors
-/// What is wrong with the file or the directory, for the operator.
-pub(crate) fn raise(directory: &Path, change: impl FnOnce(&mut Raised)) -> Result<Raised, String> {
-    let mut raised = read(directory)?.unwrap_or_else(Raised::unborn);
-    change(&mut raised);
-    raised.me.boot += 1;
-    raised.starts.push(random());
-    if raised.starts.len() > STARTS_MAX {
-        // Any but the one that is known to be known.
-        let dropped = usize::from(raised.noted == 0);
-        raised.starts.remove(dropped);
-        raised.noted = raised.noted.saturating_sub(1);
+/// Returns an operator-facing message if the file is invalid or cannot be read or written.
+pub(crate) fn begin_boot(
+    directory: &Path,
+    change: impl FnOnce(&mut NodeIdentity),
+) -> Result<NodeIdentity, String> {
+    let mut identity = read(directory)?.unwrap_or_else(NodeIdentity::generate);
+    change(&mut identity);
+    identity.local.boot += 1;
+    identity.boot_nonces.push(random_nonzero());
+    if identity.boot_nonces.len() > MAX_BOOT_NONCES {
+        // Evict the oldest nonce, but never the one registered with the cluster.
+        let evicted = usize::from(identity.registered_index == 0);
+        identity.boot_nonces.remove(evicted);
+        identity.registered_index = identity.registered_index.saturating_sub(1);
     }
-    write(directory, &raised)?;
-    Ok(raised)
+    write(directory, &identity)?;
+    Ok(identity)
 }
 
-/// What a data directory says of its node; `None`: nothing yet.
+/// Reads the identity file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// What is wrong with the file or the directory, for the operator.
-pub(crate) fn read(directory: &Path) -> Result<Option<Raised>, String> {
-    let path = directory.join(FILE);
+/// Returns an operator-facing message if the file is unreadable, corrupt or of another format
+/// version.
+pub(crate) fn read(directory: &Path) -> Result<Option<NodeIdentity>, String> {
+    let path = directory.join(FILE_NAME);
     match fs::read_to_string(&path) {
-        Ok(text) if version(&text).is_some_and(|found| found != VERSION) => Err(format!(
+        Ok(text) if parse_version(&text).is_some_and(|found| found != VERSION) => Err(format!(
             "data_dir {} has format version {}, and this build reads only version {VERSION}; \
              nothing was changed. Run the build that wrote it, or start with an empty directory",
             directory.display(),
-            version(&text).unwrap_or_default()
+            parse_version(&text).unwrap_or_default()
         )),
         Ok(text) => parse(&text).map(Some).ok_or_else(|| {
             format!(
@@ -123,43 +128,46 @@ pub(crate) fn read(directory: &Path) -> Result<Option<Raised>, String> {
     }
 }
 
-/// Writes that instead.
+/// Durably replaces the identity file.
 ///
 /// # Errors
-/// What is wrong with the directory, for the operator.
-fn write(directory: &Path, raised: &Raised) -> Result<(), String> {
-    let path = directory.join(FILE);
-    replace(directory, &path, &print(raised))
+/// Returns an operator-facing message on I/O failure.
+fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), String> {
+    let path = directory.join(FILE_NAME);
+    replace_atomically(directory, &path, &serialize(identity))
         .map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Durably changes an existing identity.
 ///
 /// # Errors
-/// What is wrong with the file or the directory, for the operator.
-pub(crate) fn update(directory: &Path, change: impl FnOnce(&mut Raised)) -> Result<(), String> {
+/// Returns an operator-facing message if the file is missing, invalid or cannot be written.
+pub(crate) fn update(
+    directory: &Path,
+    change: impl FnOnce(&mut NodeIdentity),
+) -> Result<(), String> {
     // Several tasks of a node update different fields.
-    static UPDATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-    let _updating = UPDATING.lock();
-    let missing = || format!("{} is missing", directory.join(FILE).display());
+    static UPDATE_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _guard = UPDATE_LOCK.lock();
+    let missing = || format!("{} is missing", directory.join(FILE_NAME).display());
     let before = read(directory)?.ok_or_else(missing)?;
     let mut after = before.clone();
     change(&mut after);
     if after == before { Ok(()) } else { write(directory, &after) }
 }
 
-/// Makes the directory that of another node, which has nothing; returns its number.
+/// Replaces the identity with a new one and returns the new node ID.
 ///
 /// # Errors
-/// What is wrong with the directory, for the operator.
-pub(crate) fn renew(directory: &Path) -> Result<NodeId, String> {
-    let unborn = Raised::unborn();
-    write(directory, &unborn)?;
-    Ok(unborn.me.node)
+/// Returns an operator-facing message on I/O failure.
+pub(crate) fn regenerate(directory: &Path) -> Result<NodeId, String> {
+    let identity = NodeIdentity::generate();
+    write(directory, &identity)?;
+    Ok(identity.local.node)
 }
 
-/// 0 stands for "no node".
-fn random() -> u64 {
+/// 0 is reserved for "no node".
+fn random_nonzero() -> u64 {
     loop {
         let id = rand::random();
         if id != 0 {
@@ -168,70 +176,80 @@ fn random() -> u64 {
     }
 }
 
-fn replace(directory: &Path, path: &Path, text: &str) -> io::Result<()> {
-    let fresh = path.with_extension("new");
-    let mut file = File::create(&fresh)?;
+fn replace_atomically(directory: &Path, path: &Path, text: &str) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&fresh, path)?;
+    fs::rename(&temp_path, path)?;
     File::open(directory)?.sync_all()
 }
 
-fn print(raised: &Raised) -> String {
-    let Raised { me, starts, noted, overtaken, formed, data_set, recovering, journal, resync } =
-        raised;
-    let mut drawn = String::new();
-    for (index, start) in starts.iter().enumerate() {
-        let what = if index == *noted { "noted" } else { "start" };
-        writeln!(drawn, "{what} {start:016x}").expect("a string takes it");
+fn serialize(identity: &NodeIdentity) -> String {
+    let NodeIdentity {
+        local,
+        boot_nonces,
+        registered_index,
+        superseded,
+        formed,
+        cluster_id,
+        recovering,
+        journal,
+        resync,
+    } = identity;
+    let mut boot_lines = String::new();
+    for (index, nonce) in boot_nonces.iter().enumerate() {
+        let key = if index == *registered_index { "noted" } else { "start" };
+        writeln!(boot_lines, "{key} {nonce:016x}").expect("writing to a String cannot fail");
     }
-    if *overtaken {
-        drawn.push_str("overtaken\n");
+    if *superseded {
+        boot_lines.push_str("overtaken\n");
     }
     let formed = if *formed { "formed\n" } else { "" };
-    let set = if *data_set == 0 { String::new() } else { format!("set {data_set:016x}\n") };
+    let cluster_line =
+        if *cluster_id == 0 { String::new() } else { format!("set {cluster_id:016x}\n") };
     let recovering = if *recovering { "recovering\n" } else { "" };
-    let (node, boot) = (me.node, me.boot);
+    let (node, boot) = (local.node, local.boot);
     let journal = journal.map(|uid| format!("journal {uid:016x}\n")).unwrap_or_default();
     let resync = if *resync { "resync\n" } else { "" };
     let body = format!(
-        "{HEAD}{VERSION}\nnode {node}\nboot {boot}\n{drawn}{formed}{set}{recovering}{journal}{resync}"
+        "{HEADER_PREFIX}{VERSION}\nnode {node}\nboot {boot}\n{boot_lines}{formed}{cluster_line}{recovering}{journal}{resync}"
     );
     let checksum = crc32fast::hash(body.as_bytes());
     format!("{body}checksum {checksum:08x}\n")
 }
 
-/// The text before the checksum, if that is correct.
-fn verified(text: &str) -> Option<&str> {
+/// Returns the text before the checksum line if the checksum matches.
+fn verify_checksum(text: &str) -> Option<&str> {
     let (body, checksum) = text.strip_suffix('\n')?.rsplit_once('\n')?;
     let checksum = u32::from_str_radix(checksum.strip_prefix("checksum ")?, 16).ok()?;
     (checksum == crc32fast::hash(format!("{body}\n").as_bytes())).then_some(body)
 }
 
-fn version(text: &str) -> Option<u32> {
-    verified(text)?.lines().next()?.strip_prefix(HEAD)?.parse().ok()
+fn parse_version(text: &str) -> Option<u32> {
+    verify_checksum(text)?.lines().next()?.strip_prefix(HEADER_PREFIX)?.parse().ok()
 }
 
-fn parse(text: &str) -> Option<Raised> {
-    version(text)?;
-    let mut lines = verified(text)?.lines().skip(1);
+fn parse(text: &str) -> Option<NodeIdentity> {
+    parse_version(text)?;
+    let mut lines = verify_checksum(text)?.lines().skip(1);
     let node = u64::from_str_radix(lines.next()?.strip_prefix("node ")?, 16).ok()?;
     let boot = lines.next()?.strip_prefix("boot ")?.parse().ok()?;
     let mut lines = lines.peekable();
-    let mut starts = Vec::new();
-    let mut noted = 0;
-    while let Some((what, start)) = lines.peek().and_then(|line| line.split_once(' ')) {
-        match what {
+    let mut boot_nonces = Vec::new();
+    let mut registered_index = 0;
+    while let Some((key, nonce)) = lines.peek().and_then(|line| line.split_once(' ')) {
+        match key {
             "start" => {}
-            "noted" => noted = starts.len(),
+            "noted" => registered_index = boot_nonces.len(),
             _ => break,
         }
-        starts.push(u64::from_str_radix(start, 16).ok()?);
+        boot_nonces.push(u64::from_str_radix(nonce, 16).ok()?);
         lines.next();
     }
-    let overtaken = lines.next_if_eq(&"overtaken").is_some();
+    let superseded = lines.next_if_eq(&"overtaken").is_some();
     let formed = lines.next_if_eq(&"formed").is_some();
-    let data_set = match lines.next_if(|line| line.starts_with("set ")) {
+    let cluster_id = match lines.next_if(|line| line.starts_with("set ")) {
         Some(line) => u64::from_str_radix(line.strip_prefix("set ")?, 16).ok()?,
         None => 0,
     };
@@ -241,15 +259,15 @@ fn parse(text: &str) -> Option<Raised> {
         None => None,
     };
     let resync = lines.next_if_eq(&"resync").is_some();
-    let whole = lines.next().is_none() && node != 0;
-    let me = Sender { node: NodeId(node), boot };
-    whole.then_some(Raised {
-        me,
-        starts,
-        noted,
-        overtaken,
+    let is_valid = lines.next().is_none() && node != 0;
+    let local = NodeBoot { node: NodeId(node), boot };
+    is_valid.then_some(NodeIdentity {
+        local,
+        boot_nonces,
+        registered_index,
+        superseded,
         formed,
-        data_set,
+        cluster_id,
         recovering,
         journal,
         resync,
@@ -260,64 +278,78 @@ fn parse(text: &str) -> Option<Raised> {
 mod tests {
     use super::*;
 
-    fn raise(directory: &Path) -> Result<Raised, String> {
-        super::raise(directory, |_| ())
+    fn begin_boot(directory: &Path) -> Result<NodeIdentity, String> {
+        super::begin_boot(directory, |_| ())
     }
 
     #[test]
-    fn each_start_raises_the_boot_number_of_the_same_node() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let made = raise(folder.path()).expect("it is made");
-        let first = made.me;
-        assert!(!made.formed && first.boot == 1 && first.node != NodeId(0));
-        let second = raise(folder.path()).expect("it is read");
-        assert_eq!(second.me, Sender { boot: 2, ..first });
-        assert_eq!((made.starts.len(), second.starts.len()), (1, 2));
-        assert_eq!(made.starts[0], second.starts[0]);
-        for (formed, data_set, recovering) in
+    fn boot_increments_counter_and_preserves_identity() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let created = begin_boot(dir.path()).expect("first boot");
+        let first = created.local;
+        assert!(!created.formed && first.boot == 1 && first.node != NodeId(0));
+        let second = begin_boot(dir.path()).expect("boot");
+        assert_eq!(second.local, NodeBoot { boot: 2, ..first });
+        assert_eq!((created.boot_nonces.len(), second.boot_nonces.len()), (1, 2));
+        assert_eq!(created.boot_nonces[0], second.boot_nonces[0]);
+        for (formed, cluster_id, recovering) in
             [(true, 0, false), (true, 7, false), (true, u64::MAX, true), (true, 0, true)]
         {
-            let noted = Raised { noted: 1, formed, data_set, recovering, ..second.clone() };
-            write(folder.path(), &noted).expect("it is written");
-            let next = raise(folder.path()).expect("it is read");
+            let stored = NodeIdentity {
+                registered_index: 1,
+                formed,
+                cluster_id,
+                recovering,
+                ..second.clone()
+            };
+            write(dir.path(), &stored).expect("write identity");
+            let next = begin_boot(dir.path()).expect("boot");
             assert_eq!(
-                (next.me, &next.starts[..2]),
-                (Sender { boot: 3, ..first }, &*second.starts)
+                (next.local, &next.boot_nonces[..2]),
+                (NodeBoot { boot: 3, ..first }, &*second.boot_nonces)
             );
-            assert_eq!((next.formed, next.data_set), (formed, data_set));
-            assert_eq!((next.recovering, next.noted, next.overtaken), (recovering, 1, false));
+            assert_eq!((next.formed, next.cluster_id), (formed, cluster_id));
+            assert_eq!(
+                (next.recovering, next.registered_index, next.superseded),
+                (recovering, 1, false)
+            );
         }
-        for _ in 0..2 * STARTS_MAX {
-            raise(folder.path()).expect("it is read");
+        for _ in 0..2 * MAX_BOOT_NONCES {
+            begin_boot(dir.path()).expect("boot");
         }
-        // However often it starts without them, the others know one of these.
-        let often = raise(folder.path()).expect("it is read");
-        assert_eq!((often.starts.len(), often.noted), (STARTS_MAX, 0));
-        assert_eq!(often.starts[0], second.starts[1]);
-        update(folder.path(), |identity| identity.overtaken = true).expect("it is written");
-        assert!(raise(folder.path()).expect("it is read").overtaken);
-        let renewed = renew(folder.path()).expect("it is written");
-        let other = raise(folder.path()).expect("it is read");
-        assert!(renewed != first.node && !other.formed && other.data_set == 0);
-        assert_eq!(other.me, Sender { node: renewed, boot: 1 });
-        let other = tempfile::tempdir().expect("a temporary folder");
-        assert_ne!(raise(other.path()).expect("it is made").me.node, first.node);
+        // The registered nonce survives any number of unregistered boots.
+        let latest = begin_boot(dir.path()).expect("boot");
+        assert_eq!((latest.boot_nonces.len(), latest.registered_index), (MAX_BOOT_NONCES, 0));
+        assert_eq!(latest.boot_nonces[0], second.boot_nonces[1]);
+        update(dir.path(), |identity| identity.superseded = true).expect("update identity");
+        assert!(begin_boot(dir.path()).expect("boot").superseded);
+        let renewed = regenerate(dir.path()).expect("regenerate identity");
+        let other = begin_boot(dir.path()).expect("boot");
+        assert!(renewed != first.node && !other.formed && other.cluster_id == 0);
+        assert_eq!(other.local, NodeBoot { node: renewed, boot: 1 });
+        let other = tempfile::tempdir().expect("create temp dir");
+        assert_ne!(begin_boot(other.path()).expect("first boot").local.node, first.node);
     }
 
     #[test]
-    fn a_damaged_identity_is_refused_and_not_replaced() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        raise(folder.path()).expect("it is made");
-        let path = folder.path().join(FILE);
-        let whole = fs::read_to_string(&path).expect("it is there");
-        let cut = whole.trim_end_matches(|last: char| last.is_ascii_hexdigit() || last == '\n');
-        for damaged in ["", cut, &whole.replace("boot 1", "boot 2"), &whole.replace(" 2\n", " 1\n")]
-        {
-            fs::write(&path, damaged).expect("it can be written");
-            assert!(raise(folder.path()).expect_err("it is damaged").contains("is damaged"));
-            assert_eq!(fs::read_to_string(&path).expect("it is there"), damaged);
+    fn corrupt_identity_is_rejected_and_left_unchanged() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        begin_boot(dir.path()).expect("first boot");
+        let path = dir.path().join(FILE_NAME);
+        let original = fs::read_to_string(&path).expect("read file");
+        let truncated =
+            original.trim_end_matches(|last: char| last.is_ascii_hexdigit() || last == '\n');
+        for damaged in [
+            "",
+            truncated,
+            &original.replace("boot 1", "boot 2"),
+            &original.replace(" 2\n", " 1\n"),
+        ] {
+            fs::write(&path, damaged).expect("write file");
+            assert!(begin_boot(dir.path()).expect_err("file is corrupt").contains("is damaged"));
+            assert_eq!(fs::read_to_string(&path).expect("read file"), damaged);
         }
-        fs::write(&path, whole).expect("it can be written");
-        assert_eq!(raise(folder.path()).expect("it is whole").me.boot, 2);
+        fs::write(&path, original).expect("write file");
+        assert_eq!(begin_boot(dir.path()).expect("file is intact").local.boot, 2);
     }
 }

@@ -1,280 +1,324 @@
-//! Giving quorum queues members and taking them away.
+//! Adds and removes quorum queue members.
 //!
-//! Both may be called on any node; the queue's leader does it, one change at a time for each queue.
+//! Both operations can be called on any node. They are forwarded to the queue's leader, where
+//! [`change_executor`] runs one change at a time per queue.
 //!
-//! [`Members::add`]: the member is recorded as unstarted, its node starts it, the leader tells it
-//! the log, records it as started, and gives it its vote. When it returns `Ok`, the member has a
-//! vote. If it fails, what was begun is taken back, unless that cannot be known or done: after `TimedOut`
-//! it may yet happen; after `NotLeader`, `NoLeader` and `Unavailable` the member may be recorded, and
-//! then whoever leads next brings it in; and in the place of a lost member its successor is wanted for
-//! good. A member that is recorded and has no vote yet
-//! (its node was away, or whoever added it has died) is brought in by [`keeper`]. How each change is
-//! made stands in [`changer`].
+//! [`MembershipService::add`] records the member as unstarted, which makes its node start a
+//! replica. The leader replicates the log, records the member as started and promotes it, so `Ok`
+//! means that the member is a voter. A failed add is rolled back, with three exceptions. After
+//! `TimedOut` the change may still complete. After `NotLeader`, `NoLeader` or `Unavailable` the
+//! record may remain. The replacement of a lost member always remains recorded. [`change_recovery`]
+//! completes the add for every recorded member that is not yet a voter.
 //!
-//! [`Members::delete`]: the group agrees, then the record goes, and with it what the node has of the
-//! member: at once, or when the node is back. The leader's own member goes after it has handed over.
-//! It refuses to take the last voter, and, unless forced, to leave a queue without a running majority.
+//! [`MembershipService::delete`] removes the member from the Raft group and then removes its
+//! record. The member's node deletes the replica immediately or when it returns. A leader transfers
+//! leadership before its own member is removed. Removing the last voter is refused; so is leaving
+//! the queue without a running majority, unless forced.
 //!
-//! Both are idempotent: what is so already is `Ok` with `changed: false`. A member that is added
-//! again gets a new stream, so nothing of the former one can reach it.
+//! Both operations are idempotent and return `changed: false` if there is nothing to do. A member
+//! that is added again gets a new stream, which isolates it from the data of its predecessor.
 //!
-//! [`changer`]: crate::cluster::changer
-//! [`keeper`]: crate::cluster::keeper
+//! [`change_executor`]: crate::cluster::change_executor
+//! [`change_recovery`]: crate::cluster::change_recovery
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use management::inquiry::{self, Change, Inquiry};
+use management::admin_request::{self, AdminRequest, MemberChangeResult};
 use management::members::MemberError;
 use management::view::raft::{RaftMember, RaftRole};
-use metadata::objects::member::Stage;
+use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Queue, QueueKind};
 use model::id::{NodeId, QueueId};
+use quorum::api::Role;
 use quorum::group::GroupId;
-use quorum::member::Role;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::cluster::changer::{Changer, What};
-use crate::cluster::site::{OwnSite, Site as _};
+use crate::cluster::change_executor::{ChangeExecutor, MemberChange};
+use crate::cluster::membership_backend::{MembershipBackend as _, NodeBackend};
 use crate::cluster::{Cluster, channel};
-use crate::topology::Topology;
+use crate::metadata_store::MetadataStore;
 
-/// How long the leader may take for a change, as another node sees it.
-const ORDER_WAIT: Duration = Duration::from_mins(11);
-/// How long another node may take to say what it knows of a queue.
-const QUICK: Duration = Duration::from_secs(3);
-/// Leaders that are handed over at once.
-const CHUNK: usize = 64;
-/// How long a leader is looked for, how long another change is waited for, and the pause between two
-/// looks.
-const LEADER_WAIT: Duration = Duration::from_secs(10);
-const BUSY_WAIT: Duration = Duration::from_secs(2);
-const LEADER_PAUSE: Duration = Duration::from_millis(50);
-/// How long others may take to say that they lead in a newer term, once somebody has said that it
-/// leads. Who stands still is not waited for.
-const NEWER_WAIT: Duration = Duration::from_millis(100);
+/// Timeout for a forwarded change. Exceeds the leader's catch-up timeout.
+const REMOTE_CHANGE_TIMEOUT: Duration = Duration::from_mins(11);
+/// Timeout for fetching the status of a peer's replica.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_TRANSFERS: usize = 64;
+/// How long a change is retried while the queue has no leader.
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a change is retried while another change is in progress.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long to wait for a leader with a higher term after the first leader has responded. Keeps a
+/// stalled node from delaying the lookup.
+const NEWER_TERM_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// See the module head.
+/// Entry point for quorum queue membership changes and leadership transfers.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(crate) struct MembershipService {
     pub(super) cluster: Arc<Cluster>,
-    pub(super) topology: Arc<Topology>,
-    /// Makes the changes of the queues that this node leads.
-    pub(super) changer: Changer<OwnSite>,
+    pub(super) metadata: Arc<MetadataStore>,
+    pub(super) executor: ChangeExecutor<NodeBackend>,
 }
 
-impl Members {
-    pub(crate) fn new(cluster: Arc<Cluster>, topology: Arc<Topology>) -> Self {
-        let own = OwnSite { cluster: Arc::clone(&cluster), topology: Arc::clone(&topology) };
-        Self { cluster, topology, changer: Changer::new(own) }
+impl MembershipService {
+    pub(crate) fn new(cluster: Arc<Cluster>, metadata: Arc<MetadataStore>) -> Self {
+        let backend =
+            NodeBackend { cluster: Arc::clone(&cluster), metadata: Arc::clone(&metadata) };
+        Self { cluster, metadata, executor: ChangeExecutor::new(backend) }
     }
 
-    /// Gives a queue a member on a node, with a vote.
+    /// Adds a voter on `node` to `queue`.
     ///
     /// # Errors
-    /// See [`MemberError`], and the module head for what may have changed all the same.
-    pub(crate) async fn add(&self, queue: QueueId, node: NodeId) -> Change {
-        self.by_leader(queue, node, What::Add).await
+    /// See [`MemberError`]. The module docs list the errors after which the add may still complete.
+    pub(crate) async fn add(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        self.execute_on_leader(queue, node, MemberChange::Add).await
     }
 
-    /// Takes the member on a node from a queue; `force`: even if too few running members are left.
+    /// Removes the member on `node` from `queue`. With `force`, does so even if no running majority
+    /// remains.
     ///
     /// # Errors
-    /// See [`MemberError`]; after all but `TimedOut` nothing has changed but, perhaps, who leads.
-    pub(crate) async fn delete(&self, queue: QueueId, node: NodeId, force: bool) -> Change {
-        self.by_leader(queue, node, What::Delete { force }).await
+    /// See [`MemberError`]. Except after `TimedOut`, the membership is unchanged, although
+    /// leadership may have moved.
+    pub(crate) async fn delete(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        force: bool,
+    ) -> MemberChangeResult {
+        self.execute_on_leader(queue, node, MemberChange::Delete { force }).await
     }
 
-    /// Lets a queue whose majority is gone for good go on with the member on a node alone.
+    /// Makes the replica on `node` the only member of a queue that has permanently lost its
+    /// majority.
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub(crate) async fn force_shrink(&self, queue: QueueId, node: NodeId) -> Change {
-        if node == self.cluster.me.node {
-            return self.force_shrink_here(queue).await;
+    pub(crate) async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        if node == self.cluster.local.node {
+            return self.force_shrink_local(queue).await;
         }
-        self.changer.check(queue, node, What::Delete { force: true })?;
+        self.executor.validate(queue, node, MemberChange::Delete { force: true })?;
         if !self.is_up(node) {
             return Err(MemberError::NodeNotRunning);
         }
-        let order = Bytes::from(Inquiry::ForceShrink(queue).encode());
-        match self.cluster.road.request(node, channel::INQUIRIES, order, ORDER_WAIT).await {
-            Some(answer) => inquiry::decode::<Change>(&answer)
+        let request = Bytes::from(AdminRequest::ForceShrink(queue).encode());
+        match self
+            .cluster
+            .transport
+            .request(node, channel::ADMIN_REQUESTS, request, REMOTE_CHANGE_TIMEOUT)
+            .await
+        {
+            Some(response) => admin_request::decode::<MemberChangeResult>(&response)
                 .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string()))),
             None => Err(MemberError::TimedOut),
         }
     }
 
-    /// The same with this node's member.
+    /// Force-shrinks `queue` to the local replica.
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub(crate) async fn force_shrink_here(&self, queue: QueueId) -> Change {
-        self.changer.force_shrink(queue).await
+    pub(crate) async fn force_shrink_local(&self, queue: QueueId) -> MemberChangeResult {
+        self.executor.force_shrink(queue).await
     }
 
-    async fn by_leader(&self, queue: QueueId, node: NodeId, what: What) -> Change {
-        let deadline = Instant::now() + LEADER_WAIT;
-        let busy = Instant::now() + BUSY_WAIT;
+    async fn execute_on_leader(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        change: MemberChange,
+    ) -> MemberChangeResult {
+        let deadline = Instant::now() + LEADER_LOOKUP_TIMEOUT;
+        let busy_deadline = Instant::now() + BUSY_TIMEOUT;
         loop {
-            self.changer.check(queue, node, what)?;
-            let ended = match self.leader(queue).await {
-                Some(leader) if leader == self.cluster.me.node => {
-                    self.changer.here(queue, node, what).await
+            self.executor.validate(queue, node, change)?;
+            let result = match self.find_leader(queue).await {
+                Some(leader) if leader == self.cluster.local.node => {
+                    self.executor.execute(queue, node, change).await
                 }
-                Some(leader) => self.there(leader, queue, node, what).await,
+                Some(leader) => self.forward(leader, queue, node, change).await,
                 None => Err(MemberError::NoLeader),
             };
-            match ended {
+            match result {
                 Err(MemberError::NotLeader | MemberError::NoLeader)
                     if Instant::now() < deadline =>
                 {
-                    tokio::time::sleep(LEADER_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                // Rarely for long: a new leader has to commit something first, or the keeper is at it.
-                Err(MemberError::ChangeUnderWay) if Instant::now() < busy => {
-                    tokio::time::sleep(LEADER_PAUSE).await;
+                // Usually brief: a new leader is committing its first entry, or change recovery
+                // holds the queue.
+                Err(MemberError::ChangeInProgress) if Instant::now() < busy_deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(MemberError::NotLeader) => return Err(MemberError::NoLeader),
-                ended => return ended,
+                result => return result,
             }
         }
     }
 
-    /// Who leads a queue, as far as anybody who can be reached knows.
-    pub(crate) async fn leader(&self, queue: QueueId) -> Option<NodeId> {
-        let me = self.cluster.me.node;
+    /// Returns the leader of `queue`, asking all peers if the local replica knows no reachable
+    /// leader.
+    pub(crate) async fn find_leader(&self, queue: QueueId) -> Option<NodeId> {
+        let local_id = self.cluster.local.node;
         match self.cluster.host.role(GroupId::from(queue)) {
-            Some(Role::Leader { .. }) => return Some(me),
+            Some(Role::Leader { .. }) => return Some(local_id),
             Some(Role::Follower { leader: Some(leader), .. })
-                if leader != me && self.is_up(leader) =>
+                if leader != local_id && self.is_up(leader) =>
             {
                 return Some(leader);
             }
             Some(Role::Follower { .. }) | None => {}
         }
-        let mut asked = JoinSet::new();
-        for peer in self.cluster.connected() {
-            let question = Bytes::from(Inquiry::Member(queue).encode());
-            let road = self.cluster.road.clone();
-            asked.spawn(async move {
-                let answer = road.request(peer.id, channel::INQUIRIES, question, QUICK).await?;
-                let member: Option<RaftMember> = inquiry::decode(&answer).ok()?;
-                let leads = member.filter(|member| member.role == RaftRole::Leader)?;
-                Some((leads.term, peer.id))
+        let mut requests = JoinSet::new();
+        for peer in self.cluster.connected_peers() {
+            let request = Bytes::from(AdminRequest::MemberStatus(queue).encode());
+            let transport = self.cluster.transport.clone();
+            requests.spawn(async move {
+                let response = transport
+                    .request(peer.id, channel::ADMIN_REQUESTS, request, STATUS_TIMEOUT)
+                    .await?;
+                let member: Option<RaftMember> = admin_request::decode(&response).ok()?;
+                let claim = member.filter(|member| member.role == RaftRole::Leader)?;
+                Some((claim.term, peer.id))
             });
         }
-        newest(asked).await
+        newest_leader(requests).await
     }
 
-    async fn there(&self, leader: NodeId, queue: QueueId, node: NodeId, what: What) -> Change {
-        let order = match what {
-            What::Add => Inquiry::AddMember { queue, node },
-            What::Delete { force } => Inquiry::DeleteMember { queue, node, force },
+    async fn forward(
+        &self,
+        leader: NodeId,
+        queue: QueueId,
+        node: NodeId,
+        change: MemberChange,
+    ) -> MemberChangeResult {
+        let request = match change {
+            MemberChange::Add => AdminRequest::AddMember { queue, node },
+            MemberChange::Delete { force } => AdminRequest::DeleteMember { queue, node, force },
         };
-        let order = Bytes::from(order.encode());
-        let road = &self.cluster.road;
-        match road.request(leader, channel::INQUIRIES, order, ORDER_WAIT).await {
-            Some(answer) => inquiry::decode::<Change>(&answer)
+        let request = Bytes::from(request.encode());
+        let transport = &self.cluster.transport;
+        match transport
+            .request(leader, channel::ADMIN_REQUESTS, request, REMOTE_CHANGE_TIMEOUT)
+            .await
+        {
+            Some(response) => admin_request::decode::<MemberChangeResult>(&response)
                 .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string()))),
-            // It may have done it before it fell.
+            // The outcome is unknown: the leader may have applied the change before failing.
             None => Err(MemberError::TimedOut),
         }
     }
 
-    /// Gives a queue that this node leads a member.
+    /// Adds a member to a queue that this node leads.
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub(crate) async fn add_here(&self, queue: QueueId, node: NodeId) -> Change {
-        self.changer.here(queue, node, What::Add).await
+    pub(crate) async fn add_as_leader(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        self.executor.execute(queue, node, MemberChange::Add).await
     }
 
-    /// Takes a member from a queue that this node leads.
+    /// Removes a member from a queue that this node leads.
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub(crate) async fn delete_here(&self, queue: QueueId, node: NodeId, force: bool) -> Change {
-        self.changer.here(queue, node, What::Delete { force }).await
+    pub(crate) async fn delete_as_leader(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        force: bool,
+    ) -> MemberChangeResult {
+        self.executor.execute(queue, node, MemberChange::Delete { force }).await
     }
 
-    /// Hands over what this node leads, in chunks; gives the queues that have to stay, and why.
-    pub(crate) async fn hand_over_all(self: &Arc<Self>) -> (usize, Vec<(QueueId, MemberError)>) {
-        let (mut moved, mut stay) = (0, Vec::new());
-        for some in self.cluster.led().chunks(CHUNK) {
-            let mut under_way = JoinSet::new();
-            for id in some.iter().copied() {
-                let Ok(seen) = self.changer.look(id) else { continue };
+    /// Transfers leadership of all locally led queues. Returns the number of successful transfers
+    /// and the failures.
+    pub(crate) async fn transfer_all_leadership(
+        self: &Arc<Self>,
+    ) -> (usize, Vec<(QueueId, MemberError)>) {
+        let (mut moved, mut failed) = (0, Vec::new());
+        for chunk in self.cluster.led_queues().chunks(MAX_CONCURRENT_TRANSFERS) {
+            let mut transfers = JoinSet::new();
+            for id in chunk.iter().copied() {
+                let Ok(view) = self.executor.leader_view(id) else { continue };
                 let this = Arc::clone(self);
-                under_way.spawn(async move { (id, this.changer.hand_over(&seen).await) });
+                transfers
+                    .spawn(async move { (id, this.executor.transfer_leadership(&view).await) });
             }
-            for (id, ended) in under_way.join_all().await {
-                match ended {
+            for (id, result) in transfers.join_all().await {
+                match result {
                     Ok(()) => moved += 1,
-                    Err(error) => stay.push((id, error)),
+                    Err(error) => failed.push((id, error)),
                 }
             }
         }
-        (moved, stay)
+        (moved, failed)
     }
 
-    /// The nodes that are connected and may get queues, perhaps this one.
-    pub(crate) fn running(&self) -> Vec<NodeId> {
-        let state = self.topology.state();
-        let fit = state.nodes().filter(|node| node.takes_queues());
+    /// Returns the reachable nodes that accept new queues, which may include the local node.
+    pub(crate) fn eligible_nodes(&self) -> Vec<NodeId> {
+        let state = self.metadata.state();
+        let eligible = state.nodes().filter(|node| node.accepts_new_queues());
         let mut running: Vec<NodeId> =
-            fit.map(|node| node.id).filter(|node| self.is_up(*node)).collect();
+            eligible.map(|node| node.id).filter(|node| self.is_up(*node)).collect();
         if state.nodes().next().is_none() {
-            running.push(self.cluster.me.node);
+            running.push(self.cluster.local.node);
         }
         running
     }
 
-    /// Whether a node runs, as far as this one knows.
+    /// Returns whether `node` is the local node or a connected peer.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        self.changer.site.is_up(node)
+        self.executor.backend.is_up(node)
     }
 
     /// Whether `queue` is a quorum queue whose members are all known to have lost their data. Only
     /// a last remaining member is asked, so that a replicated queue costs no request.
     pub(crate) async fn are_all_lost(&self, queue: &Queue) -> bool {
-        let state = self.topology.state();
+        let state = self.metadata.state();
         let remaining: Vec<NodeId> = queue
             .members
             .iter()
-            .filter(|member| member.stage != Stage::Lost)
+            .filter(|member| member.stage != MemberStage::Lost)
             .map(|member| member.node)
             .filter(|id| !state.was_forgotten(*id) && state.node(*id).is_none_or(|node| !node.lost))
             .collect();
         match remaining[..] {
             [] => queue.kind == QueueKind::Quorum,
-            [last] if last == self.cluster.me.node => self.cluster.berths.lost(queue.id).is_some(),
-            [last] => self.changer.site.says_lost(queue.id, last).await,
+            [last] if last == self.cluster.local.node => {
+                self.cluster.replicas.lost_reason(queue.id).is_some()
+            }
+            [last] => self.executor.backend.is_replica_lost(queue.id, last).await,
             _ => false,
         }
     }
 
-    /// Whether a change of a queue is under way here.
+    /// Returns whether this node is changing the membership of `queue`.
     pub(super) fn is_busy(&self, queue: QueueId) -> bool {
-        self.changer.is_busy(queue)
+        self.executor.is_busy(queue)
     }
 }
 
-/// Who leads in the newest term, of all that say in time that they lead, with that term.
-async fn newest(mut asked: JoinSet<Option<(u64, NodeId)>>) -> Option<NodeId> {
+/// Returns the node with the highest term among the `(term, node)` leadership claims that arrive in
+/// time.
+async fn newest_leader(mut requests: JoinSet<Option<(u64, NodeId)>>) -> Option<NodeId> {
     let mut newest: Option<(u64, NodeId)> = None;
-    let mut last = None;
+    let mut deadline = None;
     loop {
-        let answer = match last {
-            None => asked.join_next().await,
-            Some(last) => tokio::time::timeout_at(last, asked.join_next()).await.ok().flatten(),
+        let response = match deadline {
+            None => requests.join_next().await,
+            Some(deadline) => {
+                tokio::time::timeout_at(deadline, requests.join_next()).await.ok().flatten()
+            }
         };
-        let Some(answer) = answer else { return newest.map(|(_, node)| node) };
-        let Ok(Some(leads)) = answer else { continue };
-        last.get_or_insert_with(|| Instant::now() + NEWER_WAIT);
-        newest = newest.max(Some(leads));
+        let Some(response) = response else { return newest.map(|(_, node)| node) };
+        let Ok(Some(claim)) = response else { continue };
+        deadline.get_or_insert_with(|| Instant::now() + NEWER_TERM_TIMEOUT);
+        newest = newest.max(Some(claim));
     }
 }
 
@@ -282,42 +326,43 @@ async fn newest(mut asked: JoinSet<Option<(u64, NodeId)>>) -> Option<NodeId> {
 mod tests {
     use super::*;
 
-    /// Who answers after how long, and in which term it leads then.
-    async fn asked(of: &[(u64, u64, Option<u64>)]) -> (Option<u64>, Duration) {
-        let mut asked = JoinSet::new();
-        for (node, after, term) in of.iter().copied() {
-            asked.spawn(async move {
-                tokio::time::sleep(Duration::from_millis(after)).await;
+    /// Runs a leader lookup against `(node, delay in ms, term if leader)` responses. Returns the
+    /// leader and the elapsed time.
+    async fn run_lookup(responses: &[(u64, u64, Option<u64>)]) -> (Option<u64>, Duration) {
+        let mut requests = JoinSet::new();
+        for (node, delay_ms, term) in responses.iter().copied() {
+            requests.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(delay_ms)).await;
                 Some((term?, NodeId(node)))
             });
         }
-        let begin = Instant::now();
-        let leader = newest(asked).await;
-        (leader.map(|node| node.0), begin.elapsed())
+        let started_at = Instant::now();
+        let leader = newest_leader(requests).await;
+        (leader.map(|node| node.0), started_at.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_is_found_while_another_node_stands_still() {
-        let (leader, took) = asked(&[(1, 3000, None), (2, 5, Some(4)), (3, 1, None)]).await;
+    async fn leader_lookup_does_not_wait_for_stalled_node() {
+        let (leader, elapsed) = run_lookup(&[(1, 3000, None), (2, 5, Some(4)), (3, 1, None)]).await;
         assert_eq!(leader, Some(2));
-        assert!(took <= Duration::from_millis(110), "{took:?}");
-        // Nobody else is left to ask.
-        let (leader, took) = asked(&[(2, 5, Some(4)), (3, 1, None)]).await;
+        assert!(elapsed <= Duration::from_millis(110), "{elapsed:?}");
+        // The lookup ends early once all peers have responded.
+        let (leader, elapsed) = run_lookup(&[(2, 5, Some(4)), (3, 1, None)]).await;
         assert_eq!(leader, Some(2));
-        assert!(took < NEWER_WAIT, "{took:?}");
+        assert!(elapsed < NEWER_TERM_TIMEOUT, "{elapsed:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_two_that_lead_the_newer_one_counts() {
+    async fn leader_lookup_prefers_higher_term() {
         for (first, second) in [(4, 9), (9, 4)] {
-            let (leader, _) = asked(&[(1, 5, Some(first)), (2, 60, Some(second))]).await;
+            let (leader, _) = run_lookup(&[(1, 5, Some(first)), (2, 60, Some(second))]).await;
             assert_eq!(leader, Some(if first > second { 1 } else { 2 }));
         }
-        // Who leads is not known before everybody who might has answered or failed to.
-        let (leader, took) = asked(&[(1, 5, None), (2, 2500, Some(3))]).await;
+        // Until a leader responds, the lookup waits for every outstanding request.
+        let (leader, elapsed) = run_lookup(&[(1, 5, None), (2, 2500, Some(3))]).await;
         assert_eq!(leader, Some(2));
-        assert!(took >= Duration::from_millis(2500));
-        assert_eq!(asked(&[(1, 5, None), (2, 3000, None)]).await.0, None);
-        assert_eq!(asked(&[]).await.0, None);
+        assert!(elapsed >= Duration::from_millis(2500));
+        assert_eq!(run_lookup(&[(1, 5, None), (2, 3000, None)]).await.0, None);
+        assert_eq!(run_lookup(&[]).await.0, None);
     }
 }

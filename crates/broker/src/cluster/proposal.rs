@@ -1,71 +1,76 @@
-//! Metadata commands on their way to the leader, and as they stand in the group's log.
+//! Encoding of metadata proposals, used both on the wire and in the Raft log.
 //!
 //! ```text
-//!  proposal = version u8 (1) · sender node u64 · sender boot u64 · first number u64 · command*
-//!  command  = length u32 · bytes; of length 0: a number whose command was given up
+//!  proposal = version u8 (1) · sender node u64 · sender boot u64 · first seq u64 · command*
+//!  command  = length u32 · bytes     (length 0: placeholder for a cancelled command)
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::NodeId;
 
-use crate::replicated::numbered::Sender;
+use crate::replicated::sequencing::NodeBoot;
 
 const VERSION: u8 = 1;
 
-/// Numbered commands of one sender, the first with this number, the others following it.
+/// A batch of commands from one sender, numbered consecutively from `first_seq`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Proposal {
-    pub(crate) sender: Sender,
-    pub(crate) first: u64,
-    /// Encoded; empty: given up.
+    pub(crate) sender: NodeBoot,
+    pub(crate) first_seq: u64,
+    /// Encoded commands. A cancelled command is empty.
     pub(crate) commands: Vec<Bytes>,
 }
 
-/// Bytes that are no proposal of this version.
+/// A proposal is malformed or has an unknown version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a proposal: {0}")]
-pub(crate) struct Malformed(&'static str);
+#[error("malformed proposal: {0}")]
+pub(crate) struct ProposalDecodeError(&'static str);
 
 impl Proposal {
-    /// The only decoding error that another release might not have.
-    pub(crate) const UNKNOWN_VERSION: Malformed = Malformed("an unknown version");
+    /// The only decoding error on which releases can disagree.
+    pub(crate) const UNKNOWN_VERSION: ProposalDecodeError = ProposalDecodeError("unknown version");
 
     pub(crate) fn encode(&self) -> Bytes {
-        let weight: usize = self.commands.iter().map(|command| command.len() + 4).sum();
-        let mut out = BytesMut::with_capacity(25 + weight);
+        let size: usize = self.commands.iter().map(|command| command.len() + 4).sum();
+        let mut out = BytesMut::with_capacity(25 + size);
         out.put_u8(VERSION);
         out.put_u64_le(self.sender.node.0);
         out.put_u64_le(self.sender.boot);
-        out.put_u64_le(self.first);
+        out.put_u64_le(self.first_seq);
         for command in &self.commands {
-            out.put_u32_le(u32::try_from(command.len()).expect("a command is far below 4 GiB"));
+            out.put_u32_le(u32::try_from(command.len()).expect("command is smaller than 4 GiB"));
             out.put_slice(command);
         }
         out.freeze()
     }
 
-    /// Reads what [`Proposal::encode`] writes.
+    /// Decodes a proposal.
     ///
     /// # Errors
-    /// If it is something else.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+    /// Returns an error if `bytes` is malformed or has an unknown version.
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, ProposalDecodeError> {
         if bytes.try_get_u8() != Ok(VERSION) {
             return Err(Self::UNKNOWN_VERSION);
         }
-        let mut number = || bytes.try_get_u64_le().map_err(|_| Malformed("its head is cut off"));
-        let sender = Sender { node: NodeId(number()?), boot: number()? };
-        let first = number()?;
+        let mut get_u64 =
+            || bytes.try_get_u64_le().map_err(|_| ProposalDecodeError("truncated header"));
+        let sender = NodeBoot { node: NodeId(get_u64()?), boot: get_u64()? };
+        let first_seq = get_u64()?;
         let mut commands = Vec::new();
         while bytes.has_remaining() {
-            let length =
-                bytes.try_get_u32_le().map_err(|_| Malformed("a length is cut off"))? as usize;
+            let length = bytes
+                .try_get_u32_le()
+                .map_err(|_| ProposalDecodeError("truncated command length"))?
+                as usize;
             if length > bytes.len() {
-                return Err(Malformed("a command is cut off"));
+                return Err(ProposalDecodeError("truncated command"));
             }
             commands.push(bytes.split_to(length));
         }
-        first.checked_add(commands.len() as u64 + 1).ok_or(Malformed("its numbers overflow"))?;
-        Ok(Self { sender, first, commands })
+        first_seq
+            .checked_add(commands.len() as u64 + 1)
+            .ok_or(ProposalDecodeError("sequence number overflow"))?;
+        Ok(Self { sender, first_seq, commands })
     }
 }
 
@@ -74,22 +79,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proposals_come_back_and_damage_is_seen() {
+    fn proposal_round_trips_and_rejects_invalid_input() {
         let proposal = Proposal {
-            sender: Sender { node: NodeId(7), boot: 3 },
-            first: 9,
+            sender: NodeBoot { node: NodeId(7), boot: 3 },
+            first_seq: 9,
             commands: vec![Bytes::from_static(b"one"), Bytes::new(), Bytes::from_static(b"three")],
         };
         let bytes = proposal.encode();
         assert_eq!(Proposal::decode(bytes.clone()), Ok(proposal));
-        // After the head and after each command a proposal could end.
-        let ends = [25, 32, 36, bytes.len()];
+        // Truncation after the header or after a command yields a valid proposal.
+        let boundaries = [25, 32, 36, bytes.len()];
         for length in 0..bytes.len() {
-            let cut = Proposal::decode(bytes.slice(..length));
-            assert_eq!(cut.is_ok(), ends.contains(&length), "{length}: {cut:?}");
+            let truncated = Proposal::decode(bytes.slice(..length));
+            assert_eq!(truncated.is_ok(), boundaries.contains(&length), "{length}: {truncated:?}");
         }
         let mut newer = bytes.to_vec();
         newer[0] = 2;
-        assert_eq!(Proposal::decode(newer.into()), Err(Malformed("an unknown version")));
+        assert_eq!(Proposal::decode(newer.into()), Err(ProposalDecodeError("unknown version")));
     }
 }

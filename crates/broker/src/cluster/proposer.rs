@@ -1,15 +1,15 @@
-//! The way of this node's metadata commands into the group's log and of their outcomes back.
+//! Sends the local node's metadata commands to the Raft leader and returns their results.
 //!
 //! ```text
-//!  submit ─► Courier ─► pump ─► the leader: proposes ─► log ─► applied here ─► applied by all that
-//!     ▲                   │ not the leader any more: again              │      can be reached
-//!     │                   └─ from the first unanswered one              ▼
-//!     └──────────────────────────── outcome ◄────────────────────── settling
+//!  submit ─► resend buffer ─► leader ─► Raft log ─► applied locally ─► applied by connected peers
+//!    ▲             ▲            │                                             │
+//!    │             └────────────┘ leader changed: resend unapplied commands   │
+//!    └──────────────────────────────── result ◄───────────────────────────────┘
 //! ```
 //!
-//! Who declares something here and uses it through another node at once must find it there. So an
-//! outcome is told only when the nodes that are connected have applied the command too, or do not say
-//! so within a moment.
+//! A client that declares an object on this node must be able to use it through another node
+//! immediately. The result is therefore held back until all connected members have applied the
+//! command too, or a short timeout expires.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,380 +24,391 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::cluster::proposal::Proposal;
-use crate::replicated::numbered::{Courier, Sender};
+use crate::replicated::sequencing::{NodeBoot, ResendBuffer};
 
-/// Commands in one proposal.
-const BATCH: usize = 256;
+const MAX_BATCH_COMMANDS: usize = 256;
 /// Bytes of commands in one proposal; a single command may exceed it.
-const BATCH_BYTES: usize = 1 << 20;
-/// How long a command waits for a majority, and how often those that wait look whether it is there.
-const PATIENCE: Duration = Duration::from_secs(1);
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// How long a command waits for a majority to become reachable. Also the interval at which waiting
+/// commands check availability.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a command waits for a majority to elect a leader.
-const ELECTION: Duration = Duration::from_secs(5);
-/// After so many looks a command is given up although there seems to be a leader.
-const LOOKS: u32 = 10;
-/// After a leader has not taken a proposal.
-const PAUSE: Duration = Duration::from_millis(30);
-/// How long an outcome waits for the other nodes to have applied it.
-const SETTLE: Duration = Duration::from_millis(250);
-/// How long what a leader has taken may stay unanswered before it is sent again.
-const RESEND: Duration = Duration::from_secs(3);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of `MAJORITY_TIMEOUT` periods after which a command is cancelled even if a leader appears
+/// to be available.
+const MAX_WAIT_ROUNDS: u32 = 10;
+/// Delay before resending a proposal that the leader did not accept.
+const RETRY_DELAY: Duration = Duration::from_millis(30);
+/// How long a result is held back for peers to apply the command.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long accepted commands may remain unapplied before they are resent.
+const RESEND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a command came to.
-pub(crate) type Answer = Result<Outcome, Refusal>;
+/// The result of a metadata command.
+pub(crate) type CommandResult = Result<Outcome, Refusal>;
 
-/// How proposals travel.
-pub(crate) trait Road: Send + Sync + 'static {
-    /// Proposes here; `false`: this node does not lead.
-    fn here(&self, proposal: Bytes) -> bool;
+/// Delivers proposals to the metadata leader.
+pub(crate) trait ProposalTransport: Send + Sync + 'static {
+    /// Proposes to the local replica. Returns `false` if it is not the leader.
+    fn propose_local(&self, proposal: Bytes) -> bool;
 
-    /// Asks another node to propose; `false`: it does not lead, or cannot be reached.
-    fn there(&self, leader: NodeId, proposal: Bytes) -> impl Future<Output = bool> + Send;
+    /// Forwards a proposal to `leader`. Returns `false` if that node is unreachable or no longer
+    /// leads.
+    fn forward(&self, leader: NodeId, proposal: Bytes) -> impl Future<Output = bool> + Send;
 }
 
-/// See the module head.
+/// Numbers, batches and resends metadata commands, and tracks whether the metadata group is
+/// available.
 #[derive(Debug)]
 pub(crate) struct Proposer {
-    me: Sender,
+    local: NodeBoot,
     state: Mutex<State>,
     wake: Notify,
 }
 
 #[derive(Debug)]
-struct Item {
-    /// Empty once it was given up.
+struct PendingCommand {
+    /// Empty after cancellation, so that the sequence number is still consumed.
     command: Bytes,
-    /// It must be carried out, however late.
-    lasting: bool,
-    answer: Option<oneshot::Sender<Answer>>,
+    /// Keep retrying even after the caller has timed out.
+    must_apply: bool,
+    reply: Option<oneshot::Sender<CommandResult>>,
 }
 
-/// An outcome that not every node has applied yet.
+/// A result that is held back until the peers have applied `index`.
 #[derive(Debug)]
-struct Settling {
+struct PendingReply {
     index: u64,
-    until: Instant,
-    answer: oneshot::Sender<Answer>,
-    outcome: Answer,
+    deadline: Instant,
+    reply: oneshot::Sender<CommandResult>,
+    outcome: CommandResult,
 }
 
 #[derive(Debug)]
 struct State {
-    courier: Courier<Item>,
-    /// Term and node, even if it is down.
+    resend_buffer: ResendBuffer<PendingCommand>,
+    /// Term and ID of the last known leader, which may be disconnected.
     leader: Option<(u64, NodeId)>,
     voters: Vec<NodeId>,
     learners: Vec<NodeId>,
-    /// Connected nodes, with what they have applied as far as they have said so.
-    up: BTreeMap<NodeId, u64>,
-    /// Since when no majority can be reached.
-    lost_since: Option<Instant>,
-    /// Since when there is no leader.
+    /// The applied index last reported by each connected peer.
+    peer_applied: BTreeMap<NodeId, u64>,
+    /// `None` while a majority is reachable.
+    no_majority_since: Option<Instant>,
+    /// `None` while a leader is reachable.
     leaderless_since: Option<Instant>,
-    settling: VecDeque<Settling>,
-    /// When the oldest one on its way was sent.
+    pending_replies: VecDeque<PendingReply>,
+    /// Start of the resend timeout for the in-flight commands.
     sent_at: Instant,
 }
 
 impl State {
-    fn is_up(&self, me: NodeId, node: NodeId) -> bool {
-        node == me || self.up.contains_key(&node)
+    fn is_up(&self, local_id: NodeId, node: NodeId) -> bool {
+        node == local_id || self.peer_applied.contains_key(&node)
     }
 
-    fn judge(&mut self, me: NodeId) {
-        let reached = self.voters.iter().filter(|voter| self.is_up(me, **voter)).count();
-        let majority = reached > self.voters.len() / 2;
-        let leader = self.leader.is_some_and(|(_, leader)| self.is_up(me, leader));
-        since(&mut self.lost_since, !majority);
-        since(&mut self.leaderless_since, !leader);
+    fn update_availability(&mut self, local_id: NodeId) {
+        let reachable = self.voters.iter().filter(|voter| self.is_up(local_id, **voter)).count();
+        let has_majority = reachable > self.voters.len() / 2;
+        let leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
+        track_since(&mut self.no_majority_since, !has_majority);
+        track_since(&mut self.leaderless_since, !leader);
     }
 
-    fn can_decide(&self) -> bool {
-        self.lost_since.is_none() && self.leaderless_since.is_none()
+    fn is_available(&self) -> bool {
+        self.no_majority_since.is_none() && self.leaderless_since.is_none()
     }
 
-    /// Whether a command shall not wait any more: for a majority it may be for long, and for a
-    /// leader that a majority has to elect it is only a moment.
-    fn is_hopeless(&self) -> bool {
-        let over = |since: Option<Instant>, patience| {
-            since.is_some_and(|since: Instant| since.elapsed() >= patience)
+    /// Returns whether the group has been unavailable for too long to keep commands waiting.
+    /// Elections get the longer timeout because they end soon, whereas a majority may be gone
+    /// indefinitely.
+    fn should_fail_fast(&self) -> bool {
+        let exceeds = |since: Option<Instant>, timeout| {
+            since.is_some_and(|since: Instant| since.elapsed() >= timeout)
         };
-        over(self.lost_since, PATIENCE) || over(self.leaderless_since, ELECTION)
+        exceeds(self.no_majority_since, MAJORITY_TIMEOUT)
+            || exceeds(self.leaderless_since, ELECTION_TIMEOUT)
     }
 
-    /// Tells the outcomes that every node which is connected has applied, or that waited enough.
-    fn settle(&mut self) {
+    /// Sends the results that all connected members have applied or whose deadline has passed.
+    fn send_ready_replies(&mut self) {
         let members: BTreeSet<&NodeId> = self.voters.iter().chain(&self.learners).collect();
-        let applied = self.up.iter().filter(|(node, _)| members.contains(node));
-        let least = applied.map(|(_, applied)| *applied).min().unwrap_or(u64::MAX);
+        let applied = self.peer_applied.iter().filter(|(node, _)| members.contains(node));
+        let min_applied = applied.map(|(_, applied)| *applied).min().unwrap_or(u64::MAX);
         let now = Instant::now();
-        while let Some(first) = self.settling.front()
-            && (first.index <= least || first.until <= now)
-            && let Some(Settling { answer, outcome, .. }) = self.settling.pop_front()
+        while let Some(oldest) = self.pending_replies.front()
+            && (oldest.index <= min_applied || oldest.deadline <= now)
+            && let Some(PendingReply { reply, outcome, .. }) = self.pending_replies.pop_front()
         {
-            // Who does not listen any more has gone.
-            drop(answer.send(outcome));
+            // The caller may have stopped waiting.
+            drop(reply.send(outcome));
         }
     }
 }
 
-fn since(since: &mut Option<Instant>, lasts: bool) {
-    if lasts {
-        since.get_or_insert_with(Instant::now);
+fn track_since(start: &mut Option<Instant>, active: bool) {
+    if active {
+        start.get_or_insert_with(Instant::now);
     } else {
-        *since = None;
+        *start = None;
     }
 }
 
-/// What is said when a change cannot be made.
+/// Returns the refusal for a command submitted while the metadata group is unavailable.
 pub(crate) fn no_majority() -> Refusal {
     Refusal::unavailable("metadata: no majority of the cluster is reachable")
 }
 
-fn unknown() -> Refusal {
+fn unknown_outcome() -> Refusal {
     Refusal::unavailable("metadata: the outcome of the change is not known")
 }
 
 impl Proposer {
-    /// Nothing is under way.
-    pub(crate) fn new(me: Sender) -> Self {
+    pub(crate) fn new(local: NodeBoot) -> Self {
         let now = Instant::now();
         let state = State {
-            courier: Courier::default(),
+            resend_buffer: ResendBuffer::default(),
             leader: None,
             voters: Vec::new(),
             learners: Vec::new(),
-            up: BTreeMap::new(),
-            lost_since: Some(now),
+            peer_applied: BTreeMap::new(),
+            no_majority_since: Some(now),
             leaderless_since: Some(now),
-            settling: VecDeque::new(),
+            pending_replies: VecDeque::new(),
             sent_at: now,
         };
-        Self { me, state: Mutex::new(state), wake: Notify::new() }
+        Self { local, state: Mutex::new(state), wake: Notify::new() }
     }
 
-    /// Whose commands they are.
-    pub(crate) fn me(&self) -> Sender {
-        self.me
+    /// Returns the boot that identifies this proposer's commands in the log.
+    pub(crate) fn local(&self) -> NodeBoot {
+        self.local
     }
 
-    /// Submits a command, and returns when it is in force here and, as a rule, on every node that
-    /// can be reached. `lasting`: if nobody can be asked now it is carried out later all the same.
+    /// Submits a command and waits until it is applied locally and, normally, on all connected
+    /// nodes. With `must_apply`, the command stays queued even if this call fails because the group
+    /// is unavailable.
     ///
     /// # Errors
-    /// The machine's refusal; or that no leader could be reached, in which case the command may
-    /// have been carried out or not.
-    pub(crate) async fn submit(&self, command: Bytes, lasting: bool) -> Answer {
-        let (answer, mut answered) = oneshot::channel();
-        let number = {
+    /// Returns the state machine's refusal, or an error if no leader was reachable. In the latter
+    /// case the command may or may not be applied.
+    pub(crate) async fn submit(&self, command: Bytes, must_apply: bool) -> CommandResult {
+        let (reply, mut reply_rx) = oneshot::channel();
+        let seq = {
             let mut state = self.state.lock();
-            let hopeless = state.is_hopeless();
-            if hopeless && !lasting {
+            let fail_fast = state.should_fail_fast();
+            if fail_fast && !must_apply {
                 return Err(no_majority());
             }
-            let answer = Some(answer).filter(|_| !hopeless);
-            let number = state.courier.push(Item { command, lasting, answer });
-            if hopeless {
+            let reply = Some(reply).filter(|_| !fail_fast);
+            let seq = state.resend_buffer.push(PendingCommand { command, must_apply, reply });
+            if fail_fast {
                 return Err(no_majority());
             }
-            number
+            seq
         };
         self.wake.notify_one();
-        for _ in 0..LOOKS {
-            match tokio::time::timeout(PATIENCE, &mut answered).await {
-                Ok(Ok(answer)) => return answer,
-                Ok(Err(_)) => return Err(unknown()),
-                Err(_) if self.state.lock().is_hopeless() => break,
+        for _ in 0..MAX_WAIT_ROUNDS {
+            match tokio::time::timeout(MAJORITY_TIMEOUT, &mut reply_rx).await {
+                Ok(Ok(result)) => return result,
+                Ok(Err(_)) => return Err(unknown_outcome()),
+                Err(_) if self.state.lock().should_fail_fast() => break,
                 Err(_) => {}
             }
         }
-        self.give_up(number);
-        // It may have been answered in this moment.
-        answered.try_recv().unwrap_or_else(|_| Err(no_majority()))
+        self.cancel(seq);
+        // The result may have arrived just before the cancellation.
+        reply_rx.try_recv().unwrap_or_else(|_| Err(no_majority()))
     }
 
-    /// Submits a command that nobody waits for.
-    pub(crate) fn order(&self, command: Bytes) {
-        self.state.lock().courier.push(Item { command, lasting: true, answer: None });
+    /// Queues a command without waiting for its result. The command is retried until it is applied.
+    pub(crate) fn submit_detached(&self, command: Bytes) {
+        self.state.lock().resend_buffer.push(PendingCommand {
+            command,
+            must_apply: true,
+            reply: None,
+        });
         self.wake.notify_one();
     }
 
-    fn give_up(&self, number: u64) {
+    fn cancel(&self, seq: u64) {
         let mut state = self.state.lock();
-        let first = state.courier.next() - state.courier.len() as u64;
-        let Some(at) = number.checked_sub(first).and_then(|at| usize::try_from(at).ok()) else {
+        let first_seq = state.resend_buffer.next_number() - state.resend_buffer.len() as u64;
+        let Some(offset) =
+            seq.checked_sub(first_seq).and_then(|offset| usize::try_from(offset).ok())
+        else {
             return;
         };
-        if let Some(item) = state.courier.waiting_mut().nth(at) {
-            item.answer = None;
-            if !item.lasting {
-                item.command = Bytes::new();
+        if let Some(pending) = state.resend_buffer.pending_mut().nth(offset) {
+            pending.reply = None;
+            if !pending.must_apply {
+                pending.command = Bytes::new();
             }
         }
     }
 
-    /// Somebody leads, or nobody is known to.
-    pub(crate) fn led_by(&self, term: u64, leader: Option<NodeId>) {
+    /// Records the current leader, if known. A new leader is sent all unapplied commands again.
+    pub(crate) fn on_leader_changed(&self, term: u64, leader: Option<NodeId>) {
         let mut state = self.state.lock();
         let leader = leader.map(|leader| (term, leader));
         if state.leader != leader {
             state.leader = leader;
-            state.courier.rewind();
+            state.resend_buffer.rewind();
         }
-        state.judge(self.me.node);
+        state.update_availability(self.local.node);
         drop(state);
         self.wake.notify_one();
     }
 
-    /// Who leads the group, as far as this node knows.
+    /// Returns the last known leader, which may be disconnected.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.state.lock().leader.map(|(_, leader)| leader)
     }
 
-    /// Waits until changes can be made; `false`: nothing says that this will be soon.
-    pub(crate) async fn ready(&self) -> bool {
+    /// Waits until the group is available. Returns `false` if it has been unavailable for too long.
+    pub(crate) async fn wait_available(&self) -> bool {
         loop {
             {
                 let state = self.state.lock();
-                if state.can_decide() {
+                if state.is_available() {
                     return true;
                 }
-                if state.is_hopeless() {
+                if state.should_fail_fast() {
                     return false;
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Whether a node is connected.
     pub(crate) fn is_connected(&self, node: NodeId) -> bool {
-        self.state.lock().up.contains_key(&node)
+        self.state.lock().peer_applied.contains_key(&node)
     }
 
-    /// Whether somebody who can be reached leads it.
+    /// Returns whether a leader is known and reachable.
     pub(crate) fn has_leader(&self) -> bool {
         self.state.lock().leaderless_since.is_none()
     }
 
-    /// Whether changes can be made, as far as this node knows.
+    /// Returns whether both the leader and a majority are reachable.
     pub(crate) fn is_available(&self) -> bool {
-        self.state.lock().can_decide()
+        self.state.lock().is_available()
     }
 
-    /// Who votes, and who follows without a vote.
+    /// Returns `(voters, learners)`.
     pub(crate) fn members(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let state = self.state.lock();
         (state.voters.clone(), state.learners.clone())
     }
 
-    /// The members of the group are these.
-    pub(crate) fn members_changed(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+    pub(crate) fn on_members_changed(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
         let mut state = self.state.lock();
         (state.voters, state.learners) = (voters, learners);
-        state.judge(self.me.node);
-        state.settle();
+        state.update_availability(self.local.node);
+        state.send_ready_replies();
     }
 
-    /// A node is connected.
     pub(crate) fn on_up(&self, node: NodeId) {
         let mut state = self.state.lock();
-        state.up.insert(node, 0);
-        state.judge(self.me.node);
+        state.peer_applied.insert(node, 0);
+        state.update_availability(self.local.node);
         drop(state);
         self.wake.notify_one();
     }
 
-    /// A node is lost.
     pub(crate) fn on_down(&self, node: NodeId) {
         let mut state = self.state.lock();
-        state.up.remove(&node);
-        state.judge(self.me.node);
-        state.settle();
+        state.peer_applied.remove(&node);
+        state.update_availability(self.local.node);
+        state.send_ready_replies();
     }
 
-    /// A node has applied the log up to this index.
-    pub(crate) fn on_applied(&self, node: NodeId, index: u64) {
+    /// Records that `node` has applied the log up to `index`.
+    pub(crate) fn on_peer_applied(&self, node: NodeId, index: u64) {
         let mut state = self.state.lock();
-        if let Some(applied) = state.up.get_mut(&node) {
+        if let Some(applied) = state.peer_applied.get_mut(&node) {
             *applied = index.max(*applied);
-            state.settle();
+            state.send_ready_replies();
         }
     }
 
-    /// This node has applied its own command with this number; it stands at `index` of the log.
-    pub(crate) fn applied(&self, index: u64, number: u64, outcome: Answer) {
+    /// Records the result of this proposer's command `seq`, applied locally at log index `index`.
+    pub(crate) fn on_command_applied(&self, index: u64, seq: u64, outcome: CommandResult) {
         let mut state = self.state.lock();
         let mut outcome = Some(outcome);
-        let until = Instant::now() + SETTLE;
-        let answered: Vec<_> = state.courier.answered(number).collect();
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        let completed: Vec<_> = state.resend_buffer.acknowledge(seq).collect();
         state.sent_at = Instant::now();
-        for (answered, item) in answered {
-            let Some(answer) = item.answer else { continue };
-            let outcome = outcome.take_if(|_| answered == number).unwrap_or_else(|| Err(unknown()));
-            state.settling.push_back(Settling { index, until, answer, outcome });
+        for (completed_seq, pending) in completed {
+            let Some(reply) = pending.reply else { continue };
+            let outcome =
+                outcome.take_if(|_| completed_seq == seq).unwrap_or_else(|| Err(unknown_outcome()));
+            state.pending_replies.push_back(PendingReply { index, deadline, reply, outcome });
         }
-        state.settle();
+        state.send_ready_replies();
     }
 
-    /// Commands up to this number are in a checkpoint that this node has got: what they came to is
-    /// not in it.
-    pub(crate) fn skipped(&self, number: u64) {
+    /// Completes the commands up to `seq`, which an installed snapshot covers. Snapshots contain no
+    /// results, so their outcome is reported as unknown.
+    pub(crate) fn on_snapshot_installed(&self, seq: u64) {
         let mut state = self.state.lock();
-        for (_, item) in state.courier.answered(number) {
-            if let Some(answer) = item.answer {
-                drop(answer.send(Err(unknown())));
+        for (_, pending) in state.resend_buffer.acknowledge(seq) {
+            if let Some(reply) = pending.reply {
+                drop(reply.send(Err(unknown_outcome())));
             }
         }
     }
 
-    /// The log lacks this number of this node.
-    pub(crate) fn missing(&self, number: u64) {
-        self.state.lock().courier.rewind_to(number);
+    /// Resends from `seq`, which is missing from the log.
+    pub(crate) fn on_gap(&self, seq: u64) {
+        self.state.lock().resend_buffer.rewind_to(seq);
         self.wake.notify_one();
     }
 
-    /// Sends what waits, for as long as the node lives.
-    pub(crate) async fn pump(self: Arc<Self>, road: Arc<impl Road>) {
+    /// Sends queued commands to the leader. Runs until shutdown.
+    pub(crate) async fn run(self: Arc<Self>, transport: Arc<impl ProposalTransport>) {
         loop {
-            // The timeout is for what has waited long enough for the other nodes.
-            drop(tokio::time::timeout(SETTLE, self.wake.notified()).await);
-            self.look_around();
-            while let Some((leader, first, proposal)) = self.next() {
-                let taken = if leader == self.me.node {
-                    road.here(proposal)
+            // Wake periodically to release results whose propagation deadline has passed.
+            drop(tokio::time::timeout(PROPAGATION_TIMEOUT, self.wake.notified()).await);
+            self.check_timeouts();
+            while let Some((leader, first_seq, proposal)) = self.next_proposal() {
+                let accepted = if leader == self.local.node {
+                    transport.propose_local(proposal)
                 } else {
-                    road.there(leader, proposal).await
+                    transport.forward(leader, proposal).await
                 };
-                if !taken {
-                    self.state.lock().courier.rewind_to(first);
-                    tokio::time::sleep(PAUSE).await;
+                if !accepted {
+                    self.state.lock().resend_buffer.rewind_to(first_seq);
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    fn look_around(&self) {
+    fn check_timeouts(&self) {
         let mut state = self.state.lock();
-        state.settle();
-        if state.courier.in_flight() > 0 && state.sent_at.elapsed() >= RESEND {
-            state.courier.rewind();
+        state.send_ready_replies();
+        if state.resend_buffer.in_flight() > 0 && state.sent_at.elapsed() >= RESEND_TIMEOUT {
+            state.resend_buffer.rewind();
         }
     }
 
-    fn next(&self) -> Option<(NodeId, u64, Bytes)> {
+    fn next_proposal(&self) -> Option<(NodeId, u64, Bytes)> {
         let mut state = self.state.lock();
         let (_, leader) = state.leader?;
-        if !state.is_up(self.me.node, leader) {
+        if !state.is_up(self.local.node, leader) {
             return None;
         }
-        if state.courier.in_flight() == 0 {
+        if state.resend_buffer.in_flight() == 0 {
             state.sent_at = Instant::now();
         }
-        let (first, items) =
-            state.courier.send_within(BATCH, BATCH_BYTES, |item| item.command.len())?;
-        let commands = items.map(|item| item.command.clone()).collect();
-        Some((leader, first, Proposal { sender: self.me, first, commands }.encode()))
+        let (first_seq, items) = state.resend_buffer.take_unsent_within(
+            MAX_BATCH_COMMANDS,
+            MAX_BATCH_BYTES,
+            |pending| pending.command.len(),
+        )?;
+        let commands = items.map(|pending| pending.command.clone()).collect();
+        Some((leader, first_seq, Proposal { sender: self.local, first_seq, commands }.encode()))
     }
 }
 

@@ -1,18 +1,19 @@
-//! Keeps the groups of the quorum queues that this node leads as large as wanted, and of members that
-//! are there.
+//! Membership reconciliation: keeps the quorum queues that this node leads at their target size and
+//! replaces members that are gone.
 //!
 //! ```text
-//!  bell ───► events ──► scheduler ──► Examine ──► observer + membership::plan ──► plan
-//!  (nodes, leaders,       ▲   │
-//!   topology, orders)     │   └─────► Perform ──► Members: add, delete ──► outcome
-//!                         └──────────────────────────────────────────────────┘
+//!  triggers ─► events ─► scheduler ──► Examine ──► observer + planner ──► plan
+//!  (peers, leadership,    ▲   │
+//!   metadata, operator)   │   └──────► Perform ──► add or delete a member ──► outcome
+//!                         └─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! What to do is decided in crate `membership`; this is the driver. To look at a queue costs no
-//! message: everything is known on the node that leads it. Before a step it makes sure that it leads.
+//! This module is the driver; the `reconciler-planner` crate makes the decisions. Examining a queue
+//! uses only the leader's local state and sends no messages. Leadership is confirmed before each
+//! step.
 
-mod drive;
-pub(crate) mod hearing;
+mod event_loop;
+pub(crate) mod lost_replicas;
 pub(crate) mod observer;
 pub(crate) mod report;
 
@@ -21,13 +22,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use management::inquiry::{self, Inquiry};
+use management::admin_request::{self, AdminRequest};
 use management::members::MemberError;
-use membership::observed::Observed;
+use membership::observed::ObservedState;
 use membership::plan::{Plan, plan};
-use membership::refusal::Refusal;
-use membership::scheduler::tally::Counts;
-use membership::scheduler::{Event, Order, Outcome, Scheduler};
+use membership::scheduler::stats::SchedulerStats;
+use membership::scheduler::{Event, Outcome, Scheduler, Task};
+use membership::skip_reason::SkipReason;
 use membership::step::{Action, Step};
 use metadata::objects::node::Node;
 use metadata::objects::policy::Policy;
@@ -35,200 +36,200 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::time::Timestamp;
 use parking_lot::Mutex;
+use quorum::api::Role;
 use quorum::group::GroupId;
-use quorum::member::Role;
 use rand::Rng as _;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::cluster::members::Members;
-use crate::cluster::reconciler::drive::{Wheel, drive};
-use crate::cluster::reconciler::hearing::Hearing;
+use crate::cluster::members::MembershipService;
+use crate::cluster::reconciler::event_loop::{ReconcileLoop, run_loop};
+use crate::cluster::reconciler::lost_replicas::LostReplicaPoller;
 use crate::cluster::reconciler::observer::Observer;
 use crate::cluster::{Cluster, channel};
-use crate::config::reconciliation::Reconciliation;
+use crate::config::reconciliation::ReconciliationConfig;
+use crate::metadata_store::MetadataStore;
 use crate::shard;
-use crate::topology::Topology;
 
 /// How long a majority may take to confirm that this node leads.
-const CONFIRM: Duration = Duration::from_millis(500);
-/// How long another node may take to say which members it has lost.
-const QUICK: Duration = Duration::from_secs(3);
-/// Queues that are looked at before others of the runtime have their turn.
-const STRETCH: u32 = 32;
+const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for fetching a peer's list of lost replicas.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of scheduler tasks handled before yielding to the runtime.
+const TASKS_PER_YIELD: u32 = 32;
 
-/// See the module head.
+/// Feeds cluster events to the scheduler and executes the tasks that it returns.
 #[derive(Debug)]
 pub(crate) struct Reconciler {
     cluster: Arc<Cluster>,
-    topology: Arc<Topology>,
-    members: Arc<Members>,
-    settings: Mutex<Reconciliation>,
+    metadata: Arc<MetadataStore>,
+    members: Arc<MembershipService>,
+    settings: Mutex<ReconciliationConfig>,
     scheduler: Mutex<Scheduler>,
     observer: Mutex<Observer>,
-    /// Why the last step for a queue failed.
+    /// The error of each queue whose last step failed.
     failures: Mutex<BTreeMap<QueueId, String>>,
-    hearing: Mutex<Hearing>,
-    /// Somebody else may have to be asked.
-    ask: Notify,
-    /// What policies and nodes were when they were last looked at.
-    seen: Mutex<Seen>,
+    poller: Mutex<LostReplicaPoller>,
+    /// Wakes the lost-replica polling task after its schedule has changed.
+    poll_wakeup: Notify,
+    last_inputs: Mutex<ReconcileInputs>,
 }
 
-/// What policies and nodes were when they were last looked at.
+/// The nodes, policies and connections last seen, used to detect relevant changes.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ReconcileInputs {
     nodes: Vec<Arc<Node>>,
     policies: Vec<Policy>,
-    /// Starts of nodes that were connected.
-    up: BTreeSet<(NodeId, u64)>,
+    /// `(node, boot number)` of each connected peer.
+    connected: BTreeSet<(NodeId, u64)>,
 }
 
-/// A step that has ended; whether it changed anything.
-type Ended = (QueueId, Step, Result<bool, Failure>);
+/// A step and its result. `Ok(true)` means that the membership changed.
+type FinishedStep = (QueueId, Step, Result<bool, StepError>);
 
-/// Why a step was not done.
+/// The reason why a step did not complete.
 #[derive(Debug)]
-enum Failure {
-    /// It was not begun, and that is nobody's fault.
-    NotBegun(String),
-    /// It failed, or nobody knows.
+enum StepError {
+    /// A transient condition prevented the step. Not counted as a failure.
+    NotStarted(String),
+    /// The step failed or its outcome is unknown.
     Failed(String),
 }
 
 impl Reconciler {
     pub(crate) fn new(
         cluster: Arc<Cluster>,
-        topology: Arc<Topology>,
-        members: Arc<Members>,
-        settings: Reconciliation,
+        metadata: Arc<MetadataStore>,
+        members: Arc<MembershipService>,
+        settings: ReconciliationConfig,
     ) -> Self {
         let scheduler = Scheduler::new(shard::now(), settings.timing(), jitter());
         Self {
             cluster,
-            topology,
+            metadata,
             members,
             settings: Mutex::new(settings),
             scheduler: Mutex::new(scheduler),
             observer: Mutex::default(),
             failures: Mutex::default(),
-            hearing: Mutex::default(),
-            ask: Notify::new(),
-            seen: Mutex::default(),
+            poller: Mutex::default(),
+            poll_wakeup: Notify::new(),
+            last_inputs: Mutex::default(),
         }
     }
 
-    /// Goes on with other settings.
-    pub(crate) fn reload(&self, settings: Reconciliation) {
+    /// Applies reloaded settings.
+    pub(crate) fn reload(&self, settings: ReconciliationConfig) {
         let before = std::mem::replace(&mut *self.settings.lock(), settings);
         if before != settings {
-            tracing::info!(
-                ?settings,
-                "the members of quorum queues are looked after in another way"
-            );
-            self.on(Event::Reloaded(settings.timing()));
-            self.cluster.bell.topology();
+            tracing::info!(?settings, "membership reconciliation settings changed");
+            self.dispatch(Event::Reloaded(settings.timing()));
+            self.cluster.triggers.on_metadata_changed();
         }
     }
 
-    /// The settings in force.
-    pub(crate) fn settings(&self) -> Reconciliation {
+    pub(crate) fn settings(&self) -> ReconciliationConfig {
         *self.settings.lock()
     }
 
-    /// What there is to count.
-    pub(crate) fn counts(&self) -> Counts {
-        self.scheduler.lock().counts()
+    pub(crate) fn counts(&self) -> SchedulerStats {
+        self.scheduler.lock().stats()
     }
 
-    /// Runs for as long as the node lives.
+    /// Runs until shutdown. Returns immediately on a standalone node.
     pub(crate) async fn run(self: Arc<Self>) {
-        if self.cluster.group.is_none() {
+        if self.cluster.metadata_group.is_none() {
             return;
         }
-        let wheel = Turning(self);
-        tokio::join!(drive(&wheel), wheel.0.ask_for_lost());
+        let driver = LoopDriver(self);
+        tokio::join!(run_loop(&driver), driver.0.poll_lost_replicas());
     }
 
-    /// Turns what has happened into events.
-    fn listen(&self) {
-        let heard = self.cluster.bell.take();
-        for (queue, leads) in heard.leads {
-            if leads {
-                self.on(Event::Led(queue));
+    /// Converts pending triggers into scheduler events.
+    fn process_triggers(&self) {
+        let pending = self.cluster.triggers.take();
+        for (queue, is_leader) in pending.leadership {
+            if is_leader {
+                self.dispatch(Event::LeadershipGained(queue));
             } else {
-                self.not_led(queue);
+                self.on_leadership_lost(queue);
             }
         }
-        let mut seen = self.seen.lock();
-        if heard.topology {
-            let now = Seen { up: std::mem::take(&mut seen.up), ..Seen::of(&self.topology.state()) };
-            if !now.is_as(&seen) {
-                self.on(Event::Trigger);
+        let mut last_inputs = self.last_inputs.lock();
+        if pending.metadata_changed {
+            let current = ReconcileInputs {
+                connected: std::mem::take(&mut last_inputs.connected),
+                ..ReconcileInputs::from_state(&self.metadata.state())
+            };
+            if !current.same_metadata(&last_inputs) {
+                self.dispatch(Event::Trigger);
             }
-            *seen = now;
+            *last_inputs = current;
         }
-        if heard.nodes {
-            self.on(Event::Trigger);
-            let up: Vec<(NodeId, u64)> =
-                self.cluster.connected().iter().map(|peer| (peer.id, peer.boot)).collect();
-            for start in up.iter().filter(|start| !seen.up.contains(start)) {
-                self.on(Event::Up(start.0));
+        if pending.peers_changed {
+            self.dispatch(Event::Trigger);
+            let connected: Vec<(NodeId, u64)> =
+                self.cluster.connected_peers().iter().map(|peer| (peer.id, peer.boot)).collect();
+            for boot in connected.iter().filter(|boot| !last_inputs.connected.contains(boot)) {
+                self.dispatch(Event::NodeUp(boot.0));
             }
-            self.hearing.lock().connected(shard::now(), &up);
-            self.ask.notify_one();
-            seen.up = up.into_iter().collect();
+            self.poller.lock().set_peers(shard::now(), &connected);
+            self.poll_wakeup.notify_one();
+            last_inputs.connected = connected.into_iter().collect();
         }
-        if heard.now {
-            self.on(Event::Now);
-            self.hearing.lock().all(shard::now());
-            self.ask.notify_one();
+        if pending.pass_requested {
+            self.dispatch(Event::RunNow);
+            self.poller.lock().poll_all_now(shard::now());
+            self.poll_wakeup.notify_one();
         }
     }
 
-    fn not_led(&self, queue: QueueId) {
+    fn on_leadership_lost(&self, queue: QueueId) {
         self.failures.lock().remove(&queue);
-        self.on(Event::NotLed(queue));
+        self.dispatch(Event::LeadershipLost(queue));
     }
 
-    fn on(&self, event: Event) {
-        self.scheduler.lock().on(shard::now(), event, jitter());
+    fn dispatch(&self, event: Event) {
+        self.scheduler.lock().on_event(shard::now(), event, jitter());
     }
 
-    /// Does what the scheduler wants, until it wants nothing now.
-    async fn follow_orders(self: &Arc<Self>, steps: &mut JoinSet<Ended>) {
-        for turn in 1_u32.. {
-            let order = self.scheduler.lock().order(shard::now());
-            match order {
+    /// Handles scheduler tasks until none is due. Steps are spawned onto `steps`.
+    async fn run_due_tasks(self: &Arc<Self>, steps: &mut JoinSet<FinishedStep>) {
+        for count in 1_u32.. {
+            let task = self.scheduler.lock().next_task(shard::now());
+            match task {
                 None => return,
-                Some(Order::Examine(queue)) => match self.examine(queue).await {
-                    Some(plan) => self.on(Event::Examined(queue, Box::new(plan))),
-                    None => self.not_led(queue),
+                Some(Task::Examine(queue)) => match self.examine(queue).await {
+                    Some(plan) => self.dispatch(Event::Examined(queue, Box::new(plan))),
+                    None => self.on_leadership_lost(queue),
                 },
-                Some(Order::Perform(queue, step)) => {
-                    if let Some(node) = step.action.relies_on() {
-                        self.observer.lock().expects(node);
+                Some(Task::Perform(queue, step)) => {
+                    if let Some(node) = step.action.target_node() {
+                        self.observer.lock().add_expected_member(node);
                     }
                     let this = Arc::clone(self);
                     steps.spawn(async move {
-                        let wanted = step.clone();
-                        let work = async move { this.perform(queue, &wanted).await };
-                        // A defect there must not keep the place of this queue for ever.
-                        let ended = tokio::spawn(work).await;
-                        let cut_off =
-                            |error: tokio::task::JoinError| Err(Failure::Failed(error.to_string()));
-                        (queue, step, ended.unwrap_or_else(cut_off))
+                        let task_step = step.clone();
+                        let work = async move { this.perform(queue, &task_step).await };
+                        // The nested task ensures that a panic does not leak the queue's
+                        // concurrency slot.
+                        let result = tokio::spawn(work).await;
+                        let on_join_error = |error: tokio::task::JoinError| {
+                            Err(StepError::Failed(error.to_string()))
+                        };
+                        (queue, step, result.unwrap_or_else(on_join_error))
                     });
                 }
             }
-            if turn.is_multiple_of(STRETCH) {
+            if count.is_multiple_of(TASKS_PER_YIELD) {
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// The plan for a queue; `None` if it is not led here, or is gone.
+    /// Plans the next step for `queue`. Returns `None` if the queue is deleted or not led by this
+    /// node.
     async fn examine(&self, queue: QueueId) -> Option<Plan> {
         match self.cluster.host.role(GroupId::from(queue))? {
             Role::Leader { .. } => {}
@@ -236,194 +237,203 @@ impl Reconciler {
         }
         let (desired, observed) = self.observe(queue)?;
         let plan = plan(&desired, &observed);
-        self.log(&observed, &plan);
+        self.log_skip_reasons(&observed, &plan);
         if plan.awaits_progress() {
             // A group that fails to wake logs the error itself.
-            drop(self.cluster.host.rouse(GroupId::from(queue)).await);
+            drop(self.cluster.host.wake(GroupId::from(queue)).await);
         }
         Some(plan)
     }
 
-    fn log(&self, observed: &Observed, plan: &Plan) {
-        // What dangles does not go away by itself, and nobody else tells.
-        for refusal in &plan.refusals {
-            let name =
-                self.topology.state().queue_by_id(observed.queue).map(|one| one.name.clone());
-            let name = name.as_deref().unwrap_or_default();
-            if matches!(refusal, Refusal::Dangling { .. } | Refusal::NoMajority { .. }) {
-                tracing::warn!(queue = name, reason = %refusal, "members stay as they are");
+    fn log_skip_reasons(&self, observed: &ObservedState, plan: &Plan) {
+        // Warn about conditions that do not resolve themselves and are not logged elsewhere.
+        for skip_reason in &plan.skip_reasons {
+            let state = self.metadata.state();
+            let queue = state.queue_by_id(observed.queue);
+            let (vhost, name) =
+                queue.map(|queue| (&*queue.vhost, &*queue.name)).unwrap_or_default();
+            if matches!(skip_reason, SkipReason::Dangling { .. } | SkipReason::NoMajority { .. }) {
+                tracing::warn!(vhost, queue = name, reason = %skip_reason, "cannot reconcile queue membership");
             } else {
-                tracing::debug!(queue = name, reason = %refusal, "members stay as they are");
+                tracing::debug!(vhost, queue = name, reason = %skip_reason, "skipped membership change");
             }
         }
     }
 
-    /// Carries out a step; whether it changed anything.
-    async fn perform(&self, queue: QueueId, step: &Step) -> Result<bool, Failure> {
-        let leads = self.cluster.host.read_index(GroupId::from(queue));
-        match tokio::time::timeout(CONFIRM, leads).await {
+    /// Confirms leadership and executes `step`. Returns whether the membership changed.
+    async fn perform(&self, queue: QueueId, step: &Step) -> Result<bool, StepError> {
+        let confirmation = self.cluster.host.read_index(GroupId::from(queue));
+        match tokio::time::timeout(LEADERSHIP_CHECK_TIMEOUT, confirmation).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => return Err(Failure::NotBegun(error.to_string())),
-            Err(_) => return Err(Failure::NotBegun(Refusal::Unconfirmed.to_string())),
+            Ok(Err(error)) => return Err(StepError::NotStarted(error.to_string())),
+            Err(_) => return Err(StepError::NotStarted(SkipReason::Unconfirmed.to_string())),
         }
         let changed = match &step.action {
             Action::Add { node } | Action::Promote { node } => {
-                self.members.add_here(queue, node.id).await
+                self.members.add_as_leader(queue, node.id).await
             }
-            // What the node was before goes first, and is known from the record.
-            Action::Replace { with, .. } => self.members.add_here(queue, with.id).await,
-            Action::Remove { node } => self.members.delete_here(queue, node.id, false).await,
+            // The add finds the old member in the metadata and removes it first.
+            Action::Replace { replacement, .. } => {
+                self.members.add_as_leader(queue, replacement.id).await
+            }
+            Action::Remove { node } => self.members.delete_as_leader(queue, node.id, false).await,
         };
-        changed.map(|changed| changed.changed).map_err(Failure::from)
+        changed.map(|changed| changed.changed).map_err(StepError::from)
     }
 
-    fn ended(&self, (queue, step, ended): Ended) {
-        let state = self.topology.state();
+    fn on_step_finished(&self, (queue, step, result): FinishedStep) {
+        let state = self.metadata.state();
         let name = state.queue_by_id(queue).map(|queue| queue.name.clone());
         let name = name.as_deref().unwrap_or_default();
-        let outcome = match ended {
+        let vhost = state.queue_by_id(queue).map(|queue| &*queue.vhost).unwrap_or_default();
+        let outcome = match result {
             Ok(changed) => {
                 self.failures.lock().remove(&queue);
-                if let Some(node) = step.action.relies_on() {
-                    // If it had lost its part, it has got it again.
-                    self.observer.lock().has_found(node, queue);
+                if let Some(node) = step.action.target_node() {
+                    // If the node's replica was lost, this step has replaced it.
+                    self.observer.lock().clear_lost(node, queue);
                 }
                 if changed {
-                    tracing::info!(queue = name, step = %step.action, reason = %step.reason, "done");
+                    tracing::info!(queue = name, step = %step.action, reason = %step.reason, "reconciliation step completed");
                 }
                 Outcome::Done
             }
-            Err(Failure::NotBegun(why)) => {
-                tracing::info!(queue = name, step = %step.action, reason = %step.reason, why, "not begun");
-                Outcome::NotBegun
+            Err(StepError::NotStarted(cause)) => {
+                tracing::info!(queue = name, step = %step.action, reason = %step.reason, cause, "reconciliation step not started");
+                Outcome::NotStarted
             }
-            Err(Failure::Failed(error)) => {
-                tracing::warn!(queue = name, step = %step.action, reason = %step.reason, error, "failed");
-                // Of one that is led elsewhere by now others have to know.
-                if self.scheduler.lock().leads(queue) {
+            Err(StepError::Failed(error)) => {
+                tracing::warn!(vhost, queue = name, step = %step.action, reason = %step.reason, error, "reconciliation step failed");
+                // If leadership has moved, the new leader reports on this queue.
+                if self.scheduler.lock().is_leader(queue) {
                     self.failures.lock().insert(queue, format!("{}: {error}", step.action));
                 }
                 Outcome::Failed
             }
         };
-        self.on(Event::Finished { queue, step, outcome });
+        self.dispatch(Event::Finished { queue, step, outcome });
     }
 
-    /// Asks the connected nodes which members they have lost although they are what they were.
-    async fn ask_for_lost(self: &Arc<Self>) {
-        let question = Bytes::from(Inquiry::LostMembers.encode());
-        let mut asked = JoinSet::new();
+    /// Polls the connected peers for replicas that have lost their data although the node kept its
+    /// identity.
+    async fn poll_lost_replicas(self: &Arc<Self>) {
+        let request = Bytes::from(AdminRequest::LostMembers.encode());
+        let mut requests = JoinSet::new();
         loop {
             let (due, deadline) = {
-                let mut hearing = self.hearing.lock();
-                (hearing.due(shard::now()), hearing.deadline())
+                let mut poller = self.poller.lock();
+                (poller.take_due(shard::now()), poller.deadline())
             };
-            for start in due {
-                let (road, question) = (self.cluster.road.clone(), question.clone());
-                asked.spawn(async move {
-                    let answer = road.request(start.0, channel::INQUIRIES, question, QUICK).await;
-                    (start, answer)
+            for boot in due {
+                let (transport, request) = (self.cluster.transport.clone(), request.clone());
+                requests.spawn(async move {
+                    let response = transport
+                        .request(boot.0, channel::ADMIN_REQUESTS, request, POLL_TIMEOUT)
+                        .await;
+                    (boot, response)
                 });
             }
             tokio::select! {
-                () = self.ask.notified() => {}
-                () = until(deadline) => {}
-                Some(answer) = asked.join_next(), if !asked.is_empty() => match answer {
-                    Ok((start, answer)) => self.has_answered(start, answer.as_deref()),
-                    Err(error) => tracing::error!(%error, "a question was cut off"),
+                () = self.poll_wakeup.notified() => {}
+                () = sleep_until(deadline) => {}
+                Some(response) = requests.join_next(), if !requests.is_empty() => match response {
+                    Ok((boot, response)) => self.on_poll_response(boot, response.as_deref()),
+                    Err(error) => tracing::error!(%error, "lost-replica poll task panicked or was cancelled"),
                 },
             }
         }
     }
 
-    fn has_answered(&self, start: (NodeId, u64), answer: Option<&[u8]>) {
-        let node = start.0;
-        let lost = answer.map(inquiry::decode::<Vec<u64>>);
-        self.hearing.lock().answered(shard::now(), start, matches!(lost, Some(Ok(_))));
+    fn on_poll_response(&self, boot: (NodeId, u64), response: Option<&[u8]>) {
+        let node = boot.0;
+        let lost = response.map(admin_request::decode::<Vec<u64>>);
+        self.poller.lock().on_poll_finished(shard::now(), boot, matches!(lost, Some(Ok(_))));
         match lost {
-            Some(Ok(lost)) => self.has_lost(node, lost.into_iter().map(QueueId).collect()),
-            Some(Err(error)) => tracing::warn!(%node, %error, "an answer about lost members"),
+            Some(Ok(lost)) => self.on_lost_replicas(node, lost.into_iter().map(QueueId).collect()),
+            Some(Err(error)) => {
+                tracing::warn!(%node, %error, "failed to decode the peer's list of lost replicas")
+            }
             None => {}
         }
     }
 
-    fn has_lost(&self, node: NodeId, lost: BTreeSet<QueueId>) {
-        let new = self.observer.lock().has_lost(node, lost);
-        for queue in &new {
-            self.on(Event::Touched(*queue));
+    fn on_lost_replicas(&self, node: NodeId, lost: BTreeSet<QueueId>) {
+        let newly_lost = self.observer.lock().set_lost(node, lost);
+        for queue in &newly_lost {
+            self.dispatch(Event::QueueChanged(*queue));
         }
-        if !new.is_empty() {
-            // There is an earlier time to wait for.
-            self.cluster.bell.topology();
+        if !newly_lost.is_empty() {
+            // Wake the loop, because the scheduler's deadline has moved forward.
+            self.cluster.triggers.on_metadata_changed();
         }
     }
 }
 
-/// The reconciler, as it is turned.
-struct Turning(Arc<Reconciler>);
+/// Implements [`ReconcileLoop`] for a shared [`Reconciler`].
+struct LoopDriver(Arc<Reconciler>);
 
-impl Wheel for Turning {
-    type Ended = Ended;
+impl ReconcileLoop for LoopDriver {
+    type StepOutput = FinishedStep;
 
-    async fn rung(&self) {
-        self.0.cluster.bell.rung().await;
+    async fn wait_for_trigger(&self) {
+        self.0.cluster.triggers.notified().await;
     }
 
-    fn listen(&self) {
-        self.0.listen();
+    fn process_triggers(&self) {
+        self.0.process_triggers();
     }
 
-    async fn work(&self, steps: &mut JoinSet<Ended>) {
-        self.0.follow_orders(steps).await;
+    async fn run_due_tasks(&self, steps: &mut JoinSet<FinishedStep>) {
+        self.0.run_due_tasks(steps).await;
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.0.scheduler.lock().deadline().map(from_now)
+        self.0.scheduler.lock().deadline().map(to_instant)
     }
 
-    fn ended(&self, step: Ended) {
-        self.0.ended(step);
+    fn on_step_finished(&self, step: FinishedStep) {
+        self.0.on_step_finished(step);
     }
 }
 
-impl From<MemberError> for Failure {
+impl From<MemberError> for StepError {
     fn from(error: MemberError) -> Self {
         match error {
-            MemberError::ChangeUnderWay
+            MemberError::ChangeInProgress
             | MemberError::NotLeader
             | MemberError::NoLeader
-            | MemberError::Unavailable(_) => Self::NotBegun(error.to_string()),
+            | MemberError::Unavailable(_) => Self::NotStarted(error.to_string()),
             _ => Self::Failed(error.to_string()),
         }
     }
 }
 
-impl Seen {
-    pub(crate) fn of(state: &State) -> Self {
+impl ReconcileInputs {
+    pub(crate) fn from_state(state: &State) -> Self {
         let policies = state.vhosts().flat_map(|vhost| {
             state.policies(&vhost.name).chain(state.operator_policies(&vhost.name)).cloned()
         });
-        let up = BTreeSet::new();
-        Self { nodes: state.nodes().cloned().collect(), policies: policies.collect(), up }
+        let connected = BTreeSet::new();
+        Self { nodes: state.nodes().cloned().collect(), policies: policies.collect(), connected }
     }
 
-    pub(crate) fn is_as(&self, other: &Self) -> bool {
+    pub(crate) fn same_metadata(&self, other: &Self) -> bool {
         self.nodes == other.nodes && self.policies == other.policies
     }
 }
 
-/// Thousandths of the interval, a tenth at most.
+/// Returns a random jitter in thousandths of the interval, at most ±10%.
 fn jitter() -> i16 {
     rand::rng().random_range(-100..=100)
 }
 
-async fn until(deadline: Option<Timestamp>) {
+async fn sleep_until(deadline: Option<Timestamp>) {
     match deadline {
         None => std::future::pending().await,
-        Some(deadline) => tokio::time::sleep_until(from_now(deadline)).await,
+        Some(deadline) => tokio::time::sleep_until(to_instant(deadline)).await,
     }
 }
 
-fn from_now(at: Timestamp) -> Instant {
+fn to_instant(at: Timestamp) -> Instant {
     Instant::now() + Duration::from_millis(at.0.saturating_sub(shard::now().0))
 }

@@ -14,30 +14,30 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use journal::op::Op;
 use metadata::command::Command;
-use metadata::objects::member::Stage;
+use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use model::id::{NodeId, Seq};
-use quorum::change::Change;
-use quorum::recovered::Recovered;
+use quorum::change::MembershipChange;
+use quorum::recovered::RecoveredLog;
 
-use crate::cluster::formation::Query;
-use crate::cluster::steward::{INTERVAL, SLOW};
-use crate::cluster::{Cluster, GROUP, Group, changer, identity};
-use crate::topology::Topology;
+use crate::cluster::controller::{JOIN_TIMEOUT, RETRY_INTERVAL};
+use crate::cluster::formation::FormationRequest;
+use crate::cluster::{Cluster, METADATA_GROUP, MetadataGroup, change_executor, identity};
+use crate::metadata_store::MetadataStore;
 
-/// What the log and the HTTP API say during a resynchronisation.
-pub(crate) const STATUS: &str = "this node's journal has lost data; the node does not vote or \
+/// Reported in the log and by the HTTP API during a resynchronisation.
+pub(crate) const STATUS_MESSAGE: &str = "this node's journal has lost data; the node does not vote or \
     serve until it has resynchronised, which needs a majority of the cluster without this node";
 
 /// How often the log repeats why the node is waiting.
-const REMINDER: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Whether another node may have the log of a quorum queue. If not, the local member is kept.
-pub(crate) fn has_other_copy(queue: &Queue, me: NodeId) -> bool {
-    queue
-        .members
-        .iter()
-        .any(|member| member.node != me && !matches!(member.stage, Stage::Lost | Stage::Unstarted))
+pub(crate) fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
+    queue.members.iter().any(|member| {
+        member.node != local_id
+            && !matches!(member.stage, MemberStage::Lost | MemberStage::Unstarted)
+    })
 }
 
 impl Cluster {
@@ -47,45 +47,52 @@ impl Cluster {
     /// # Errors
     /// If the metadata group cannot start or the identity file cannot be written.
     pub(crate) async fn resync(&self, highest: Seq) -> Result<(), String> {
-        let Some(group) = &self.group else { return Ok(()) };
-        let (topology, stream) = (&*group.part.topology, GROUP.stream());
-        tracing::warn!("{STATUS}");
-        retry(|| self.ask_leader(group, Query::Leave)).await;
+        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let (metadata, stream) = (&*group.replica.metadata, METADATA_GROUP.stream());
+        tracing::warn!("{STATUS_MESSAGE}");
+        retry(|| self.send_to_leader(group, FormationRequest::Leave)).await;
 
         // Kept until now, because `recover-metadata` may need it if there is no majority.
         self.journal.submit(vec![Op::Release { stream, first: Seq(0), last: highest }]);
-        self.berths.recovered([(stream, Recovered::new(highest))]);
-        self.start_group().await?;
-        retry(|| self.ask_leader(group, Query::Join { name: self.name.clone() })).await;
-        retry(|| mark_members_lost(topology)).await;
+        self.replicas.add_recovered([(stream, RecoveredLog::new(highest))]);
+        self.start_metadata_group().await?;
+        retry(|| self.send_to_leader(group, FormationRequest::Join { name: self.name.clone() }))
+            .await;
+        retry(|| mark_members_lost(metadata)).await;
 
-        // The next start must know that those commands are committed before it starts a member.
+        // The next boot must see those commands as committed before it starts any replica.
         let written = self.journal.submit(Vec::new());
-        self.journal.hasten();
-        topology.durable(written).await;
-        identity::update(&group.directory, |identity| identity.resync = false)?;
+        self.journal.request_sync();
+        metadata.wait_durable(written).await;
+        identity::update(&group.data_dir, |identity| identity.resync = false)?;
         tracing::info!("resynchronised the metadata; quorum queue members are being replaced");
         Ok(())
     }
 
-    async fn ask_leader(&self, group: &Group, query: Query) -> Result<(), String> {
-        let peers = self.look_around(&group.listed).await;
-        let leader = peers.iter().find_map(|peer| peer.standing.as_ref()?.leader);
+    async fn send_to_leader(
+        &self,
+        group: &MetadataGroup,
+        request: FormationRequest,
+    ) -> Result<(), String> {
+        let peers = self.poll_peers(&group.configured_peers).await;
+        let leader = peers.iter().find_map(|peer| peer.status.as_ref()?.leader);
         match leader.ok_or("the other nodes have no metadata leader")? {
-            // The answer to a join was lost, and this node has been elected since.
-            leader if leader == self.me.node && group.proposer.leader() == Some(leader) => Ok(()),
-            leader => self.ask(leader, &query, SLOW).await,
+            // The response to a join was lost, and this node has been elected since.
+            leader if leader == self.local.node && group.proposer.leader() == Some(leader) => {
+                Ok(())
+            }
+            leader => self.send_formation_request(leader, &request, JOIN_TIMEOUT).await,
         }
     }
 
     /// On the leader: removes `node` from the metadata group, and returns once that is committed.
     pub(super) async fn remove_for_resync(&self, node: NodeId) -> Result<(), String> {
         // A deposed leader may have an outdated membership.
-        self.host.read_index(GROUP).await.map_err(|error| error.to_string())?;
-        let status = self.host.status(GROUP).ok_or("the metadata group has stopped")?;
+        self.host.read_index(METADATA_GROUP).await.map_err(|error| error.to_string())?;
+        let status = self.host.status(METADATA_GROUP).ok_or("the metadata group has stopped")?;
         if status.members.iter().any(|member| member.node == node) {
             tracing::warn!(%node, "a node has lost journal data; removing its metadata vote until it has resynchronised");
-            self.change_metadata_members(Change::Remove(node))
+            self.change_metadata_members(MembershipChange::Remove(node))
                 .await
                 .map_err(|error| error.to_string())
         } else if status.is_changing {
@@ -96,30 +103,34 @@ impl Cluster {
     }
 }
 
-async fn mark_members_lost(topology: &Topology) -> Result<(), String> {
+async fn mark_members_lost(metadata: &MetadataStore) -> Result<(), String> {
     // Once this empty command is applied, the local state includes all earlier commands.
-    topology.submit(Command::MembersStarted(Vec::new())).await.map_err(|refusal| refusal.text)?;
-    let (state, me) = (topology.state(), topology.me());
+    metadata.submit(Command::MembersStarted(Vec::new())).await.map_err(|refusal| refusal.text)?;
+    let (state, local_id) = (metadata.state(), metadata.local_id());
     let mut pending = Vec::new();
-    for queue in state.all_queues().filter(|queue| has_other_copy(queue, me)) {
-        if let Some(member) = queue.member(me).filter(|member| member.stage != Stage::Lost) {
-            pending.push(topology.submit(Command::MemberLost(changer::name(queue.id, member))));
+    for queue in state.all_queues().filter(|queue| has_other_copy(queue, local_id)) {
+        if let Some(member) =
+            queue.member(local_id).filter(|member| member.stage != MemberStage::Lost)
+        {
+            pending.push(
+                metadata.submit(Command::MemberLost(change_executor::member_key(queue.id, member))),
+            );
         }
     }
     try_join_all(pending).await.map(drop).map_err(|refusal| refusal.text)
 }
 
 async fn retry<F: Future<Output = Result<(), String>>>(step: impl Fn() -> F) {
-    let mut logged = tokio::time::Instant::now();
+    let mut last_logged = tokio::time::Instant::now();
     while let Err(reason) = step().await {
-        if logged.elapsed() >= REMINDER {
-            logged = tokio::time::Instant::now();
+        if last_logged.elapsed() >= LOG_INTERVAL {
+            last_logged = tokio::time::Instant::now();
             tracing::warn!(
                 %reason,
-                "{STATUS}; start the other nodes, or if they cannot form a majority, run `leveret \
+                "{STATUS_MESSAGE}; start the other nodes, or if they cannot form a majority, run `leveret \
                  recover-metadata` on an intact node"
             );
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

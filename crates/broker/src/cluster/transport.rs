@@ -1,4 +1,4 @@
-//! The way of Raft's messages between nodes.
+//! Sends Raft and other cluster traffic over the peer links.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -8,74 +8,74 @@ use std::time::Duration;
 use bytes::Bytes;
 use model::id::NodeId;
 use peer::links::Links;
-use peer::outbox::NotSent;
-use quorum::member::{Boxed, NotConnected, RequestError, Transport};
+use peer::outbox::SendError;
+use quorum::api::{BoxedFuture, NotConnected, RequestError, Transport};
 
 use crate::cluster::channel;
-use crate::cluster::lanes::Way;
+use crate::cluster::send_queues::MessageSink;
 
-/// The links, once there are any. A node on its own has none.
+/// Shared handle to the peer links. Empty during early startup and on a standalone node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Road(Arc<OnceLock<Arc<Links>>>);
+pub(crate) struct PeerTransport(Arc<OnceLock<Arc<Links>>>);
 
-impl Road {
-    /// From now on there are links.
-    pub(crate) fn open(&self, links: Arc<Links>) {
-        self.0.set(links).expect("links are made once");
+impl PeerTransport {
+    /// Installs the links. Must be called at most once.
+    pub(crate) fn set_links(&self, links: Arc<Links>) {
+        self.0.set(links).expect("links are set only once");
     }
 
     pub(crate) fn links(&self) -> Option<&Arc<Links>> {
         self.0.get()
     }
 
-    /// Sends a message, which is lost if the node is not connected or too much waits already.
+    /// Sends a message on a best-effort basis. Returns `false` if the link is disconnected or full.
     pub(crate) fn send(&self, to: NodeId, channel: u8, payload: Bytes) -> bool {
         self.links().is_some_and(|links| links.send(to, channel, payload).is_ok())
     }
 
-    /// Sends a request; `None`: there is no answer.
+    /// Sends a request. Returns `None` on failure or timeout.
     pub(crate) async fn request(
         &self,
         to: NodeId,
         channel: u8,
         payload: Bytes,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<Bytes> {
-        self.links()?.request(to, channel, payload, within).await.ok()
+        self.links()?.request(to, channel, payload, timeout).await.ok()
     }
 }
 
-impl Way for Road {
-    fn take(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), NotSent> {
-        self.links().ok_or(NotSent::NotConnected)?.send(to, channel, payload)
+impl MessageSink for PeerTransport {
+    fn try_send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
+        self.links().ok_or(SendError::NotConnected)?.send(to, channel, payload)
     }
 
-    async fn room(&self, to: NodeId) {
+    async fn wait_for_capacity(&self, to: NodeId) {
         if let Some(links) = self.links() {
-            links.room(to).await;
+            links.wait_for_capacity(to).await;
         }
     }
 }
 
-impl Transport for Road {
+impl Transport for PeerTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
         let links = self.links().ok_or(NotConnected)?;
-        // A window bounds a group's appends, and so their answers. What else waits is of no concern to
-        // them: nobody would send them again.
-        links.send_bounded(to, channel::RAFT_MESSAGES, payload).map_err(|_| NotConnected)
+        // Bypass the outbox limit: a per-group window already bounds appends and their responses,
+        // and they would not be resent if unrelated traffic caused them to be dropped.
+        links.force_send(to, channel::RAFT_MESSAGES, payload).map_err(|_| NotConnected)
     }
 
-    fn has_room(&self, to: NodeId) -> bool {
+    fn has_capacity(&self, to: NodeId) -> bool {
         let Some(links) = self.links() else { return true };
         let mut context = Context::from_waker(Waker::noop());
-        pin!(links.room(to)).as_mut().poll(&mut context).is_ready()
+        pin!(links.wait_for_capacity(to)).as_mut().poll(&mut context).is_ready()
     }
 
-    fn room(&self, to: NodeId) -> Boxed<()> {
+    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()> {
         let links = self.links().map(Arc::clone);
         Box::pin(async move {
             if let Some(links) = links {
-                links.room(to).await;
+                links.wait_for_capacity(to).await;
             }
         })
     }
@@ -84,16 +84,16 @@ impl Transport for Road {
         &self,
         to: NodeId,
         payload: Bytes,
-        within: Duration,
-    ) -> Boxed<Result<Bytes, RequestError>> {
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
         let links = self.links().map(Arc::clone);
         Box::pin(async move {
             let links = links.ok_or(RequestError::NotConnected)?;
-            let answer = links.request(to, channel::RAFT_REQUESTS, payload, within).await;
-            answer.map_err(|error| match error {
+            let response = links.request(to, channel::RAFT_REQUESTS, payload, timeout).await;
+            response.map_err(|error| match error {
                 peer::links::RequestError::TimedOut => RequestError::TimedOut,
                 peer::links::RequestError::Lost
-                | peer::links::RequestError::NotSent(NotSent::NotConnected) => {
+                | peer::links::RequestError::NotSent(SendError::NotConnected) => {
                     RequestError::NotConnected
                 }
                 other => RequestError::Refused(other.to_string()),

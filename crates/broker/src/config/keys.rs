@@ -1,24 +1,24 @@
-//! Every key, in the order of the documented file: its name, kind, default and meaning.
+//! The table of configuration keys, with their types, defaults and descriptions.
 //!
-//! This table is the only place that knows a key's default and bounds. `config/leveret.toml` is written from
-//! it and [`super::Config`] is read through it; a test holds them together.
+//! This table is the only source of defaults and bounds. [`super::Config`] is validated against it
+//! and `config/leveret.toml` is generated from it; a test checks that the file is up to date.
 
 use std::time::Duration;
 
-use super::value::{Kind, Unit};
+use super::value::{Kind, TimeUnit};
 
-/// One key of the configuration.
+/// Definition of a configuration key.
 #[derive(Debug)]
 pub struct Key {
-    /// Dotted name; `_` joins words, so `__` never occurs and stands for the dot in the environment.
+    /// Dotted name. Never contains `__`, which stands for the dot in environment variables.
     pub name: &'static str,
-    /// What it accepts.
+    /// Type and bounds of the value.
     pub kind: Kind,
-    /// Its default, in TOML.
+    /// Default value in TOML syntax.
     pub default: &'static str,
-    /// What it means: sentences, one per line.
-    pub meaning: &'static str,
-    /// Whether its value is hidden when it is shown.
+    /// Documentation for operators, copied line by line into `config/leveret.toml`.
+    pub description: &'static str,
+    /// Whether the value is redacted in output.
     pub secret: bool,
 }
 
@@ -27,8 +27,8 @@ const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
 const TIB: u64 = 1024 * GIB;
 
-const TEXT: Kind = Kind::Text { empty: false };
-const TEXT_OR_NONE: Kind = Kind::Text { empty: true };
+const TEXT: Kind = Kind::Text { allow_empty: false };
+const OPTIONAL_TEXT: Kind = Kind::Text { allow_empty: true };
 const LIMIT: Kind = Kind::Count { min: 1, max: 1_000_000_000, unlimited: true };
 
 const fn size(min: u64, max: u64) -> Kind {
@@ -37,484 +37,548 @@ const fn size(min: u64, max: u64) -> Kind {
 
 const fn millis(min: u64, max: u64) -> Kind {
     let (min, max) = (Duration::from_millis(min), Duration::from_millis(max));
-    Kind::Span { unit: Unit::Milliseconds, min, max, none: false }
+    Kind::Duration { unit: TimeUnit::Milliseconds, min, max, allow_none: false }
 }
 
-const fn key(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Key {
-    Key { name, kind, default, meaning, secret: false }
+const fn key(
+    name: &'static str,
+    kind: Kind,
+    default: &'static str,
+    description: &'static str,
+) -> Key {
+    Key { name, kind, default, description, secret: false }
 }
 
-/// All keys.
+/// All keys, in the order of `config/leveret.toml`.
 pub const KEYS: &[Key] = &[
     key(
         "node.name",
         TEXT,
         "\"leveret\"",
-        "Name of this node: what the HTTP API, metrics and peers call it.\n\
-         Letters, digits, '.', '-' and '_'. Do not change it once the node has data.",
+        "Name of this node in the HTTP API, in metrics and in cluster.peers. May \
+         contain\nletters, digits, '.', '-' and '_'. Do not change it once the node has data.",
     ),
     key(
         "node.shards",
         Kind::Count { min: 0, max: 256, unlimited: false },
         "0",
-        "Number of tasks that share the work of all queues; 0 takes one per processor.",
+        "Number of shards, the tasks among which the node's queues are distributed. 0 \
+         starts\none shard per CPU.",
     ),
     key(
         "node.role",
         Kind::OneOf(&["full", "witness"]),
         "\"full\"",
-        "\"witness\" makes a node of a cluster that votes on the topology and keeps no quorum queues.",
+        "Role of this node in a cluster. A \"witness\" votes in the metadata Raft group \
+         but\nhosts no quorum queue members.",
     ),
     key(
         "node.zone",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "Where the node is, such as a rack or a data centre; empty says nothing.\n\
-         The members of a quorum queue are spread over the zones of their nodes as evenly as can be.",
+        "Failure domain of this node, such as a rack or a data centre; empty if \
+         unspecified.\nThe members of a quorum queue are spread across zones as evenly as \
+         possible.",
     ),
     key(
         "data_dir",
         TEXT,
         "\"data\"",
-        "Folder of everything that the node keeps: journal, metadata, identity.\n\
-         Created if missing; used by one node at a time. A relative path starts at the working folder.",
+        "Directory for the node's journal, metadata store and identity file. It is created \
+         if\nmissing and cannot be shared between nodes. A relative path is resolved against \
+         the\nworking directory.",
     ),
     key(
         "listeners.amqp",
         Kind::Address,
         "\"0.0.0.0:5672\"",
-        "Where AMQP 0.9.1 clients connect without TLS.",
+        "Listen address for AMQP 0.9.1 without TLS.",
     ),
     key(
         "listeners.amqps",
         Kind::Address,
         "\"none\"",
-        "Where AMQP 0.9.1 clients connect with TLS (usually port 5671). Needs tls.certificate and tls.key.",
+        "Listen address for AMQP 0.9.1 over TLS (usually port 5671). Requires \
+         tls.certificate\nand tls.key.",
     ),
     key(
         "listeners.http",
         Kind::Address,
         "\"0.0.0.0:15672\"",
-        "Where the HTTP API and the web page are served.",
+        "Listen address for the HTTP API and the web UI.",
     ),
     key(
         "listeners.metrics",
         Kind::Address,
         "\"0.0.0.0:15692\"",
-        "Where Prometheus scrapes /metrics. It asks for no password: keep it off public networks.",
+        "Listen address for the Prometheus endpoint, /metrics. The endpoint is \
+         not\nauthenticated, so do not expose it to public networks.",
     ),
     key(
         "listeners.peer",
         Kind::Address,
         "\"127.0.0.1:25672\"",
-        "Where the other nodes of the cluster connect; open only if cluster.peers names others.\n\
-         What they say to each other is encrypted only with cluster.tls: without, keep it on a private network.",
+        "Listen address for connections from other nodes. Not opened on a standalone \
+         node.\nTraffic between nodes is encrypted only if cluster.tls.* is set; otherwise use \
+         a\nprivate network.",
     ),
     key(
         "cluster.name",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "Name of the cluster that clients are told; empty takes node.name.\n\
-         Nodes that are given different names do not talk to each other.",
+        "Name of the cluster, as reported to clients. If empty, it is derived from the name \
+         of\nthe first node. Nodes configured with different cluster names refuse to connect \
+         to\neach other.",
     ),
     key(
         "cluster.peers",
-        Kind::List { words: &[] },
+        Kind::List { choices: &[] },
         "[]",
-        "Nodes of the cluster, each \"NAME@ADDRESS:PORT\" with the peer listener's address.\n\
-         The same list can be given to all of them. Without another node in it, a node is on its own.\n\
-         A node that comes later needs itself and one that is there; they find each other.",
+        "Nodes of the cluster, each as \"NAME@ADDRESS:PORT\" with the address of its \
+         peer\nlistener. All nodes can use the same list. If the list names no other node, the \
+         node\nruns standalone. A node that joins later needs to list only itself and one \
+         existing\nnode, and discovers the rest.",
     ),
     Key {
         secret: true,
         ..key(
             "cluster.secret",
-            TEXT_OR_NONE,
+            OPTIONAL_TEXT,
             "\"\"",
-            "What all nodes of the cluster know and nobody else; needed with cluster.peers.\n\
-             At least 16 characters that nobody can guess.",
+            "Shared secret with which nodes authenticate each other. Required in a cluster. \
+             Use\nthe same random value of at least 16 characters on all nodes.",
         )
     },
     key(
         "cluster.silence_timeout",
         millis(200, 60_000),
         "\"2s\"",
-        "A node that is not heard for so long counts as down, and others lead what it led.\n\
-         One whose process has ended is noticed at once.",
+        "A node is considered down if nothing is received from it for this long; the \
+         Raft\ngroups that it led then elect new leaders. The exit of a node's process is \
+         detected\nimmediately.",
     ),
     key(
         "cluster.tls.certificate",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the certificate that this node shows other nodes, and its chain. With it nodes talk over TLS, and\n\
-         all of them must. It has to be good for the host in cluster.peers. Read again when it changes.",
+        "PEM file with the certificate chain that this node presents to other nodes. \
+         Enables\nTLS between nodes, which must then be enabled on all of them. Requires \
+         cluster.tls.key\nand cluster.tls.ca. The certificate must be valid for this node's host \
+         in\ncluster.peers. Reloaded when the file changes.",
     ),
     key(
         "cluster.tls.key",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with that certificate's private key, not encrypted. Read again when it changes.",
+        "PEM file with the unencrypted private key for cluster.tls.certificate. Reloaded \
+         when\nthe file changes.",
     ),
     key(
         "cluster.tls.ca",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the authorities that sign the nodes' certificates. Read again when it changes.",
+        "PEM file with the CA certificates used to verify other nodes. Reloaded when the \
+         file\nchanges.",
     ),
     key(
         "cluster.tls.verify",
         Kind::OneOf(&["none", "required"]),
         "\"required\"",
-        "Certificates of nodes that connect: \"required\" refuses those without one (the cluster's secret is needed\n\
-         all the same), \"none\" asks for none.",
+        "Whether connecting nodes must present a certificate: \"required\" enforces mutual \
+         TLS,\n\"none\" does not request one. cluster.secret is checked in both cases.",
     ),
     key(
         "quorum_queue.initial_group_size",
         Kind::Count { min: 1, max: 255, unlimited: false },
         "3",
-        "Members of a quorum queue that does not say how many it wants. An even number is lowered by one.",
+        "Number of members of a quorum queue declared without \
+         x-quorum-initial-group-size.\nRounded down to an odd number.",
     ),
     key(
         "quorum_queue.publish_timeout",
         millis(1, 600_000),
         "\"30s\"",
-        "How long messages for a quorum queue wait for a leader with a majority before they are refused.",
+        "How long a publish to a quorum queue waits for a leader with a majority before it \
+         is\nnacked.",
     ),
     key(
         "quorum_queue.consumer_disconnected_timeout",
         millis(1, 3_600_000),
         "\"60s\"",
-        "How long a quorum queue keeps the messages of a consumer whose node is silent for it.",
+        "How long a quorum queue waits for a consumer's unreachable node before it requeues \
+         the\nconsumer's unacknowledged messages.",
     ),
     key(
         "quorum_queue.hibernate_after",
-        Kind::Span {
-            unit: Unit::Milliseconds,
+        Kind::Duration {
+            unit: TimeUnit::Milliseconds,
             min: Duration::from_millis(100),
             max: Duration::from_hours(24),
-            none: true,
+            allow_none: true,
         },
         "\"10s\"",
-        "After how long without use a quorum queue hibernates: its node keeps what is in it and who leads it, and\n\
-         little else. It wakes by itself when it is used. \"none\": never.",
+        "Idle time after which a quorum queue hibernates. A hibernating queue keeps \
+         its\nmessages and its leader but releases most other resources, and wakes \
+         automatically\nwhen it is used. \"none\" disables hibernation.",
     ),
     key(
         "quorum_queue.awake_max",
         Kind::Count { min: 0, max: 1_000_000, unlimited: false },
         "1000",
-        "With more quorum queues than this awake on a node, those that were not used for longest hibernate after a\n\
-         second already. Each takes 0.1 to 0.4 MiB.",
+        "Soft limit on the number of quorum queues that are awake on a node. Above it, \
+         the\nleast recently used queues hibernate after one second of idle time. Each awake \
+         queue\nuses 0.1 to 0.4 MiB of memory.",
     ),
     key(
         "management.restrictions.quorum_queue_replica_operations.disabled",
         Kind::Flag,
         "false",
-        "Whether the HTTP API refuses to change the members of quorum queues.",
+        "If true, the HTTP API refuses requests to change the members of quorum queues.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.enabled",
         Kind::Flag,
         "false",
-        "Whether the leader of a quorum queue adds members until there are as many as wanted, and replaces\n\
-         those whose node was wiped: one at a time, and only while all others are well.",
+        "Enables membership reconciliation: the leader of each quorum queue adds members up \
+         to\nthe target group size and replaces members whose node was wiped. It makes one \
+         change\nat a time, and only while all other members are healthy. All keys with this \
+         prefix are\nreloaded on SIGHUP.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.auto_remove",
         Kind::Flag,
         "false",
-        "Whether members are removed whose node was forgotten. Without it they are reported.",
+        "Whether reconciliation removes members on nodes that the cluster has forgotten. \
+         If\nfalse, such members are only reported.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.interval",
         millis(1000, 24 * 3_600_000),
         "\"60m\"",
-        "How often each node looks at the queues that it leads, give or take a tenth.\n\
-         Most of what matters is noticed without it.",
+        "Interval at which each node checks the quorum queues that it leads, with 10% \
+         jitter.\nThis is a fallback: most changes trigger a check (see trigger_interval).",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.trigger_interval",
         millis(100, 24 * 3_600_000),
         "\"10s\"",
-        "How long after something has changed (a node, a policy, a leader) it looks; at most the interval.\n\
-         It is also the time between two steps for one queue, and the first wait after one that failed.",
+        "Delay between a node, policy or leader change and the check that it triggers. Also \
+         the\npause between two membership changes of one queue, and the initial backoff after \
+         a\nfailed change. Must not exceed interval.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.target_group_size",
         Kind::Count { min: 0, max: 255, unlimited: false },
         "0",
-        "Minimum number of members of every quorum queue; 0 means the queue's declared size.\n\
-         Policies (target-group-size) and arguments (x-quorum-target-group-size) may ask for more.",
+        "Minimum number of members of every quorum queue; 0 uses each queue's declared \
+         size.\nThe target-group-size policy key and the x-quorum-target-group-size argument can \
+         raise\nthe target.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.max_lag",
         Kind::Count { min: 1, max: 1_000_000_000, unlimited: false },
         "1000",
-        "Entries of the log that every member may be behind when one is added or gets its vote.",
+        "Maximum replication lag, in Raft log entries. Reconciliation adds a member or \
+         promotes\nit to voter only while no member is further behind.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.max_log_size",
         size(0, 1024 * TIB),
         "\"10GiB\"",
-        "How much is copied to a new member at most, of messages and log; 0 copies any.",
+        "Maximum amount of data (messages and Raft log) that reconciliation copies to a \
+         new\nmember. No members are added to larger queues. 0 disables the limit.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.concurrency",
         Kind::Count { min: 1, max: 1024, unlimited: false },
         "2",
-        "How many queues a node changes the members of at once.",
+        "Maximum number of queues whose membership a node reconciles concurrently.",
     ),
     key(
         "memory.limit",
         Kind::Size { min: 0, max: 1024 * TIB, percent: true },
         "\"60%\"",
-        "Resident memory at which the memory alarm stops publishers.\n\
-         A percentage counts of the cgroup's limit or, without one, of the machine's memory.\n\
-         0 stops publishers at once.",
+        "Resident memory at which the memory alarm blocks publishers. A percentage refers \
+         to\nthe cgroup's memory limit or, without one, to the host's memory. 0 always \
+         blocks\npublishers.",
     ),
     key(
         "memory.message_cache",
         size(MIB, 1024 * GIB),
         "\"32MiB\"",
-        "Memory for bodies of waiting messages that the journal holds as well. What does not fit is read back\n\
-         from the journal before it is delivered. At most a quarter of memory.limit is used.",
+        "Size of the cache for bodies of queued messages that are also in the journal. \
+         Uncached\nbodies are read from the journal before delivery. Capped at a quarter of \
+         memory.limit.",
     ),
     key(
         "disk.free_limit",
         size(0, 1024 * TIB),
         "\"256MiB\"",
-        "Free space of the data folder's file system under which the disk alarm stops publishers.\n\
-         Consuming, purging and deleting go on.",
+        "The disk alarm blocks publishers when the file system of data_dir has less free \
+         space\nthan this. Consuming, purging and deleting continue to work.",
     ),
-    key("limits.connections", LIMIT, "\"unlimited\"", "Client connections of this node."),
+    key(
+        "limits.connections",
+        LIMIT,
+        "\"unlimited\"",
+        "Maximum number of client connections to this node.",
+    ),
     key(
         "limits.channels",
         LIMIT,
         "\"unlimited\"",
-        "Open channels of this node, all connections together.",
+        "Maximum number of open channels on this node, across all connections.",
     ),
     key(
         "limits.channels_per_connection",
         Kind::Count { min: 1, max: 65535, unlimited: false },
         "2047",
-        "Channels that one connection may open; what connection.tune offers as channel_max.",
+        "Maximum number of channels per connection, offered as channel_max in connection.tune.",
     ),
-    key("limits.consumers_per_channel", LIMIT, "\"unlimited\"", "Consumers of one channel."),
+    key(
+        "limits.consumers_per_channel",
+        LIMIT,
+        "\"unlimited\"",
+        "Maximum number of consumers per channel.",
+    ),
     key(
         "limits.queues",
         LIMIT,
         "\"unlimited\"",
-        "Queues of this node, all virtual hosts together.",
+        "Maximum number of queues across all virtual hosts and nodes. This node refuses \
+         to\ndeclare new queues once the limit is reached.",
     ),
     key(
         "limits.message_size",
         size(1, 512 * MIB),
         "\"16MiB\"",
-        "Largest body of one message. A larger one closes its channel with 406.",
+        "Maximum size of a message body. Publishing a larger message closes the channel \
+         with\n406 PRECONDITION_FAILED.",
     ),
     key(
         "limits.frame_size",
         size(4 * KIB, 16 * MIB),
         "\"128KiB\"",
-        "Largest AMQP frame; what connection.tune offers as frame_max. A client may lower it to 4096.",
+        "Maximum AMQP frame size, offered as frame_max in connection.tune. Clients \
+         can\nnegotiate a lower value, down to 4096 bytes.",
     ),
     key(
         "limits.initial_frame_size",
         size(4 * KIB, 16 * MIB),
         "\"8KiB\"",
-        "Largest frame before a client has logged in. Raise it for long tokens.",
+        "Maximum frame size before a client has authenticated. Increase it if clients send \
+         long\ntokens. Must not exceed limits.frame_size.",
     ),
     key(
         "limits.publish_window",
         size(64 * KIB, GIB),
         "\"4MiB\"",
-        "Bytes that one connection has published and no queue has taken safely yet; at this mark it is not read.",
+        "Maximum bytes per connection that have been published but not yet safely stored \
+         by\ntheir queues. At this limit the node pauses reading from the connection.",
     ),
     key(
         "limits.consumer_window",
         size(16 * KIB, GIB),
         "\"512KiB\"",
-        "Bytes on their way to one consumer and not yet given to the operating system; at this mark its queue\n\
-         sends it no more. One message always fits.",
+        "Maximum bytes per consumer that have been dispatched but not yet written to \
+         the\nsocket. At this limit the queue pauses deliveries to the consumer. A single \
+         message\nmay exceed the limit.",
     ),
     key(
         "heartbeat",
-        Kind::Span {
-            unit: Unit::Seconds,
+        Kind::Duration {
+            unit: TimeUnit::Seconds,
             min: Duration::from_secs(1),
             max: Duration::from_secs(65535),
-            none: true,
+            allow_none: true,
         },
         "\"60s\"",
-        "Heartbeat interval offered to clients, in whole seconds. A peer silent for two intervals is closed.",
+        "Heartbeat interval offered to clients, in whole seconds. A connection is closed \
+         if\nnothing is received on it for two intervals.",
     ),
     key(
         "handshake_timeout",
         millis(100, 600_000),
         "\"10s\"",
-        "From accept to connection.open; a client that needs longer is disconnected.",
+        "Maximum time from accepting a connection to connection.open. Slower clients \
+         are\ndisconnected.",
     ),
     key(
         "shutdown_timeout",
         millis(0, 600_000),
         "\"10s\"",
-        "After SIGTERM, how long clients may take to answer connection.close.",
+        "How long the node waits after SIGTERM for clients to reply to connection.close.",
     ),
     key(
         "consumer_timeout",
-        Kind::Span {
-            unit: Unit::Milliseconds,
+        Kind::Duration {
+            unit: TimeUnit::Milliseconds,
             min: Duration::from_secs(1),
             max: Duration::from_hours(365 * 24),
-            none: true,
+            allow_none: true,
         },
         "\"none\"",
-        "How long a delivery may stay unacknowledged before its channel is closed with 406.\n\
-         A queue's x-consumer-timeout or policy comes first.",
+        "How long a delivery may remain unacknowledged before its channel is closed with \
+         406\nPRECONDITION_FAILED. A queue's x-consumer-timeout argument or policy takes \
+         precedence.",
     ),
     key(
         "journal.segment_size",
         size(MIB, GIB),
         "\"32MiB\"",
-        "Size of one journal file, written in full when it is made and used again and again.\n\
-         Disk use stays below three times the live bytes plus six segments. Existing files keep their size.",
+        "Size of a journal segment file. Segments are preallocated and reused. Disk usage \
+         stays\nbelow three times the live data plus six segments. Changing this value does not \
+         resize\nexisting segments.",
     ),
     key(
         "journal.reserve_segments",
         Kind::Count { min: 2, max: 64, unlimited: false },
         "2",
-        "Empty segments that publishing may not touch, so that acknowledging, purging and deleting go on when\n\
-         the disk is full.",
+        "Number of empty segments that are not available to publishers, so that \
+         acknowledging,\npurging and deleting still work when the disk is full.",
     ),
     key(
         "journal.sync_delay",
         millis(0, 1000),
         "\"20ms\"",
-        "How long acknowledgements may wait for an fdatasync if no publish asks for one sooner. After a power\n\
-         cut, messages acknowledged within this time may be delivered again. Publishes never wait for it.",
+        "Maximum delay before consumer acknowledgements are synced to disk (fdatasync). After \
+         a\npower failure, messages acknowledged within this time may be redelivered. \
+         Publishes\nare synced without this delay.",
     ),
     key(
         "journal.write_delay",
         millis(0, 1000),
         "\"2ms\"",
-        "How long acknowledgements may wait to be written, at most journal.sync_delay. What is written survives\n\
-         a killed process.",
+        "Maximum delay before consumer acknowledgements are written to the journal file. \
+         Once\nwritten, they survive a process crash. Must not exceed journal.sync_delay.",
     ),
     key(
         "journal.lease",
         millis(500, 60_000),
         "\"2s\"",
-        "How long the lock of a journal on two nodes lasts after each renewal. When its active node dies, the\n\
-         other one waits for the end of it; an active node that is cut off stops confirming a tenth earlier.\n\
-         The same on both nodes.",
+        "Duration of the lease on a journal pair's lock, counted from each renewal. If \
+         the\nactive node fails, the passive node waits for the lease to expire before it \
+         takes\nover. An isolated active node stops confirming after 90% of the lease. Must be \
+         the\nsame on both nodes.",
     ),
     key(
         "journal.replica_timeout",
         millis(100, 60_000),
         "\"3s\"",
-        "How long the replica of a journal on two nodes may leave a request unanswered before the active node\n\
-         goes on alone; and how long the active node's disk may take for what the replica has answered before\n\
-         the replica gets the journal.",
+        "How long the active node of a journal pair waits for a response from the passive \
+         node\nbefore it continues without replication. Also how long the active node's disk may \
+         take\nfor a write that the passive node has acknowledged before the pair switches \
+         over.\nReloaded on SIGHUP.",
     ),
     key(
         "journal.allow_failback",
         Kind::Flag,
         "false",
-        "Whether the node that a journal on two nodes was made on gets it back by a clean hand-over when it is\n\
-         in sync again. What the active node says counts, at the moment at which the other one is in sync.",
+        "Whether a journal pair switches back to its primary (the node on which it was \
+         created)\nonce the primary is in sync again. The active node's setting at that moment \
+         applies.\nReloaded on SIGHUP.",
     ),
     key(
         "journal.max_saved_copies",
         Kind::Count { min: 0, max: 1000, unlimited: true },
         "2",
-        "How many copies of a journal on two nodes that were replaced by newer ones are kept on this node, with\n\
-         their sequences; the oldest go when a new copy is whole. 0 keeps none.",
+        "Number of superseded copies of each journal pair that this node retains, with \
+         their\nactivation sequences. The oldest are deleted when a new copy is complete. 0 \
+         retains\nnone. Reloaded on SIGHUP.",
     ),
     key(
         "default_vhost",
         TEXT,
         "\"/\"",
-        "Virtual host made at the first start on an empty data folder.",
+        "Virtual host created on the first boot with an empty data directory.",
     ),
     key(
         "default_user",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"guest\"",
-        "User made at the first start on an empty data folder, as administrator with all permissions;\n\
-         empty makes none.",
+        "User created on the first boot with an empty data directory, with the \
+         administrator\ntag and full permissions. If empty, no user is created.",
     ),
     Key {
         name: "default_pass",
-        kind: TEXT_OR_NONE,
+        kind: OPTIONAL_TEXT,
         default: "\"guest\"",
-        meaning: "Password of that user.",
+        description: "Password of default_user.",
         secret: true,
     },
     key(
         "loopback_users",
-        Kind::List { words: &[] },
+        Kind::List { choices: &[] },
         "[\"guest\"]",
-        "Users that may log in from this machine only.",
+        "Users who may log in only from a loopback address.",
     ),
     key(
         "auth.mechanisms",
-        Kind::List { words: &["PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"] },
+        Kind::List { choices: &["PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"] },
         "[\"PLAIN\", \"AMQPLAIN\", \"ANONYMOUS\"]",
-        "Ways to log in that clients are offered.\n\
-         EXTERNAL, by the name in a verified client certificate, has to be added: many clients prefer it, also where\n\
-         certificates are only for TLS and passwords for login. ANONYMOUS is offered only with auth.anonymous_user.",
+        "SASL mechanisms offered to clients. EXTERNAL takes the user name from a \
+         verified\nclient certificate. It is off by default because many clients prefer it \
+         whenever it is\noffered, even if they are meant to log in with a password. ANONYMOUS is \
+         offered only\nif auth.anonymous_user is set.",
     ),
     key(
         "auth.anonymous_user",
         TEXT,
         "\"none\"",
-        "User that a client becomes by ANONYMOUS; \"none\" offers it to nobody.",
+        "User that clients are logged in as when they use the ANONYMOUS mechanism. \
+         \"none\"\ndisables the mechanism.",
     ),
     key(
         "tls.certificate",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the node's certificate and its chain. Read again when it changes.",
+        "PEM file with the server certificate chain for listeners.amqps. Reloaded when the \
+         file\nchanges.",
     ),
     key(
         "tls.key",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the certificate's private key, not encrypted. Read again when it changes.",
+        "PEM file with the unencrypted private key for tls.certificate. Reloaded when the \
+         file\nchanges.",
     ),
     key(
         "tls.ca",
-        TEXT_OR_NONE,
+        OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the authorities that sign client certificates.",
+        "PEM file with the CA certificates used to verify client certificates.",
     ),
     key(
         "tls.verify",
         Kind::OneOf(&["none", "optional", "required"]),
         "\"none\"",
-        "Client certificates: \"none\" asks for none; \"optional\" verifies one that is sent; \"required\" refuses\n\
-         clients without one. The last two need tls.ca.",
+        "Client certificate verification: \"none\" does not request a certificate, \
+         \"optional\"\nverifies it if presented, and \"required\" refuses clients without one. \
+         \"optional\"\nand \"required\" need tls.ca.",
     ),
     key(
         "tls.login_from",
         Kind::OneOf(&["distinguished_name", "common_name"]),
         "\"distinguished_name\"",
-        "Which part of a client's certificate names the user of EXTERNAL.",
+        "Field of the client certificate that the EXTERNAL mechanism uses as the user name.",
     ),
     key(
         "log.level",
         TEXT,
         "\"info\"",
-        "error, warn, info, debug or trace; or a filter per module such as \"info,journal=debug\".",
+        "Log level (error, warn, info, debug or trace), or a per-module filter such \
+         as\n\"info,journal=debug\".",
     ),
     key(
         "log.format",
         Kind::OneOf(&["text", "json"]),
         "\"text\"",
-        "Log lines for people or, one JSON object per line, for machines. Logs go to standard error.",
+        "Log format: human-readable text, or one JSON object per line. Logs are written \
+         to\nstandard error.",
     ),
 ];
 
-/// Names that RabbitMQ gives to what is called differently here, for the hint in a complaint.
+/// RabbitMQ keys and their Leveret equivalents, for suggestions in error messages.
 pub const RABBITMQ_NAMES: &[(&str, &str)] = &[
     ("anonymous_login_user", "auth.anonymous_user"),
     ("auth_mechanisms", "auth.mechanisms"),
@@ -544,36 +608,39 @@ pub const RABBITMQ_NAMES: &[(&str, &str)] = &[
     ("vm_memory_high_watermark.relative", "memory.limit"),
 ];
 
-/// The key of this name.
+/// Looks up a key by its dotted name.
 pub fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.name == name)
 }
 
 /// The environment variable that sets a key: `LEVERET_`, upper case, two underscores for each dot.
-pub fn variable(key: &Key) -> String {
+pub fn env_variable(key: &Key) -> String {
     format!("LEVERET_{}", key.name.replace('.', "__").to_ascii_uppercase())
 }
 
-/// The known name that is most like `name`, if any is like it at all.
-pub fn nearest(name: &str) -> Option<&'static str> {
-    if let Some((_, ours)) = RABBITMQ_NAMES.iter().find(|(theirs, _)| *theirs == name) {
-        return Some(ours);
+/// Returns the key that was most likely meant by the unknown `name`, if any is similar enough.
+pub fn suggest(name: &str) -> Option<&'static str> {
+    if let Some((_, key_name)) =
+        RABBITMQ_NAMES.iter().find(|(rabbitmq_name, _)| *rabbitmq_name == name)
+    {
+        return Some(key_name);
     }
-    // The last part alone is often right while its table is not: "frame_size" for "limits.frame_size".
-    let last = |name: &str| name.rsplit('.').next().map(str::to_owned);
+    // Often only the table is wrong or missing: `frame_size` for `limits.frame_size`.
+    let last_component = |name: &str| name.rsplit('.').next().map(str::to_owned);
     KEYS.iter()
         .map(|key| {
-            let whole = distance(name, key.name);
-            let part = if last(name) == last(key.name) { 2 } else { usize::MAX };
-            (whole.min(part), key.name)
+            let name_distance = edit_distance(name, key.name);
+            let suffix_distance =
+                if last_component(name) == last_component(key.name) { 2 } else { usize::MAX };
+            (name_distance.min(suffix_distance), key.name)
         })
         .min()
-        .filter(|(far, _)| *far <= 2.max(name.len() / 3))
-        .map(|(_, known)| known)
+        .filter(|(distance, _)| *distance <= 2.max(name.len() / 3))
+        .map(|(_, key_name)| key_name)
 }
 
-/// Edits (insert, delete, replace one character) that turn one name into the other.
-fn distance(from: &str, to: &str) -> usize {
+/// Returns the Levenshtein distance between two names.
+fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (line, left) in from.chars().enumerate() {

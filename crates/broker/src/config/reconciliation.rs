@@ -1,56 +1,58 @@
-//! `quorum_queue.continuous_membership_reconciliation.*`: how groups of quorum queues are kept whole.
+//! The `quorum_queue.continuous_membership_reconciliation.*` settings.
 
 use std::time::Duration;
 
-use membership::desired::{Caution, Desired, Target};
-use membership::scheduler::Timing;
+use membership::desired::{DesiredState, SafetyLimits, TargetSize};
+use membership::scheduler::SchedulerConfig;
 use model::time::Millis;
 
-use super::Effective;
-use super::value::Span;
+use super::EffectiveConfig;
+use super::value::DisplayDuration;
 
-/// What all of its keys begin with.
 const PREFIX: &str = "quorum_queue.continuous_membership_reconciliation";
 const INTERVAL: &str = "quorum_queue.continuous_membership_reconciliation.interval";
 const TRIGGER_INTERVAL: &str = "quorum_queue.continuous_membership_reconciliation.trigger_interval";
 
-/// Continuous membership reconciliation.
+/// Settings of the quorum queue membership reconciler. Reloaded on SIGHUP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reconciliation {
-    /// Whether there is any.
+pub struct ReconciliationConfig {
     pub enabled: bool,
-    /// Whether members are removed whose node has left the cluster.
+    /// Whether to remove members whose node has left the cluster.
     pub auto_remove: bool,
-    /// Between two passes without a reason, from 1 s.
+    /// Interval between periodic passes; at least 1 s.
     pub interval: Duration,
-    /// Between a reason and a pass, from 100 ms, at most `interval`.
+    /// Delay between a trigger and its pass; from 100 ms to `interval`.
     pub trigger_interval: Duration,
     /// Minimum number of members; 0 means each queue's declared size.
     pub target_group_size: u64,
     /// `quorum_queue.initial_group_size`: the declared size of queues that do not specify one.
     pub initial_group_size: u64,
-    /// Entries that a member may be behind when another one is added.
+    /// Maximum lag of existing members, in log entries, for a member to be added.
     pub max_lag: u64,
-    /// Bytes that are copied to a new member at most, of messages and log; 0: any.
+    /// Maximum bytes of messages and log to copy to a new member; 0 means unlimited.
     pub max_log_size: u64,
-    /// Steps at once, from 1.
+    /// Maximum number of concurrent membership changes; at least 1.
     pub concurrency: usize,
 }
 
-impl Reconciliation {
-    /// What is wanted of a queue; its policies and arguments say the rest of the target.
-    pub fn desired(&self, target: Target) -> Desired {
-        Desired {
+impl ReconciliationConfig {
+    /// Returns the desired state of a queue. `target` holds the sizes from its policies and
+    /// arguments.
+    pub fn desired(&self, target: TargetSize) -> DesiredState {
+        DesiredState {
             enabled: self.enabled,
             auto_remove: self.auto_remove,
-            target: Target { configured: self.target_group_size, ..target },
-            caution: Some(Caution { lag: self.max_lag, log_bytes: self.max_log_size }),
+            target: TargetSize { configured: self.target_group_size, ..target },
+            limits: Some(SafetyLimits {
+                max_lag: self.max_lag,
+                max_transfer_bytes: self.max_log_size,
+            }),
         }
     }
 
-    /// How often it acts.
-    pub fn timing(&self) -> Timing {
-        Timing {
+    /// Returns the scheduler settings.
+    pub fn timing(&self) -> SchedulerConfig {
+        SchedulerConfig {
             enabled: self.enabled,
             interval: millis(self.interval),
             trigger_interval: millis(self.trigger_interval),
@@ -58,36 +60,34 @@ impl Reconciliation {
         }
     }
 
-    /// What is wrong with the values together, and where.
-    pub(super) fn complaint(&self) -> Option<(&'static str, String)> {
+    /// Returns the offending key and an error message if the intervals are inconsistent.
+    pub(super) fn validation_error(&self) -> Option<(&'static str, String)> {
         (self.trigger_interval > self.interval).then(|| {
-            let (own, limit) = (Span(self.trigger_interval), Span(self.interval));
-            (
-                TRIGGER_INTERVAL,
-                format!("{TRIGGER_INTERVAL}: {own} is more than {INTERVAL}, {limit}"),
-            )
+            let (value, limit) =
+                (DisplayDuration(self.trigger_interval), DisplayDuration(self.interval));
+            (TRIGGER_INTERVAL, format!("{TRIGGER_INTERVAL}: {value} exceeds {INTERVAL} ({limit})"))
         })
     }
 }
 
-impl Effective {
-    pub(super) fn reconciliation(&self) -> Reconciliation {
+impl EffectiveConfig {
+    pub(super) fn reconciliation(&self) -> ReconciliationConfig {
         let name = |key: &str| format!("{PREFIX}.{key}");
         let concurrency = self.count(&name("concurrency"));
-        Reconciliation {
+        ReconciliationConfig {
             enabled: self.flag(&name("enabled")),
             auto_remove: self.flag(&name("auto_remove")),
-            interval: self.time(INTERVAL),
-            trigger_interval: self.time(TRIGGER_INTERVAL),
+            interval: self.duration(INTERVAL),
+            trigger_interval: self.duration(TRIGGER_INTERVAL),
             target_group_size: self.count(&name("target_group_size")),
             initial_group_size: self.count("quorum_queue.initial_group_size"),
             max_lag: self.count(&name("max_lag")),
             max_log_size: self.size(&name("max_log_size")),
-            concurrency: usize::try_from(concurrency).expect("its bound is small"),
+            concurrency: usize::try_from(concurrency).expect("bounded to 1024"),
         }
     }
 }
 
-fn millis(span: Duration) -> Millis {
-    Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+fn millis(duration: Duration) -> Millis {
+    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }

@@ -1,232 +1,226 @@
-//! The kinds of value that a key may hold, and how they are read and written.
+//! Types of configuration values, and their parsing and formatting.
 //!
 //! ```text
-//! file, environment, command line ──▶ Raw ──Kind::read──▶ Value ──▶ Config
-//!                                                          └─Display─▶ `leveret config check`
+//! file, environment, command line ──▶ RawValue ──Kind::parse──▶ Value ──▶ Config
+//!                                                                └─Display─▶ config check
 //! ```
 //!
-//! One reading for all three sources, so a value means the same wherever it is written. `Display` of a value
-//! is valid TOML and reads back as the same value.
+//! All sources share one parser, so a value means the same in each. The `Display` output of a
+//! [`Value`] is valid TOML and parses back to the same value.
 
 use std::fmt;
 use std::time::Duration;
 
 use model::address::Address;
 
-/// A value as somebody wrote it, before it is judged.
+/// A value before validation.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Raw {
-    /// A string in a file; everything in the environment and on the command line.
+pub enum RawValue {
+    /// A TOML string, or plain text from the environment or the command line.
     Text(String),
-    /// A whole number.
     Integer(i64),
-    /// A number with a fraction.
     Float(f64),
-    /// `true` or `false`.
     Bool(bool),
-    /// An array.
-    List(Vec<Raw>),
-    /// Something that no key takes; its TOML type.
+    List(Vec<RawValue>),
+    /// The name of a TOML type that no key accepts.
     Other(&'static str),
 }
 
-/// What a key accepts.
+/// The type and bounds of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Kind {
-    /// Any text; `empty` tells whether none is fine.
-    Text {
-        /// Whether the empty string is allowed.
-        empty: bool,
-    },
+    /// A string.
+    Text { allow_empty: bool },
     /// `true` or `false`.
     Flag,
-    /// One of a few words.
+    /// One of a fixed set of strings.
     OneOf(&'static [&'static str]),
-    /// A whole number. With `unlimited` also that word.
+    /// An integer in `min..=max`.
     Count {
-        /// Smallest number.
         min: u64,
-        /// Largest number.
         max: u64,
         /// Whether `"unlimited"` is allowed.
         unlimited: bool,
     },
-    /// Bytes: a plain number, or text with B, kB, MB, GB, TB (powers of 1000) or KiB, MiB, GiB, TiB. With
-    /// `percent` also a share of the memory, `"60%"`.
+    /// A size in `min..=max` bytes: a plain number, or a string with the unit B, kB, MB, GB, TB
+    /// (powers of 1000) or KiB, MiB, GiB, TiB. With `percent`, also a percentage of memory such as
+    /// `"60%"`.
     Size {
-        /// Smallest number of bytes.
         min: u64,
-        /// Largest number of bytes.
         max: u64,
         /// Whether a percentage is allowed.
         percent: bool,
     },
-    /// A span of time: text with ms, s, m, h or d, or a plain number of `unit`.
-    Span {
-        /// What a plain number counts.
-        unit: Unit,
-        /// Shortest span.
+    /// A duration in `min..=max`: a plain number, or a string with the unit ms, s, m, h or d.
+    Duration {
+        /// The unit of a plain number.
+        unit: TimeUnit,
         min: Duration,
-        /// Longest span.
         max: Duration,
         /// Whether `"none"` (or 0) is allowed.
-        none: bool,
+        allow_none: bool,
     },
-    /// `ADDRESS:PORT`; `"none"` or `""` switches off.
+    /// `ADDRESS:PORT`; `"none"` or `""` disables the listener.
     Address,
-    /// Texts; with `words`, only these.
+    /// A list of strings.
     List {
-        /// Allowed members; empty for any.
-        words: &'static [&'static str],
+        /// The allowed items. If empty, any item is allowed.
+        choices: &'static [&'static str],
     },
 }
 
-/// What a plain number counts in a [`Kind::Span`].
+/// The unit of a plain number in a [`Kind::Duration`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unit {
-    /// Thousandths of a second.
+pub enum TimeUnit {
     Milliseconds,
-    /// Seconds.
     Seconds,
 }
 
-/// A value that its key accepts.
+/// A validated value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// Text or one of the words.
+    /// The value of a [`Kind::Text`] or [`Kind::OneOf`] key.
     Text(String),
-    /// On or off.
     Flag(bool),
-    /// A number; `None` is "unlimited".
+    /// `None` stands for `"unlimited"`.
     Count(Option<u64>),
     /// Bytes.
     Size(u64),
-    /// A share in percent, above 0, up to 100.
+    /// Above 0 and at most 100.
     Percent(f64),
-    /// A span; `None` is "none".
-    Span(Option<Duration>),
-    /// A place to listen; `None` is "none".
+    /// `None` stands for `"none"`.
+    Duration(Option<Duration>),
+    /// A listen address; `None` stands for `"none"`.
     Address(Option<Address>),
-    /// Texts.
     List(Vec<String>),
 }
 
 impl Kind {
-    /// Judges what was written. `None` means that [`Kind::allowed`] was not met.
-    pub fn read(&self, raw: &Raw) -> Option<Value> {
+    /// Parses and validates `raw`. Returns `None` if it has the wrong type or is out of bounds.
+    pub fn parse(&self, raw: &RawValue) -> Option<Value> {
         match self {
-            Self::Text { empty } => match raw {
-                Raw::Text(text) if *empty || !text.is_empty() => Some(Value::Text(text.clone())),
+            Self::Text { allow_empty } => match raw {
+                RawValue::Text(text) if *allow_empty || !text.is_empty() => {
+                    Some(Value::Text(text.clone()))
+                }
                 _ => None,
             },
             Self::Flag => match raw {
-                Raw::Bool(flag) => Some(Value::Flag(*flag)),
-                Raw::Text(text) => text.trim().parse().ok().map(Value::Flag),
+                RawValue::Bool(flag) => Some(Value::Flag(*flag)),
+                RawValue::Text(text) => text.trim().parse().ok().map(Value::Flag),
                 _ => None,
             },
-            Self::OneOf(words) => match raw {
-                Raw::Text(text) if words.contains(&text.as_str()) => {
+            Self::OneOf(choices) => match raw {
+                RawValue::Text(text) if choices.contains(&text.as_str()) => {
                     Some(Value::Text(text.clone()))
                 }
-                Raw::Bool(flag) if words.contains(&flag.to_string().as_str()) => {
+                RawValue::Bool(flag) if choices.contains(&flag.to_string().as_str()) => {
                     Some(Value::Text(flag.to_string()))
                 }
                 _ => None,
             },
             Self::Count { min, max, unlimited } => match raw {
-                Raw::Text(text) if *unlimited && text == "unlimited" => Some(Value::Count(None)),
-                _ => whole(raw)
+                RawValue::Text(text) if *unlimited && text == "unlimited" => {
+                    Some(Value::Count(None))
+                }
+                _ => parse_unsigned(raw)
                     .filter(|count| (min..=max).contains(&count))
                     .map(|count| Value::Count(Some(count))),
             },
             Self::Size { min, max, percent } => {
-                if let (true, Raw::Text(text)) = (*percent, raw)
-                    && let Some(share) = text.trim().strip_suffix('%')
+                if let (true, RawValue::Text(text)) = (*percent, raw)
+                    && let Some(percentage) = text.trim().strip_suffix('%')
                 {
-                    let share = share.trim().parse::<f64>().ok()?;
-                    return (share > 0.0 && share <= 100.0).then_some(Value::Percent(share));
+                    let percentage = percentage.trim().parse::<f64>().ok()?;
+                    return (percentage > 0.0 && percentage <= 100.0)
+                        .then_some(Value::Percent(percentage));
                 }
                 let bytes = match raw {
-                    Raw::Text(text) => read_size(text)?,
-                    _ => whole(raw)?,
+                    RawValue::Text(text) => parse_size(text)?,
+                    _ => parse_unsigned(raw)?,
                 };
                 (*min..=*max).contains(&bytes).then_some(Value::Size(bytes))
             }
-            Self::Span { unit, min, max, none } => {
-                let span = match raw {
-                    Raw::Text(text) if text.trim() == "none" => Duration::ZERO,
-                    Raw::Text(text) => read_span(text, *unit)?,
-                    _ => unit.span(whole(raw)?)?,
+            Self::Duration { unit, min, max, allow_none } => {
+                let duration = match raw {
+                    RawValue::Text(text) if text.trim() == "none" => Duration::ZERO,
+                    RawValue::Text(text) => parse_duration(text, *unit)?,
+                    _ => unit.to_duration(parse_unsigned(raw)?)?,
                 };
-                if *none && span.is_zero() {
-                    Some(Value::Span(None))
+                if *allow_none && duration.is_zero() {
+                    Some(Value::Duration(None))
                 } else {
-                    (*min..=*max).contains(&span).then_some(Value::Span(Some(span)))
+                    (*min..=*max).contains(&duration).then_some(Value::Duration(Some(duration)))
                 }
             }
             Self::Address => match raw {
-                Raw::Text(text) if text.is_empty() || text == "none" => Some(Value::Address(None)),
-                Raw::Text(text) => {
+                RawValue::Text(text) if text.is_empty() || text == "none" => {
+                    Some(Value::Address(None))
+                }
+                RawValue::Text(text) => {
                     Address::parse(text).map(|address| Value::Address(Some(address)))
                 }
                 _ => None,
             },
-            Self::List { words } => {
+            Self::List { choices } => {
                 let items = match raw {
-                    Raw::Text(text) if text.trim().is_empty() => Vec::new(),
-                    Raw::Text(text) => text.split(',').map(|item| item.trim().to_owned()).collect(),
-                    Raw::List(items) => items
+                    RawValue::Text(text) if text.trim().is_empty() => Vec::new(),
+                    RawValue::Text(text) => {
+                        text.split(',').map(|item| item.trim().to_owned()).collect()
+                    }
+                    RawValue::List(items) => items
                         .iter()
                         .map(|item| match item {
-                            Raw::Text(text) => Some(text.clone()),
+                            RawValue::Text(text) => Some(text.clone()),
                             _ => None,
                         })
                         .collect::<Option<Vec<_>>>()?,
                     _ => return None,
                 };
-                let fits = |item: &String| words.is_empty() || words.contains(&item.as_str());
-                (items.iter().all(|item| !item.is_empty() && fits(item)))
+                let is_allowed =
+                    |item: &String| choices.is_empty() || choices.contains(&item.as_str());
+                (items.iter().all(|item| !item.is_empty() && is_allowed(item)))
                     .then_some(Value::List(items))
             }
         }
     }
 
-    /// Says what is allowed, for complaints and for the documented file.
-    pub fn allowed(&self) -> String {
+    /// Describes the allowed values, for error messages and `config/leveret.toml`.
+    pub fn describe_allowed(&self) -> String {
         match self {
-            Self::Text { empty: true } => "text".to_owned(),
-            Self::Text { empty: false } => "text, not empty".to_owned(),
+            Self::Text { allow_empty: true } => "a string".to_owned(),
+            Self::Text { allow_empty: false } => "a non-empty string".to_owned(),
             Self::Flag => "true or false".to_owned(),
-            Self::OneOf(words) => format!("one of {}", quoted(words)),
+            Self::OneOf(choices) => format!("one of {}", join_quoted(choices)),
             Self::Count { min, max, unlimited } => {
-                let also = if *unlimited { ", or \"unlimited\"" } else { "" };
-                format!("a whole number from {min} to {max}{also}")
+                let alternative = if *unlimited { ", or \"unlimited\"" } else { "" };
+                format!("an integer from {min} to {max}{alternative}")
             }
             Self::Size { min, max, percent } => {
-                let also = if *percent { ", or a share of the memory such as \"60%\"" } else { "" };
-                format!("bytes from {} to {}{also}", Size(*min), Size(*max))
+                let alternative = if *percent { ", or a percentage such as \"60%\"" } else { "" };
+                format!("a size from {} to {}{alternative}", DisplaySize(*min), DisplaySize(*max))
             }
-            Self::Span { unit, min, max, none } => {
-                let also = if *none { ", or \"none\"" } else { "" };
+            Self::Duration { unit, min, max, allow_none } => {
+                let alternative = if *allow_none { ", or \"none\"" } else { "" };
                 let unit = match unit {
-                    Unit::Milliseconds => "milliseconds",
-                    Unit::Seconds => "seconds",
+                    TimeUnit::Milliseconds => "milliseconds",
+                    TimeUnit::Seconds => "seconds",
                 };
                 format!(
-                    "a time from {} to {} (a plain number counts {unit}){also}",
-                    Span(*min),
-                    Span(*max)
+                    "a duration from {} to {} (default unit: {unit}){alternative}",
+                    DisplayDuration(*min),
+                    DisplayDuration(*max)
                 )
             }
             Self::Address => "\"ADDRESS:PORT\", or \"none\"".to_owned(),
-            Self::List { words: [] } => "a list of texts".to_owned(),
-            Self::List { words } => format!("a list of {}", quoted(words)),
+            Self::List { choices: [] } => "a list of strings".to_owned(),
+            Self::List { choices } => format!("a list of {}", join_quoted(choices)),
         }
     }
 }
 
-impl Unit {
-    fn span(self, count: u64) -> Option<Duration> {
+impl TimeUnit {
+    fn to_duration(self, count: u64) -> Option<Duration> {
         match self {
             Self::Milliseconds => Some(Duration::from_millis(count)),
             Self::Seconds => count.checked_mul(1000).map(Duration::from_millis),
@@ -234,25 +228,25 @@ impl Unit {
     }
 }
 
-/// A whole number that is not negative, also as text.
-fn whole(raw: &Raw) -> Option<u64> {
+/// Parses a non-negative integer, given as a number or a string.
+fn parse_unsigned(raw: &RawValue) -> Option<u64> {
     match raw {
-        Raw::Integer(number) => u64::try_from(*number).ok(),
-        Raw::Text(text) => text.trim().replace('_', "").parse().ok(),
+        RawValue::Integer(number) => u64::try_from(*number).ok(),
+        RawValue::Text(text) => text.trim().replace('_', "").parse().ok(),
         _ => None,
     }
 }
 
 /// Splits `"10 MiB"` into number and unit.
-fn number_and_unit(text: &str) -> Option<(u64, &str)> {
+fn split_unit(text: &str) -> Option<(u64, &str)> {
     let text = text.trim();
     let end = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at_checked(end)?;
     Some((number.parse().ok()?, unit.trim()))
 }
 
-fn read_size(text: &str) -> Option<u64> {
-    let (number, unit) = number_and_unit(text)?;
+fn parse_size(text: &str) -> Option<u64> {
+    let (number, unit) = split_unit(text)?;
     let factor = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "kb" => 1000,
@@ -268,10 +262,10 @@ fn read_size(text: &str) -> Option<u64> {
     number.checked_mul(factor)
 }
 
-fn read_span(text: &str, plain: Unit) -> Option<Duration> {
-    let (number, unit) = number_and_unit(text)?;
+fn parse_duration(text: &str, default_unit: TimeUnit) -> Option<Duration> {
+    let (number, unit) = split_unit(text)?;
     let factor = match unit {
-        "" => return plain.span(number),
+        "" => return default_unit.to_duration(number),
         "ms" => 1,
         "s" => 1000,
         "m" => 60 * 1000,
@@ -282,13 +276,13 @@ fn read_span(text: &str, plain: Unit) -> Option<Duration> {
     number.checked_mul(factor).map(Duration::from_millis)
 }
 
-/// Bytes in their largest whole unit.
+/// Displays a byte count in the largest unit that divides it.
 #[derive(Debug, Clone, Copy)]
-pub struct Size(pub u64);
+pub struct DisplaySize(pub u64);
 
-impl fmt::Display for Size {
+impl fmt::Display for DisplaySize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A number that somebody wrote in powers of ten is shown so, too.
+        // Decimal units precede KiB so that a size such as 2GB is displayed as it was written.
         let units: [(u64, &str); 8] = [
             (1 << 40, "TiB"),
             (1 << 30, "GiB"),
@@ -308,17 +302,17 @@ impl fmt::Display for Size {
     }
 }
 
-/// A span in its largest whole unit.
+/// Displays a duration in the largest unit that divides it.
 #[derive(Debug, Clone, Copy)]
-pub struct Span(pub Duration);
+pub struct DisplayDuration(pub Duration);
 
-impl fmt::Display for Span {
+impl fmt::Display for DisplayDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let millis = self.0.as_millis();
         let units: [(u128, &str); 4] =
             [(24 * 60 * 60 * 1000, "d"), (60 * 60 * 1000, "h"), (60 * 1000, "m"), (1000, "s")];
         for (factor, unit) in units {
-            // Ninety seconds read better than one and a half minutes, and sixty better than one.
+            // Prefer "60s" to "1m" and "24h" to "1d".
             let large_enough = factor == 1000 || millis >= 2 * factor;
             if millis != 0 && large_enough && millis.is_multiple_of(factor) {
                 return write!(f, "{}{unit}", millis / factor);
@@ -335,10 +329,10 @@ impl fmt::Display for Value {
             Self::Flag(flag) => write!(f, "{flag}"),
             Self::Count(Some(count)) => write!(f, "{count}"),
             Self::Count(None) => f.write_str("\"unlimited\""),
-            Self::Size(bytes) => write!(f, "\"{}\"", Size(*bytes)),
-            Self::Percent(share) => write!(f, "\"{share}%\""),
-            Self::Span(Some(span)) => write!(f, "\"{}\"", Span(*span)),
-            Self::Span(None) | Self::Address(None) => f.write_str("\"none\""),
+            Self::Size(bytes) => write!(f, "\"{}\"", DisplaySize(*bytes)),
+            Self::Percent(percentage) => write!(f, "\"{percentage}%\""),
+            Self::Duration(Some(duration)) => write!(f, "\"{}\"", DisplayDuration(*duration)),
+            Self::Duration(None) | Self::Address(None) => f.write_str("\"none\""),
             Self::Address(Some(address)) => write!(f, "\"{address}\""),
             Self::List(items) => {
                 let items = items.iter().cloned().map(toml::Value::String).collect();
@@ -348,6 +342,6 @@ impl fmt::Display for Value {
     }
 }
 
-fn quoted(words: &[&str]) -> String {
-    words.iter().map(|word| format!("\"{word}\"")).collect::<Vec<_>>().join(", ")
+fn join_quoted(choices: &[&str]) -> String {
+    choices.iter().map(|choice| format!("\"{choice}\"")).collect::<Vec<_>>().join(", ")
 }

@@ -1,35 +1,35 @@
-//! Requests that are answered: the table of all of them, and consuming.
+//! Dispatches the requests that have a reply, and implements consume, cancel, get and purge.
 
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, Consume, Delivery, Error, Fetched, Reply, Request};
+use amqp::request::{ChannelId, Consume, Delivery, Error, FetchedMessage, Reply, Request};
 use metadata::arguments;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
 use crate::credit::StandingCredit;
-use crate::gateway::{Gateway, error};
+use crate::gateway::{Gateway, to_amqp_error};
 use crate::reply_to;
-use crate::shard::command::{Command, Consume as Subscribe, Consumed, Got};
+use crate::shard::command::{Command, Consume as Subscribe, ConsumeResult, GetResult};
 
 impl Gateway {
-    /// Performs an answered request. What was staged before it is performed before it.
-    pub(super) async fn answer(&mut self, request: Request) -> Reply {
-        self.hand_on();
+    /// Handles a request that has a reply, after flushing the commands staged before it.
+    pub(super) async fn handle_call(&mut self, request: Request) -> Reply {
+        self.flush();
         self.auto_delete().await;
-        self.refresh();
-        match self.perform(request).await {
+        self.refresh_metadata();
+        match self.dispatch_call(request).await {
             Ok(reply) => reply,
             Err(error) => Reply::Refused(error),
         }
     }
 
-    async fn perform(&mut self, request: Request) -> Result<Reply, Error> {
+    async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
         match request {
             Request::Authenticate { mechanism, client_properties } => {
                 self.authenticate(mechanism, client_properties).await
             }
-            Request::Open { vhost } => self.open(&vhost).await.map(|()| Reply::Done),
+            Request::Open { vhost } => self.open_vhost(&vhost).await.map(|()| Reply::Done),
             Request::UpdateSecret { .. } => self.update_secret().map(|()| Reply::Done),
             Request::ChannelOpen { .. } => self.channel_open().await.map(|()| Reply::Done),
             Request::ExchangeDeclare(declare) => {
@@ -56,58 +56,60 @@ impl Gateway {
                 self.commit(publishes, settlements).await.map(|()| Reply::Done)
             }
             Request::Closing => {
-                self.closing().await;
+                self.on_close().await;
                 Ok(Reply::Done)
             }
             Request::Publish(_)
             | Request::Settle { .. }
-            | Request::Limit { .. }
+            | Request::RequireGrants { .. }
             | Request::Grant { .. }
             | Request::ConsumerEnded { .. }
-            | Request::ChannelClosed { .. } => {
-                Err(Error { code: 541, text: "not an answered request".into() })
-            }
+            | Request::ChannelClosed { .. } => Err(Error {
+                code: 541,
+                text: "asynchronous request was submitted as a call".into(),
+            }),
         }
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
-        let id = self.readable(queue)?;
-        let purged = self.ask(id, |answer| Command::Purge { queue: id, answer }).await?;
-        let Some(count) = purged else { return Err(self.no_queue(queue)) };
+        let id = self.check_readable(queue)?;
+        let purged = self.call_shard(id, |reply_tx| Command::Purge { queue: id, reply_tx }).await?;
+        let Some(count) = purged else { return Err(self.queue_not_found_error(queue)) };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
 
-    /// The queue was deleted after the snapshot of this connection, or the node that keeps it is
-    /// away.
-    pub(super) fn no_queue(&self, queue: &str) -> Error {
-        if let Some(place) = &self.place
-            && let Some(known) = place.state.queue(&place.vhost, queue)
-            && self.is_kept_elsewhere(known)
-            && self.node.router.state().queue_by_id(known.id).is_some()
-            && (known.journal.is_some() || !self.is_home_connected(known))
+    /// The 404 error for a queue that its shard cannot find: either the queue was deleted after
+    /// this connection's metadata snapshot was taken, or its home node is down.
+    pub(super) fn queue_not_found_error(&self, queue: &str) -> Error {
+        if let Some(session) = &self.session
+            && let Some(record) = session.state.queue(&session.vhost, queue)
+            && self.is_remote_classic(record)
+            && self.node.router.state().queue_by_id(record.id).is_some()
+            && (record.journal.is_some() || !self.is_home_connected(record))
         {
-            return self.is_down(known);
+            return self.home_down_error(record);
         }
-        let vhost = self.place.as_ref().map_or("", |place| &place.vhost);
+        let vhost = self.session.as_ref().map_or("", |session| &session.vhost);
         Error { code: 404, text: format!("no queue '{queue}' in vhost '{vhost}'") }
     }
 
-    /// The id of a queue that this user may read and this connection may use.
-    fn readable(&self, queue: &str) -> Result<QueueId, Error> {
-        let place = self.place()?;
-        let queue = place
+    /// Checks read permission and exclusive ownership, and returns the queue's ID.
+    fn check_readable(&self, queue: &str) -> Result<QueueId, Error> {
+        let session = self.session()?;
+        let queue = session
             .state
-            .check_use_queue(&place.vhost, queue, Some(self.id()), Some(&place.access))
-            .map_err(error)?;
+            .check_use_queue(&session.vhost, queue, Some(self.id()), Some(&session.access))
+            .map_err(to_amqp_error)?;
         Ok(queue.id)
     }
 
     /// The acknowledgement timeout of a queue, from its arguments, its policies or the configuration.
     fn consumer_timeout(&mut self, queue: QueueId) -> Option<Millis> {
         if self.last_timeout.is_none_or(|(cached, _)| cached != queue) {
-            let state = &self.place.as_ref()?.state;
-            let own = state.effective_queue(state.queue_by_id(queue)?).consumer_timeout;
-            self.last_timeout = Some((queue, own.or(self.node.topology.consumer_timeout)));
+            let state = &self.session.as_ref()?.state;
+            let queue_timeout = state.effective_queue(state.queue_by_id(queue)?).consumer_timeout;
+            self.last_timeout =
+                Some((queue, queue_timeout.or(self.node.metadata_store.consumer_timeout)));
         }
         self.last_timeout?.1
     }
@@ -119,13 +121,19 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        let id = self.readable(queue)?;
+        let id = self.check_readable(queue)?;
         let connection = self.id();
-        let got = self
-            .ask(id, |answer| Command::Get { queue: id, connection, no_ack, max_bytes, answer })
+        let result = self
+            .call_shard(id, |reply_tx| Command::Get {
+                queue: id,
+                connection,
+                no_ack,
+                max_bytes,
+                reply_tx,
+            })
             .await?;
-        match got {
-            Got::Message { seq, redelivered, message, remaining } => {
+        match result {
+            GetResult::Message { seq, redelivered, message, remaining } => {
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
@@ -135,16 +143,16 @@ impl Gateway {
                 counters.redeliver += u64::from(redelivered);
                 let remaining = u32::try_from(remaining).unwrap_or(u32::MAX);
                 let timeout = if no_ack { None } else { self.consumer_timeout(id) };
-                Ok(Reply::Got(Some(Fetched { delivery, remaining, timeout })))
+                Ok(Reply::Get(Some(FetchedMessage { delivery, remaining, timeout })))
             }
-            Got::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
-            Got::Empty => {
+            GetResult::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
+            GetResult::Empty => {
                 self.delivery_counters(id).get_empty += 1;
-                Ok(Reply::Got(None))
+                Ok(Reply::Get(None))
             }
-            Got::NoQueue => Err(self.no_queue(queue)),
-            Got::SingleActive => {
-                let vhost = &self.place()?.vhost;
+            GetResult::NoQueue => Err(self.queue_not_found_error(queue)),
+            GetResult::SingleActive => {
+                let vhost = &self.session()?.vhost;
                 Err(Error {
                     code: 405,
                     text: format!(
@@ -157,21 +165,21 @@ impl Gateway {
     }
 
     async fn consume(&mut self, consume: Consume) -> Result<Reply, Error> {
-        if consume.queue == reply_to::NAME {
+        if consume.queue == reply_to::PSEUDO_QUEUE_NAME {
             return self.consume_replies(&consume);
         }
-        let id = self.readable(&consume.queue)?;
-        let place = self.place()?;
+        let id = self.check_readable(&consume.queue)?;
+        let session = self.session()?;
         metadata::limits::check_session_table("the argument table", &consume.arguments)
-            .map_err(error)?;
+            .map_err(to_amqp_error)?;
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,
-            Some(value) => arguments::integer_of(value).ok_or_else(|| Error {
+            Some(value) => arguments::as_integer(value).ok_or_else(|| Error {
                 code: 406,
                 text: format!(
                     "invalid arg 'x-priority' for queue '{}' in vhost '{}': \"expected integer, got {}\"",
                     consume.queue,
-                    place.vhost,
+                    session.vhost,
                     arguments::type_name(value)
                 ),
             })?,
@@ -186,10 +194,10 @@ impl Gateway {
             }
             None => None,
         };
-        let place = self.place()?;
-        let (user, vhost) = (Arc::clone(&place.access.user.name), Arc::clone(&place.vhost));
-        let origin = Arc::clone(&self.origin);
-        let consumer = self.node.next_consumer();
+        let session = self.session()?;
+        let (user, vhost) = (Arc::clone(&session.access.user.name), Arc::clone(&session.vhost));
+        let connection = Arc::clone(&self.handle);
+        let consumer = self.node.next_consumer_id();
         let name = consume.queue;
         let window = self.node.config.limits.consumer_window;
         let credit = StandingCredit::reserve(
@@ -197,12 +205,12 @@ impl Gateway {
             &self.consumer_credit,
             window,
         );
-        let consumed = self
-            .ask(id, |answer| {
+        let result = self
+            .call_shard(id, |reply_tx| {
                 Command::Consume(Box::new(Subscribe {
                     queue: id,
                     consumer,
-                    origin,
+                    connection,
                     channel: consume.channel,
                     tag: consume.tag,
                     no_ack: consume.no_ack,
@@ -217,40 +225,45 @@ impl Gateway {
                     credit,
                     arguments: consume.arguments,
                     user,
-                    answer,
+                    reply_tx,
                 }))
             })
             .await?;
-        match consumed {
-            Consumed::Done => {
+        match result {
+            ConsumeResult::Subscribed => {
                 let timeout = timeout.or_else(|| self.consumer_timeout(id));
                 Ok(Reply::Consuming { consumer, queue: id, timeout })
             }
-            Consumed::ExclusiveUse => Err(Error {
+            ConsumeResult::ExclusiveUse => Err(Error {
                 code: 403,
                 text: format!("queue '{name}' in vhost '{vhost}' in exclusive use"),
             }),
-            Consumed::NoQueue => Err(self.no_queue(&name)),
+            ConsumeResult::NoQueue => Err(self.queue_not_found_error(&name)),
         }
     }
 
-    /// A requester: no queue, one for each channel.
+    /// Registers a direct reply-to consumer. Each channel can have at most one.
     fn consume_replies(&mut self, consume: &Consume) -> Result<Reply, Error> {
-        let access = &self.place()?.access;
-        access.check_not_revoked().map_err(error)?;
+        let access = &self.session()?.access;
+        access.check_not_revoked().map_err(to_amqp_error)?;
         let vhost = access.vhost_incarnation;
         if !consume.no_ack {
             return Err(Error { code: 406, text: "reply consumer cannot acknowledge".into() });
         }
-        if self.replies.contains_key(&consume.channel) {
+        if self.reply_consumers.contains_key(&consume.channel) {
             return Err(Error { code: 406, text: "reply consumer already set".into() });
         }
-        let consumer = self.node.next_consumer();
+        let consumer = self.node.next_consumer_id();
         let cluster = &self.node.cluster;
-        let name =
-            cluster.reply_to.open(cluster.me.node, vhost, &self.origin, consume.channel, consumer);
-        self.replies.insert(consume.channel, (consumer, name));
-        Ok(Reply::Consuming { consumer, queue: reply_to::QUEUE, timeout: None })
+        let name = cluster.reply_to.register(
+            cluster.local.node,
+            vhost,
+            &self.handle,
+            consume.channel,
+            consumer,
+        );
+        self.reply_consumers.insert(consume.channel, (consumer, name));
+        Ok(Reply::Consuming { consumer, queue: reply_to::PSEUDO_QUEUE_ID, timeout: None })
     }
 
     async fn cancel(
@@ -259,14 +272,16 @@ impl Gateway {
         consumer: ConsumerId,
         queue: QueueId,
     ) -> Result<(), Error> {
-        if queue == reply_to::QUEUE {
-            if let Some((_, name)) = self.replies.remove(&channel) {
-                self.node.cluster.reply_to.close(&name);
+        if queue == reply_to::PSEUDO_QUEUE_ID {
+            if let Some((_, name)) = self.reply_consumers.remove(&channel) {
+                self.node.cluster.reply_to.unregister(&name);
             }
             return Ok(());
         }
-        let last = self.ask(queue, |answer| Command::Cancel { queue, consumer, answer }).await?;
-        if last {
+        let should_delete = self
+            .call_shard(queue, |reply_tx| Command::Cancel { queue, consumer, reply_tx })
+            .await?;
+        if should_delete {
             self.delete_unused(queue).await?;
         }
         Ok(())

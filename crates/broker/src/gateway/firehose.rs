@@ -1,12 +1,12 @@
-//! The firehose: copies of what the clients of a traced vhost publish and get.
+//! The firehose tracer: republishes the messages published and delivered in a traced virtual host.
 //!
 //! ```text
 //!  published to exchange x ─► amq.rabbitmq.trace, publish.x ─┐
-//!  delivered from queue q  ─► amq.rabbitmq.trace, deliver.q ─┴─► queues that are bound there
+//!  delivered from queue q  ─► amq.rabbitmq.trace, deliver.q ─┴─► bound queues
 //! ```
 //!
-//! A copy has the body of its message; its properties, and where it came from or goes, are in the
-//! headers of the copy. Nobody waits for copies, and they are not copied again.
+//! A trace message has the original body. Its headers carry the original properties and the routing
+//! details. Trace messages are neither confirmed nor traced themselves.
 
 use std::sync::Arc;
 
@@ -17,73 +17,91 @@ use model::message::Message;
 use wire::properties::Properties;
 use wire::table;
 
-use crate::copies::Copies;
+use crate::cc_bcc::ExtraRoutingKeys;
 use crate::gateway::Gateway;
-use crate::node::tool_name;
-use crate::router::{Facts, MessageContent};
-use crate::shard::command::Done;
+use crate::node::qualified_node_name;
+use crate::router::{DeliveryOptions, MessageContent};
+use crate::shard::command::ConfirmTarget;
 
-const EXCHANGE: &str = "amq.rabbitmq.trace";
-/// The length that stands before an encoded table.
-const TABLE_LEN: usize = 4;
+const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
+/// Size of the length prefix of an encoded table, in bytes.
+const TABLE_PREFIX_LEN: usize = 4;
 
 impl Gateway {
-    /// Copies a message that is published, if its vhost is traced.
+    /// Traces a publish if tracing is enabled for the virtual host.
     pub(super) fn trace_publish(&mut self, publish: &Publish, targets: &[Target]) {
-        let Some(place) = self.place.as_ref().filter(|place| place.is_traced) else { return };
-        let queues = targets.iter().filter_map(|target| place.state.queue_by_id(target.id));
+        let Some(session) = self.session.as_ref().filter(|session| session.is_traced) else {
+            return;
+        };
+        let queues = targets.iter().filter_map(|target| session.state.queue_by_id(target.id));
         let queues: Vec<AMQPValue> = queues.map(|queue| text(queue.name.as_bytes())).collect();
         let routed = AMQPValue::FieldArray(FieldArray::from(queues));
-        let to = format!("publish.{}", publish.message.exchange());
-        self.copy(&publish.message, &to, publish.channel, ("routed_queues", routed));
+        let routing_key = format!("publish.{}", publish.message.exchange());
+        self.publish_trace(
+            &publish.message,
+            &routing_key,
+            publish.channel,
+            ("routed_queues", routed),
+        );
     }
 
-    /// Copies a message that a client gets, if its vhost is traced.
+    /// Traces a delivery if tracing is enabled for the virtual host.
     pub(super) fn trace_delivery(&mut self, delivery: &Delivery) {
-        // A connection that only consumes has nothing else to look around for.
-        self.refresh();
-        let Some(place) = self.place.as_ref().filter(|place| place.is_traced) else { return };
-        let Some(queue) = place.state.queue_by_id(delivery.queue) else { return };
-        let to = format!("deliver.{}", queue.name);
+        // A connection that only consumes would otherwise never see the tracing flag change.
+        self.refresh_metadata();
+        let Some(session) = self.session.as_ref().filter(|session| session.is_traced) else {
+            return;
+        };
+        let Some(queue) = session.state.queue_by_id(delivery.queue) else { return };
+        let routing_key = format!("deliver.{}", queue.name);
         let redelivered = AMQPValue::LongInt(delivery.redelivered.into());
-        self.copy(&delivery.message, &to, delivery.channel, ("redelivered", redelivered));
+        self.publish_trace(
+            &delivery.message,
+            &routing_key,
+            delivery.channel,
+            ("redelivered", redelivered),
+        );
     }
 
-    fn copy(
+    fn publish_trace(
         &mut self,
         message: &Message,
         key: &str,
         channel: ChannelId,
         (name, value): (&str, AMQPValue),
     ) {
-        let Some(place) = self.place.as_ref().filter(|_| message.exchange() != EXCHANGE) else {
+        let Some(session) = self.session.as_ref().filter(|_| message.exchange() != TRACE_EXCHANGE)
+        else {
             return;
         };
-        let Some(exchange) = place.routes.exchange(EXCHANGE).cloned() else { return };
-        let properties = Properties::scan(message.properties()).unwrap_or_default();
+        let Some(exchange) = session.routes.exchange(TRACE_EXCHANGE).cloned() else { return };
+        let properties = Properties::parse(message.properties()).unwrap_or_default();
         let mut headers = FieldTable::default();
         headers.insert("exchange_name".into(), text(message.exchange().as_bytes()));
-        headers.insert("routing_keys".into(), keys(message, &properties));
-        headers.insert("properties".into(), AMQPValue::FieldTable(listed(&properties)));
-        headers.insert("node".into(), text(tool_name(&self.node.config.node.name).as_bytes()));
-        headers.insert("vhost".into(), text(place.vhost.as_bytes()));
+        headers.insert("routing_keys".into(), visible_routing_keys(message, &properties));
+        headers.insert("properties".into(), AMQPValue::FieldTable(properties_table(&properties)));
+        headers.insert(
+            "node".into(),
+            text(qualified_node_name(&self.node.config.node.name).as_bytes()),
+        );
+        headers.insert("vhost".into(), text(session.vhost.as_bytes()));
         headers.insert("connection".into(), text(self.record.name.as_bytes()));
         headers.insert("channel".into(), AMQPValue::LongInt(channel.into()));
-        headers.insert("user".into(), text(place.access.user.name.as_bytes()));
+        headers.insert("user".into(), text(session.access.user.name.as_bytes()));
         headers.insert(name.into(), value);
         let headers = table::encode(&headers);
         let properties =
-            Properties { headers: Some(&headers[TABLE_LEN..]), ..Properties::default() };
+            Properties { headers: Some(&headers[TABLE_PREFIX_LEN..]), ..Properties::default() };
 
-        let routes = Arc::clone(&place.routes);
-        // A queue's name may fill the key without what stands before it.
+        let routes = Arc::clone(&session.routes);
+        // With its prefix, a long name can exceed the 255 bytes of a routing key.
         let key = key.get(..key.floor_char_boundary(255)).unwrap_or_default();
         self.routes.clear();
         routes.route(&exchange, key, &MessageContent::new(&properties), &mut self.routes);
         let targets = self.routes.targets().to_vec();
-        let copy = Message::from_parts(EXCHANGE, key, &properties.encode(), message.body());
-        let facts = Facts { persistent: false, priority: None, ttl: None };
-        self.spread(copy, &facts, &targets, Done::Nothing);
+        let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
+        let options = DeliveryOptions { persistent: false, priority: None, ttl: None };
+        self.stage_enqueues(copy, &options, &targets, ConfirmTarget::None);
     }
 }
 
@@ -91,18 +109,18 @@ fn text(text: &[u8]) -> AMQPValue {
     AMQPValue::LongString(LongString::from(text))
 }
 
-/// All keys that it was routed by, but for those that nobody may see.
-fn keys(message: &Message, properties: &Properties<'_>) -> AMQPValue {
-    let carbon = Copies::of(properties.headers.unwrap_or_default()).carbon;
-    let keys = std::iter::once(message.routing_key()).chain(carbon.iter().map(String::as_str));
+/// The routing key and the `CC` keys; `BCC` keys are omitted.
+fn visible_routing_keys(message: &Message, properties: &Properties<'_>) -> AMQPValue {
+    let cc = ExtraRoutingKeys::from_headers(properties.headers.unwrap_or_default()).cc;
+    let keys = std::iter::once(message.routing_key()).chain(cc.iter().map(String::as_str));
     let keys: Vec<AMQPValue> = keys.map(|key| text(key.as_bytes())).collect();
     AMQPValue::FieldArray(FieldArray::from(keys))
 }
 
-/// The properties that are set, by RabbitMQ's names for them.
-fn listed(properties: &Properties<'_>) -> FieldTable {
+/// The properties that are set, under RabbitMQ's names.
+fn properties_table(properties: &Properties<'_>) -> FieldTable {
     let mut table = FieldTable::default();
-    let texts = [
+    let strings = [
         ("content_type", properties.content_type),
         ("content_encoding", properties.content_encoding),
         ("correlation_id", properties.correlation_id),
@@ -114,7 +132,7 @@ fn listed(properties: &Properties<'_>) -> FieldTable {
         ("app_id", properties.app_id),
         ("cluster_id", properties.cluster_id),
     ];
-    for (name, value) in texts {
+    for (name, value) in strings {
         if let Some(value) = value {
             table.insert(name.into(), text(value));
         }

@@ -1,4 +1,4 @@
-//! `basic.publish`: the checks in RabbitMQ's order, routing, and the way into the queues.
+//! `basic.publish`: validation in RabbitMQ's order, routing, and staging for the target queues.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -14,43 +14,41 @@ use model::time::Millis;
 use tokio::sync::oneshot;
 use wire::properties::Properties;
 
-use crate::copies;
+use crate::connection_handle::{FanoutConfirm, OnComplete};
 use crate::discards::DiscardReason;
-use crate::gateway::{Gateway, ROUTING_STEPS_PER_TURN, Staged, error};
-use crate::origin::{Group, Then};
-use crate::reply_to;
+use crate::gateway::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, to_amqp_error};
 use crate::router::{MessageContent, parse_expiration};
-use crate::shard::command::{Arrival, Command, Content, Done};
+use crate::shard::command::{Command, ConfirmTarget, Content, Enqueue};
+use crate::{cc_bcc, reply_to};
 
-/// Who hears what becomes of a publish.
-enum Audience {
-    /// Nobody: the channel is not in confirm mode.
-    Nobody,
-    /// The client.
+/// How the outcome of a publish is reported.
+enum ConfirmMode {
+    /// The channel is not in confirm mode.
+    Disabled,
+    /// By a publisher confirm.
     Confirm { channel: ChannelId, number: u64 },
-    /// A transaction: one answer for every queue.
+    /// Through one receiver per routed message, which yields whether all target queues accepted it.
     Transaction(Vec<oneshot::Receiver<bool>>),
 }
 
 impl Gateway {
-    /// Takes a message. What goes wrong later (a queue refuses it, no queue wants it) reaches the
-    /// client by events.
+    /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
     ///
     /// # Errors
-    /// A channel or connection error; the message has gone nowhere.
-    pub(super) fn take(&mut self, publish: Publish) -> Result<(), Error> {
-        let mut audience = match publish.confirm {
-            Some(number) => Audience::Confirm { channel: publish.channel, number },
-            None => Audience::Nobody,
+    /// Returns a channel or connection error, in which case nothing was staged.
+    pub(super) fn handle_publish(&mut self, publish: Publish) -> Result<(), Error> {
+        let mut mode = match publish.confirm {
+            Some(number) => ConfirmMode::Confirm { channel: publish.channel, number },
+            None => ConfirmMode::Disabled,
         };
-        self.publish_for(publish, &mut audience)
+        self.publish_with_mode(publish, &mut mode)
     }
 
-    fn publish_for(&mut self, publish: Publish, audience: &mut Audience) -> Result<(), Error> {
+    fn publish_with_mode(&mut self, publish: Publish, mode: &mut ConfirmMode) -> Result<(), Error> {
         tracing::trace!(target: "walk", "route");
-        self.refresh();
-        if self.publisher != Some(publish.channel) && !self.internal {
-            self.publisher = Some(publish.channel);
+        self.refresh_metadata();
+        if self.last_publisher != Some(publish.channel) && !self.internal {
+            self.last_publisher = Some(publish.channel);
             if let Entry::Vacant(entry) = self.publishers.entry(publish.channel) {
                 entry.insert(0);
                 self.node.publishers.fetch_add(1, Ordering::Relaxed);
@@ -58,41 +56,40 @@ impl Gateway {
         }
         self.meter.publishes().publish += 1;
         let size = publish.message.body().len() as u64;
-        self.counted.published_bytes += size;
-        self.sizes.count(size);
-        self.counted.published_confirm += u64::from(publish.confirm.is_some());
-        // The common case: the same route as the message before, and nothing to look at in the
-        // properties.
-        if !self.last.route.is_empty() && self.last.route == publish.message.route() {
-            let properties = scan(&publish.message)?;
+        self.pending_counters.published_bytes += size;
+        self.sizes.record(size);
+        self.pending_counters.published_confirm += u64::from(publish.confirm.is_some());
+        // Fast path: the route is cached and no property affects routing or authorization.
+        if !self.last_route.route.is_empty() && self.last_route.route == publish.message.route() {
+            let properties = scan_properties(&publish.message)?;
             let plain = properties.headers.is_none()
                 && properties.user_id.is_none()
                 && properties.reply_to.is_none();
             if plain {
-                let facts = properties_facts(&properties, expiration(&properties)?);
-                let targets = std::mem::take(&mut self.last.targets);
-                self.hand_out(publish, &facts, &targets, audience);
-                self.last.targets = targets;
+                let options = delivery_options(&properties, expiration(&properties)?);
+                let targets = std::mem::take(&mut self.last_route.targets);
+                self.dispatch_routed(publish, &options, &targets, mode);
+                self.last_route.targets = targets;
                 return Ok(());
             }
         }
-        self.publish_checked(publish, audience)
+        self.publish_checked(publish, mode)
     }
 
     fn publish_checked(
         &mut self,
         mut publish: Publish,
-        audience: &mut Audience,
+        mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         let message = publish.message.clone();
-        let properties = scan(&message)?;
-        let place = self.place()?;
+        let properties = scan_properties(&message)?;
+        let session = self.session()?;
         let name = message.exchange();
-        place.access.check_exchange(Right::Write, name).map_err(error)?;
-        let Some(exchange) = place.routes.exchange(name).map(Arc::clone) else {
+        session.access.check_exchange(Right::Write, name).map_err(to_amqp_error)?;
+        let Some(exchange) = session.routes.exchange(name).map(Arc::clone) else {
             return Err(Error {
                 code: 404,
-                text: format!("no exchange '{name}' in vhost '{}'", place.vhost),
+                text: format!("no exchange '{name}' in vhost '{}'", session.vhost),
             });
         };
         if exchange.internal {
@@ -100,34 +97,35 @@ impl Gateway {
                 code: 403,
                 text: format!(
                     "cannot publish to internal exchange '{name}' in vhost '{}'",
-                    place.vhost
+                    session.vhost
                 ),
             });
         }
-        let vhost = Arc::clone(&place.vhost);
-        if self.exchange.switch(&self.node.exchange_counts, &vhost, name) {
-            // The short way counts for the same exchange as the message before.
-            self.last.route.clear();
+        let vhost = Arc::clone(&session.vhost);
+        if self.exchange_meter.switch_to(&self.node.exchange_counts, &vhost, name) {
+            // The fast path counts against the selected exchange, so the cached route must match
+            // it.
+            self.last_route.route.clear();
         }
         self.check_user_id(&properties)?;
         let ttl = expiration(&properties)?;
-        let more_keys = self.copies(&properties)?;
-        self.check_topics(&exchange, &message, &more_keys)?;
-        publish.message = self.rewrite(publish.channel, message.clone(), &properties)?;
+        let extra_keys = self.extra_routing_keys(&properties)?;
+        self.check_topic_permissions(&exchange, &message, &extra_keys)?;
+        publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
-        let facts = properties_facts(&properties, ttl);
-        if name.is_empty() && message.routing_key().starts_with(reply_to::PREFIX) {
-            self.reply(&publish, audience);
+        let options = delivery_options(&properties, ttl);
+        if name.is_empty() && message.routing_key().starts_with(reply_to::ADDRESS_PREFIX) {
+            self.send_direct_reply(&publish, mode);
             return Ok(());
         }
         self.routes.clear();
-        let place = self.place()?;
-        let (routes, content) = (Arc::clone(&place.routes), MessageContent::new(&properties));
-        let routed = if more_keys.is_empty() {
+        let session = self.session()?;
+        let (routes, content) = (Arc::clone(&session.routes), MessageContent::new(&properties));
+        let routed = if extra_keys.is_empty() {
             routes.route(&exchange, message.routing_key(), &content, &mut self.routes)
         } else {
             let keys: Vec<&str> = std::iter::once(message.routing_key())
-                .chain(more_keys.iter().map(String::as_str))
+                .chain(extra_keys.iter().map(String::as_str))
                 .collect();
             routes.route_keys(&exchange, &keys, &content, &mut self.routes)
         };
@@ -140,16 +138,16 @@ impl Gateway {
             return Err(Error { code: 406, text });
         }
         let targets: Vec<Target> = self.routes.targets().to_vec();
-        if routed.by_keys_alone
-            && more_keys.is_empty()
+        if routed.depends_only_on_keys
+            && extra_keys.is_empty()
             && properties.headers.is_none()
             && !targets.is_empty()
         {
-            self.last.route.clear();
-            self.last.route.extend_from_slice(message.route());
-            self.last.targets.clone_from(&targets);
+            self.last_route.route.clear();
+            self.last_route.route.extend_from_slice(message.route());
+            self.last_route.targets.clone_from(&targets);
         }
-        self.hand_out(publish, &facts, &targets, audience);
+        self.dispatch_routed(publish, &options, &targets, mode);
         Ok(())
     }
 
@@ -158,10 +156,9 @@ impl Gateway {
         if claimed == user.as_bytes() {
             return Ok(());
         }
-        let impersonator = self
-            .place
-            .as_ref()
-            .is_some_and(|place| place.access.user.tags.iter().any(|tag| tag == "impersonator"));
+        let impersonator = self.session.as_ref().is_some_and(|session| {
+            session.access.user.tags.iter().any(|tag| tag == "impersonator")
+        });
         if impersonator {
             return Ok(());
         }
@@ -175,52 +172,53 @@ impl Gateway {
     }
 
     /// The routing keys that `CC` and `BCC` add.
-    #[expect(clippy::unused_self, reason = "it reads better beside the other checks")]
-    fn copies(&self, properties: &Properties<'_>) -> Result<Vec<String>, Error> {
+    #[expect(clippy::unused_self, reason = "called like the other publish checks")]
+    fn extra_routing_keys(&self, properties: &Properties<'_>) -> Result<Vec<String>, Error> {
         if properties.headers.is_none() {
             return Ok(Vec::new());
         }
         let mut keys = Vec::new();
         for header in ["CC", "BCC"] {
-            let more = properties.recipients(header).map_err(|kind| Error {
+            let recipients = properties.recipients(header).map_err(|kind| Error {
                 code: 406,
                 text: format!(
                     "invalid message: {{unacceptable_type_in_header,\"{header}\",{kind}}}"
                 ),
             })?;
-            keys.extend(more.iter().filter_map(|key| String::from_utf8(key.to_vec()).ok()));
+            keys.extend(recipients.iter().filter_map(|key| String::from_utf8(key.to_vec()).ok()));
         }
         Ok(keys)
     }
 
-    fn check_topics(
+    fn check_topic_permissions(
         &self,
         exchange: &ExchangeRoutes,
         message: &Message,
-        more_keys: &[String],
+        extra_keys: &[String],
     ) -> Result<(), Error> {
-        let place = self.place()?;
-        if exchange.kind != ExchangeKind::Topic || !place.access.has_topic_permissions() {
+        let session = self.session()?;
+        if exchange.kind != ExchangeKind::Topic || !session.access.has_topic_permissions() {
             return Ok(());
         }
         let keys =
-            std::iter::once(message.routing_key()).chain(more_keys.iter().map(String::as_str));
+            std::iter::once(message.routing_key()).chain(extra_keys.iter().map(String::as_str));
         for key in keys {
-            place.access.check_topic(Right::Write, &exchange.name, key).map_err(error)?;
+            session.access.check_topic(Right::Write, &exchange.name, key).map_err(to_amqp_error)?;
         }
         Ok(())
     }
 
-    /// Puts the name of the channel's reply consumer in.
-    fn rewrite(
+    /// Replaces `amq.rabbitmq.reply-to` in the `reply_to` property with the channel's reply
+    /// address.
+    fn rewrite_reply_to(
         &self,
         channel: ChannelId,
         message: Message,
         properties: &Properties<'_>,
     ) -> Result<Message, Error> {
         let reply_name = match properties.reply_to {
-            Some(name) if name == reply_to::NAME.as_bytes() => {
-                let Some((_, name)) = self.replies.get(&channel) else {
+            Some(name) if name == reply_to::PSEUDO_QUEUE_NAME.as_bytes() => {
+                let Some((_, name)) = self.reply_consumers.get(&channel) else {
                     return Err(Error {
                         code: 406,
                         text: "fast reply consumer does not exist".into(),
@@ -239,162 +237,172 @@ impl Gateway {
 
     /// Whether a reply address belongs to the vhost of this connection.
     pub(super) fn may_reply_to(&self, address: &str) -> bool {
-        let vhost = reply_to::vhost_of(address);
-        self.place.as_ref().is_some_and(|place| vhost == Some(place.access.vhost_incarnation))
+        let vhost = reply_to::parse_vhost_incarnation(address);
+        self.session.as_ref().is_some_and(|session| vhost == Some(session.access.vhost_incarnation))
     }
 
-    /// A reply on its way to a requester.
-    fn reply(&mut self, publish: &Publish, audience: &mut Audience) {
-        let message = copies::hide(publish.message.clone());
-        let taken = self.may_reply_to(message.routing_key()) && self.node.cluster.reply(&message);
-        if !taken && publish.mandatory {
-            self.give_back(publish);
-        } else if !taken {
+    fn send_direct_reply(&mut self, publish: &Publish, mode: &mut ConfirmMode) {
+        let message = cc_bcc::strip_bcc(publish.message.clone());
+        let accepted = self.may_reply_to(message.routing_key())
+            && self.node.cluster.send_direct_reply(&message);
+        if !accepted && publish.mandatory {
+            self.return_unroutable(publish);
+        } else if !accepted {
             self.node.totals.discards.add(DiscardReason::DirectReply, 1);
         }
-        self.answer_now(audience);
+        self.confirm_unrouted(mode);
     }
 
-    /// Stages the message for every queue that it goes to.
-    fn hand_out(
+    /// Counts and traces a routed message, then stages it. An unroutable message is returned or
+    /// dropped.
+    fn dispatch_routed(
         &mut self,
         publish: Publish,
-        facts: &crate::router::Facts,
+        options: &crate::router::DeliveryOptions,
         targets: &[Target],
-        audience: &mut Audience,
+        mode: &mut ConfirmMode,
     ) {
-        self.exchange.published_in += 1;
-        self.exchange.published_out += targets.len() as u64;
-        self.exchange.confirm_wanted += u64::from(publish.confirm.is_some());
+        self.exchange_meter.published_in += 1;
+        self.exchange_meter.published_out += targets.len() as u64;
+        self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
         self.trace_publish(&publish, targets);
         if targets.is_empty() {
             if publish.mandatory {
-                self.exchange.returned += 1;
-                self.give_back(&publish);
+                self.exchange_meter.returned += 1;
+                self.return_unroutable(&publish);
             } else {
                 self.publishers.entry(publish.channel).and_modify(|dropped| *dropped += 1);
                 self.meter.publishes().drop_unroutable += 1;
-                self.exchange.dropped += 1;
-                self.counted.unroutable_dropped += 1;
+                self.exchange_meter.dropped += 1;
+                self.pending_counters.unroutable_dropped += 1;
             }
-            self.answer_now(audience);
+            self.confirm_unrouted(mode);
             return;
         }
-        self.counted.routed += 1;
-        let done = self.done(audience, targets.len());
-        self.spread(publish.message, facts, targets, done);
+        self.pending_counters.routed += 1;
+        let confirm_target = self.confirm_target(mode, targets.len());
+        self.stage_enqueues(publish.message, options, targets, confirm_target);
     }
 
-    /// Stages a message for these queues.
-    pub(super) fn spread(
+    /// Stages one publish command per target queue.
+    pub(super) fn stage_enqueues(
         &mut self,
         message: Message,
-        facts: &crate::router::Facts,
+        options: &crate::router::DeliveryOptions,
         targets: &[Target],
-        done: Done,
+        confirm_target: ConfirmTarget,
     ) {
-        let bytes = message.encoded_len() + Arrival::OVERHEAD;
+        let bytes = message.encoded_len() + Enqueue::OVERHEAD;
         self.staged_bytes += bytes * targets.len();
-        let arrival = |queue, content, done| Arrival {
+        let enqueue = |queue, content, confirm_target| Enqueue {
             queue,
             content,
-            persistent: facts.persistent,
-            priority: facts.priority,
-            ttl: facts.ttl,
-            done,
+            persistent: options.persistent,
+            priority: options.priority,
+            ttl: options.ttl,
+            confirm_target,
         };
-        if let ([target], Done::Confirm { .. } | Done::Nothing) = (targets, &done) {
+        if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =
+            (targets, &confirm_target)
+        {
             let index = self.node.shards.index_of(target.id);
             let staged = &mut self.staged[index];
             staged.bytes += bytes;
-            let content = Content::Own(message);
-            staged.commands.push(Command::Publish(arrival(target.id, content, done)));
+            let content = Content::Owned(message);
+            staged.commands.push(Command::Publish(enqueue(target.id, content, confirm_target)));
             return;
         }
         let content = Content::for_targets(message, targets.len());
         for target in targets {
-            let done = match &done {
-                Done::Group(group) => Done::Group(Arc::clone(group)),
-                _ => Done::Nothing,
+            let confirm_target = match &confirm_target {
+                ConfirmTarget::Fanout(fanout) => ConfirmTarget::Fanout(Arc::clone(fanout)),
+                _ => ConfirmTarget::None,
             };
             let index = self.node.shards.index_of(target.id);
             let staged = &mut self.staged[index];
             staged.bytes += bytes;
-            staged.commands.push(Command::Publish(arrival(target.id, content.clone(), done)));
+            staged.commands.push(Command::Publish(enqueue(
+                target.id,
+                content.clone(),
+                confirm_target,
+            )));
         }
     }
 
-    fn done(&self, audience: &mut Audience, targets: usize) -> Done {
+    fn confirm_target(&self, mode: &mut ConfirmMode, targets: usize) -> ConfirmTarget {
         let count = u32::try_from(targets).unwrap_or(u32::MAX);
-        match audience {
-            Audience::Nobody => Done::Nothing,
-            Audience::Confirm { channel, number } if targets == 1 => {
-                Done::Confirm { channel: *channel, number: *number }
+        match mode {
+            ConfirmMode::Disabled => ConfirmTarget::None,
+            ConfirmMode::Confirm { channel, number } if targets == 1 => {
+                ConfirmTarget::Confirm { channel: *channel, number: *number }
             }
-            Audience::Confirm { channel, number } => {
-                let origin = Arc::clone(&self.origin);
-                let then = Then::Confirm { origin, channel: *channel, number: *number };
-                Done::Group(Group::new(count, then))
+            ConfirmMode::Confirm { channel, number } => {
+                let connection = Arc::clone(&self.handle);
+                let on_complete =
+                    OnComplete::Confirm { connection, channel: *channel, number: *number };
+                ConfirmTarget::Fanout(FanoutConfirm::new(count, on_complete))
             }
-            Audience::Transaction(answers) => {
+            ConfirmMode::Transaction(receivers) => {
                 let (sender, receiver) = oneshot::channel();
-                answers.push(receiver);
-                Done::Group(Group::new(count, Then::Wake(sender)))
+                receivers.push(receiver);
+                ConfirmTarget::Fanout(FanoutConfirm::new(count, OnComplete::Wake(sender)))
             }
         }
     }
 
-    fn give_back(&mut self, publish: &Publish) {
+    fn return_unroutable(&mut self, publish: &Publish) {
         self.meter.publishes().return_unroutable += 1;
         self.events.push(Event::Returned {
             channel: publish.channel,
             reply_code: 312,
             reply_text: "NO_ROUTE",
-            message: copies::hide(publish.message.clone()),
+            message: cc_bcc::strip_bcc(publish.message.clone()),
         });
     }
 
-    /// The answer for a message that no queue takes: the broker is done with it.
-    fn answer_now(&mut self, audience: &mut Audience) {
-        if let Audience::Confirm { channel, number } = *audience {
-            self.counted.confirmed += 1;
+    /// Immediately confirms a message that goes to no queue.
+    fn confirm_unrouted(&mut self, mode: &mut ConfirmMode) {
+        if let ConfirmMode::Confirm { channel, number } = *mode {
+            self.pending_counters.confirmed += 1;
             self.events.push(Event::ConfirmedUnrouted { channel, number });
         }
     }
 
-    /// A publish that somebody waits for: whether it reached a queue, and whether all took it.
+    /// Publishes a message and returns `(routed, accepted by all target queues)`.
     ///
     /// # Errors
-    /// As for a client.
+    /// Returns the same errors as `basic.publish`.
     pub(crate) async fn publish_and_wait(
         &mut self,
         message: Message,
     ) -> Result<(bool, bool), Error> {
-        let before = self.counted.routed;
-        let mut audience = Audience::Transaction(Vec::new());
+        let before = self.pending_counters.routed;
+        let mut mode = ConfirmMode::Transaction(Vec::new());
         let publish = Publish { channel: 0, confirm: None, mandatory: true, message };
-        self.publish_for(publish, &mut audience)?;
-        let routed = self.counted.routed > before;
-        self.hand_on();
-        Ok((routed, all_taken(audience).await))
+        self.publish_with_mode(publish, &mut mode)?;
+        let routed = self.pending_counters.routed > before;
+        self.flush();
+        Ok((routed, wait_all_accepted(mode).await))
     }
 
-    /// `tx.commit`: publishes, then settlements; done when every queue has its part.
+    /// Handles `tx.commit`: applies the publishes, then the settlements, and waits until every
+    /// publish is confirmed.
     pub(super) async fn commit(
         &mut self,
         publishes: Vec<Publish>,
         settlements: Vec<(Vec<Unsettled>, Outcome)>,
     ) -> Result<(), Error> {
-        let mut audience = Audience::Transaction(Vec::new());
+        let mut mode = ConfirmMode::Transaction(Vec::new());
         for publish in publishes {
-            if self.routing_steps >= ROUTING_STEPS_PER_TURN {
+            if self.routing_steps >= MAX_ROUTING_STEPS_PER_BATCH {
                 self.routing_steps = 0;
                 tokio::task::yield_now().await;
             }
-            if let Err(error) = self.publish_for(publish, &mut audience) {
-                // The channel ends with nothing done: no queue has been given any of it, and what
-                // it settled comes back with what it holds.
-                self.staged.fill_with(Staged::default);
+            if let Err(error) = self.publish_with_mode(publish, &mut mode) {
+                // Roll back; nothing has been flushed yet. The error closes the channel, so the
+                // messages settled in this transaction are requeued with its other unsettled
+                // messages.
+                self.staged.fill_with(StagedCommands::default);
                 self.staged_bytes = 0;
                 self.events.clear();
                 let settled = settlements.into_iter().flat_map(|(unsettled, _)| unsettled);
@@ -405,8 +413,8 @@ impl Gateway {
         for (unsettled, outcome) in settlements {
             self.settle(unsettled, outcome);
         }
-        self.hand_on();
-        if all_taken(audience).await {
+        self.flush();
+        if wait_all_accepted(mode).await {
             Ok(())
         } else {
             Err(Error { code: 406, text: "partial tx completion".into() })
@@ -414,17 +422,17 @@ impl Gateway {
     }
 }
 
-async fn all_taken(audience: Audience) -> bool {
-    let Audience::Transaction(answers) = audience else { return true };
-    let mut taken = true;
-    for answer in answers {
-        taken &= answer.await.unwrap_or(false);
+async fn wait_all_accepted(mode: ConfirmMode) -> bool {
+    let ConfirmMode::Transaction(receivers) = mode else { return true };
+    let mut accepted = true;
+    for receiver in receivers {
+        accepted &= receiver.await.unwrap_or(false);
     }
-    taken
+    accepted
 }
 
-fn scan(message: &Message) -> Result<Properties<'_>, Error> {
-    Properties::scan(message.properties())
+fn scan_properties(message: &Message) -> Result<Properties<'_>, Error> {
+    Properties::parse(message.properties())
         .map_err(|error| Error { code: 502, text: error.to_string() })
 }
 
@@ -436,8 +444,11 @@ fn expiration(properties: &Properties<'_>) -> Result<Option<Millis>, Error> {
     })
 }
 
-fn properties_facts(properties: &Properties<'_>, ttl: Option<Millis>) -> crate::router::Facts {
-    crate::router::Facts {
+fn delivery_options(
+    properties: &Properties<'_>,
+    ttl: Option<Millis>,
+) -> crate::router::DeliveryOptions {
+    crate::router::DeliveryOptions {
         persistent: properties.is_persistent(),
         priority: properties.priority,
         ttl,

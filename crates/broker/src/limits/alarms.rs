@@ -1,25 +1,25 @@
-//! When publishers must stop. Pure: it sees samples and remembers what is on.
+//! Derives the memory and disk alarms from usage samples. Performs no I/O.
 
 use std::time::Duration;
 
 use super::usage::Usage;
 
-/// Which alarms are on.
+/// The state of the memory and disk alarms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Alarms {
     /// Resident memory reached its limit.
     pub memory: bool,
-    /// The data folder's file system is nearly full.
+    /// The data directory's file system is nearly full.
     pub disk: bool,
 }
 
 impl Alarms {
-    /// Whether publishers must wait.
+    /// Returns whether any alarm is raised, which blocks publishers.
     pub fn any(self) -> bool {
         self.memory || self.disk
     }
 
-    /// The reason that `connection.blocked` carries; `None` while nothing is on.
+    /// Returns the reason to send in `connection.blocked`, or `None` if no alarm is raised.
     pub fn reason(self) -> Option<&'static str> {
         match (self.memory, self.disk) {
             (false, false) => None,
@@ -30,66 +30,68 @@ impl Alarms {
     }
 }
 
-/// The shortest time between two samples of usage. One takes some tens of microseconds.
-pub const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The longest.
-pub const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Bytes in a millisecond by which neither memory nor disk is used up faster: 2 GB/s.
-const FASTEST: u64 = 2_000_000;
+/// Minimum time between samples. Taking a sample costs tens of microseconds.
+pub const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+pub const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Assumed upper bound on the growth of memory and disk usage: 2 GB/s.
+const MAX_GROWTH_BYTES_PER_MS: u64 = 2_000_000;
 
-/// Turns samples into alarms.
+/// Raises and clears alarms based on usage samples.
 ///
 /// ```text
 ///            resident >= limit                     free < limit
 ///      off ──────────────────▶ on            off ─────────────────▶ on
-///       ▲    resident < 95 %    │             ▲    free >= 105 %     │
+///       ▲    resident < 95 %   │              ▲    free >= 105 %    │
 ///       └──────────────────────┘              └─────────────────────┘
 /// ```
 ///
-/// The gap keeps publishers from being stopped and released many times a second around the mark.
+/// The hysteresis keeps an alarm from flapping while usage is near its threshold.
 #[derive(Debug)]
-pub struct Watch {
+pub struct AlarmMonitor {
     memory_limit: u64,
     disk_free_limit: u64,
     alarms: Alarms,
 }
 
-impl Watch {
-    /// Nothing is on. Limits in bytes; a `memory_limit` of 0 is reached at once and for good, a
-    /// `disk_free_limit` of 0 never.
+impl AlarmMonitor {
+    /// Creates a monitor with no alarm raised. Limits are in bytes. A `memory_limit` of 0 is always
+    /// exceeded; a `disk_free_limit` of 0 disables the disk alarm.
     pub fn new(memory_limit: u64, disk_free_limit: u64) -> Self {
         Self { memory_limit, disk_free_limit, alarms: Alarms::default() }
     }
 
-    /// Takes one sample; returns the alarms if they changed.
-    pub fn step(&mut self, sample: Usage) -> Option<Alarms> {
-        let memory_mark = if self.alarms.memory {
+    /// Processes a sample and returns the alarms if they changed.
+    pub fn update(&mut self, sample: Usage) -> Option<Alarms> {
+        let memory_threshold = if self.alarms.memory {
             self.memory_limit - self.memory_limit / 20
         } else {
             self.memory_limit
         };
-        let disk_mark = if self.alarms.disk {
+        let disk_threshold = if self.alarms.disk {
             self.disk_free_limit.saturating_add(self.disk_free_limit / 20)
         } else {
             self.disk_free_limit
         };
-        let now =
-            Alarms { memory: sample.resident >= memory_mark, disk: sample.disk_free < disk_mark };
-        let changed = now != self.alarms;
-        self.alarms = now;
-        changed.then_some(now)
+        let current = Alarms {
+            memory: sample.resident >= memory_threshold,
+            disk: sample.disk_free < disk_threshold,
+        };
+        let changed = current != self.alarms;
+        self.alarms = current;
+        changed.then_some(current)
     }
 
-    /// How long after this sample the next one is taken: half of what it would take to use up what is
-    /// left, within [`PAUSE_MIN`] and [`PAUSE_MAX`]; the shortest while an alarm is on.
-    pub fn pause(&self, sample: Usage) -> Duration {
+    /// Returns the delay until the next sample: half the time in which the headroom could be
+    /// exhausted, clamped to [`MIN_SAMPLE_INTERVAL`] and [`MAX_SAMPLE_INTERVAL`]. Returns the
+    /// minimum while an alarm is raised.
+    pub fn sample_interval(&self, sample: Usage) -> Duration {
         if self.alarms.any() {
-            return PAUSE_MIN;
+            return MIN_SAMPLE_INTERVAL;
         }
         let memory = self.memory_limit.saturating_sub(sample.resident);
         let disk = sample.disk_free.saturating_sub(self.disk_free_limit);
-        let lasts_ms = memory.min(disk) / FASTEST;
-        Duration::from_millis(lasts_ms / 2).clamp(PAUSE_MIN, PAUSE_MAX)
+        let headroom_ms = memory.min(disk) / MAX_GROWTH_BYTES_PER_MS;
+        Duration::from_millis(headroom_ms / 2).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL)
     }
 }
 
@@ -98,32 +100,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_come_the_more_often_the_less_is_left() {
+    fn sample_interval_shrinks_near_limits() {
         const GB: u64 = 1_000_000_000;
-        let pause = |resident: u64, disk_free: u64| {
-            let mut watch = Watch::new(10 * GB, GB);
+        let sample_interval = |resident: u64, disk_free: u64| {
+            let mut monitor = AlarmMonitor::new(10 * GB, GB);
             let sample = Usage { resident, disk_free, ..Usage::default() };
-            watch.step(sample);
-            watch.pause(sample).as_millis()
+            monitor.update(sample);
+            monitor.sample_interval(sample).as_millis()
         };
-        assert_eq!(pause(GB, 100 * GB), 1000);
-        assert_eq!(pause(8 * GB, 100 * GB), 500);
-        assert_eq!(pause(GB, 3 * GB), 500);
-        assert_eq!(pause(9_900_000_000, 100 * GB), 100);
-        assert_eq!(pause(10 * GB, 100 * GB), 100, "the alarm is on");
-        assert_eq!(pause(GB, 0), 100);
+        assert_eq!(sample_interval(GB, 100 * GB), 1000);
+        assert_eq!(sample_interval(8 * GB, 100 * GB), 500);
+        assert_eq!(sample_interval(GB, 3 * GB), 500);
+        assert_eq!(sample_interval(9_900_000_000, 100 * GB), 100);
+        assert_eq!(sample_interval(10 * GB, 100 * GB), 100, "the alarm is on");
+        assert_eq!(sample_interval(GB, 0), 100);
     }
 
     /// Steps through (resident, free) samples and compares the reasons after each.
     fn check(limits: (u64, u64), samples: &[(u64, u64, Option<&str>)]) {
-        let mut watch = Watch::new(limits.0, limits.1);
+        let mut monitor = AlarmMonitor::new(limits.0, limits.1);
         let mut reason = None;
         for &(resident, disk_free, expected) in samples {
             let before = reason;
-            match watch.step(Usage { resident, disk_free, ..Usage::default() }) {
+            match monitor.update(Usage { resident, disk_free, ..Usage::default() }) {
                 Some(alarms) => {
                     reason = alarms.reason();
-                    assert_ne!(reason, before, "only changes are told");
+                    assert_ne!(reason, before, "only changes are reported");
                 }
                 None => assert_eq!(reason, before),
             }
@@ -132,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn alarms_go_on_at_the_mark_and_off_beyond_a_gap() {
+    fn alarms_raise_at_threshold_and_clear_with_hysteresis() {
         check(
             (1000, 100),
             &[
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_means_always_for_memory_and_never_for_disk() {
+    fn zero_limit_always_raises_memory_alarm_and_disables_disk_alarm() {
         check((0, 0), &[(0, 0, Some("low on memory")), (1, 1, Some("low on memory"))]);
     }
 }

@@ -1,56 +1,55 @@
-//! What the process uses now.
+//! Samples the current resource usage of the process.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// One sample, in bytes.
+/// A sample of memory and disk usage, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Resident memory of this process.
     pub resident: u64,
-    /// Bytes that an unprivileged process may still write to the data folder's file system.
+    /// Space available to unprivileged processes on the data directory's file system.
     pub disk_free: u64,
     /// Size of that file system.
     pub disk_total: u64,
 }
 
 impl Usage {
-    /// Samples memory from `/proc/self/statm` and the disk by `statvfs`; some microseconds.
+    /// Samples memory from `/proc/self/statm` and disk space with `statvfs`. Takes microseconds.
     ///
     /// # Errors
-    /// If either cannot be read; keep what was known.
+    /// Returns an error if either cannot be read. Callers should keep the previous sample.
     pub fn sample(data_dir: &Path) -> io::Result<Self> {
         let disk = rustix::fs::statvfs(data_dir)?;
         Ok(Self {
-            resident: resident()?,
+            resident: resident_bytes()?,
             disk_free: disk.f_bavail.saturating_mul(disk.f_frsize),
             disk_total: disk.f_blocks.saturating_mul(disk.f_frsize),
         })
     }
 }
 
-fn resident() -> io::Result<u64> {
+fn resident_bytes() -> io::Result<u64> {
     let text = fs::read_to_string("/proc/self/statm")?;
-    let pages: u64 = text
-        .split_whitespace()
-        .nth(1)
-        .and_then(|pages| pages.parse().ok())
-        .ok_or_else(|| io::Error::other("/proc/self/statm has no second number"))?;
+    let pages: u64 =
+        text.split_whitespace().nth(1).and_then(|pages| pages.parse().ok()).ok_or_else(|| {
+            io::Error::other("failed to parse the resident size in /proc/self/statm")
+        })?;
     Ok(pages * rustix::param::page_size() as u64)
 }
 
-/// File descriptors that are open now. Reads a folder with one entry for each, so ask seldom.
+/// Counts the open file descriptors. Lists `/proc/self/fd`, so avoid calling it often.
 pub fn open_files() -> u64 {
     fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
 }
 
-/// Raises the soft limit of open files to the hard one and returns it.
+/// Raises the soft limit on open files to the hard limit and returns the limit in effect.
 ///
-/// Each connection and each journal segment takes one; a shell's usual 1024 would be the first limit met.
-pub fn raise_open_files() -> u64 {
+/// Every connection and journal segment needs a descriptor, so the usual default of 1024 is too
+/// low.
+pub fn raise_open_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     let current = if setrlimit(Resource::Nofile, raised).is_ok() { raised } else { limit };
@@ -62,17 +61,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_sees_this_process_and_its_disk() {
-        let sample = Usage::sample(Path::new("/proc")).expect("every process has this folder");
+    fn sample_reports_memory_and_disk_usage() {
+        let sample = Usage::sample(Path::new("/proc")).expect("/proc exists");
         assert!(sample.resident > 1 << 20);
-        let sample = Usage::sample(Path::new(env!("CARGO_MANIFEST_DIR"))).expect("it is there");
+        let sample =
+            Usage::sample(Path::new(env!("CARGO_MANIFEST_DIR"))).expect("the directory exists");
         assert!(sample.disk_free <= sample.disk_total && sample.disk_total > 0);
-        assert!(Usage::sample(Path::new("/no such folder")).is_err());
+        assert!(Usage::sample(Path::new("/no such directory")).is_err());
     }
 
     #[test]
-    fn open_files_are_counted_and_raised() {
-        assert!(raise_open_files() >= 3);
+    fn counts_open_files_and_raises_limit() {
+        assert!(raise_open_file_limit() >= 3);
         assert!(open_files() >= 3);
     }
 }

@@ -16,7 +16,7 @@ const LEAK_INTERVAL: Duration = Duration::from_millis(250);
 const DELAY_THRESHOLD: u32 = 10;
 const DELAY: Duration = Duration::from_secs(1);
 /// Capacity of a bucket. Only parallel guessing fills it, because it leaks during the delay.
-const FAILURES_MAX: u32 = 30;
+const MAX_FAILURES: u32 = 30;
 /// Buckets in each of the two generations of the table, which take about 4 MiB together.
 const GENERATION_SIZE: usize = 25_000;
 
@@ -28,17 +28,17 @@ struct Bucket {
     /// When all failures will have been forgotten.
     empty_at: Instant,
     /// The user has logged in from this source before.
-    known: bool,
+    established: bool,
 }
 
 impl Bucket {
-    fn has(self, failures: u32) -> bool {
+    fn has_at_least(self, failures: u32) -> bool {
         self.empty_at > Instant::now() + LEAK_INTERVAL * (failures - 1)
     }
 
     fn add_failure(&mut self) {
         let now = Instant::now();
-        let full = now + LEAK_INTERVAL * FAILURES_MAX;
+        let full = now + LEAK_INTERVAL * MAX_FAILURES;
         self.empty_at = (self.empty_at.max(now) + LEAK_INTERVAL).min(full);
     }
 }
@@ -56,7 +56,9 @@ impl Table {
             self.previous = std::mem::take(&mut self.current);
         }
         self.current.entry(key).or_insert_with(|| {
-            self.previous.remove(&key).unwrap_or(Bucket { empty_at: Instant::now(), known: false })
+            self.previous
+                .remove(&key)
+                .unwrap_or(Bucket { empty_at: Instant::now(), established: false })
         })
     }
 }
@@ -76,13 +78,13 @@ impl Throttle {
     ) -> Option<Result<T, E>> {
         let source = network(source);
         let read = |user| *self.0.lock().bucket((source, user));
-        let own = read(user);
+        let user_bucket = read(user);
         // An established client is not slowed down by failures of other users at its address.
-        let relevant = if own.known { own } else { read(None) };
-        if relevant.has(DELAY_THRESHOLD) {
+        let relevant = if user_bucket.established { user_bucket } else { read(None) };
+        if relevant.has_at_least(DELAY_THRESHOLD) {
             tokio::time::sleep(DELAY).await;
         }
-        if !own.known && read(user).has(FAILURES_MAX) {
+        if !user_bucket.established && read(user).has_at_least(MAX_FAILURES) {
             return None;
         }
         let result = check();
@@ -91,10 +93,10 @@ impl Throttle {
             table.bucket((source, None)).add_failure();
         }
         if user.is_some() {
-            let own = table.bucket((source, user));
+            let user_bucket = table.bucket((source, user));
             match result {
-                Ok(_) => own.known = true,
-                Err(_) => own.add_failure(),
+                Ok(_) => user_bucket.established = true,
+                Err(_) => user_bucket.add_failure(),
             }
         }
         Some(result)
@@ -121,9 +123,14 @@ mod tests {
     const IMMEDIATE: (bool, Duration) = (true, Duration::ZERO);
 
     /// Returns whether the password was checked, and how long the answer took.
-    async fn login(throttle: &Throttle, source: &str, user: u64, right: bool) -> (bool, Duration) {
+    async fn login(
+        throttle: &Throttle,
+        source: &str,
+        user: u64,
+        correct: bool,
+    ) -> (bool, Duration) {
         let start = Instant::now();
-        let check = || right.then_some(()).ok_or(());
+        let check = || correct.then_some(()).ok_or(());
         let checked = throttle.attempt(source.parse().unwrap(), Some(user), check).await;
         (checked.is_some(), start.elapsed())
     }
@@ -135,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_few_failures_are_free_and_more_delay_the_whole_network() {
+    async fn failures_above_threshold_delay_the_source_network() {
         let throttle = Throttle::default();
         for user in 0..DELAY_THRESHOLD {
             assert_eq!(login(&throttle, SOURCE, user.into(), false).await, IMMEDIATE);
@@ -170,10 +177,10 @@ mod tests {
     fn the_table_is_bounded_and_keeps_active_sources() {
         let key = |number| (Ipv4Addr::from_bits(number).into(), None);
         let mut table = Table::default();
-        table.bucket(key(0)).known = true;
+        table.bucket(key(0)).established = true;
         for number in 1..80_000 {
             table.bucket(key(number));
-            assert!(table.bucket(key(0)).known);
+            assert!(table.bucket(key(0)).established);
         }
         assert!(table.current.len() + table.previous.len() <= 2 * GENERATION_SIZE);
     }

@@ -1,12 +1,12 @@
-//! The clock of leases: it never goes back, and it goes on while the machine sleeps.
+//! The lease clock. It is monotonic and keeps running while the system is suspended.
 
 use model::time::Millis;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Milliseconds since the machine was started.
+/// Returns the milliseconds since system boot (`CLOCK_BOOTTIME`).
 pub(crate) fn now() -> Millis {
     #[cfg(test)]
-    if let Some(now) = crate::pair::sim::time() {
+    if let Some(now) = crate::pair::sim::virtual_now() {
         return now;
     }
     let now = clock_gettime(ClockId::Boottime);

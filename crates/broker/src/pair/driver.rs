@@ -1,38 +1,38 @@
-//! The driver of one journal on this node: it performs what the activation machine wants, and tells
-//! it what has happened.
+//! The driver of one journal on this node: feeds events to the activation state machine and
+//! executes its outputs.
 //!
-//! Everything comes through one channel and is taken one by one. What may block or wait runs beside
-//! it and comes back as an input. A question to the quorum that was superseded has no answer any
-//! more, but a lock that is granted too late is given back.
+//! All inputs arrive on one channel and are handled in order. Anything that can block or wait runs
+//! in a separate task and reports back as an input. Responses to superseded lock and register
+//! requests are ignored, except that a lock granted too late is released.
 
 mod amend;
-mod handing;
-mod perform;
+mod backup;
+mod outputs;
 mod report;
-mod standing;
-mod work;
+mod switchover;
+mod watchdog;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use activation::class::Class;
+use activation::class::CopyClass;
+use activation::copy_state::{LocalState, StateRecord};
+use activation::diagnostic::Diagnostic;
 use activation::event::{Event, Timer};
 use activation::file::JournalUid;
 use activation::lease::Lease;
-use activation::machine::{Machine, Mode, Passive, Phase, Settings};
-use activation::notice::Notice;
-use activation::register::Token;
-use activation::standing::{Own, Record};
+use activation::machine::{ActivationMachine, ActiveMode, PassivePhase, Phase, Settings};
+use activation::register::FencingToken;
 use bytes::Bytes;
 use journal::op::Lsn;
-use management::view::copy::{Amendment, CopyCounts, SavedCopy};
+use management::view::copy::{CopyAmendment, CopyCounters, SavedCopy};
 use metadata::objects::Name;
 use metadata::objects::journal::Journal as JournalEntry;
 use model::id::{NodeId, QueueId, Seq};
 use model::time::Millis;
-use replication::message::{Downward, Upward};
+use replication::message::{ActiveMessage, BackupMessage};
 use replication::sender::Limits;
 use replication::wire;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
@@ -41,441 +41,443 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
 use crate::config;
-use crate::pair::driver::handing::Declared;
-use crate::pair::driver::standing::Emptied;
-use crate::pair::driver::work::Work;
-use crate::pair::ear::Ear;
-use crate::pair::folder::Found;
-use crate::pair::ground::News;
-use crate::pair::hold::Hold;
-use crate::pair::line::{Line, Session};
-use crate::pair::pulse::Pulse;
-use crate::pair::quorum::Quorum;
-use crate::pair::stage::{Stage, Yard};
-use crate::pair::standby::Standby;
-use crate::pair::works::{Shelf, Unopened};
-use crate::pair::{aside, clock, works};
+use crate::pair::active::{ActiveJournal, PairContext};
+use crate::pair::backup_session::BackupSession;
+use crate::pair::dir::DirContents;
+use crate::pair::driver::backup::ResetResult;
+use crate::pair::driver::switchover::DeclarationsState;
+use crate::pair::driver::watchdog::DiskWatchdog;
+use crate::pair::io_progress::IoProgress;
+use crate::pair::lease_deadline::LeaseDeadline;
+use crate::pair::listener::JournalListener;
+use crate::pair::lock_client::LockClient;
+use crate::pair::replicated_journal::ReplicationEvent;
+use crate::pair::storage::{self, JournalDir, OpenFailure};
+use crate::pair::transport::{PairSession, PairTransport};
+use crate::pair::{clock, runtime};
 use crate::shard::command;
 
-pub(crate) use amend::Amended;
-pub(crate) use handing::HandedOver;
-pub(crate) use report::Report;
+pub(crate) use amend::AmendResult;
+pub(crate) use report::CopyReport;
+pub(crate) use switchover::SwitchoverResult;
 
-/// How often clocks are looked at.
-const TICK: Duration = Duration::from_millis(50);
-/// How long a node that was asked to accept this one as its replica may take to answer.
-const SEEK_WAIT: Millis = Millis(2000);
+/// How often deadlines are checked.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for the active node to accept this node as its backup.
+const REGISTRATION_TIMEOUT: Millis = Millis(2000);
 
-/// How long nobody is accepted as the replica when something could not be read for a copy.
-const READ_AGAIN: Millis = Millis(10_000);
+/// How long registrations are refused after a read error during initial sync.
+const READ_RETRY_DELAY: Millis = Millis(10_000);
 
-/// How soon something is written again for which there was no room.
-const WRITE_AGAIN: Millis = Millis(1000);
+/// Delay before retrying a write that failed because the disk was full.
+const WRITE_RETRY_DELAY: Millis = Millis(1000);
 
-/// How long a node that stops waits for its lock to be taken back.
-const RELEASE_WAIT: Duration = Duration::from_secs(1);
+/// How long a stopping driver waits for the lock release to complete.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a driver is told.
+/// A message to a [`Driver`].
 #[derive(Debug)]
 pub(crate) enum Input {
-    /// Something for the machine.
+    /// An event for the activation state machine.
     Event(Event),
-    /// The answer to a question to the quorum.
-    Answer(u64, Event),
-    /// The answer to the question for the lock, and when it was asked.
-    Granted(u64, Event, Millis),
-    /// The answer to a renewal that was sent then; `None`: there is none.
-    Renewed(Token, Millis, Option<bool>),
-    /// The metadata knows that this node serves the journal, by this number; or why it does not.
-    Served(u64, Result<u64, String>),
-    /// The journal is open, or not; see `Driver::loading`.
+    /// The response to the register request with this ID.
+    LockResponse(u64, Event),
+    /// The response to the lock request with this ID, and the time the request was sent.
+    AcquireResponse(u64, Event, Millis),
+    /// The outcome of a lease renewal sent at this time, or `None` if there was no response.
+    RenewResponse(FencingToken, Millis, Option<bool>),
+    /// The outcome of recording this node as active: the generation, and the term or an error.
+    ServeResponse(u64, Result<u64, String>),
+    /// `Driver::load_task` of this generation has finished.
     Loaded(u64),
-    /// An empty journal is open for a copy, or not; see `Driver::emptying`.
-    Emptied(u64),
-    /// The copy is durable up to here.
+    /// `Driver::reset_task` of this generation has finished.
+    CopyReset(u64),
+    /// The backup copy of this generation is durable up to the LSN.
     Durable(u64, Lsn),
-    /// The other node says something; nothing: the session is over.
-    Word(Session, Bytes),
-    /// The stream to the replica has come to something.
-    News(Session, News),
-    /// A node is connected.
-    Up,
-    /// A node is lost.
-    Down(NodeId),
-    /// A timer that was armed with this number has run out.
+    /// A message from the other node. An empty message ends the session.
+    PeerMessage(PairSession, Bytes),
+    /// An event from the replication stream to the backup.
+    Replication(PairSession, ReplicationEvent),
+    NodeUp,
+    NodeDown(NodeId),
+    /// The timer armed with this ID has expired.
     Timer(Timer, u64),
-    /// The metadata says something else of the journal.
-    Changed,
-    /// An operator changes the copy.
-    Amend(Amendment, oneshot::Sender<Amended>),
-    /// The node shall serve the journal no more, if another one can.
-    HandOver(oneshot::Sender<HandedOver>),
-    /// These copies are put aside now.
-    Saved(Vec<SavedCopy>),
-    /// The configuration was read again.
-    Reloaded(config::Journal),
-    /// Queues of journals, or their bindings, have changed.
-    Redeclared,
-    /// This was written down, or not.
-    Declared(io::Result<String>),
-    /// There was no room for this state file.
-    Unwritten(Record),
-    /// That was tried, and this is what there is now.
-    Amended(Result<Found, String>),
-    /// The node stops, or the journal is not on it any more. Answered when the journal is closed.
+    /// The journal's metadata entry may have changed.
+    MetadataChanged,
+    /// An operator request to change the local copy.
+    Amend(CopyAmendment, oneshot::Sender<AmendResult>),
+    /// A request to switch the journal over to its backup.
+    SwitchOver(oneshot::Sender<SwitchoverResult>),
+    /// The current list of saved copies.
+    SavedCopies(Vec<SavedCopy>),
+    ConfigReloaded(config::Journal),
+    /// The queues or bindings of a named journal have changed.
+    DeclarationsChanged,
+    /// The outcome of writing the declarations file, with the text written.
+    DeclarationsWritten(io::Result<String>),
+    /// This record could not be written to the state file because the disk is full.
+    StateWriteDeferred(StateRecord),
+    /// The directory contents after an attempted amendment.
+    Amended(Result<DirContents, String>),
+    /// The node is stopping or no longer hosts the journal. The reply is sent once the journal is
+    /// closed.
     Stop(oneshot::Sender<()>),
 }
 
-/// What makes a driver.
-pub(crate) struct Parts {
-    pub(crate) yard: Yard,
-    pub(crate) line: Arc<dyn Line>,
-    pub(crate) folder: Arc<dyn Shelf>,
+/// Arguments of [`Driver::new`].
+pub(crate) struct DriverParams {
+    pub(crate) cx: PairContext,
+    pub(crate) transport: Arc<dyn PairTransport>,
+    pub(crate) dir: Arc<dyn JournalDir>,
     pub(crate) entry: Arc<JournalEntry>,
     pub(crate) uid: JournalUid,
-    pub(crate) own: Own,
-    /// Why the state file says nothing.
-    pub(crate) damage: Option<String>,
-    /// Copies that were put aside.
+    pub(crate) local_state: LocalState,
+    /// The decoding error, if the state file is corrupt.
+    pub(crate) state_file_error: Option<String>,
     pub(crate) saved: Vec<SavedCopy>,
 }
 
-/// See the module head.
+/// Runs the activation state machine of one journal and owns the local copy.
 pub(crate) struct Driver {
-    yard: Yard,
-    line: Arc<dyn Line>,
+    cx: PairContext,
+    transport: Arc<dyn PairTransport>,
     name: Name,
     uid: JournalUid,
-    me: NodeId,
-    folder: Arc<dyn Shelf>,
-    damage: Option<String>,
-    quorum: Arc<Quorum>,
-    machine: Machine,
+    local_id: NodeId,
+    dir: Arc<dyn JournalDir>,
+    state_file_error: Option<String>,
+    lock_client: Arc<LockClient>,
+    machine: ActivationMachine,
     limits: Limits,
-    lease_length: Millis,
-    /// The lease of the grant that the machine has.
-    lease: Option<(Token, Lease)>,
-    /// Those who confirm have been told of it.
-    is_leased: bool,
-    renewal_sent: Millis,
-    hold: Arc<Hold>,
+    lease_duration: Millis,
+    /// The current lock grant and its lease.
+    lease: Option<(FencingToken, Lease)>,
+    /// Whether `lease` has been published to `deadline`.
+    is_lease_published: bool,
+    renewal_sent_at: Millis,
+    deadline: Arc<LeaseDeadline>,
     sender: UnboundedSender<Input>,
-    /// The question to the quorum that counts.
-    asked: u64,
-    /// Numbers what is opened, so that late words of something older are known.
-    opened: u64,
-    loading: Option<JoinHandle<Result<Stage, Unopened>>>,
-    /// The old copy is being put aside, and an empty one opened.
-    emptying: Option<JoinHandle<Emptied>>,
-    stage: Option<Stage>,
-    serving: Option<JoinHandle<()>>,
-    standby: Option<Standby>,
-    seek_until: Option<Millis>,
-    /// Watches how far the copy is durable.
-    follower: Option<JoinHandle<()>>,
-    /// Something that was open is being closed; what is opened next waits for it.
-    closing: Option<JoinHandle<()>>,
-    /// What the state file said before the copy was given up.
-    before: Record,
-    /// A node that has asked to be the replica.
-    asking: Option<Session>,
-    /// The replica that the journal is handed over to.
-    heir: Option<Session>,
-    /// The same, when only the lock is still to be given back.
-    passing: Option<Session>,
+    /// ID of the latest lock or register request. Responses to earlier requests are stale.
+    request_id: u64,
+    /// Incremented whenever the journal is opened or closed, to detect stale task results.
+    generation: u64,
+    load_task: Option<JoinHandle<Result<ActiveJournal, OpenFailure>>>,
+    /// Sets the old copy aside and opens an empty journal.
+    reset_task: Option<JoinHandle<ResetResult>>,
+    active: Option<ActiveJournal>,
+    serve_task: Option<JoinHandle<()>>,
+    backup: Option<BackupSession>,
+    registration_deadline: Option<Millis>,
+    /// Forwards the durable watermark of the backup copy.
+    durable_watcher: Option<JoinHandle<()>>,
+    /// Closes the journal. The next open waits for this task.
+    close_task: Option<JoinHandle<()>>,
+    /// The content of the state file before the copy was marked as syncing.
+    previous_record: StateRecord,
+    /// A backup's registration that the state machine has yet to accept or decline.
+    pending_registration: Option<PairSession>,
+    /// The backup that takes over in a switchover.
+    successor: Option<PairSession>,
+    /// The successor, once only the lock release remains.
+    successor_to_notify: Option<PairSession>,
     timers: BTreeMap<Timer, u64>,
-    /// Numbers timers.
-    armed: u64,
-    /// The lock is being given back.
-    releasing: Option<JoinHandle<()>>,
+    last_timer_id: u64,
+    release_task: Option<JoinHandle<()>>,
     no_quorum_since: Option<Millis>,
-    /// What could not be read for a copy, and until when that is not tried again.
-    unreadable: Option<(Millis, String)>,
-    /// Until when no copy is asked for, because the disk had no room for one.
-    no_room_until: Option<Millis>,
-    /// The copy that is being received.
-    copy: Option<Arc<Ear>>,
-    /// A state file for which there was no room, and when it is written again.
-    unwritten: Option<(Record, Millis)>,
-    /// What the disk has to do now, for which the lock is held.
-    work: Work,
-    /// Counts what the disk does while a journal is opened.
-    pulse: Pulse,
-    /// Why the node stops, if it is not the state file.
+    /// The retry time and description of the last read error during initial sync.
+    read_failure: Option<(Millis, String)>,
+    /// No initial sync is requested before this time, because the disk was full.
+    disk_full_until: Option<Millis>,
+    /// The listener of the copy being received.
+    backup_listener: Option<Arc<JournalListener>>,
+    /// A state file record that could not be written to a full disk, and the retry time.
+    deferred_state_write: Option<(StateRecord, Millis)>,
+    watchdog: DiskWatchdog,
+    /// Counts completed disk operations while the journal is being opened.
+    io_progress: IoProgress,
+    /// The reason for stopping the node, if other than a failed state file write.
     failure: Option<String>,
-    stopping: Vec<oneshot::Sender<()>>,
-    told: Option<Report>,
-    /// What was logged last.
-    noticed: Option<Notice>,
-    /// What the copy was worth when it became a candidate.
-    candidate: Option<Class>,
-    counts: CopyCounts,
+    stop_waiters: Vec<oneshot::Sender<()>>,
+    last_report: Option<CopyReport>,
+    last_diagnostic: Option<Diagnostic>,
+    /// The classification of the copy when it became a candidate.
+    candidate: Option<CopyClass>,
+    counts: CopyCounters,
     saved: Vec<SavedCopy>,
-    /// Those who wait until the journal is handed over.
-    handing: Vec<oneshot::Sender<HandedOver>>,
-    /// Since when the preferred node could have it back.
+    switchover_waiters: Vec<oneshot::Sender<SwitchoverResult>>,
+    /// Since when the preferred node has been eligible for failback.
     failback_since: Option<Millis>,
-    declared: Declared,
+    declarations: DeclarationsState,
 }
 
 impl Driver {
-    /// A driver that has not begun, and where its inputs go.
-    pub(crate) fn new(parts: Parts) -> (Self, UnboundedReceiver<Input>) {
-        let Parts { yard, line, folder, entry, uid, own, damage, saved } = parts;
+    /// Creates a driver and the receiver to pass to [`Self::run`].
+    pub(crate) fn new(params: DriverParams) -> (Self, UnboundedReceiver<Input>) {
+        let DriverParams { cx, transport, dir, entry, uid, local_state, state_file_error, saved } =
+            params;
         let (sender, inputs) = mpsc::unbounded_channel();
-        let me = yard.me;
-        let lease_length = millis(yard.settings.lease);
+        let local = cx.local;
+        let lease_duration = to_millis(cx.settings.lease);
         let limits =
-            Limits { replica_timeout: millis(yard.settings.replica_timeout), ..Limits::DEFAULT };
+            Limits { replica_timeout: to_millis(cx.settings.replica_timeout), ..Limits::DEFAULT };
         let id = Name::clone(&entry.uid);
-        let quorum = Arc::new(Quorum::new(Arc::clone(&yard.topology), id, me, lease_length));
-        let settings = settings(&yard, &entry);
+        let lock_client =
+            Arc::new(LockClient::new(Arc::clone(&cx.metadata), id, local, lease_duration));
+        let settings = settings(&cx, &entry);
         let driver = Self {
-            yard,
-            line,
+            cx,
+            transport,
             name: Name::clone(&entry.name),
             uid,
-            me: me.node,
-            folder,
-            damage,
-            quorum,
-            machine: Machine::new(settings, own),
+            local_id: local.node,
+            dir,
+            state_file_error,
+            lock_client,
+            machine: ActivationMachine::new(settings, local_state),
             limits,
-            lease_length,
+            lease_duration,
             lease: None,
-            is_leased: false,
-            renewal_sent: Millis(0),
-            hold: Arc::default(),
+            is_lease_published: false,
+            renewal_sent_at: Millis(0),
+            deadline: Arc::default(),
             sender,
-            asked: 0,
-            opened: 0,
-            loading: None,
-            emptying: None,
-            stage: None,
-            serving: None,
-            standby: None,
-            seek_until: None,
-            follower: None,
-            closing: None,
-            before: own.record,
-            asking: None,
-            heir: None,
-            passing: None,
+            request_id: 0,
+            generation: 0,
+            load_task: None,
+            reset_task: None,
+            active: None,
+            serve_task: None,
+            backup: None,
+            registration_deadline: None,
+            durable_watcher: None,
+            close_task: None,
+            previous_record: local_state.record,
+            pending_registration: None,
+            successor: None,
+            successor_to_notify: None,
             timers: BTreeMap::new(),
-            armed: 0,
-            releasing: None,
+            last_timer_id: 0,
+            release_task: None,
             no_quorum_since: None,
-            unreadable: None,
-            no_room_until: None,
-            copy: None,
-            unwritten: None,
-            work: Work::default(),
-            pulse: Pulse::default(),
+            read_failure: None,
+            disk_full_until: None,
+            backup_listener: None,
+            deferred_state_write: None,
+            watchdog: DiskWatchdog::default(),
+            io_progress: IoProgress::default(),
             failure: None,
-            stopping: Vec::new(),
-            told: None,
-            noticed: None,
+            stop_waiters: Vec::new(),
+            last_report: None,
+            last_diagnostic: None,
             candidate: None,
-            counts: CopyCounts::default(),
+            counts: CopyCounters::default(),
             saved,
-            handing: Vec::new(),
+            switchover_waiters: Vec::new(),
             failback_since: None,
-            declared: Declared::default(),
+            declarations: DeclarationsState::default(),
         };
         (driver, inputs)
     }
 
-    /// Where its inputs go.
     pub(crate) fn sender(&self) -> UnboundedSender<Input> {
         self.sender.clone()
     }
 
-    /// Drives until it is told to stop.
+    /// Handles inputs until [`Input::Stop`] has closed the journal.
     pub(crate) async fn run(mut self, mut inputs: UnboundedReceiver<Input>) {
-        self.declared.changed();
-        self.begin();
-        let mut tick = tokio::time::interval(TICK);
+        self.declarations.mark_dirty();
+        self.start();
+        let mut tick = tokio::time::interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
                 _ = tick.tick() => self.tick(),
                 input = inputs.recv() => match input {
-                    Some(input) => self.input(input).await,
+                    Some(input) => self.handle_input(input).await,
                     None => return,
                 },
             }
-            if !self.stopping.is_empty() && self.is_over() {
+            if !self.stop_waiters.is_empty() && self.is_stopped() {
                 break;
             }
         }
-        if let Some(closing) = self.closing.take() {
-            drop(closing.await);
+        if let Some(close_task) = self.close_task.take() {
+            drop(close_task.await);
         }
-        if let Some(releasing) = self.releasing.take() {
-            // If nobody takes it the lease ends by itself.
-            drop(tokio::time::timeout(RELEASE_WAIT, releasing).await);
+        if let Some(release_task) = self.release_task.take() {
+            // If the release times out, the lease expires anyway.
+            drop(tokio::time::timeout(LOCK_RELEASE_TIMEOUT, release_task).await);
         }
-        self.declare_at_last().await;
-        self.yard.pairs.leave(self.uid);
-        for answer in self.stopping {
-            command::answer(answer, ());
+        self.flush_declarations().await;
+        self.cx.pairs.unregister(self.uid);
+        for reply_tx in self.stop_waiters {
+            command::send_reply(reply_tx, ());
         }
     }
 
-    /// What was declared last is written down too.
-    async fn declare_at_last(&mut self) {
-        let open = self.declared.is_open() || self.declared.writing;
-        let text = self.declarations().filter(|text| open && *text != self.declared.text);
+    /// Writes pending declaration changes before the driver exits.
+    async fn flush_declarations(&mut self) {
+        let is_dirty = self.declarations.is_dirty() || self.declarations.is_writing;
+        let text = self
+            .encode_declarations()
+            .filter(|text| is_dirty && *text != self.declarations.last_written);
         let Some(text) = text else { return };
-        let folder = Arc::clone(&self.folder);
-        let done = aside::blocking(move || folder.declare(&text)).await;
-        if let Ok(Err(error)) = done {
-            tracing::error!(journal = %self.name, %error, "the declarations of a journal cannot be written");
+        let dir = Arc::clone(&self.dir);
+        let result = runtime::spawn_blocking(move || dir.write_declarations(&text)).await;
+        if let Ok(Err(error)) = result {
+            tracing::error!(journal = %self.name, %error, "failed to write the journal's declarations file");
         }
     }
 
-    fn begin(&mut self) {
-        if let Some(damage) = &self.damage {
-            tracing::error!(journal = %self.name, %damage, "the state file of this copy cannot be read");
-            self.event(Event::Unreadable);
+    fn start(&mut self) {
+        if let Some(state_file_error) = &self.state_file_error {
+            tracing::error!(journal = %self.name, %state_file_error, "failed to decode the state file of the local copy");
+            self.step(Event::Unreadable);
         } else {
-            self.event(Event::Start);
+            self.step(Event::Start);
         }
     }
 
-    fn is_over(&self) -> bool {
-        matches!(self.machine.phase(), Phase::Stopped | Phase::Failed) && self.loading.is_none()
+    fn is_stopped(&self) -> bool {
+        matches!(self.machine.phase(), Phase::Stopped | Phase::Failed) && self.load_task.is_none()
     }
 
-    async fn input(&mut self, input: Input) {
-        match input {
-            Input::Event(event) => self.event(event),
-            Input::Answer(asked, event) if asked == self.asked => self.event(event),
-            Input::Answer(..) => {}
-            Input::Granted(asked, event, sent_at) => self.granted(asked, event, sent_at),
-            Input::Renewed(token, sent_at, done) => self.renewed(token, sent_at, done),
-            Input::Served(opened, served) => self.served(opened, served),
-            Input::Loaded(opened) => self.loaded(opened).await,
-            Input::Emptied(opened) => self.emptied(opened).await,
-            Input::Durable(opened, lsn) if opened == self.opened => {
-                self.with_standby(|standby, effects| standby.durable(lsn, effects));
+    async fn handle_input(&mut self, received: Input) {
+        match received {
+            Input::Event(event) => self.step(event),
+            Input::LockResponse(request_id, event) if request_id == self.request_id => {
+                self.step(event)
+            }
+            Input::LockResponse(..) => {}
+            Input::AcquireResponse(request_id, event, sent_at) => {
+                self.on_acquire_response(request_id, event, sent_at)
+            }
+            Input::RenewResponse(token, sent_at, result) => {
+                self.on_renew_response(token, sent_at, result)
+            }
+            Input::ServeResponse(generation, result) => self.on_serve_response(generation, result),
+            Input::Loaded(generation) => self.on_loaded(generation).await,
+            Input::CopyReset(generation) => self.on_copy_reset(generation).await,
+            Input::Durable(generation, lsn) if generation == self.generation => {
+                self.with_backup(|backup, effects| backup.on_durable(lsn, effects));
             }
             Input::Durable(..) => {}
-            Input::Word(session, message) => self.word(session, message),
-            Input::News(session, news) => self.news(session, news),
-            Input::Up => self.look_for_active(),
-            Input::Down(node) => self.down(node),
-            Input::Timer(timer, number) => {
-                if self.timers.get(&timer) == Some(&number) {
+            Input::PeerMessage(session, message) => self.on_peer_message(session, message),
+            Input::Replication(session, event) => self.on_replication_event(session, event),
+            Input::NodeUp => self.retry_seek(),
+            Input::NodeDown(node) => self.on_node_down(node),
+            Input::Timer(timer, timer_id) => {
+                if self.timers.get(&timer) == Some(&timer_id) {
                     self.timers.remove(&timer);
-                    self.event(Event::Timer(timer));
+                    self.step(Event::Timer(timer));
                 }
             }
-            Input::Changed => self.changed(),
-            Input::Amend(amendment, answer) => self.amend(amendment, answer),
-            Input::Amended(found) => self.amended(found),
-            Input::HandOver(answer) => self.hand_over(answer),
-            Input::Saved(saved) => {
+            Input::MetadataChanged => self.on_metadata_changed(),
+            Input::Amend(amendment, reply_tx) => self.amend(amendment, reply_tx),
+            Input::Amended(contents) => self.on_amended(contents),
+            Input::SwitchOver(reply_tx) => self.switch_over(reply_tx),
+            Input::SavedCopies(saved) => {
                 self.saved = saved;
-                self.report();
+                self.publish_report();
             }
-            Input::Reloaded(settings) => self.reloaded(settings),
-            Input::Redeclared => self.declared.changed(),
-            Input::Declared(done) => {
-                self.declared.writing = false;
-                match done {
-                    Ok(text) => self.declared.text = text,
-                    Err(error) if works::wants_room(&error) => {
-                        tracing::warn!(journal = %self.name, %error, "what is declared in a journal is written down later");
-                        self.declared.changed_at(Millis(clock::now().0 + WRITE_AGAIN.0));
+            Input::ConfigReloaded(settings) => self.on_config_reloaded(settings),
+            Input::DeclarationsChanged => self.declarations.mark_dirty(),
+            Input::DeclarationsWritten(result) => {
+                self.declarations.is_writing = false;
+                match result {
+                    Ok(text) => self.declarations.last_written = text,
+                    Err(error) if storage::is_resource_exhausted(&error) => {
+                        tracing::warn!(journal = %self.name, %error, "failed to write the declarations file; will retry");
+                        self.declarations
+                            .mark_dirty_at(Millis(clock::now().0 + WRITE_RETRY_DELAY.0));
                     }
-                    // As after every failed write.
+                    // Any other write error is fatal.
                     Err(error) => {
                         let reason = format!(
-                            "what is declared in journal {} cannot be written: {error}",
+                            "failed to write the declarations file of journal {}: {error}",
                             self.name
                         );
-                        tracing::error!(%reason, "the node stops");
-                        self.yard.failed.send_replace(Some(reason));
+                        tracing::error!(%reason, "stopping the node after a journal failure");
+                        self.cx.failed.send_replace(Some(reason));
                     }
                 }
             }
-            Input::Unwritten(record) => self.unwritten(record),
-            Input::Stop(answer) => {
-                self.stopping.push(answer);
-                self.event(Event::Stop);
+            Input::StateWriteDeferred(record) => self.defer_state_write(record),
+            Input::Stop(reply_tx) => {
+                self.stop_waiters.push(reply_tx);
+                self.step(Event::Stop);
             }
         }
     }
 
-    /// Gives the machine an event, and performs what it wants.
-    fn event(&mut self, event: Event) {
+    /// Feeds an event to the state machine and executes its outputs.
+    fn step(&mut self, machine_event: Event) {
         let mut outputs = Vec::new();
-        self.machine.step(event, &mut outputs);
-        let mut more = Vec::new();
+        self.machine.step(machine_event, &mut outputs);
+        let mut follow_ups = Vec::new();
         for output in outputs {
-            self.perform(output, &mut more);
+            self.execute(output, &mut follow_ups);
         }
         self.after_step();
-        for event in more {
-            self.event(event);
+        for event in follow_ups {
+            self.step(event);
         }
     }
 
-    fn reloaded(&mut self, settings: config::Journal) {
-        self.yard.settings = self.yard.settings.reloaded(settings);
-        self.limits.replica_timeout = millis(self.yard.settings.replica_timeout);
-        self.machine.set_allow_failback(self.yard.settings.allow_failback);
-        if let Some(stage) = &self.stage {
-            stage.ground.set_replica_timeout(self.limits.replica_timeout);
+    fn on_config_reloaded(&mut self, settings: config::Journal) {
+        self.cx.settings = self.cx.settings.with_reloadable_from(settings);
+        self.limits.replica_timeout = to_millis(self.cx.settings.replica_timeout);
+        self.machine.set_allow_failback(self.cx.settings.allow_failback);
+        if let Some(active) = &self.active {
+            active.replicated.set_replica_timeout(self.limits.replica_timeout);
         }
     }
 
-    /// The entry of the journal, as far as this node knows.
+    /// Returns the journal's entry in the local metadata state.
     fn entry(&self) -> Option<Arc<JournalEntry>> {
-        self.yard.router.state().journal(&self.name).map(Arc::clone)
+        self.cx.router.state().journal(&self.name).map(Arc::clone)
     }
 
     fn settings(&self, entry: &JournalEntry) -> Settings {
-        settings(&self.yard, entry)
+        settings(&self.cx, entry)
     }
 
-    /// The node that has, or may have, the other copy.
-    fn other(&self) -> Option<NodeId> {
-        self.entry()?.other_than(self.me)
+    /// Returns the other node of the pair.
+    fn peer(&self) -> Option<NodeId> {
+        self.entry()?.peer_of(self.local_id)
     }
 
-    fn granted(&mut self, asked: u64, event: Event, sent_at: Millis) {
+    fn on_acquire_response(&mut self, request_id: u64, event: Event, sent_at: Millis) {
         if let Event::Acquired(token) = event {
-            if asked != self.asked {
-                // Nobody waits for it any more.
-                return self.quorum.release(token);
+            if request_id != self.request_id {
+                // The request was superseded.
+                return self.lock_client.release(token);
             }
-            self.lease = Some((token, Lease::new(self.lease_length, sent_at)));
-            self.is_leased = false;
-            self.renewal_sent = sent_at;
+            self.lease = Some((token, Lease::new(self.lease_duration, sent_at)));
+            self.is_lease_published = false;
+            self.renewal_sent_at = sent_at;
         }
-        if asked == self.asked {
-            self.event(event);
+        if request_id == self.request_id {
+            self.step(event);
         }
     }
 
-    fn renewed(&mut self, token: Token, sent_at: Millis, done: Option<bool>) {
-        let Some((_, lease)) = self.lease.as_mut().filter(|(known, _)| *known == token) else {
+    fn on_renew_response(&mut self, token: FencingToken, sent_at: Millis, result: Option<bool>) {
+        let Some((_, lease)) = self.lease.as_mut().filter(|(current, _)| *current == token) else {
             return;
         };
-        match done {
+        match result {
             Some(true) => {
                 let now = clock::now();
-                // If it has ended the next tick says so.
-                if lease.renewed(sent_at, now) {
-                    self.hold.extend(lease.ends_at(), now);
+                // If the lease has already expired, the next tick reports that.
+                if lease.on_renewed(sent_at, now) {
+                    self.deadline.extend(lease.expires_at(), now);
                 }
             }
             Some(false) => {
-                self.hold.end();
-                self.event(Event::LeaseEnded);
+                self.deadline.expire();
+                self.step(Event::LeaseExpired);
             }
             None => {}
         }
@@ -483,188 +485,195 @@ impl Driver {
 
     fn tick(&mut self) {
         let now = clock::now();
-        self.look_at_work(now);
-        if let Some((record, at)) = &mut self.unwritten
-            && *at <= now
+        self.check_watchdog(now);
+        if let Some((record, retry_at)) = &mut self.deferred_state_write
+            && *retry_at <= now
         {
-            *at = Millis(u64::MAX);
+            *retry_at = Millis(u64::MAX);
             let record = *record;
-            self.write_file(record);
+            self.spawn_state_write(record);
         }
         if let Some((token, lease)) = &self.lease {
             let token = *token;
             if !lease.is_usable(now) {
                 self.lease = None;
-                self.hold.end();
-                self.event(Event::LeaseEnded);
-            } else if self.renewal_sent.0 + self.lease_length.0 / 4 <= now.0 && !self.work.hangs {
-                self.renewal_sent = now;
-                self.renew(token);
+                self.deadline.expire();
+                self.step(Event::LeaseExpired);
+            } else if self.renewal_sent_at.0 + self.lease_duration.0 / 4 <= now.0
+                && !self.watchdog.is_hung
+            {
+                self.renewal_sent_at = now;
+                self.renew_lease(token);
             }
         }
-        if let Some(stage) = &self.stage {
-            stage.ground.tick();
+        if let Some(active) = &self.active {
+            active.replicated.tick();
         }
-        self.look_at_disk(now);
-        if self.seek_until.is_some_and(|until| until <= now)
-            && *self.machine.phase() == Phase::Passive(Passive::Seeking)
+        self.check_disk_stall(now);
+        if self.registration_deadline.is_some_and(|until| until <= now)
+            && *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
         {
-            self.leave();
-            self.event(Event::NotAccepted);
+            self.end_backup_session();
+            self.step(Event::NotAccepted);
         }
-        self.look_for_quorum(now);
-        self.look_for_failback(now);
-        self.look_at_declarations(now);
-        self.report();
+        self.check_quorum(now);
+        self.check_failback(now);
+        self.check_declarations(now);
+        self.publish_report();
     }
 
-    /// The own disk is allowed as much time as that of the replica, beside that for which
-    /// acknowledgements wait for a sync. Where both are slow nothing changes.
-    fn look_at_disk(&mut self, now: Millis) {
-        let replicated =
-            matches!(self.machine.phase(), Phase::Active { mode: Mode::Replicated { .. }, .. });
-        let since = self.stage.as_ref().and_then(|stage| stage.ground.stalled_since());
-        let Some(since) = since.filter(|_| replicated) else { return };
-        let most = self.limits.replica_timeout.0 + millis(self.yard.settings.sync_delay).0;
-        if since.0 + most <= now.0 {
-            // It is renewed no more, and ends by itself.
+    /// Gives up the lease if the local disk lags behind the backup for longer than
+    /// `replica_timeout` plus `sync_delay`. Does nothing if both disks are slow.
+    fn check_disk_stall(&mut self, now: Millis) {
+        let is_replicated = matches!(
+            self.machine.phase(),
+            Phase::Active { mode: ActiveMode::Replicated { .. }, .. }
+        );
+        let since = self.active.as_ref().and_then(|active| active.replicated.stalled_since());
+        let Some(since) = since.filter(|_| is_replicated) else { return };
+        let max_stall_ms = self.limits.replica_timeout.0 + to_millis(self.cx.settings.sync_delay).0;
+        if since.0 + max_stall_ms <= now.0 {
+            // Stop renewing and let the lease expire.
             self.lease = None;
-            self.hold.end();
-            self.event(Event::Stalled);
+            self.deadline.expire();
+            self.step(Event::DiskStalled);
         }
     }
 
-    /// A replica that has been without a majority for as long as a lease leaves the pair.
-    fn look_for_quorum(&mut self, now: Millis) {
-        if self.line.has_quorum() {
+    /// Makes an in-sync backup leave the pair after one lease duration without a metadata quorum.
+    fn check_quorum(&mut self, now: Millis) {
+        if self.transport.has_quorum() {
             self.no_quorum_since = None;
             return;
         }
         let since = *self.no_quorum_since.get_or_insert(now);
-        if since.0 + self.lease_length.0 <= now.0
-            && *self.machine.phase() == Phase::Passive(Passive::InSync)
+        if since.0 + self.lease_duration.0 <= now.0
+            && *self.machine.phase() == Phase::Passive(PassivePhase::InSync)
         {
-            self.event(Event::QuorumLost);
+            self.step(Event::QuorumLost);
         }
     }
 
-    fn word(&mut self, session: Session, message: Bytes) {
-        if let Some(stage) = &self.stage
-            && stage.ground.session() == Some(session)
+    fn on_peer_message(&mut self, session: PairSession, message: Bytes) {
+        if let Some(active) = &self.active
+            && active.replicated.session() == Some(session)
         {
             if message.is_empty() {
-                return stage.ground.closed();
+                return active.replicated.on_closed();
             }
-            match wire::decode_upward(message) {
-                Ok(message) => stage.ground.heard(&message),
+            match wire::decode_backup_message(message) {
+                Ok(message) => active.replicated.on_message(&message),
                 Err(error) => {
-                    tracing::error!(journal = %self.name, ?error, "a word of the replica");
-                    stage.ground.closed();
+                    tracing::error!(journal = %self.name, ?error, "failed to decode a message from the backup; closing the session");
+                    active.replicated.on_closed();
                 }
             }
             return;
         }
-        if self.standby.as_ref().is_some_and(|standby| standby.session() == session) {
-            return self.with_standby(|standby, effects| standby.heard(message, effects));
+        if self.backup.as_ref().is_some_and(|backup| backup.session() == session) {
+            return self.with_backup(|backup, effects| backup.on_message(message, effects));
         }
-        if let Ok(Upward::Register { .. }) = wire::decode_upward(message) {
-            self.registration(session);
+        if let Ok(BackupMessage::Register { .. }) = wire::decode_backup_message(message) {
+            self.on_registration(session);
         }
     }
 
-    /// A node asks to be the replica.
-    fn registration(&mut self, session: Session) {
-        let is_waiting = self.unreadable.as_ref().is_some_and(|(until, _)| clock::now() < *until);
-        if self.other() != Some(session.with) || self.stage.is_none() || is_waiting {
-            let refused = Downward::Refused;
-            self.line.send(session.with, session.downward(&refused));
+    /// Handles a node's request to become the backup.
+    fn on_registration(&mut self, session: PairSession) {
+        let is_backing_off =
+            self.read_failure.as_ref().is_some_and(|(until, _)| clock::now() < *until);
+        if self.peer() != Some(session.peer) || self.active.is_none() || is_backing_off {
+            let refused = ActiveMessage::Refused;
+            self.transport.send(session.peer, session.encode_to_backup(&refused));
             return;
         }
-        if let Some(stage) = &self.stage
-            && stage.ground.session().is_some_and(|known| known.with == session.with)
+        if let Some(active) = &self.active
+            && active.replicated.session().is_some_and(|current| current.peer == session.peer)
         {
-            // It has begun anew, and this node has not noticed.
-            stage.ground.closed();
+            // The backup opened a new session before this node noticed the end of the old session.
+            active.replicated.on_closed();
         }
-        self.asking = Some(session);
-        self.event(Event::Registration { preferred: self.is_preferred(session.with) });
+        self.pending_registration = Some(session);
+        self.step(Event::Registration { preferred: self.is_preferred(session.peer) });
     }
 
-    fn news(&mut self, session: Session, news: News) {
-        if self.stage.as_ref().and_then(|stage| stage.ground.session()) != Some(session) {
+    fn on_replication_event(&mut self, session: PairSession, stream_event: ReplicationEvent) {
+        if self.active.as_ref().and_then(|active| active.replicated.session()) != Some(session) {
             return;
         }
-        match news {
-            News::Unreadable(queue, seq) => self.unreadable(queue, seq),
-            News::CopySent => self.event(Event::CopySent),
-            News::InSync => {
-                self.unreadable = None;
-                self.event(Event::ReplicaInSync);
+        match stream_event {
+            ReplicationEvent::Unreadable(queue, seq) => self.on_unreadable_message(queue, seq),
+            ReplicationEvent::SyncSent => self.step(Event::CopySent),
+            ReplicationEvent::InSync => {
+                self.read_failure = None;
+                self.step(Event::ReplicaInSync);
             }
-            News::Lost(loss) => {
-                tracing::warn!(journal = %self.name, ?loss, "the replica is lost");
-                self.event(Event::ReplicaLost);
+            ReplicationEvent::BackupLost(loss) => {
+                tracing::warn!(journal = %self.name, ?loss, "lost the backup");
+                self.step(Event::ReplicaLost);
             }
         }
     }
 
-    /// A message of the journal cannot be read, and no copy is whole without it. What the disk does not
-    /// do now it may do later, and an operator may do without the message.
-    fn unreadable(&mut self, queue: QueueId, seq: Seq) {
-        let state = self.yard.router.state();
-        let name =
-            state.queue_by_id(queue).map_or_else(|| queue.to_string(), |it| it.name.to_string());
+    /// Postpones initial sync, which cannot complete without the message. The read error may be
+    /// transient, or an operator may remove the message.
+    fn on_unreadable_message(&mut self, queue: QueueId, seq: Seq) {
+        let state = self.cx.router.state();
+        let name = state
+            .queue_by_id(queue)
+            .map_or_else(|| queue.to_string(), |entry| entry.name.to_string());
         let reason = format!(
-            "message {seq} of queue {name} cannot be read, and there is no other copy until it can be, or is gone"
+            "message {seq} of queue {name} cannot be read; the backup cannot sync until the \
+             message is readable or removed"
         );
-        tracing::error!(journal = %self.name, %reason, "the journal cannot be copied");
-        self.unreadable = Some((Millis(clock::now().0 + READ_AGAIN.0), reason));
+        tracing::error!(journal = %self.name, %reason, "initial sync failed");
+        self.read_failure = Some((Millis(clock::now().0 + READ_RETRY_DELAY.0), reason));
     }
 
-    fn down(&mut self, node: NodeId) {
-        if let Some(stage) = &self.stage
-            && stage.ground.session().is_some_and(|session| session.with == node)
+    fn on_node_down(&mut self, node: NodeId) {
+        if let Some(active) = &self.active
+            && active.replicated.session().is_some_and(|session| session.peer == node)
         {
-            stage.ground.closed();
+            active.replicated.on_closed();
         }
-        if self.standby.as_ref().is_some_and(|standby| standby.session().with == node) {
-            self.with_standby(Standby::closed);
+        if self.backup.as_ref().is_some_and(|backup| backup.session().peer == node) {
+            self.with_backup(BackupSession::on_closed);
         }
     }
 
-    fn changed(&mut self) {
+    fn on_metadata_changed(&mut self) {
         let Some(entry) = self.entry() else { return };
-        let is_alone = *self.machine.phase() == (Phase::Single { serving: true });
-        if is_alone && !entry.paired && entry.backup.0 != 0 {
-            self.event(Event::Pair);
+        let is_single = *self.machine.phase() == (Phase::Unpaired { serving: true });
+        if is_single && !entry.paired && entry.backup.0 != 0 {
+            self.step(Event::Pair);
         }
-        if let Some(stage) = &self.stage
-            && stage.ground.session().is_some_and(|known| Some(known.with) != self.other())
+        if let Some(active) = &self.active
+            && active.replicated.session().is_some_and(|current| Some(current.peer) != self.peer())
         {
-            // An operator has taken the replica away.
-            stage.ground.closed();
+            // An operator removed the backup from the pair.
+            active.replicated.on_closed();
         }
-        self.look_for_active();
+        self.retry_seek();
     }
 
-    /// Somebody may accept this node now, who did not when it looked.
-    fn look_for_active(&mut self) {
-        if self.standby.is_none()
-            && self.timers.contains_key(&Timer::Seek)
-            && *self.machine.phase() == Phase::Passive(Passive::Seeking)
+    /// Fires the seek timer early, because an active node may have become available.
+    fn retry_seek(&mut self) {
+        if self.backup.is_none()
+            && self.timers.contains_key(&Timer::Discovery)
+            && *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
         {
-            self.timers.remove(&Timer::Seek);
-            self.event(Event::Timer(Timer::Seek));
+            self.timers.remove(&Timer::Discovery);
+            self.step(Event::Timer(Timer::Discovery));
         }
     }
 }
 
-fn settings(yard: &Yard, entry: &JournalEntry) -> Settings {
-    Settings { paired: entry.paired, allow_failback: yard.settings.allow_failback }
+fn settings(cx: &PairContext, entry: &JournalEntry) -> Settings {
+    Settings { paired: entry.paired, allow_failback: cx.settings.allow_failback }
 }
 
-fn millis(span: Duration) -> Millis {
-    Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+fn to_millis(duration: Duration) -> Millis {
+    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -1,42 +1,43 @@
-//! The journal's operations as bytes, for the other copy.
+//! Encoding of journal operations for replication.
 //!
 //! ```text
-//!  operation*      numbers little-endian
-//!    1 put         stream u64 · seq u64 · class u8 · head (length u8 · bytes) · payload (length u32 · bytes)
-//!    2 note        stream u64 · seq u64 · head
-//!    3 release     stream u64 · first u64 · last u64
-//!    4 drop        stream u64
+//!  operation*           integers are little-endian
+//!    1 put              stream u64 · seq u64 · class u8 · metadata · payload (length u32 · bytes)
+//!    2 metadata update  stream u64 · seq u64 · metadata
+//!    3 release          stream u64 · first u64 · last u64
+//!    4 drop             stream u64
+//!
+//!  metadata             length u8 · bytes
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use journal::op::{Class, Head, Op, Payload};
+use journal::op::{Op, Payload, PutClass, RecordMeta};
 use model::id::{Seq, StreamId};
 
-/// Bytes that are no operations of this version.
+/// The input is not a valid sequence of operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("operations of a journal that this version does not know")]
-pub(crate) struct Malformed;
+#[error("malformed or unsupported journal operations")]
+pub(crate) struct MalformedOps;
 
-/// The bytes that an operation takes, about.
-pub(crate) fn weight(op: &Op) -> usize {
+/// Returns the approximate encoded size in bytes.
+pub(crate) fn estimated_size(op: &Op) -> usize {
     match op {
         Op::Put { payload, .. } => 48 + payload.len(),
-        Op::Note { .. } | Op::Release { .. } | Op::Drop { .. } => 48,
+        Op::UpdateMeta { .. } | Op::Release { .. } | Op::Drop { .. } => 48,
     }
 }
 
-/// Writes one.
 pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
     match op {
-        Op::Put { stream, seq, class, head, payload } => {
+        Op::Put { stream, seq, class, meta, payload } => {
             out.put_u8(1);
             out.put_u64_le(stream.0);
             out.put_u64_le(seq.0);
             out.put_u8(match class {
-                Class::Bulk => 0,
-                Class::Vital => 1,
+                PutClass::Bulk => 0,
+                PutClass::Reserved => 1,
             });
-            put_head(head, out);
+            put_meta(meta, out);
             out.put_u32_le(u32::try_from(payload.len()).expect("a payload is below 1 GiB"));
             match payload {
                 Payload::Message(message) => message.encode_into(out),
@@ -44,11 +45,11 @@ pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
                 Payload::Shared(shared) => shared.message().encode_into(out),
             }
         }
-        Op::Note { stream, seq, bytes } => {
+        Op::UpdateMeta { stream, seq, meta } => {
             out.put_u8(2);
             out.put_u64_le(stream.0);
             out.put_u64_le(seq.0);
-            put_head(bytes, out);
+            put_meta(meta, out);
         }
         Op::Release { stream, first, last } => {
             out.put_u8(3);
@@ -63,62 +64,66 @@ pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
     }
 }
 
-/// Reads all that there are. Payloads share the buffer.
+/// Decodes a sequence of operations. Payloads share the input buffer.
 ///
 /// # Errors
-/// If they are something else.
-pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, Malformed> {
+/// Fails if the input is truncated or invalid.
+pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, MalformedOps> {
     let mut ops = Vec::new();
     while bytes.has_remaining() {
         let kind = bytes.get_u8();
-        let stream = StreamId(number(&mut bytes)?);
+        let stream = StreamId(get_u64(&mut bytes)?);
         ops.push(match kind {
             1 => {
-                let seq = Seq(number(&mut bytes)?);
+                let seq = Seq(get_u64(&mut bytes)?);
                 let class = match bytes.try_get_u8() {
-                    Ok(0) => Class::Bulk,
-                    Ok(1) => Class::Vital,
-                    _ => return Err(Malformed),
+                    Ok(0) => PutClass::Bulk,
+                    Ok(1) => PutClass::Reserved,
+                    _ => return Err(MalformedOps),
                 };
-                let head = head(&mut bytes)?;
-                let length = bytes.try_get_u32_le().map_err(|_| Malformed)? as usize;
-                if length > bytes.len() || length >= Op::PAYLOAD_MAX {
-                    return Err(Malformed);
+                let meta = get_meta(&mut bytes)?;
+                let length = bytes.try_get_u32_le().map_err(|_| MalformedOps)? as usize;
+                if length > bytes.len() || length >= Op::MAX_PAYLOAD_BYTES {
+                    return Err(MalformedOps);
                 }
                 let payload = Payload::Bytes(bytes.split_to(length));
-                Op::Put { stream, seq, class, head, payload }
+                Op::Put { stream, seq, class, meta, payload }
             }
-            2 => Op::Note { stream, seq: Seq(number(&mut bytes)?), bytes: head(&mut bytes)? },
+            2 => Op::UpdateMeta {
+                stream,
+                seq: Seq(get_u64(&mut bytes)?),
+                meta: get_meta(&mut bytes)?,
+            },
             3 => {
-                let (first, last) = (Seq(number(&mut bytes)?), Seq(number(&mut bytes)?));
+                let (first, last) = (Seq(get_u64(&mut bytes)?), Seq(get_u64(&mut bytes)?));
                 if first > last {
-                    return Err(Malformed);
+                    return Err(MalformedOps);
                 }
                 Op::Release { stream, first, last }
             }
             4 => Op::Drop { stream },
-            _ => return Err(Malformed),
+            _ => return Err(MalformedOps),
         });
     }
     Ok(ops)
 }
 
-fn put_head(head: &Head, out: &mut BytesMut) {
-    let bytes = head.as_slice();
-    out.put_u8(u8::try_from(bytes.len()).expect("heads are short"));
+fn put_meta(meta: &RecordMeta, out: &mut BytesMut) {
+    let bytes = meta.as_slice();
+    out.put_u8(u8::try_from(bytes.len()).expect("record metadata is shorter than 256 bytes"));
     out.put_slice(bytes);
 }
 
-fn head(bytes: &mut Bytes) -> Result<Head, Malformed> {
-    let length = usize::from(bytes.try_get_u8().map_err(|_| Malformed)?);
-    if length > Head::MAX || length > bytes.len() {
-        return Err(Malformed);
+fn get_meta(bytes: &mut Bytes) -> Result<RecordMeta, MalformedOps> {
+    let length = usize::from(bytes.try_get_u8().map_err(|_| MalformedOps)?);
+    if length > RecordMeta::MAX_LEN || length > bytes.len() {
+        return Err(MalformedOps);
     }
-    Ok(Head::new(&bytes.split_to(length)))
+    Ok(RecordMeta::new(&bytes.split_to(length)))
 }
 
-fn number(bytes: &mut Bytes) -> Result<u64, Malformed> {
-    bytes.try_get_u64_le().map_err(|_| Malformed)
+fn get_u64(bytes: &mut Bytes) -> Result<u64, MalformedOps> {
+    bytes.try_get_u64_le().map_err(|_| MalformedOps)
 }
 
 #[cfg(test)]
@@ -128,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    fn written(ops: &[Op]) -> Bytes {
+    fn encode_all(ops: &[Op]) -> Bytes {
         let mut out = BytesMut::new();
         for op in ops {
             encode(op, &mut out);
@@ -137,63 +142,71 @@ mod tests {
     }
 
     fn ops() -> impl Strategy<Value = Op> {
-        let bytes = |most| proptest::collection::vec(any::<u8>(), 0..most);
-        let put = (any::<u64>(), any::<u64>(), any::<bool>(), bytes(Head::MAX), bytes(60));
+        let bytes = |max_len| proptest::collection::vec(any::<u8>(), 0..max_len);
+        let put =
+            (any::<u64>(), any::<u64>(), any::<bool>(), bytes(RecordMeta::MAX_LEN), bytes(60));
         prop_oneof![
-            put.prop_map(|(stream, seq, vital, head, payload)| Op::Put {
+            put.prop_map(|(stream, seq, reserved, meta, payload)| Op::Put {
                 stream: StreamId(stream),
                 seq: Seq(seq),
-                class: if vital { Class::Vital } else { Class::Bulk },
-                head: Head::new(&head),
+                class: if reserved { PutClass::Reserved } else { PutClass::Bulk },
+                meta: RecordMeta::new(&meta),
                 payload: Payload::Bytes(payload.into()),
             }),
-            (any::<u64>(), any::<u64>(), bytes(Head::MAX)).prop_map(|(stream, seq, head)| {
-                Op::Note { stream: StreamId(stream), seq: Seq(seq), bytes: Head::new(&head) }
-            }),
-            (any::<u64>(), any::<u64>(), 0..9_u64).prop_map(|(stream, first, more)| Op::Release {
+            (any::<u64>(), any::<u64>(), bytes(RecordMeta::MAX_LEN)).prop_map(
+                |(stream, seq, meta)| {
+                    Op::UpdateMeta {
+                        stream: StreamId(stream),
+                        seq: Seq(seq),
+                        meta: RecordMeta::new(&meta),
+                    }
+                }
+            ),
+            (any::<u64>(), any::<u64>(), 0..9_u64).prop_map(|(stream, first, span)| Op::Release {
                 stream: StreamId(stream),
                 first: Seq(first),
-                last: Seq(first.saturating_add(more)),
+                last: Seq(first.saturating_add(span)),
             }),
             any::<u64>().prop_map(|stream| Op::Drop { stream: StreamId(stream) }),
         ]
     }
 
     #[test]
-    fn messages_come_in_their_storage_form() {
+    fn messages_are_encoded_in_storage_format() {
         let message = Message::from_parts("e", "k", &[0, 0], b"body");
         let mut stored = BytesMut::new();
         message.encode_into(&mut stored);
-        let (stream, seq, class, head) = (StreamId(7), Seq(3), Class::Bulk, Head::new(b"h"));
-        let put = Op::Put { stream, seq, class, head, payload: Payload::Message(message) };
+        let (stream, seq, class, meta) =
+            (StreamId(7), Seq(3), PutClass::Bulk, RecordMeta::new(b"h"));
+        let put = Op::Put { stream, seq, class, meta, payload: Payload::Message(message) };
         let [Op::Put { payload: Payload::Bytes(bytes), .. }] =
-            &decode(written(&[put])).unwrap()[..]
+            &decode(encode_all(&[put])).unwrap()[..]
         else {
-            panic!("one put")
+            panic!("expected a single put")
         };
         assert_eq!(*bytes, stored);
     }
 
     proptest! {
         #[test]
-        fn every_operation_comes_back(ops in proptest::collection::vec(ops(), 0..9)) {
-            let bytes = written(&ops);
-            let read = decode(bytes.clone()).unwrap();
-            prop_assert_eq!(read.len(), ops.len());
-            prop_assert_eq!(written(&read), bytes);
+        fn operations_round_trip(ops in proptest::collection::vec(ops(), 0..9)) {
+            let bytes = encode_all(&ops);
+            let decoded = decode(bytes.clone()).unwrap();
+            prop_assert_eq!(decoded.len(), ops.len());
+            prop_assert_eq!(encode_all(&decoded), bytes);
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
-            let _result_does_not_matter = decode(bytes.into());
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let _result = decode(bytes.into());
         }
 
-        /// What is cut off is seen, unless the cut is between two of them.
+        /// Only truncation within an operation is detectable.
         #[test]
-        fn a_cut_is_seen(op in ops(), cut in 1..40_usize) {
-            let bytes = written(&[op]);
+        fn truncation_is_detected(op in ops(), cut in 1..40_usize) {
+            let bytes = encode_all(&[op]);
             prop_assume!(cut < bytes.len());
-            prop_assert_eq!(decode(bytes.slice(..bytes.len() - cut)).map(|_| ()), Err(Malformed));
+            prop_assert_eq!(decode(bytes.slice(..bytes.len() - cut)).map(|_| ()), Err(MalformedOps));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The pairs of this node, for those who have something for them.
+//! Routes messages and notifications to the named journals on this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use activation::file::JournalUid;
 use bytes::Bytes;
-use management::view::copy::Amendment;
+use management::view::copy::CopyAmendment;
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
@@ -14,19 +14,19 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::config;
 use crate::inbox::Inbox;
-use crate::pair::driver::{Amended, HandedOver, Input, Report};
-use crate::pair::line::Session;
+use crate::pair::driver::{AmendResult, CopyReport, Input, SwitchoverResult};
+use crate::pair::transport::PairSession;
 use crate::shard::command::{Batch, Command};
 
-/// See the module head.
+/// The drivers, shard inboxes and status reports of the named journals on this node.
 #[derive(Debug, Default)]
-pub(crate) struct Pairs {
+pub(crate) struct PairRegistry {
     inner: Mutex<Inner>,
-    /// A journal has changed in a state that is not published yet.
-    is_changed: AtomicBool,
-    /// The same of queues and bindings.
-    is_redeclared: AtomicBool,
-    /// Woken when a journal has changed, once everybody can see it.
+    /// A journal has changed in a metadata state that is not published yet.
+    journals_dirty: AtomicBool,
+    /// Queues or bindings have changed in a metadata state that is not published yet.
+    declarations_dirty: AtomicBool,
+    /// Notified once a metadata state with a changed journal is published.
     pub(crate) changed: Notify,
     pub(crate) journals: super::stats::OpenJournals,
 }
@@ -34,157 +34,151 @@ pub(crate) struct Pairs {
 #[derive(Debug, Default)]
 struct Inner {
     drivers: BTreeMap<JournalUid, UnboundedSender<Input>>,
-    /// Shards of journals that are open here.
+    /// Shard inboxes of the journals that are open on this node.
     inboxes: BTreeMap<JournalUid, Arc<Inbox>>,
-    reports: BTreeMap<JournalUid, Report>,
-    /// What the configuration said when it was read again.
+    reports: BTreeMap<JournalUid, CopyReport>,
+    /// The most recently reloaded settings, for drivers that start later.
     settings: Option<config::Journal>,
 }
 
-impl Pairs {
-    /// A journal has changed; to be told when the new state is published.
+impl PairRegistry {
+    /// Records a journal change for the next [`Self::notify_changes`].
     pub(crate) fn mark_changed(&self) {
-        self.is_changed.store(true, Ordering::Release);
+        self.journals_dirty.store(true, Ordering::Release);
     }
 
-    /// A state was published.
-    pub(crate) fn tell_changes(&self) {
-        if self.is_changed.swap(false, Ordering::AcqRel) {
+    /// Sends the notifications for recorded changes. Call after publishing a metadata state.
+    pub(crate) fn notify_changes(&self) {
+        if self.journals_dirty.swap(false, Ordering::AcqRel) {
             self.changed.notify_one();
         }
-        if self.is_redeclared.swap(false, Ordering::AcqRel) {
+        if self.declarations_dirty.swap(false, Ordering::AcqRel) {
             for driver in self.inner.lock().drivers.values() {
-                drop(driver.send(Input::Redeclared));
+                drop(driver.send(Input::DeclarationsChanged));
             }
         }
     }
 
-    /// A journal has a driver now; what is for it goes there.
-    pub(crate) fn enter(&self, journal: JournalUid, driver: UnboundedSender<Input>) {
+    pub(crate) fn register(&self, journal: JournalUid, driver: UnboundedSender<Input>) {
         let mut inner = self.inner.lock();
         if let Some(settings) = inner.settings {
-            drop(driver.send(Input::Reloaded(settings)));
+            drop(driver.send(Input::ConfigReloaded(settings)));
         }
         inner.drivers.insert(journal, driver);
     }
 
-    /// The configuration was read again.
+    /// Applies reloaded settings to current and future drivers.
     pub(crate) fn reload(&self, settings: config::Journal) {
         let mut inner = self.inner.lock();
         inner.settings = Some(settings);
         for driver in inner.drivers.values() {
-            drop(driver.send(Input::Reloaded(settings)));
+            drop(driver.send(Input::ConfigReloaded(settings)));
         }
     }
 
-    /// Its driver has ended.
-    pub(crate) fn leave(&self, journal: JournalUid) {
+    pub(crate) fn unregister(&self, journal: JournalUid) {
         let mut inner = self.inner.lock();
         inner.drivers.remove(&journal);
         inner.inboxes.remove(&journal);
         inner.reports.remove(&journal);
     }
 
-    /// Its queues are open here, or about to be: what is for them waits in this inbox.
-    pub(crate) fn open(&self, journal: JournalUid, inbox: Arc<Inbox>) {
+    /// Registers a journal's shard inbox, which buffers commands until the shard starts.
+    pub(crate) fn register_inbox(&self, journal: JournalUid, inbox: Arc<Inbox>) {
         self.inner.lock().inboxes.insert(journal, inbox);
     }
 
-    /// Its queues are open here no more.
-    pub(crate) fn close(&self, journal: JournalUid) {
+    pub(crate) fn unregister_inbox(&self, journal: JournalUid) {
         self.inner.lock().inboxes.remove(&journal);
     }
 
-    /// All shards of journals that are open here.
     pub(crate) fn inboxes(&self) -> Vec<Arc<Inbox>> {
         self.inner.lock().inboxes.values().map(Arc::clone).collect()
     }
 
-    /// Posts to the shard of a journal, if it is open here.
+    /// Posts a command to the shard of a journal, if the journal is open on this node.
     pub(crate) fn post(&self, journal: JournalUid, command: impl FnOnce() -> Command) {
         let inbox = self.inner.lock().inboxes.get(&journal).map(Arc::clone);
         if let Some(inbox) = inbox {
-            inbox.post(Batch::one(command()));
+            inbox.post(Batch::single(command()));
         }
     }
 
-    /// Posts to all of them.
+    /// Posts a command to the shards of all open journals.
     pub(crate) fn post_all(&self, command: impl Fn() -> Command) {
         for inbox in self.inboxes() {
-            inbox.post(Batch::one(command()));
+            inbox.post(Batch::single(command()));
         }
     }
 
-    /// Orders of some node for a queue of a journal. If it is not open here they are lost, and come
-    /// again when it is known who serves it.
-    pub(crate) fn orders(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
-        self.post(journal, || Command::Orders { queue, batch });
+    /// Forwards queue commands to a journal's shard. If the journal is not open on this node they
+    /// are dropped, and the sender resends them once it knows the active node.
+    pub(crate) fn post_commands(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
+        self.post(journal, || Command::RemoteCommands { queue, batch });
     }
 
-    /// A word of another node.
-    pub(crate) fn word(&self, from: NodeId, word: Bytes) {
-        let Some((session, message)) = Session::read(from, word) else {
-            return tracing::warn!(%from, "a word of a pair that is none");
+    /// Routes a frame from another node to the journal's driver.
+    pub(crate) fn on_frame(&self, from: NodeId, frame: Bytes) {
+        let Some((session, message)) = PairSession::decode(from, frame) else {
+            return tracing::warn!(%from, "dropping replication message with invalid header");
         };
         if let Some(driver) = self.inner.lock().drivers.get(&session.journal) {
-            // A driver that has just ended needs no words.
-            drop(driver.send(Input::Word(session, message)));
+            // The driver may have just stopped.
+            drop(driver.send(Input::PeerMessage(session, message)));
         }
     }
 
-    /// A node is connected or lost.
-    pub(crate) fn node(&self, node: NodeId, up: bool) {
+    /// Notifies all drivers that a node has connected or disconnected.
+    pub(crate) fn on_node_status(&self, node_id: NodeId, up: bool) {
         for driver in self.inner.lock().drivers.values() {
-            drop(driver.send(if up { Input::Up } else { Input::Down(node) }));
+            drop(driver.send(if up { Input::NodeUp } else { Input::NodeDown(node_id) }));
         }
     }
 
-    /// Queues, or bindings to them, have changed in a state that is not published yet.
-    pub(crate) fn mark_redeclared(&self) {
-        self.is_redeclared.store(true, Ordering::Release);
+    /// Records a queue or binding change for the next [`Self::notify_changes`].
+    pub(crate) fn mark_declarations_changed(&self) {
+        self.declarations_dirty.store(true, Ordering::Release);
     }
 
-    /// Hands all journals that are served here to their replicas; what came of each.
-    pub(crate) async fn hand_over_all(&self) -> Vec<(JournalUid, HandedOver)> {
+    /// Switches all locally active journals over to their backups and returns each outcome.
+    pub(crate) async fn switch_over_all(&self) -> Vec<(JournalUid, SwitchoverResult)> {
         let drivers = self.inner.lock().drivers.clone();
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for (journal, driver) in drivers {
-            let (answer, answered) = oneshot::channel();
-            drop(driver.send(Input::HandOver(answer)));
-            asked.push((journal, answered));
+            let (reply_tx, reply_rx) = oneshot::channel();
+            drop(driver.send(Input::SwitchOver(reply_tx)));
+            pending.push((journal, reply_rx));
         }
-        let mut done = Vec::new();
-        for (journal, answered) in asked {
-            let handed_over = answered.await.unwrap_or(Ok(false));
-            done.push((journal, handed_over));
+        let mut results = Vec::new();
+        for (journal, reply_rx) in pending {
+            let result = reply_rx.await.unwrap_or(Ok(false));
+            results.push((journal, result));
         }
-        done
+        results
     }
 
-    /// Changes a copy that is not in use.
-    pub(crate) async fn amend(&self, journal: JournalUid, amendment: Amendment) -> Amended {
-        let (answer, answered) = oneshot::channel();
+    /// Applies an operator's change to a copy that is not in use.
+    pub(crate) async fn amend(&self, journal: JournalUid, amendment: CopyAmendment) -> AmendResult {
+        let (reply_tx, reply_rx) = oneshot::channel();
         let driver = self.inner.lock().drivers.get(&journal).cloned();
-        let sent = driver.map(|driver| driver.send(Input::Amend(amendment, answer)));
+        let sent = driver.map(|driver| driver.send(Input::Amend(amendment, reply_tx)));
         if !matches!(sent, Some(Ok(()))) {
-            return Err("there is no copy of the journal here".to_owned());
+            return Err("this node has no copy of the journal".to_owned());
         }
-        answered.await.unwrap_or_else(|_| Err("the journal is being closed here".to_owned()))
+        reply_rx.await.unwrap_or_else(|_| Err("the journal is closing on this node".to_owned()))
     }
 
-    /// How a journal is.
-    pub(crate) fn report(&self, journal: JournalUid, report: Report) {
+    pub(crate) fn report(&self, journal: JournalUid, report: CopyReport) {
         self.inner.lock().reports.insert(journal, report);
     }
 
-    /// How all of them are.
-    pub(crate) fn reports(&self) -> BTreeMap<JournalUid, Report> {
+    pub(crate) fn reports(&self) -> BTreeMap<JournalUid, CopyReport> {
         self.inner.lock().reports.clone()
     }
 }
 
-/// The uid of a journal of the metadata, where it stands in text.
-pub(crate) fn uid(text: &str) -> Option<JournalUid> {
+/// Parses the hexadecimal journal UID used in the metadata.
+pub(crate) fn parse_uid(text: &str) -> Option<JournalUid> {
     u128::from_str_radix(text, 16).ok().map(JournalUid)
 }
 
@@ -192,27 +186,28 @@ pub(crate) fn uid(text: &str) -> Option<JournalUid> {
 mod tests {
     use super::*;
 
-    /// Who is woken before the state can be seen looks at the old one, and never again.
+    /// A supervisor woken before publication would read the old state and miss the change.
     #[tokio::test]
-    async fn changes_are_told_when_they_can_be_seen() {
-        let pairs = Pairs::default();
+    async fn changes_are_notified_after_publication() {
+        let pairs = PairRegistry::default();
         pairs.mark_changed();
-        let mut told = Box::pin(pairs.changed.notified());
-        let waiting = tokio::time::timeout(std::time::Duration::ZERO, &mut told).await;
-        assert!(waiting.is_err(), "it is not published yet");
-        pairs.tell_changes();
-        told.await;
-        pairs.tell_changes();
-        let again = tokio::time::timeout(std::time::Duration::ZERO, pairs.changed.notified()).await;
-        assert!(again.is_err(), "once");
+        let mut notified = Box::pin(pairs.changed.notified());
+        let waiting = tokio::time::timeout(std::time::Duration::ZERO, &mut notified).await;
+        assert!(waiting.is_err(), "notified before publication");
+        pairs.notify_changes();
+        notified.await;
+        pairs.notify_changes();
+        let second =
+            tokio::time::timeout(std::time::Duration::ZERO, pairs.changed.notified()).await;
+        assert!(second.is_err(), "notified twice");
     }
 
     #[test]
-    fn uids_are_read_from_the_metadata() {
+    fn parses_hex_uid() {
         assert_eq!(
-            uid("0123456789abcdef0011223344556677").unwrap().to_string(),
+            parse_uid("0123456789abcdef0011223344556677").unwrap().to_string(),
             "0123456789abcdef0011223344556677"
         );
-        assert_eq!(uid("no uid"), None);
+        assert_eq!(parse_uid("no uid"), None);
     }
 }

@@ -1,33 +1,34 @@
-//! Journals on two nodes under one seed: virtual time, disks that lose what was not synced and may
-//! fail, links that are cut each on its own, nodes that are killed, lose power, are stopped for a
-//! while or stop in good order, a metadata group that has no majority for a time, and clients.
+//! Deterministic simulation of a journal pair in virtual time.
+//!
+//! Clients publish and consume while disks fail or lose unsynced writes, individual links are cut,
+//! the metadata group loses its quorum, and nodes are killed, lose power, pause or shut down
+//! cleanly.
 //!
 //! ```text
-//!  set up ─► a storm: faults, and clients at work ─► all is mended but one node, perhaps: those that
-//!            INV-1 to INV-6 hold at every step        are there serve, or need it ─► it comes back:
-//!                                                     some node serves, nothing confirmed is missing
+//!  set up ─► inject faults under load ─► heal, possibly with one node down ─► restart that node
+//!            invariants are checked      the others serve, unless they        all queues serve; no
+//!            at every step               need that node's copy                confirmed message lost
 //! ```
 //!
-//! What is real: drivers, activation machines, grounds, replication, initial copies, the journal's
-//! machine, the shards with their queues, orders and notices between nodes, the metadata machine, who
-//! proposes and who counts leases. What is made up: the consensus of the metadata group, sessions
-//! between nodes, the disk under the journal, threads. The same seed is the same run; a failing one
-//! says how to see it again.
+//! The production code runs for pair drivers, activation, replication, initial sync, the journal
+//! state machine, shards and queues, queue RPC, the metadata state machine, proposals and lease
+//! expiry. Metadata consensus, peer sessions, disks and threads are simulated. The seed determines
+//! the whole run, and a failure prints the command that reproduces it.
 
-mod book;
-mod chaos;
 mod clients;
+mod crash_point;
 mod disk;
-pub(crate) mod eye;
+mod faults;
 mod group;
 mod net;
 mod node;
-mod owner;
+mod oracle;
 mod plan;
+pub(crate) mod probe;
+mod process;
 pub(crate) mod rules;
 #[cfg(test)]
 mod scripts;
-mod trap;
 mod world;
 
 use std::cell::Cell;
@@ -36,85 +37,85 @@ use std::time::Duration;
 
 use model::id::NodeId;
 use model::time::Millis;
+use oracle::Stats;
 use quorum::sim::watch;
 use tokio::time::Instant;
 
 use crate::replicated::sim::rng::Rng;
-use book::Tally;
-pub(crate) use node::bare_yard;
-pub(crate) use owner::owner;
+pub(crate) use node::isolated_pair_context;
 use plan::Plan;
+pub(crate) use process::current_process;
 use world::World;
 
-/// What the clock shows when a run begins.
-const BEGIN: u64 = 1_000_000;
-/// How long everything may take to serve again once nothing is wrong any more.
-const HEALING: Duration = Duration::from_secs(30);
-/// How long a hand-over to the preferred node may take.
-const SETTLING: Duration = Duration::from_secs(8);
-/// How long nothing may come of a queue that is drained then.
-const DRAINING: Duration = Duration::from_secs(30);
+/// Clock value at the start of a run.
+const INITIAL_TIME_MS: u64 = 1_000_000;
+/// Time allowed for a queue to become available after the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for the switchover to the preferred node.
+const FAILBACK_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum time without progress while draining a queue.
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 thread_local! {
-    /// When the run of this thread began; `None`: there is none.
+    /// Start of the simulation running on this thread, if any.
     static EPOCH: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// The time of this thread's run.
-pub(crate) fn time() -> Option<Millis> {
+/// Returns the virtual time, or `None` if this thread is not running a simulation.
+pub(crate) fn virtual_now() -> Option<Millis> {
     let since = u64::try_from(EPOCH.get()?.elapsed().as_millis()).unwrap_or(u64::MAX);
-    Some(Millis(BEGIN + since))
+    Some(Millis(INITIAL_TIME_MS + since))
 }
 
-/// How a run ended.
+/// Result of one simulation run.
 #[derive(Debug, Clone)]
-struct Outcome {
+struct RunResult {
     failure: Option<String>,
-    trace: u64,
-    tally: Tally,
-    /// Milliseconds from the end of all faults until every node could use the queues.
-    healed: u64,
-    /// Virtual milliseconds altogether.
-    took: u64,
+    trace_digest: u64,
+    stats: Stats,
+    /// Time from the end of the faults until every node could use every queue.
+    recovery_ms: u64,
+    /// Total virtual time.
+    elapsed_ms: u64,
 }
 
-fn run(plan: Plan) -> Outcome {
-    run_script(plan, script)
+fn run(plan: Plan) -> RunResult {
+    run_script(plan, random_script)
 }
 
-/// Runs something of which every step is given.
-fn run_script<F>(plan: Plan, script: impl FnOnce(Arc<World>) -> F) -> Outcome
+/// Runs `script` in a new world until it returns its recovery time or a check fails.
+fn run_script<F>(plan: Plan, script: impl FnOnce(Arc<World>) -> F) -> RunResult
 where
     F: Future<Output = u64>,
 {
-    rules::break_rule(plan.broken);
-    quorum::sim::begin(plan.seed, quorum::sim::Broken::None);
+    rules::break_rule(plan.broken_rule);
+    quorum::sim::init(plan.seed, quorum::sim::InjectedBug::None);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .event_interval(u32::MAX)
         .build()
-        .expect("a runtime can be made");
+        .expect("failed to build the runtime");
     let outcome = runtime.block_on(async move {
         EPOCH.set(Some(Instant::now()));
         let world = World::new(plan);
-        eye::watch(&Arc::downgrade(&world));
+        probe::install(&Arc::downgrade(&world));
         let mut failed = world.failed.subscribe();
-        let mut healed = 0;
+        let mut recovery_ms = 0;
         tokio::select! {
             biased;
             _ = failed.wait_for(|failed| *failed) => {}
-            time = script(Arc::clone(&world)) => healed = time,
+            time = script(Arc::clone(&world)) => recovery_ms = time,
         }
-        world.end();
-        let mut tally = world.book.lock().tally;
-        tally.elections = world.group.lock().term;
-        Outcome {
+        world.shutdown();
+        let mut stats = world.oracle.lock().stats;
+        stats.elections = world.group.lock().term;
+        RunResult {
             failure: world.failure(),
-            trace: world.digest(),
-            tally,
-            healed,
-            took: world.elapsed(),
+            trace_digest: world.digest(),
+            stats,
+            recovery_ms,
+            elapsed_ms: world.elapsed(),
         }
     });
     drop(runtime);
@@ -123,109 +124,110 @@ where
     outcome
 }
 
-/// Starts all nodes and what is between them.
-fn begin(world: &Arc<World>, rng: &mut Rng) {
-    tokio::spawn(Arc::clone(world).lead());
-    let nodes = world.all();
+/// Starts the metadata group, all nodes and the links between them.
+fn start_cluster(world: &Arc<World>, rng: &mut Rng) {
+    tokio::spawn(Arc::clone(world).run_elections());
+    let nodes = world.node_ids();
     for node in &nodes {
         world.boot(*node);
     }
-    for (at, &one) in nodes.iter().enumerate() {
-        for &other in &nodes[at + 1..] {
-            tokio::spawn(Arc::clone(world).keep(one, other, rng.fork()));
+    for (index, &node) in nodes.iter().enumerate() {
+        for &peer in &nodes[index + 1..] {
+            tokio::spawn(Arc::clone(world).run_link(node, peer, rng.fork()));
         }
     }
 }
 
-/// A whole run; gives the time that it took to heal.
-async fn script(world: Arc<World>) -> u64 {
+/// Runs clients under random faults. Returns the recovery time in milliseconds.
+async fn random_script(world: Arc<World>) -> u64 {
     let plan = world.plan.clone();
     let mut rng = Rng::new(plan.seed ^ 0xa5a5);
-    begin(&world, &mut rng);
+    start_cluster(&world, &mut rng);
     let stop = watch::Sender::new(false);
     let mut clients = tokio::task::JoinSet::new();
     for queue in world.queues() {
         for _ in 0..plan.publishers {
             let (world, rng) = (Arc::clone(&world), rng.fork());
-            clients.spawn(clients::publisher(world, queue, rng, stop.subscribe()));
+            clients.spawn(clients::run_publisher(world, queue, rng, stop.subscribe()));
         }
         for _ in 0..plan.consumers {
             let (world, rng) = (Arc::clone(&world), rng.fork());
-            clients.spawn(clients::consumer(world, queue, rng, stop.subscribe()));
+            clients.spawn(clients::run_consumer(world, queue, rng, stop.subscribe()));
         }
     }
-    let away = chaos::storm(Arc::clone(&world), rng.fork()).await;
+    let absent = faults::run_fault_phase(Arc::clone(&world), rng.fork()).await;
     stop.send_replace(true);
-    if let Some((node, stopped)) = away {
-        without(&world, node, stopped).await;
-        *world.away.lock() = None;
+    if let Some((node, stopped)) = absent {
+        check_availability_without(&world, node, stopped).await;
+        *world.absent.lock() = None;
         world.boot(node);
     }
     let since = Instant::now();
     for queue in world.queues() {
-        for node in world.all() {
-            if !clients::proves_to_serve(&world, node, queue, HEALING).await {
-                let how = world.book.lock().describe();
-                world.fail(format!("queue {queue} does not serve node {node}: {how}"));
+        for node in world.node_ids() {
+            if !clients::check_available(&world, node, queue, RECOVERY_TIMEOUT).await {
+                let details = world.oracle.lock().describe();
+                world.fail(format!("queue {queue} is unavailable from node {node}: {details}"));
             }
         }
     }
-    let healed = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let recovery_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
     if plan.settings.allow_failback {
-        // The preferred node gets it back now, if another one has it.
-        tokio::time::sleep(SETTLING).await;
+        // Wait for the failback, in case the other node is active.
+        tokio::time::sleep(FAILBACK_TIMEOUT).await;
         for queue in world.queues() {
             let preferred = world.pair()[0];
-            if !clients::proves_to_serve(&world, preferred, queue, HEALING).await {
-                let how = world.book.lock().describe();
-                world.fail(format!("queue {queue} does not serve after a failback: {how}"));
+            if !clients::check_available(&world, preferred, queue, RECOVERY_TIMEOUT).await {
+                let details = world.oracle.lock().describe();
+                world.fail(format!("queue {queue} is unavailable after failback: {details}"));
             }
         }
-        if let Err(how) = world.book.lock().is_active(world.pair()[0]) {
-            world.fail(how);
+        if let Err(details) = world.oracle.lock().check_active(world.pair()[0]) {
+            world.fail(details);
         }
     }
-    let over = async { while clients.join_next().await.is_some() {} };
-    if tokio::time::timeout(Duration::from_secs(60), over).await.is_err() {
-        world.fail(format!("clients wait for ever; {}", world.book.lock().describe()));
+    let all_finished = async { while clients.join_next().await.is_some() {} };
+    if tokio::time::timeout(Duration::from_secs(60), all_finished).await.is_err() {
+        world.fail(format!("clients failed to stop; {}", world.oracle.lock().describe()));
     }
     for queue in world.queues() {
-        let nodes = world.alive();
+        let nodes = world.live_nodes();
         if let Some(node) = rng.pick(&nodes) {
-            clients::drain(&world, node, queue, DRAINING).await;
+            clients::drain(&world, node, queue, DRAIN_IDLE_TIMEOUT).await;
         }
     }
-    healed
+    recovery_ms
 }
 
-/// One node of the pair is missing: the others serve, or what they have says why they cannot.
-async fn without(world: &Arc<World>, away: NodeId, stopped: bool) {
-    // The witness, or one of the metadata group's own.
+/// Checks that the journal is available with one node of the pair down, unless the state of the
+/// remaining copy justifies waiting.
+async fn check_availability_without(world: &Arc<World>, absent: NodeId, stopped: bool) {
+    // Connect through the witness or a dedicated metadata node.
     let pair = world.pair();
-    let witness = world.all().into_iter().rfind(|node| !pair.contains(node));
+    let witness = world.node_ids().into_iter().rfind(|node| !pair.contains(node));
     let (Some(node), Some(queue)) = (witness, world.queues().first().copied()) else { return };
-    if clients::proves_to_serve(world, node, queue, HEALING).await {
-        world.book.lock().tally.served_without += 1;
-    } else if let Err(how) = world.judge_wait(away, stopped) {
-        world.fail(how);
+    if clients::check_available(world, node, queue, RECOVERY_TIMEOUT).await {
+        world.oracle.lock().stats.available_with_node_down += 1;
+    } else if let Err(details) = world.check_wait_is_justified(absent, stopped) {
+        world.fail(details);
     }
 }
 
-/// What a failing run says.
-fn report(seed: u64, outcome: &Outcome) -> Option<String> {
+/// Formats a failure with the command that reproduces it. Returns `None` if the run passed.
+fn failure_report(seed: u64, outcome: &RunResult) -> Option<String> {
     let failure = outcome.failure.as_ref()?;
-    let (took, tally) = (outcome.took, outcome.tally);
+    let (elapsed_ms, stats) = (outcome.elapsed_ms, outcome.stats);
     Some(format!(
-        "{failure}\n    ended after {took} ms; {tally:?}\n    again: SIM_SEED={seed} SIM_TRACE=1 make sim-pairs"
+        "{failure}\n    ended after {elapsed_ms} ms; {stats:?}\n    reproduce with: SIM_SEED={seed} SIM_TRACE=1 make sim-pairs"
     ))
 }
 
-/// Runs seeds on all processors; gives what failed, and prints how it was.
-fn sweep(seeds: std::ops::Range<u64>, plan: impl Fn(u64) -> Plan + Sync) -> Vec<(u64, Outcome)> {
+/// Runs the seeds on all cores, prints a summary and returns the failed runs.
+fn sweep(seeds: std::ops::Range<u64>, plan: impl Fn(u64) -> Plan + Sync) -> Vec<(u64, RunResult)> {
     let next = std::sync::atomic::AtomicU64::new(seeds.start);
     let failed = parking_lot::Mutex::new(Vec::new());
-    let sum = parking_lot::Mutex::new((Tally::default(), 0, 0));
-    let begin = std::time::Instant::now();
+    let totals = parking_lot::Mutex::new((Stats::default(), 0, 0));
+    let started_at = std::time::Instant::now();
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..workers {
@@ -236,24 +238,25 @@ fn sweep(seeds: std::ops::Range<u64>, plan: impl Fn(u64) -> Plan + Sync) -> Vec<
                         return;
                     }
                     let outcome = run(plan(seed));
-                    let mut sum = sum.lock();
-                    sum.0.add(&outcome.tally);
-                    sum.1 = sum.1.max(outcome.healed);
-                    sum.2 += outcome.took;
-                    if let Some(report) = report(seed, &outcome) {
-                        println!("seed {seed}: {report}");
+                    let mut totals = totals.lock();
+                    totals.0.add(&outcome.stats);
+                    totals.1 = totals.1.max(outcome.recovery_ms);
+                    totals.2 += outcome.elapsed_ms;
+                    if let Some(failure_report) = failure_report(seed, &outcome) {
+                        println!("seed {seed}: {failure_report}");
                         failed.lock().push((seed, outcome));
                     }
                 }
             });
         }
     });
-    let (tally, healed, took) = sum.into_inner();
+    let (stats, recovery_ms, elapsed_ms) = totals.into_inner();
     println!(
-        "seeds {seeds:?}: {} failed; {:.1} s for {} virtual; healed within {healed} ms; {tally:?}",
+        "seeds {seeds:?}: {} failed; {:.1} s real, {} s virtual; recovered within {recovery_ms} \
+         ms; {stats:?}",
         failed.lock().len(),
-        begin.elapsed().as_secs_f64(),
-        took / 1000,
+        started_at.elapsed().as_secs_f64(),
+        elapsed_ms / 1000,
     );
     failed.into_inner()
 }
@@ -262,17 +265,18 @@ fn sweep(seeds: std::ops::Range<u64>, plan: impl Fn(u64) -> Plan + Sync) -> Vec<
 mod tests {
     use super::*;
 
-    fn number(name: &str) -> Option<u64> {
+    fn env_u64(name: &str) -> Option<u64> {
         std::env::var(name).ok()?.parse().ok()
     }
 
-    /// A few seeds, or the one of `SIM_SEED`, or so many as `SIM_SEEDS` says.
+    /// Runs the seed in `SIM_SEED`, or `SIM_SEEDS` seeds starting at `SIM_FIRST` (default: 8
+    /// seeds).
     #[test]
-    fn nothing_promised_is_broken() {
-        let seeds = match (number("SIM_SEED"), number("SIM_SEEDS")) {
+    fn invariants_hold_under_random_faults() {
+        let seeds = match (env_u64("SIM_SEED"), env_u64("SIM_SEEDS")) {
             (Some(seed), _) => seed..seed + 1,
             (None, Some(count)) => {
-                let first = number("SIM_FIRST").unwrap_or(0);
+                let first = env_u64("SIM_FIRST").unwrap_or(0);
                 first..first + count
             }
             (None, None) => 0..8,
@@ -281,19 +285,25 @@ mod tests {
         assert!(failed.is_empty(), "{} seeds failed", failed.len());
     }
 
-    /// The tables of crash points, on the real drivers: at each point somebody of the pair dies, is
-    /// stopped or is cut off, again and again.
+    /// Repeatedly kills, pauses or partitions a node of the pair at each crash point.
     #[test]
-    fn harm_at_every_point() {
-        let rounds = number("SIM_ROUNDS").unwrap_or(1);
-        for (at, point) in trap::Point::ALL.into_iter().enumerate() {
-            let first = 100_000 + at as u64 * 1_000;
+    fn invariants_hold_at_every_crash_point() {
+        let rounds = env_u64("SIM_ROUNDS").unwrap_or(1);
+        for (index, point) in crash_point::CrashPoint::ALL.into_iter().enumerate() {
+            let first = 100_000 + index as u64 * 1_000;
             // Not every run reaches its crash point, so seeds are tried until enough have.
             let reached = (first..first + rounds * 30).filter(|&seed| {
-                let outcome = run(Plan { trap: Some(point), calm: 1_500, ..Plan::new(seed) });
-                assert_eq!(report(seed, &outcome), None, "{point:?}");
-                println!("{point:?}, seed {seed}: fired {} times", outcome.tally.trapped);
-                outcome.tally.trapped > 0
+                let outcome = run(Plan {
+                    crash_point: Some(point),
+                    max_fault_interval_ms: 1_500,
+                    ..Plan::new(seed)
+                });
+                assert_eq!(failure_report(seed, &outcome), None, "{point:?}");
+                println!(
+                    "{point:?}, seed {seed}: fired {} times",
+                    outcome.stats.crash_points_fired
+                );
+                outcome.stats.crash_points_fired > 0
             });
             let wanted = usize::try_from(rounds).unwrap();
             assert_eq!(reached.take(wanted).count(), wanted, "runs in which {point:?} fired");
@@ -301,40 +311,40 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_a_run() {
+    fn same_seed_is_deterministic() {
         for seed in 0..3 {
             let (first, second) = (run(Plan::new(seed)), run(Plan::new(seed)));
-            assert_eq!(first.trace, second.trace, "seed {seed}");
+            assert_eq!(first.trace_digest, second.trace_digest, "seed {seed}");
         }
     }
 
-    /// Every rule is needed: broken, it fails runs that pass with it.
+    /// Breaking any rule must fail a seed that otherwise passes.
     #[test]
-    #[ignore = "takes some minutes: make sim-pairs-rules"]
-    fn a_broken_rule_is_noticed() {
+    #[ignore = "takes several minutes: make sim-pairs-rules"]
+    fn broken_rules_are_detected() {
         use rules::Rule;
         let rules = [
-            Rule::AnswerFirst,
-            Rule::Lease,
+            Rule::AckBeforeConfirm,
+            Rule::StopAtLeaseEnd,
             Rule::StaleIsPassive,
-            Rule::RaiseAfterLoss,
+            Rule::IncrementAfterLoss,
             Rule::GateUntilCommit,
-            Rule::Commit,
-            Rule::DurableAnswers,
+            Rule::CommitBeforeServing,
+            Rule::DurableAcks,
         ];
-        let most = number("SIM_SEEDS").unwrap_or(200);
-        let mut unnoticed = Vec::new();
+        let max_seeds = env_u64("SIM_SEEDS").unwrap_or(200);
+        let mut undetected = Vec::new();
         for rule in rules {
-            let noticed = (0..most).find_map(|seed| {
-                let broken = run(Plan { broken: Some(rule), ..Plan::new(seed) });
-                let how = broken.failure.filter(|_| run(Plan::new(seed)).failure.is_none())?;
-                Some((seed, how))
+            let detected = (0..max_seeds).find_map(|seed| {
+                let broken = run(Plan { broken_rule: Some(rule), ..Plan::new(seed) });
+                let details = broken.failure.filter(|_| run(Plan::new(seed)).failure.is_none())?;
+                Some((seed, details))
             });
-            println!("{rule:?}: {noticed:?}");
-            if noticed.is_none() {
-                unnoticed.push(rule);
+            println!("{rule:?}: {detected:?}");
+            if detected.is_none() {
+                undetected.push(rule);
             }
         }
-        assert!(unnoticed.is_empty(), "{unnoticed:?} can be broken and nobody notices");
+        assert!(undetected.is_empty(), "violations of {undetected:?} were not detected");
     }
 }

@@ -12,7 +12,7 @@ use management::view::node::JournalStats;
 use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 
-use crate::pair::works::Store;
+use crate::pair::storage::JournalStore;
 
 /// The named journals that are open.
 #[derive(Debug, Clone, Default)]
@@ -27,17 +27,18 @@ struct Inner {
 
 impl OpenJournals {
     /// Includes a journal in the statistics until the result is closed or dropped.
-    pub(crate) fn register(&self, journal: Journal) -> Registered {
+    pub(crate) fn register(&self, journal: Journal) -> RegisteredJournal {
         let journal = Arc::new(journal);
         self.0.lock().open.push(Arc::clone(&journal));
-        Registered { journal, registry: self.clone() }
+        RegisteredJournal { journal, registry: self.clone() }
     }
 
     /// The sum over the named journals and the node's own.
-    pub(crate) fn total_with(&self, own: &Journal) -> JournalStats {
+    pub(crate) fn total_with(&self, node_journal: &Journal) -> JournalStats {
         let inner = self.0.lock();
         let mut total = inner.closed;
-        for stats in inner.open.iter().map(|journal| journal.stats()).chain([own.stats()]) {
+        for stats in inner.open.iter().map(|journal| journal.stats()).chain([node_journal.stats()])
+        {
             add_io(&mut total, &stats);
             total.segments += stats.segments;
             total.disk_bytes += stats.disk_bytes;
@@ -59,12 +60,12 @@ fn add_io(total: &mut JournalStats, stats: &Stats) {
 
 /// A journal that is listed in [`OpenJournals`].
 #[derive(Debug)]
-pub(crate) struct Registered {
+pub(crate) struct RegisteredJournal {
     journal: Arc<Journal>,
     registry: OpenJournals,
 }
 
-impl Drop for Registered {
+impl Drop for RegisteredJournal {
     fn drop(&mut self) {
         let mut inner = self.registry.0.lock();
         inner.open.retain(|journal| !Arc::ptr_eq(journal, &self.journal));
@@ -72,13 +73,13 @@ impl Drop for Registered {
     }
 }
 
-impl Store for Registered {
+impl JournalStore for RegisteredJournal {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         Journal::submit(&self.journal, ops)
     }
 
-    fn hasten(&self) {
-        Journal::hasten(&self.journal);
+    fn request_sync(&self) {
+        Journal::request_sync(&self.journal);
     }
 
     fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {

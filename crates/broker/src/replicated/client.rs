@@ -1,15 +1,17 @@
-//! One node's side of a queue whose leader may be anywhere: what this node's connections want of
-//! it, numbered, on its way, and not yet answered; and where its deliveries go.
+//! A node's client for a queue whose leader may be on any node.
+//!
+//! The client numbers the commands of local connections, buffers them until the leader has applied
+//! them, and routes deliveries to local consumers.
 //!
 //! ```text
-//!  connections ─► ask ─► Courier ─ batches ─► leader
-//!  connections ◄─ confirms, answers, deliveries ◄─ Notice ─┘
+//!  connections ─► submit ─► ResendBuffer ── batches ──────────► leader
+//!  connections ◄─ confirms, replies, deliveries ◄─ QueueResponse ─┘
 //! ```
 //!
-//! It is pure: what has to be sent is taken from it, and what has to be told to connections goes
-//! through the shard's outboxes and the senders that came with the questions.
+//! The client does no I/O. The caller takes batches from it and sends them; results reach
+//! connections through the shard's outboxes and the reply channels of the requests.
 
-mod asker;
+mod waiter;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,34 +21,35 @@ use bytes::{Bytes, BytesMut};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::time::Timestamp;
 
-pub(crate) use crate::replicated::client::asker::Asker;
+pub(crate) use crate::replicated::client::waiter::Waiter;
 
+use crate::connection_handle::ConnectionHandle;
 use crate::credit::StandingCredit;
 use crate::discards::DiscardReason;
-use crate::origin::Origin;
-use crate::replicated::client::asker::{fail, refuse};
-use crate::replicated::notice::{Item, Notice, Reply};
-use crate::replicated::numbered::{Courier, Sender};
-use crate::replicated::order::{self, Acks, Order, Run, Subscribed};
-use crate::replicated::seat::Seat;
-use crate::shard::command::{Consumed, Deleted, Done, Got, Settlement, answer};
-use crate::shard::confirms::{Confirms, Owed};
+use crate::replicated::client::waiter::{nack_refused, nack_unavailable};
+use crate::replicated::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
+use crate::replicated::local_consumer::LocalConsumer;
+use crate::replicated::response::{QueueEvent, QueueResponse, Reply};
+use crate::replicated::sequencing::{NodeBoot, ResendBuffer};
+use crate::shard::command::{
+    ConfirmTarget, ConsumeResult, DeleteResult, GetResult, Settlement, send_reply,
+};
+use crate::shard::confirms::{ConfirmQueue, PendingConfirms};
 use crate::shard::outboxes::Outboxes;
 
-/// Most orders, and bytes of them, in one batch to the leader.
-const BATCH_ORDERS: usize = 4096;
-const BATCH_BYTES: usize = 2 << 20;
+const MAX_BATCH_COMMANDS: usize = 4096;
+const MAX_BATCH_BYTES: usize = 2 << 20;
 
-/// The most runs of messages that a new leader is told not to repeat; others come once more, and are
-/// passed over here.
-const REACHED_MAX: usize = 1 << 16;
+/// Maximum number of ranges that a new leader is asked not to resend. Messages beyond the limit are
+/// resent and then skipped by the client.
+const MAX_RECEIVED_RANGES: usize = 1 << 16;
 
-/// Without any answer for so long, what is under way is sent again.
-const RESEND: u64 = 5000;
-/// So long after this node's member has heard of a leader, that one is taken for it.
-const TAKE_HINT: u64 = 1000;
+/// In-flight commands are resent after this long without a response.
+const RESEND_TIMEOUT_MS: u64 = 5000;
+/// How long to wait for a leader to announce itself before using the local replica's hint.
+const LEADER_HINT_DELAY_MS: u64 = 1000;
 
-/// Who leads, as far as this node knows.
+/// The leader of a queue, as known to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) node: NodeId,
@@ -54,812 +57,875 @@ pub(crate) struct Leader {
 }
 
 #[derive(Debug)]
-struct Pending {
-    order: Order,
-    asker: Asker,
-    since: Timestamp,
+struct PendingCommand {
+    command: QueueCommand,
+    waiter: Waiter,
+    submitted_at: Timestamp,
 }
 
-/// The present leader was asked to deliver again. Deliveries from before it does so have gaps.
+/// State of an attach: the leader was asked to resend unsettled deliveries. Deliveries have gaps
+/// until it starts to do so.
 #[derive(Debug)]
-struct Attaching {
-    /// The number of the order that asks so.
+struct AttachState {
+    /// Number of the `Attach` command.
     number: u64,
-    /// The leader has begun.
-    begun: bool,
-    /// Settled since it was asked: not to be delivered again.
+    /// Whether the leader has started resending.
+    started: bool,
+    /// Messages settled since the request, which must not be delivered again.
     settled: BTreeSet<(ConsumerId, Seq)>,
 }
 
-/// See the module head.
+/// Submits this node's commands to one queue and tracks its local consumers across leader changes.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct QueueClient {
     queue: QueueId,
-    me: Sender,
+    local_boot: NodeBoot,
     leader: Option<Leader>,
-    /// Who probably leads, and since when that is known.
-    hint: Option<(Leader, Timestamp)>,
-    /// The leader was only heard of, and has said nothing itself: it may not be ready, and drops what comes.
-    is_hearsay: bool,
-    /// When something last went on: an answer, another leader, or the first order of several.
-    moved_at: Timestamp,
-    courier: Courier<Pending>,
-    /// Questions that were performed and whose answers are still to come.
-    asking: BTreeMap<u64, Asker>,
-    seats: BTreeMap<ConsumerId, Seat>,
-    /// What has come for consumers whose node settles it.
-    arrived: Vec<Run>,
-    /// What was settled since the present leader was asked to deliver again.
-    attaching: Option<Attaching>,
-    /// Until then whoever keeps the queue had no room for publishes.
-    excused: Timestamp,
-    /// Subscriptions that wait for whoever leads next.
-    parked: Vec<(Subscribed, Asker)>,
+    /// The leader reported by the local replica, and when it was first reported.
+    leader_hint: Option<(Leader, Timestamp)>,
+    /// The leader comes from the hint and has not responded yet. Until it is ready, it drops
+    /// commands.
+    is_leader_unconfirmed: bool,
+    /// Time of the last response, leader change, or submission to an empty buffer.
+    last_progress: Timestamp,
+    resend_buffer: ResendBuffer<PendingCommand>,
+    /// Requests that were applied but have no reply yet, by command number.
+    awaiting_reply: BTreeMap<u64, Waiter>,
+    consumers: BTreeMap<ConsumerId, LocalConsumer>,
+    /// Deliveries that this node must acknowledge on behalf of `no_ack` consumers.
+    auto_acks: Vec<SeqRange>,
+    /// The attach in progress, if any.
+    attaching: Option<AttachState>,
+    /// When the home node's disk was last seen full. Publish timeouts start no earlier than this.
+    disk_full_at: Timestamp,
+    /// Subscriptions to submit to the next leader.
+    deferred_subscriptions: Vec<(ConsumerSpec, Waiter)>,
     /// Publishes that reached the queue after its deletion, oldest first. They are confirmed when
-    /// the queue leaves the topology, or time out if it stays visible there.
-    after_deletion: Vec<Pending>,
+    /// the queue is removed from the metadata, or time out if it stays visible there.
+    after_deletion: Vec<PendingCommand>,
     refused: u64,
 }
 
-impl Client {
-    /// Nothing is under way. The first order of every start is [`Order::Hello`].
-    pub(crate) fn new(queue: QueueId, me: Sender) -> Self {
+impl QueueClient {
+    /// Creates an idle client. Its first command will be preceded by [`QueueCommand::Hello`].
+    pub(crate) fn new(queue: QueueId, local_boot: NodeBoot) -> Self {
         Self {
             queue,
-            me,
+            local_boot,
             leader: None,
-            hint: None,
-            is_hearsay: false,
-            moved_at: Timestamp(0),
-            courier: Courier::default(),
-            asking: BTreeMap::new(),
-            seats: BTreeMap::new(),
-            arrived: Vec::new(),
+            leader_hint: None,
+            is_leader_unconfirmed: false,
+            last_progress: Timestamp(0),
+            resend_buffer: ResendBuffer::default(),
+            awaiting_reply: BTreeMap::new(),
+            consumers: BTreeMap::new(),
+            auto_acks: Vec::new(),
             attaching: None,
-            excused: Timestamp(0),
-            parked: Vec::new(),
+            disk_full_at: Timestamp(0),
+            deferred_subscriptions: Vec::new(),
             after_deletion: Vec::new(),
             refused: 0,
         }
     }
 
-    /// This start of this node.
-    pub(crate) fn me(&self) -> Sender {
-        self.me
+    pub(crate) fn local_boot(&self) -> NodeBoot {
+        self.local_boot
     }
 
-    /// The broker ends a consumer: its client is told.
-    pub(crate) fn revoke(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
-        self.tell(outboxes, consumer, |channel| Event::ConsumerCancelled { channel, consumer });
-        self.part(outboxes, consumer);
+    /// Cancels a consumer from the broker's side and notifies its session.
+    pub(crate) fn cancel_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+        self.notify_consumer(outboxes, consumer, |channel| Event::ConsumerCancelled {
+            channel,
+            consumer,
+        });
+        self.deactivate_consumer(outboxes, consumer);
     }
 
-    /// Who leads.
     pub(crate) fn leader(&self) -> Option<Leader> {
         self.leader
     }
 
-    /// Whether the queue has a leader and no order is overdue.
+    /// Whether the queue has a leader and no command is overdue.
     pub(crate) fn is_responsive(&self, now: Timestamp) -> bool {
-        let oldest = self.courier.waiting().next();
-        self.leader.is_some() && oldest.is_none_or(|pending| now.0 < pending.since.0 + RESEND)
+        let oldest = self.resend_buffer.pending().next();
+        self.leader.is_some()
+            && oldest.is_none_or(|pending| now.0 < pending.submitted_at.0 + RESEND_TIMEOUT_MS)
     }
 
-    /// Takes the number of publishes of clients that the queue has refused.
+    /// Returns and resets the number of client publishes that the queue has refused.
     pub(crate) fn take_refused(&mut self) -> u64 {
         std::mem::take(&mut self.refused)
     }
 
-    /// Whether orders wait for a leader to be there.
-    pub(crate) fn wants_leader(&self) -> bool {
-        self.leader.is_none() && self.courier.len() > 0
+    /// Whether commands are waiting for a leader.
+    pub(crate) fn needs_leader(&self) -> bool {
+        self.leader.is_none() && self.resend_buffer.len() > 0
     }
 
-    /// Refuses what has just been asked, if nobody leads: there is nobody to wait for.
-    pub(crate) fn refuse_without_leader(&mut self, outboxes: &mut Outboxes) {
-        if self.leader.is_none() && self.courier.len() > 0 {
-            self.abandon(outboxes);
+    /// Fails all pending commands if there is no leader. For queues that cannot fail over.
+    pub(crate) fn fail_all_if_leaderless(&mut self, outboxes: &mut Outboxes) {
+        if self.leader.is_none() && self.resend_buffer.len() > 0 {
+            self.fail_all(outboxes);
         }
     }
 
-    /// The same for everything but publishes, which somebody may soon lead again.
-    pub(crate) fn refuse_questions_without_leader(&mut self, outboxes: &mut Outboxes) {
-        if self.leader.is_none() && self.courier.len() > 0 {
-            self.give_up_questions(outboxes);
+    /// Fails pending requests if there is no leader. Unsent publishes wait for the failover.
+    pub(crate) fn fail_requests_if_leaderless(&mut self, outboxes: &mut Outboxes) {
+        if self.leader.is_none() && self.resend_buffer.len() > 0 {
+            self.fail_requests(outboxes);
         }
     }
 
-    /// Takes an order.
-    pub(crate) fn order(&mut self, now: Timestamp, order: Order, asker: Asker) {
-        if self.courier.len() == 0 && self.courier_is_new() {
-            self.push(now, Order::Hello, Asker::Nobody);
+    /// Numbers a command and buffers it for the next batch.
+    pub(crate) fn submit(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) {
+        if self.resend_buffer.len() == 0 && self.is_unused() {
+            self.push(now, QueueCommand::Hello, Waiter::None);
         }
-        match &order {
-            Order::Settle { runs, .. } => self.settled(runs),
-            Order::Grant { consumer, count } => {
-                if let Some(seat) = self.seats.get_mut(consumer) {
-                    seat.grants(*count);
+        match &command {
+            QueueCommand::Settle { ranges, .. } => self.on_settled(ranges),
+            QueueCommand::Grant { consumer, count } => {
+                if let Some(state) = self.consumers.get_mut(consumer) {
+                    state.add_grant(*count);
                 }
             }
             _ => {}
         }
-        self.push(now, order, asker);
+        self.push(now, command, waiter);
     }
 
-    /// Consumers have settled these.
-    fn settled(&mut self, runs: &[Run]) {
-        for run in runs {
-            let Some(consumer) = run.holder else { continue };
+    fn on_settled(&mut self, ranges: &[SeqRange]) {
+        for range in ranges {
+            let Some(consumer) = range.holder else { continue };
             if let Some(attaching) = &mut self.attaching {
-                let names = run.first.0..=run.last.0;
-                attaching.settled.extend(names.map(|seq| (consumer, Seq(seq))));
+                let seqs = range.first.0..=range.last.0;
+                attaching.settled.extend(seqs.map(|seq| (consumer, Seq(seq))));
             }
-            if let Some(seat) = self.seats.get_mut(&consumer) {
-                seat.settled(run.first, run.last);
-                if seat.is_over() {
-                    self.seats.remove(&consumer);
+            if let Some(state) = self.consumers.get_mut(&consumer) {
+                state.on_settled(range.first, range.last);
+                if state.is_finished() {
+                    self.consumers.remove(&consumer);
                 }
             }
         }
     }
 
-    fn courier_is_new(&self) -> bool {
-        self.courier.next() == 1
+    fn is_unused(&self) -> bool {
+        self.resend_buffer.next_number() == 1
     }
 
-    fn push(&mut self, now: Timestamp, order: Order, asker: Asker) -> u64 {
-        if self.courier.len() == 0 {
-            self.moved_at = now;
+    fn push(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) -> u64 {
+        if self.resend_buffer.len() == 0 {
+            self.last_progress = now;
         }
-        self.courier.push(Pending { order, asker, since: now })
+        self.resend_buffer.push(PendingCommand { command, waiter, submitted_at: now })
     }
 
-    /// A consumer of this node that is about to subscribe.
-    pub(crate) fn seat(
+    /// Registers a local consumer that is about to subscribe.
+    pub(crate) fn add_consumer(
         &mut self,
         outboxes: &mut Outboxes,
         consumer: ConsumerId,
-        origin: &Arc<Origin>,
+        origin: &Arc<ConnectionHandle>,
         channel: ChannelId,
-        acks: Acks,
+        acks: AckMode,
         credit: StandingCredit,
     ) {
-        let outbox = outboxes.join(origin);
-        let seat = Seat::new(outbox, origin.id, channel, acks, credit);
-        if let Some(mut old) = self.seats.insert(consumer, seat) {
-            old.leave(outboxes);
+        let outbox = outboxes.acquire(origin);
+        let state = LocalConsumer::new(outbox, origin.id, channel, acks, credit);
+        if let Some(mut old) = self.consumers.insert(consumer, state) {
+            old.deactivate(outboxes);
         }
     }
 
-    /// A consumer of this node is gone.
-    pub(crate) fn unseat(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
-        if let Some(mut seat) = self.seats.remove(&consumer) {
-            seat.leave(outboxes);
+    pub(crate) fn remove_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+        if let Some(mut state) = self.consumers.remove(&consumer) {
+            state.deactivate(outboxes);
         }
     }
 
-    /// A consumer of this node gets nothing more, and keeps what it has.
-    fn part(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
-        if let Some(seat) = self.seats.get_mut(&consumer) {
-            seat.leave(outboxes);
-            if seat.is_over() {
-                self.seats.remove(&consumer);
+    /// Stops deliveries to a consumer. Its unsettled messages remain tracked.
+    fn deactivate_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+        if let Some(state) = self.consumers.get_mut(&consumer) {
+            state.deactivate(outboxes);
+            if state.is_finished() {
+                self.consumers.remove(&consumer);
             }
         }
     }
 
-    /// A connection is gone: its consumers here are. Returns whether the queue may hold something
-    /// for it: it has consumers, or has ever been asked from here.
-    pub(crate) fn leave(&mut self, outboxes: &mut Outboxes, connection: ConnectionId) -> bool {
-        let gone: Vec<ConsumerId> = self
-            .seats
+    /// Removes the consumers of a closed connection. Returns whether the queue may hold state for
+    /// the connection, which is the case once this node has submitted any command.
+    pub(crate) fn remove_connection(
+        &mut self,
+        outboxes: &mut Outboxes,
+        connection: ConnectionId,
+    ) -> bool {
+        let removed: Vec<ConsumerId> = self
+            .consumers
             .iter()
-            .filter(|(_, seat)| seat.connection() == connection)
+            .filter(|(_, state)| state.connection() == connection)
             .map(|(consumer, _)| *consumer)
             .collect();
-        for consumer in gone {
-            self.unseat(outboxes, consumer);
+        for consumer in removed {
+            self.remove_consumer(outboxes, consumer);
         }
-        !self.courier_is_new()
+        !self.is_unused()
     }
 
-    /// Learns who leads. Everything without an answer goes to the new one, in order, and what this
-    /// node's consumers hold is asked for again.
-    pub(crate) fn follow(&mut self, now: Timestamp, leader: Option<Leader>) {
-        let was_hearsay = std::mem::take(&mut self.is_hearsay);
+    /// Records a leader change. All pending commands are resent to the new leader in order,
+    /// followed by an `Attach` that requests the unsettled deliveries of local consumers.
+    pub(crate) fn set_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
+        let was_unconfirmed = std::mem::take(&mut self.is_leader_unconfirmed);
         if leader == self.leader {
-            if was_hearsay {
-                self.send_again(now);
+            if was_unconfirmed {
+                self.resend(now);
             }
             return;
         }
-        self.moved_at = now;
-        let had_one = self.leader.is_some() || self.attaching.is_some() || self.courier.next() > 1;
+        self.last_progress = now;
+        let needs_attach = self.leader.is_some()
+            || self.attaching.is_some()
+            || self.resend_buffer.next_number() > 1;
         self.leader = leader;
-        self.courier.rewind();
+        self.resend_buffer.rewind();
         if leader.is_some() {
-            self.drop_forsaken();
+            self.drop_abandoned();
         }
-        if leader.is_some() && had_one {
-            // What was asked before and is not answered would be answered with what stood then.
-            for pending in self.courier.waiting_mut() {
-                if matches!(pending.order, Order::Attach { .. }) {
-                    pending.order = Order::Nothing;
+        if leader.is_some() && needs_attach {
+            // A pending earlier attach would be answered on the basis of outdated ranges.
+            for pending in self.resend_buffer.pending_mut() {
+                if matches!(pending.command, QueueCommand::Attach { .. }) {
+                    pending.command = QueueCommand::Noop;
                 }
             }
-            let consumers = self.seats.iter().filter(|(_, seat)| !seat.is_parted());
+            let consumers = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());
             let consumers = consumers.map(|(consumer, _)| *consumer).collect();
-            let reached = self.seats.iter().flat_map(|(consumer, seat)| {
-                seat.held().map(|(first, last)| Run { holder: Some(*consumer), first, last })
+            let reached = self.consumers.iter().flat_map(|(consumer, state)| {
+                state.unsettled().map(|(first, last)| SeqRange {
+                    holder: Some(*consumer),
+                    first,
+                    last,
+                })
             });
-            let reached = reached.take(REACHED_MAX).collect();
-            let number = self.push(now, Order::Attach { consumers, reached }, Asker::Nobody);
+            let received = reached.take(MAX_RECEIVED_RANGES).collect();
+            let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
             let settled = BTreeSet::new();
-            self.attaching = Some(Attaching { number, begun: false, settled });
+            self.attaching = Some(AttachState { number, started: false, settled });
         }
     }
 
-    /// The member of this node has heard that somebody leads.
-    pub(crate) fn hint(&mut self, now: Timestamp, leader: Option<Leader>) {
-        if self.hint.map(|(known, _)| known) != leader {
-            self.hint = leader.map(|leader| (leader, now));
+    /// Records the leader that the local replica reports.
+    pub(crate) fn set_leader_hint(&mut self, now: Timestamp, leader: Option<Leader>) {
+        if self.leader_hint.map(|(hinted, _)| hinted) != leader {
+            self.leader_hint = leader.map(|leader| (leader, now));
         }
     }
 
-    /// When [`Client::tick`] has something to do, if nothing happens before.
+    /// When [`Client::tick`] must be called next.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
-        if self.courier.len() == 0 {
+        if self.resend_buffer.len() == 0 {
             return None;
         }
-        match (self.leader, self.hint) {
-            (Some(_), _) => Some(Timestamp(self.moved_at.0 + RESEND)),
-            (None, Some((_, since))) => Some(Timestamp(self.moved_at.0.max(since.0) + TAKE_HINT)),
+        match (self.leader, self.leader_hint) {
+            (Some(_), _) => Some(Timestamp(self.last_progress.0 + RESEND_TIMEOUT_MS)),
+            (None, Some((_, hinted_at))) => {
+                Some(Timestamp(self.last_progress.0.max(hinted_at.0) + LEADER_HINT_DELAY_MS))
+            }
             (None, None) => None,
         }
     }
 
-    /// Nothing has gone on for a while: something was lost on the way.
+    /// Recovers from lost messages after the deadline, by resending or by using the leader hint.
     pub(crate) fn tick(&mut self, now: Timestamp) {
         if self.deadline().is_none_or(|deadline| deadline > now) {
             return;
         }
-        match (self.leader, self.hint) {
+        match (self.leader, self.leader_hint) {
             (None, Some((leader, _))) => {
-                self.follow(now, Some(leader));
-                self.is_hearsay = true;
+                self.set_leader(now, Some(leader));
+                self.is_leader_unconfirmed = true;
             }
-            _ => self.send_again(now),
+            _ => self.resend(now),
         }
     }
 
-    /// Sends everything that has no answer once more: nobody performs it twice.
-    fn send_again(&mut self, now: Timestamp) {
-        self.moved_at = now;
-        self.drop_forsaken();
-        self.courier.rewind();
+    /// Resends all pending commands. The queue deduplicates them.
+    fn resend(&mut self, now: Timestamp) {
+        self.last_progress = now;
+        self.drop_abandoned();
+        self.resend_buffer.rewind();
     }
 
-    /// Whoever has asked may have been told that it was not done, for want of an answer in time: then
-    /// nobody does it later. What an earlier leader has written down it has done all the same.
-    fn drop_forsaken(&mut self) {
-        for pending in self.courier.waiting_mut().filter(|pending| pending.asker.is_gone()) {
-            // Its number stays, so that those behind it have theirs.
-            pending.order = Order::Nothing;
-            pending.asker = Asker::Nobody;
+    /// Replaces requests whose caller has timed out with no-ops. The caller may have reported a
+    /// failure, so they should not run later. Commands that an earlier leader has logged still take
+    /// effect.
+    fn drop_abandoned(&mut self) {
+        for pending in
+            self.resend_buffer.pending_mut().filter(|pending| pending.waiter.is_abandoned())
+        {
+            // Keep the slot so that later commands keep their numbers.
+            pending.command = QueueCommand::Noop;
+            pending.waiter = Waiter::None;
         }
     }
 
-    /// The next batch for the leader, encoded; `None`: there is nothing to send, or nobody leads.
-    pub(crate) fn batch(&mut self) -> Option<(Leader, Bytes)> {
+    /// Encodes the next batch. Returns `None` if there is nothing to send or no leader.
+    pub(crate) fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
         let leader = self.leader?;
-        let me = self.me;
-        let (first, pending) = self
-            .courier
-            .send_within(BATCH_ORDERS, BATCH_BYTES, |pending| pending.order.weight())?;
-        let mut weight = 28;
-        let pending: Vec<&Order> = pending.map(|pending| &pending.order).collect();
-        weight += pending.iter().map(|order| order.weight()).sum::<usize>();
-        let mut out = BytesMut::with_capacity(weight);
-        order::write_batch(&mut out, me, first, pending.into_iter());
+        let local_boot = self.local_boot;
+        let (first, pending) = self.resend_buffer.take_unsent_within(
+            MAX_BATCH_COMMANDS,
+            MAX_BATCH_BYTES,
+            |pending| pending.command.size_hint(),
+        )?;
+        let mut size = 28;
+        let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
+        size += pending.iter().map(|command| command.size_hint()).sum::<usize>();
+        let mut out = BytesMut::with_capacity(size);
+        command::write_batch(&mut out, local_boot, first, pending.into_iter());
         Some((leader, out.freeze()))
     }
 
-    /// The leader has something to tell. Returns how many publishes were confirmed by it.
-    pub(crate) fn notice(
+    /// Handles a response from the leader. Returns the number of publishes confirmed.
+    pub(crate) fn on_response(
         &mut self,
         now: Timestamp,
         outboxes: &mut Outboxes,
-        notice: Notice,
+        response: QueueResponse,
     ) -> u64 {
-        let current = self.leader.is_some_and(|leader| leader.term == notice.term);
-        if !current || notice.boot != self.me.boot {
+        let is_current = self.leader.is_some_and(|leader| leader.term == response.term);
+        if !is_current || response.boot != self.local_boot.boot {
             return 0;
         }
-        (self.moved_at, self.is_hearsay) = (now, false);
-        let Notice { first, upto, expected, items, .. } = notice;
+        (self.last_progress, self.is_leader_unconfirmed) = (now, false);
+        let QueueResponse { first, up_to, expected, events, .. } = response;
         let mut confirmed = 0;
-        if upto > 0 && first <= self.courier.first() {
-            confirmed = self.performed(upto, &items);
-        } else if upto > 0 {
-            // The answers to others before them are lost, and some may have been refused.
-            self.courier.rewind();
+        if up_to > 0 && first <= self.resend_buffer.first_number() {
+            confirmed = self.on_applied(up_to, &events);
+        } else if up_to > 0 {
+            // Responses to earlier commands were lost, and may have contained refusals.
+            self.resend_buffer.rewind();
         }
         if expected > 0 {
-            self.courier.rewind_to(expected);
+            self.resend_buffer.rewind_to(expected);
         }
-        for item in items {
-            self.item(now, outboxes, item);
+        for event in events {
+            self.on_event(now, outboxes, event);
         }
-        self.accept(now);
+        self.send_auto_acks(now);
         confirmed
     }
 
-    /// Settles what has arrived for those who do not.
-    fn accept(&mut self, now: Timestamp) {
-        if !self.arrived.is_empty() {
-            let runs = std::mem::take(&mut self.arrived);
+    /// Acknowledges the deliveries received for `no_ack` consumers.
+    fn send_auto_acks(&mut self, now: Timestamp) {
+        if !self.auto_acks.is_empty() {
+            let ranges = std::mem::take(&mut self.auto_acks);
             let outcome = Settlement::AutoAck;
-            self.order(now, Order::Settle { runs, outcome }, Asker::Nobody);
+            self.submit(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
         }
     }
 
-    fn performed(&mut self, upto: u64, items: &[Item]) -> u64 {
+    fn on_applied(&mut self, up_to: u64, events: &[QueueEvent]) -> u64 {
         let (mut refused, mut deleted) = (BTreeSet::new(), BTreeSet::new());
-        for item in items {
-            match item {
-                Item::Refused { number } => refused.insert(*number),
-                Item::Reply { number, reply: Reply::Deleted(_) } => deleted.insert(*number),
+        for event in events {
+            match event {
+                QueueEvent::Refused { number } => refused.insert(*number),
+                QueueEvent::Reply { number, reply: Reply::Deleted(_) } => deleted.insert(*number),
                 _ => false,
             };
         }
         let mut confirmed = 0;
-        let mut owed = Owed::default();
-        for (number, pending) in self.courier.answered(upto) {
-            match pending.asker {
-                Asker::Nobody => {}
-                Asker::Publisher { .. } if deleted.contains(&number) => {
-                    self.after_deletion.push(Pending { order: Order::Nothing, ..pending });
+        let mut confirms = PendingConfirms::default();
+        for (number, pending) in self.resend_buffer.acknowledge(up_to) {
+            match pending.waiter {
+                Waiter::None => {}
+                Waiter::Publisher { .. } if deleted.contains(&number) => {
+                    self.after_deletion
+                        .push(PendingCommand { command: QueueCommand::Noop, ..pending });
                 }
-                Asker::Publisher { origin, bytes, done } => {
-                    let same = match (&owed.origin, &origin) {
+                Waiter::Publisher { origin, bytes, confirm } => {
+                    let same_connection = match (&confirms.connection, &origin) {
                         (Some(a), Some(b)) => Arc::ptr_eq(a, b),
                         (None, None) => true,
                         _ => false,
                     };
-                    if !same {
-                        confirmed += Confirms::pay_now(std::mem::take(&mut owed));
-                        owed.origin = origin;
+                    if !same_connection {
+                        confirmed += ConfirmQueue::send_now(std::mem::take(&mut confirms));
+                        confirms.connection = origin;
                     }
-                    owed.bytes += bytes;
+                    confirms.bytes += bytes;
                     if refused.contains(&number) {
-                        self.refused += u64::from(owed.origin.is_some());
-                        refuse(owed.origin.as_deref(), done);
+                        self.refused += u64::from(confirms.connection.is_some());
+                        nack_refused(confirms.connection.as_deref(), confirm);
                         continue;
                     }
-                    match done {
-                        Done::Nothing => {}
-                        Done::Confirm { channel, number } => {
-                            owed.confirms.push((channel, number));
+                    match confirm {
+                        ConfirmTarget::None => {}
+                        ConfirmTarget::Confirm { channel, number } => {
+                            confirms.confirms.push((channel, number));
                         }
-                        Done::Group(group) => owed.groups.push(group),
-                        Done::DeadLetter(receipt) => receipt.answer(true),
+                        ConfirmTarget::Fanout(group) => confirms.fanouts.push(group),
+                        ConfirmTarget::DeadLetter(receipt) => receipt.complete(true),
                     }
                 }
-                asker => {
-                    self.asking.insert(number, asker);
+                waiter => {
+                    self.awaiting_reply.insert(number, waiter);
                 }
             }
         }
-        confirmed + Confirms::pay_now(owed)
+        confirmed + ConfirmQueue::send_now(confirms)
     }
 
-    fn item(&mut self, now: Timestamp, outboxes: &mut Outboxes, item: Item) {
-        match item {
-            Item::Refused { .. } => {}
-            Item::Reply { number, reply } => {
-                let asker = self.asking.remove(&number).or_else(|| self.answered_early(number));
-                if let Some(asker) = asker {
-                    self.reply(now, outboxes, asker, reply);
+    fn on_event(&mut self, now: Timestamp, outboxes: &mut Outboxes, event: QueueEvent) {
+        match event {
+            QueueEvent::Refused { .. } => {}
+            QueueEvent::Reply { number, reply } => {
+                let waiter =
+                    self.awaiting_reply.remove(&number).or_else(|| self.take_early_waiter(number));
+                if let Some(waiter) = waiter {
+                    self.on_reply(now, outboxes, waiter, reply);
                 }
             }
-            Item::Deliver { consumer, seq, redelivered, again, message } => {
-                if let Some(channel) = self.takes(now, consumer, seq, again) {
+            QueueEvent::Deliver { consumer, seq, redelivered, resent, message } => {
+                if let Some(channel) = self.accept_delivery(now, consumer, seq, resent) {
                     let (queue, to) = (self.queue, Some(consumer));
                     let delivery =
                         Delivery { channel, consumer: to, queue, seq, redelivered, message };
-                    self.tell(outboxes, consumer, |_| Event::Deliver(delivery));
+                    self.notify_consumer(outboxes, consumer, |_| Event::Deliver(delivery));
                 }
             }
-            Item::Attaching { number } => {
+            QueueEvent::Attaching { number } => {
                 if let Some(attaching) = &mut self.attaching {
-                    attaching.begun |= attaching.number == number;
+                    attaching.started |= attaching.number == number;
                 }
             }
-            Item::Attached { number } => {
+            QueueEvent::Attached { number } => {
                 if self.attaching.as_ref().is_some_and(|attaching| attaching.number == number) {
                     self.attaching = None;
-                    self.lose_answers_before(now, outboxes, number);
-                    self.waste_grants_before(outboxes, number);
+                    self.resolve_lost_replies(now, outboxes, number);
+                    self.return_lost_grants(outboxes, number);
                 }
             }
-            // Its session keeps what it holds: a cancel that races with a leader change ends up here.
-            Item::Cancelled { consumer } => self.revoke(outboxes, consumer),
-            Item::TimedOut { consumer, code, text } => {
-                self.tell(outboxes, consumer, |channel| Event::ConsumerTimedOut {
+            // The session keeps its unsettled messages: a cancel that races with a leader change
+            // ends up here.
+            QueueEvent::Cancelled { consumer } => self.cancel_consumer(outboxes, consumer),
+            QueueEvent::TimedOut { consumer, code, text } => {
+                self.notify_consumer(outboxes, consumer, |channel| Event::ConsumerTimedOut {
                     channel,
                     consumer,
                     error: Error { code, text },
                 });
             }
-            Item::Demand { consumer } => {
-                self.tell(outboxes, consumer, |channel| Event::Demand { channel, consumer });
+            QueueEvent::Demand { consumer } => {
+                self.notify_consumer(outboxes, consumer, |channel| Event::Demand {
+                    channel,
+                    consumer,
+                });
             }
-            Item::CreditRequest { consumer, last, bytes } => {
+            QueueEvent::CreditRequest { consumer, last, bytes } => {
                 let queue = self.queue;
-                self.tell(outboxes, consumer, |channel| {
+                self.notify_consumer(outboxes, consumer, |channel| {
                     Event::CreditRequest(CreditRequest { channel, consumer, queue, last, bytes })
                 });
             }
-            Item::GrantUnused { consumer, count } => self.waste(outboxes, consumer, count),
+            QueueEvent::GrantUnused { consumer, count } => {
+                self.return_grant(outboxes, consumer, count)
+            }
         }
     }
 
-    /// Whom an answer is for that has overtaken the word that its order was performed: it says so
-    /// itself. That word stands for all orders before as well, and so waits for every publish among
-    /// them: on a full disk for as long as there is no room, for which nobody who reads has to wait.
-    fn answered_early(&mut self, number: u64) -> Option<Asker> {
-        let pending = self.courier.waiting_at(number)?;
-        if matches!(pending.asker, Asker::Publisher { .. }) {
+    /// Takes the waiter for a reply that arrives before its command is reported as applied.
+    ///
+    /// That report is cumulative, so it waits for all earlier publishes, indefinitely if the disk
+    /// is full. Consumers must not wait for that, and the reply itself proves that the command was
+    /// applied.
+    fn take_early_waiter(&mut self, number: u64) -> Option<Waiter> {
+        let pending = self.resend_buffer.get_mut(number)?;
+        if matches!(pending.waiter, Waiter::Publisher { .. }) {
             return None;
         }
-        // Its number stays, so that those behind it have theirs; whoever leads next must not do it again.
-        pending.order = Order::Nothing;
-        Some(std::mem::replace(&mut pending.asker, Asker::Nobody))
+        // Keep the slot to preserve the numbering, but do not let the next leader repeat the
+        // command.
+        pending.command = QueueCommand::Noop;
+        Some(std::mem::replace(&mut pending.waiter, Waiter::None))
     }
 
-    fn tell(
+    fn notify_consumer(
         &self,
         outboxes: &mut Outboxes,
         consumer: ConsumerId,
         event: impl FnOnce(ChannelId) -> Event,
     ) {
-        if let Some(seat) = self.seats.get(&consumer)
-            && let Some(outbox) = seat.outbox()
+        if let Some(state) = self.consumers.get(&consumer)
+            && let Some(outbox) = state.outbox()
         {
-            outboxes.push(outbox, event(seat.channel()));
+            outboxes.push(outbox, event(state.channel()));
         }
     }
 
-    /// Takes a delivery for a consumer; gives the channel that it is for.
+    /// Records a delivery and returns its channel, or `None` if the delivery must be skipped.
     ///
-    /// After a leader or the way to it was lost there are gaps in what comes, until the leader has
-    /// begun to repeat what consumers hold: what was left out then comes along with that.
-    fn takes(
+    /// After the leader or the link to it was lost, deliveries have gaps until the leader starts
+    /// resending unsettled messages. Deliveries skipped until then are part of that resend.
+    fn accept_delivery(
         &mut self,
         now: Timestamp,
         consumer: ConsumerId,
         seq: Seq,
-        again: bool,
+        resent: bool,
     ) -> Option<ChannelId> {
-        let seat = self.seats.get_mut(&consumer);
-        if let Some(seat) = &seat
-            && seat.acks() == Acks::Nobody
+        let state = self.consumers.get_mut(&consumer);
+        if let Some(state) = &state
+            && state.acks() == AckMode::Untracked
         {
-            return Some(seat.channel());
+            return Some(state.channel());
         }
         match &self.attaching {
-            // It was asked twice and has answered before.
-            None if again => return None,
-            Some(attaching) if !attaching.begun => return None,
-            Some(attaching) if again && attaching.settled.contains(&(consumer, seq)) => {
+            // The attach was sent twice and has already completed.
+            None if resent => return None,
+            Some(attaching) if !attaching.started => return None,
+            Some(attaching) if resent && attaching.settled.contains(&(consumer, seq)) => {
                 return None;
             }
             _ => {}
         }
-        match seat {
-            Some(seat) if again && seat.holds(seq) => None,
-            Some(seat) if !seat.is_parted() => {
-                seat.takes(seq);
-                if seat.acks() == Acks::Node {
-                    order::put_run(&mut self.arrived, Some(consumer), seq);
+        match state {
+            Some(state) if resent && state.holds(seq) => None,
+            Some(state) if !state.is_cancelled() => {
+                state.on_delivered(seq);
+                if state.acks() == AckMode::Node {
+                    command::push_seq(&mut self.auto_acks, Some(consumer), seq);
                 }
-                Some(seat.channel())
+                Some(state.channel())
             }
-            // Its session has ended the consumer and will not get this any more.
+            // The consumer was cancelled, so requeue the message.
             _ => {
-                let runs = vec![Run { holder: Some(consumer), first: seq, last: seq }];
+                let ranges = vec![SeqRange { holder: Some(consumer), first: seq, last: seq }];
                 let outcome = Settlement::Client(Outcome::Return);
-                self.push(now, Order::Settle { runs, outcome }, Asker::Nobody);
+                self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
                 None
             }
         }
     }
 
-    fn reply(&mut self, now: Timestamp, outboxes: &mut Outboxes, asker: Asker, reply: Reply) {
-        match (asker, reply) {
-            (Asker::Consume(consumer, to), Reply::Consumed(consumed)) => {
-                if consumed != Consumed::Done {
-                    self.unseat(outboxes, consumer);
+    fn on_reply(&mut self, now: Timestamp, outboxes: &mut Outboxes, waiter: Waiter, result: Reply) {
+        match (waiter, result) {
+            (Waiter::Consume(consumer, to), Reply::Consumed(consumed)) => {
+                if consumed != ConsumeResult::Subscribed {
+                    self.remove_consumer(outboxes, consumer);
                 }
-                answer(to, consumed);
+                send_reply(to, consumed);
             }
-            (Asker::Again(consumer), Reply::Consumed(consumed)) => {
-                // Somebody else was faster, and has the queue exclusively.
-                if consumed != Consumed::Done {
-                    self.revoke(outboxes, consumer);
-                    self.unseat(outboxes, consumer);
+            (Waiter::Resubscribe(consumer), Reply::Consumed(consumed)) => {
+                // Another consumer took exclusive access in the meantime.
+                if consumed != ConsumeResult::Subscribed {
+                    self.cancel_consumer(outboxes, consumer);
+                    self.remove_consumer(outboxes, consumer);
                 }
             }
-            (Asker::Count(to), Reply::Counted(counts)) => answer(to, Some(counts)),
-            // It is being deleted.
-            (Asker::Count(to), _) => answer(to, None),
-            (Asker::Cancel(consumer, to), Reply::Cancelled(last)) => {
-                self.part(outboxes, consumer);
-                // What was gathered for the consumer before leaves before the answer.
+            (Waiter::Count(to), Reply::Counted(counts)) => send_reply(to, Some(counts)),
+            // The queue is being deleted.
+            (Waiter::Count(to), _) => send_reply(to, None),
+            (Waiter::Cancel(consumer, to), Reply::Cancelled(last)) => {
+                self.deactivate_consumer(outboxes, consumer);
+                // Buffered deliveries must reach the session before the reply.
                 outboxes.flush();
-                answer(to, last);
+                send_reply(to, last);
             }
-            (Asker::Get { to, acks, .. }, Reply::Got { seq, redelivered, message, remaining }) => {
-                let got = Got::Message { seq, redelivered, message, remaining };
-                let outcome = match to.send(got) {
-                    Ok(()) if acks == Acks::Node => Settlement::AutoAck,
+            (
+                Waiter::Get { reply_to, acks, .. },
+                Reply::GetOk { seq, redelivered, message, remaining },
+            ) => {
+                let got = GetResult::Message { seq, redelivered, message, remaining };
+                let outcome = match reply_to.send(got) {
+                    Ok(()) if acks == AckMode::Node => Settlement::AutoAck,
                     Ok(()) => return,
-                    // Its connection is gone: nobody will settle it.
+                    // The connection has closed and will never settle the message.
                     Err(_) => Settlement::Lost,
                 };
-                let runs = vec![Run { holder: None, first: seq, last: seq }];
-                self.push(now, Order::Settle { runs, outcome }, Asker::Nobody);
+                let ranges = vec![SeqRange { holder: None, first: seq, last: seq }];
+                self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
             }
-            (Asker::Get { to, .. }, Reply::SingleActive) => answer(to, Got::SingleActive),
-            (Asker::Get { to, .. }, Reply::TooLarge(bytes)) => answer(to, Got::TooLarge(bytes)),
-            (asker @ Asker::Get { .. }, Reply::Lost) => self.ask_again(now, asker),
-            (Asker::Get { to, .. }, _) => answer(to, Got::Empty),
-            (Asker::Purge(to), Reply::Purged(count)) => answer(to, Some(count)),
-            (Asker::Delete(_, to), Reply::Deleted(deleted)) => answer(to, deleted),
-            // An answer to another question: the asker learns that there is none.
+            (Waiter::Get { reply_to, .. }, Reply::SingleActive) => {
+                send_reply(reply_to, GetResult::SingleActive)
+            }
+            (Waiter::Get { reply_to, .. }, Reply::TooLarge(bytes)) => {
+                send_reply(reply_to, GetResult::TooLarge(bytes))
+            }
+            (waiter @ Waiter::Get { .. }, Reply::Lost) => self.retry(now, waiter),
+            (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
+            (Waiter::Purge(to), Reply::Purged(count)) => send_reply(to, Some(count)),
+            (Waiter::Delete(_, to), Reply::Deleted(deleted)) => send_reply(to, deleted),
+            // Mismatched reply. Dropping the waiter closes its reply channel.
             (_, _) => {}
         }
     }
 
-    /// Publishes that have waited since before `oldest` are refused; they may or may not have
-    /// reached the queue. Returns how many.
-    pub(crate) fn refuse_older(&mut self, oldest: Timestamp) -> u64 {
+    /// Nacks publishes that have been pending since before `cutoff`, and returns their number. They
+    /// may or may not have reached the queue.
+    pub(crate) fn expire_publishes(&mut self, cutoff: Timestamp) -> u64 {
         let mut refused = 0;
-        for pending in self.after_deletion.iter_mut().chain(self.courier.waiting_mut()) {
-            if pending.since.max(self.excused) >= oldest {
+        for pending in self.after_deletion.iter_mut().chain(self.resend_buffer.pending_mut()) {
+            if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
             }
-            if !matches!(pending.asker, Asker::Publisher { .. }) {
+            if !matches!(pending.waiter, Waiter::Publisher { .. }) {
                 continue;
             }
-            if let Asker::Publisher { origin, bytes, done } =
-                std::mem::replace(&mut pending.asker, Asker::Nobody)
+            if let Waiter::Publisher { origin, bytes, confirm } =
+                std::mem::replace(&mut pending.waiter, Waiter::None)
             {
-                fail(origin.as_deref(), bytes, done);
-                // Its number stays, so that those behind it have theirs.
-                pending.order = Order::Nothing;
+                nack_unavailable(origin.as_deref(), bytes, confirm);
+                // Keep the slot so that later commands keep their numbers.
+                pending.command = QueueCommand::Noop;
                 refused += 1;
             }
         }
-        self.after_deletion.retain(|pending| !matches!(pending.asker, Asker::Nobody));
+        self.after_deletion.retain(|pending| !matches!(pending.waiter, Waiter::None));
         refused
     }
 
-    /// Whoever keeps the queue is there, and has no room at this moment: publishes wait for room, as
-    /// they do where it is kept.
-    pub(crate) fn excuse(&mut self, now: Timestamp) {
-        self.excused = now;
+    /// Restarts publish timeouts while the home node's disk is full, so that remote publishers
+    /// block like those on the home node.
+    pub(crate) fn on_home_disk_full(&mut self, now: Timestamp) {
+        self.disk_full_at = now;
     }
 
-    /// Since when the oldest publish waits that has no answer, if nobody had to wait for room.
+    /// When the timeout of the oldest pending publish started.
     pub(crate) fn oldest_publish(&self) -> Option<Timestamp> {
         self.after_deletion
             .iter()
-            .chain(self.courier.waiting())
-            .find(|pending| matches!(pending.asker, Asker::Publisher { .. }))
-            .map(|pending| pending.since.max(self.excused))
+            .chain(self.resend_buffer.pending())
+            .find(|pending| matches!(pending.waiter, Waiter::Publisher { .. }))
+            .map(|pending| pending.submitted_at.max(self.disk_full_at))
     }
 
-    /// The node that keeps the queue is lost: publishes are refused, questions find nothing, and
-    /// consumers are told.
-    pub(crate) fn abandon(&mut self, outboxes: &mut Outboxes) {
-        for pending in self.courier.give_up() {
-            match pending.asker {
-                Asker::Publisher { origin, bytes, done } => {
-                    fail(origin.as_deref(), bytes, done);
+    /// Handles the loss of the home node: nacks publishes, answers requests with "no queue" and
+    /// cancels consumers.
+    pub(crate) fn fail_all(&mut self, outboxes: &mut Outboxes) {
+        for pending in self.resend_buffer.take_all() {
+            match pending.waiter {
+                Waiter::Publisher { origin, bytes, confirm } => {
+                    nack_unavailable(origin.as_deref(), bytes, confirm);
                 }
-                asker => self.no_queue(outboxes, asker),
+                waiter => self.reply_no_queue(outboxes, waiter),
             }
         }
-        for asker in std::mem::take(&mut self.asking).into_values() {
-            self.no_queue(outboxes, asker);
+        for waiter in std::mem::take(&mut self.awaiting_reply).into_values() {
+            self.reply_no_queue(outboxes, waiter);
         }
         self.cancel_all(outboxes);
     }
 
-    /// Whoever leads the queue next knows nothing of this node's consumers and of what they hold.
-    /// Publishes that were sent are refused, since the next one may have them already; those that
-    /// were not wait for it, and so do subscriptions and counts. Other questions find nothing.
-    pub(crate) fn give_up_questions(&mut self, outboxes: &mut Outboxes) {
-        let waits = |asker: &Asker| matches!(asker, Asker::Consume(..) | Asker::Count(_));
-        let (mut kept, mut askers) = (BTreeMap::new(), Vec::new());
-        for (number, asker) in std::mem::take(&mut self.asking) {
-            if waits(&asker) {
-                kept.insert(number, asker);
+    /// Prepares for a journal pair failover, after which the queue has no record of this node's
+    /// consumers.
+    ///
+    /// Publishes already sent are nacked, because resending could duplicate them. Unsent publishes,
+    /// subscriptions and counts wait for the next leader. Other requests are answered with "no
+    /// queue".
+    pub(crate) fn fail_requests(&mut self, outboxes: &mut Outboxes) {
+        let keeps_waiting =
+            |waiter: &Waiter| matches!(waiter, Waiter::Consume(..) | Waiter::Count(_));
+        let (mut kept, mut waiters) = (BTreeMap::new(), Vec::new());
+        for (number, waiter) in std::mem::take(&mut self.awaiting_reply) {
+            if keeps_waiting(&waiter) {
+                kept.insert(number, waiter);
             } else {
-                askers.push(asker);
+                waiters.push(waiter);
             }
         }
-        self.asking = kept;
-        let sent = self.courier.in_flight();
-        for (at, pending) in self.courier.waiting_mut().enumerate() {
-            let is_publish = matches!(pending.asker, Asker::Publisher { .. });
-            // The first order of a start stays, so that it is seen as one.
-            if (is_publish && at >= sent)
-                || matches!(pending.asker, Asker::Count(_))
-                || matches!(pending.order, Order::Hello)
+        self.awaiting_reply = kept;
+        let sent = self.resend_buffer.in_flight();
+        for (index, pending) in self.resend_buffer.pending_mut().enumerate() {
+            let is_publish = matches!(pending.waiter, Waiter::Publisher { .. });
+            // Keep `Hello`, so that the queue recognizes the new boot.
+            if (is_publish && index >= sent)
+                || matches!(pending.waiter, Waiter::Count(_))
+                || matches!(pending.command, QueueCommand::Hello)
             {
                 continue;
             }
-            // It has to come behind what ends everything that this node had there.
-            if let (Order::Consume(_), Asker::Consume(..)) = (&pending.order, &pending.asker) {
-                let order = std::mem::replace(&mut pending.order, Order::Nothing);
-                let asker = std::mem::replace(&mut pending.asker, Asker::Nobody);
-                if let Order::Consume(subscribed) = order {
-                    self.parked.push((*subscribed, asker));
+            // A subscription must follow the attach, which resets this node's state on the queue.
+            if let (QueueCommand::Consume(_), Waiter::Consume(..)) =
+                (&pending.command, &pending.waiter)
+            {
+                let command = std::mem::replace(&mut pending.command, QueueCommand::Noop);
+                let waiter = std::mem::replace(&mut pending.waiter, Waiter::None);
+                if let QueueCommand::Consume(subscribed) = command {
+                    self.deferred_subscriptions.push((*subscribed, waiter));
                 }
                 continue;
             }
-            // Its number stays, so that those behind it have theirs.
-            pending.order = Order::Nothing;
-            match std::mem::replace(&mut pending.asker, Asker::Nobody) {
-                Asker::Publisher { origin, bytes, done } => {
-                    fail(origin.as_deref(), bytes, done);
+            // Keep the slot so that later commands keep their numbers.
+            pending.command = QueueCommand::Noop;
+            match std::mem::replace(&mut pending.waiter, Waiter::None) {
+                Waiter::Publisher { origin, bytes, confirm } => {
+                    nack_unavailable(origin.as_deref(), bytes, confirm);
                 }
-                asker => askers.push(asker),
+                waiter => waiters.push(waiter),
             }
         }
-        for asker in askers {
-            self.no_queue(outboxes, asker);
+        for waiter in waiters {
+            self.reply_no_queue(outboxes, waiter);
         }
         self.attaching = None;
     }
 
-    /// The consumers of this node subscribe with the new leader, unless they are about to.
-    pub(crate) fn subscribe_again<'s>(
+    /// Submits deferred subscriptions to the new leader and resubscribes the other local consumers.
+    pub(crate) fn resubscribe<'s>(
         &mut self,
         now: Timestamp,
-        subscribed: impl Iterator<Item = &'s Subscribed>,
+        subscribed: impl Iterator<Item = &'s ConsumerSpec>,
     ) {
-        let mut asked = BTreeSet::new();
-        for (subscribed, asker) in std::mem::take(&mut self.parked) {
+        let mut requested = BTreeSet::new();
+        for (subscribed, waiter) in std::mem::take(&mut self.deferred_subscriptions) {
             let consumer = subscribed.consumer;
-            asked.insert(consumer);
-            // Its connection may have gone meanwhile.
-            if self.is_seated(consumer) {
-                self.push(now, Order::Consume(Box::new(subscribed)), asker);
+            requested.insert(consumer);
+            // The connection may have closed in the meantime.
+            if self.is_active(consumer) {
+                self.push(now, QueueCommand::Consume(Box::new(subscribed)), waiter);
             }
         }
-        for subscribed in subscribed.filter(|subscribed| !asked.contains(&subscribed.consumer)) {
+        for subscribed in subscribed.filter(|subscribed| !requested.contains(&subscribed.consumer))
+        {
             let consumer = subscribed.consumer;
-            if self.is_seated(consumer) {
-                let order = Order::Consume(Box::new(subscribed.clone()));
-                self.push(now, order, Asker::Again(consumer));
+            if self.is_active(consumer) {
+                let command = QueueCommand::Consume(Box::new(subscribed.clone()));
+                self.push(now, command, Waiter::Resubscribe(consumer));
             }
         }
     }
 
-    fn is_seated(&self, consumer: ConsumerId) -> bool {
-        self.seats.get(&consumer).is_some_and(|seat| !seat.is_parted())
+    fn is_active(&self, consumer: ConsumerId) -> bool {
+        self.consumers.get(&consumer).is_some_and(|state| !state.is_cancelled())
     }
 
-    fn no_queue(&mut self, outboxes: &mut Outboxes, asker: Asker) {
-        match asker {
-            Asker::Nobody | Asker::Publisher { .. } | Asker::Again(_) => {}
-            Asker::Consume(consumer, to) => {
-                self.unseat(outboxes, consumer);
-                answer(to, Consumed::NoQueue);
+    fn reply_no_queue(&mut self, outboxes: &mut Outboxes, waiter: Waiter) {
+        match waiter {
+            Waiter::None | Waiter::Publisher { .. } | Waiter::Resubscribe(_) => {}
+            Waiter::Consume(consumer, to) => {
+                self.remove_consumer(outboxes, consumer);
+                send_reply(to, ConsumeResult::NoQueue);
             }
-            Asker::Cancel(_, to) => answer(to, false),
-            Asker::Get { to, .. } => answer(to, Got::NoQueue),
-            Asker::Count(to) => answer(to, None),
-            Asker::Purge(to) => answer(to, None),
-            Asker::Delete(_, to) => answer(to, Deleted::NoQueue),
+            Waiter::Cancel(_, to) => send_reply(to, false),
+            Waiter::Get { reply_to, .. } => send_reply(reply_to, GetResult::NoQueue),
+            Waiter::Count(to) => send_reply(to, None),
+            Waiter::Purge(to) => send_reply(to, None),
+            Waiter::Delete(_, to) => send_reply(to, DeleteResult::NoQueue),
         }
     }
 
-    /// Questions that a leader has performed, and whose answers went with it or with the way to it.
-    /// What a get still holds has been given again by now.
-    fn lose_answers_before(&mut self, now: Timestamp, outboxes: &mut Outboxes, number: u64) {
-        let later = self.asking.split_off(&number);
-        for asker in std::mem::replace(&mut self.asking, later).into_values() {
-            let reply = match &asker {
-                // Had it been refused, the leader would have said that it does not know it.
-                Asker::Consume(consumer, _) if self.is_seated(*consumer) => {
-                    Reply::Consumed(Consumed::Done)
+    /// Resolves requests before `number` that were applied, but whose replies were lost with the
+    /// leader or the link. Replies to unsettled gets have already been resent at this point.
+    fn resolve_lost_replies(&mut self, now: Timestamp, outboxes: &mut Outboxes, number: u64) {
+        let later = self.awaiting_reply.split_off(&number);
+        for waiter in std::mem::replace(&mut self.awaiting_reply, later).into_values() {
+            let reply = match &waiter {
+                // Had the subscription been refused, the attach would have cancelled the consumer.
+                Waiter::Consume(consumer, _) if self.is_active(*consumer) => {
+                    Reply::Consumed(ConsumeResult::Subscribed)
                 }
-                Asker::Consume(..) => Reply::Consumed(Consumed::ExclusiveUse),
-                Asker::Cancel(..) => Reply::Cancelled(false),
-                Asker::Purge(_) => Reply::Purged(0),
+                Waiter::Consume(..) => Reply::Consumed(ConsumeResult::ExclusiveUse),
+                Waiter::Cancel(..) => Reply::Cancelled(false),
+                Waiter::Purge(_) => Reply::Purged(0),
                 _ => {
-                    self.ask_again(now, asker);
+                    self.retry(now, waiter);
                     continue;
                 }
             };
-            self.reply(now, outboxes, asker, reply);
+            self.on_reply(now, outboxes, waiter, reply);
         }
     }
 
-    /// What consumers were granted before has been used, and that has been delivered again by now, or has
-    /// come back, which a lost leader may have said: else a session would wait for it for ever.
-    fn waste_grants_before(&mut self, outboxes: &mut Outboxes, number: u64) {
-        let mut left: BTreeMap<ConsumerId, u32> = BTreeMap::new();
-        for (at, pending) in (self.courier.first()..).zip(self.courier.waiting()) {
-            if let Order::Grant { consumer, count } = &pending.order
-                && at > number
+    /// Returns the outstanding grants made before the attach `number` to their sessions.
+    ///
+    /// Used grants are accounted for by the resent deliveries. The rest were reported as unused in
+    /// a lost response, and a session would wait for them forever.
+    fn return_lost_grants(&mut self, outboxes: &mut Outboxes, number: u64) {
+        let mut in_flight: BTreeMap<ConsumerId, u32> = BTreeMap::new();
+        for (pending_number, pending) in
+            (self.resend_buffer.first_number()..).zip(self.resend_buffer.pending())
+        {
+            if let QueueCommand::Grant { consumer, count } = &pending.command
+                && pending_number > number
             {
-                *left.entry(*consumer).or_default() += count;
+                *in_flight.entry(*consumer).or_default() += count;
             }
         }
-        let wasted = self.seats.iter().filter_map(|(consumer, seat)| {
-            let left = left.get(consumer).copied().unwrap_or_default();
-            Some((*consumer, seat.granted().checked_sub(left).filter(|count| *count > 0)?))
+        let unused = self.consumers.iter().filter_map(|(consumer, state)| {
+            let in_flight = in_flight.get(consumer).copied().unwrap_or_default();
+            Some((*consumer, state.granted().checked_sub(in_flight).filter(|count| *count > 0)?))
         });
-        for (consumer, count) in wasted.collect::<Vec<_>>() {
-            self.waste(outboxes, consumer, count);
+        for (consumer, count) in unused.collect::<Vec<_>>() {
+            self.return_grant(outboxes, consumer, count);
         }
     }
 
-    fn waste(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId, count: u32) {
-        if let Some(seat) = self.seats.get_mut(&consumer) {
-            seat.wastes(count);
+    fn return_grant(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId, count: u32) {
+        if let Some(state) = self.consumers.get_mut(&consumer) {
+            state.return_grant(count);
         }
-        self.tell(outboxes, consumer, |channel| Event::GrantUnused { channel, consumer, count });
+        self.notify_consumer(outboxes, consumer, |channel| Event::GrantUnused {
+            channel,
+            consumer,
+            count,
+        });
     }
 
-    /// Who has given up was told that it was not done, and what it would get nobody would have.
-    fn ask_again(&mut self, now: Timestamp, asker: Asker) {
-        if let Some(order) = asker.again().filter(|_| !asker.is_gone()) {
-            self.push(now, order, asker);
+    /// Resubmits a request, unless its caller has timed out and could not receive the result.
+    fn retry(&mut self, now: Timestamp, waiter: Waiter) {
+        if let Some(command) = waiter.retry_command().filter(|_| !waiter.is_abandoned()) {
+            self.push(now, command, waiter);
         }
     }
 
     fn cancel_all(&mut self, outboxes: &mut Outboxes) {
-        let consumers: Vec<ConsumerId> = self.seats.keys().copied().collect();
+        let consumers: Vec<ConsumerId> = self.consumers.keys().copied().collect();
         for consumer in consumers {
-            self.tell(outboxes, consumer, |channel| Event::ConsumerCancelled { channel, consumer });
-            self.unseat(outboxes, consumer);
+            self.notify_consumer(outboxes, consumer, |channel| Event::ConsumerCancelled {
+                channel,
+                consumer,
+            });
+            self.remove_consumer(outboxes, consumer);
         }
     }
 
-    /// The queue is gone: publishes are as good as taken and then deleted, questions find nothing,
-    /// and consumers are told.
-    pub(crate) fn end(mut self, outboxes: &mut Outboxes) -> u64 {
+    /// Handles the deletion of the queue: confirms publishes as if they had been enqueued just
+    /// before, answers requests with "no queue" and cancels consumers. Returns the number of
+    /// publishes confirmed.
+    pub(crate) fn close(mut self, outboxes: &mut Outboxes) -> u64 {
         let mut confirmed = 0;
-        for pending in
-            std::mem::take(&mut self.after_deletion).into_iter().chain(self.courier.give_up())
+        for pending in std::mem::take(&mut self.after_deletion)
+            .into_iter()
+            .chain(self.resend_buffer.take_all())
         {
-            match pending.asker {
-                Asker::Publisher { origin, bytes, done } => {
-                    if let Some(origin) = &origin {
+            match pending.waiter {
+                Waiter::Publisher { origin: connection, bytes, confirm } => {
+                    if let Some(origin) = &connection {
                         origin.totals.discards.add(DiscardReason::QueueDeleted, 1);
                     }
-                    let mut owed = Owed { origin, bytes, ..Owed::default() };
-                    match done {
-                        Done::Nothing => {}
-                        Done::Confirm { channel, number } => owed.confirms.push((channel, number)),
-                        Done::Group(group) => owed.groups.push(group),
-                        // Its source routes it again.
-                        Done::DeadLetter(_) => {}
+                    let mut confirms =
+                        PendingConfirms { connection, bytes, ..PendingConfirms::default() };
+                    match confirm {
+                        ConfirmTarget::None => {}
+                        ConfirmTarget::Confirm { channel, number } => {
+                            confirms.confirms.push((channel, number))
+                        }
+                        ConfirmTarget::Fanout(group) => confirms.fanouts.push(group),
+                        // The source queue routes the dead letter again.
+                        ConfirmTarget::DeadLetter(_) => {}
                     }
-                    confirmed += Confirms::pay_now(owed);
+                    confirmed += ConfirmQueue::send_now(confirms);
                 }
-                asker => self.no_queue(outboxes, asker),
+                waiter => self.reply_no_queue(outboxes, waiter),
             }
         }
-        let parked = std::mem::take(&mut self.parked).into_iter().map(|(_, asker)| asker);
-        for asker in std::mem::take(&mut self.asking).into_values().chain(parked) {
-            self.no_queue(outboxes, asker);
+        let deferred_subscriptions =
+            std::mem::take(&mut self.deferred_subscriptions).into_iter().map(|(_, waiter)| waiter);
+        for waiter in
+            std::mem::take(&mut self.awaiting_reply).into_values().chain(deferred_subscriptions)
+        {
+            self.reply_no_queue(outboxes, waiter);
         }
         self.cancel_all(outboxes);
         confirmed

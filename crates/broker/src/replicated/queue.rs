@@ -1,58 +1,59 @@
-//! A queue that this node reaches through the cluster: a quorum queue, with its member here if this
-//! node has one, or a classic queue that another node keeps.
+//! A queue that this node accesses through the cluster: a quorum queue, with its local replica if
+//! there is one, or a classic queue on another node or in a journal pair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use amqp::request::{Flow, Unsettled};
 use bytes::Bytes;
-use metadata::objects::member::{Member, Stage};
+use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
 use queue::command::Detach;
+use quorum::api::{BodyRecord, CommittedEntry, Role};
 use quorum::group::GroupId;
-use quorum::member::{Body, Committed, Role};
-use quorum::records::Records;
+use quorum::records::GroupRecords;
 use tokio::sync::oneshot;
 
-use crate::origin::Origin;
-use crate::replicated::client::{Asker, Client, Leader};
-use crate::replicated::fabric::Berth;
-use crate::replicated::loan::Lent;
-use crate::replicated::member::QueueMember;
-use crate::replicated::notice::Notice;
-use crate::replicated::numbered::Sender;
-use crate::replicated::order::{self, Acks, Order, Published, Subscribed};
+use crate::connection_handle::ConnectionHandle;
+use crate::replicated::body_fetch::FetchedBody;
+use crate::replicated::client::{Leader, QueueClient, Waiter};
+use crate::replicated::cluster_handle::ReplicaSpec;
+use crate::replicated::command::{self, AckMode, ConsumerSpec, PublishedMessage, QueueCommand};
+use crate::replicated::raft_adapter::RaftAdapter;
 use crate::replicated::replica::Replica;
-use crate::replicated::replica::carry::Carried;
-use crate::replicated::replica::peek::{Peek, Unseen};
-use crate::shard::capacity::Capacity;
+use crate::replicated::replica::compaction::Compaction;
+use crate::replicated::replica::peek::{PeekError, PeekRequest};
+use crate::replicated::response::QueueResponse;
+use crate::replicated::sequencing::NodeBoot;
+use crate::shard::capacity::ConsumerCapacity;
 use crate::shard::command::{
-    Arrival, Batch, Command, Consume, Counts, Deleted, Got, OnlyIf, Settlement,
+    Batch, Command, Consume, DeleteConditions, DeleteResult, Enqueue, GetResult, QueueCounts,
+    Settlement,
 };
-use crate::shard::desk::{Chore, Desk};
-use crate::shard::forwarder::Answer;
-use crate::shard::profile::Profile;
+use crate::shard::context::{DeleteRequest, ShardContext};
+use crate::shard::forwarder::ForwardResult;
+use crate::shard::spec::QueueSpec;
 use crate::shard::view::{ConsumerView, QueueView};
 
-/// What a group's host tells its member on this node.
+/// An event from the Raft host for the local replica.
 #[derive(Debug)]
-pub(crate) enum Input {
-    /// The member has started: this is its hold on its records.
-    Started(Records),
-    Committed(Vec<Committed>),
+pub(crate) enum RaftEvent {
+    /// The replica has started. Carries the handle to its journal records.
+    Started(GroupRecords),
+    Committed(Vec<CommittedEntry>),
     Role(Role),
-    Checkpoint(oneshot::Sender<Bytes>),
-    Install {
+    Snapshot(oneshot::Sender<Bytes>),
+    InstallSnapshot {
         state: Bytes,
-        records: Vec<Body>,
+        records: Vec<BodyRecord>,
         done: oneshot::Sender<()>,
     },
     Purged(u64),
-    /// What was carried over is durable at these positions.
-    Stored {
-        carried: Carried,
+    /// The messages relocated by a compaction are durable at `positions`.
+    Compacted {
+        compaction: Compaction,
         positions: Vec<Seq>,
     },
     Members {
@@ -62,174 +63,179 @@ pub(crate) enum Input {
     Failed(String),
 }
 
-/// After which an entry that the host had no room for is proposed again.
-const RETRY: Millis = Millis(5);
+/// Delay before an entry that the Raft host did not accept is proposed again.
+const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 
-/// See the module head.
+/// Connects the client and the optional local replica of a queue to their shard.
 #[derive(Debug)]
 pub(crate) struct ClusterQueue {
-    pub(crate) profile: Profile,
-    /// The node that keeps it, if it is a classic queue.
+    pub(crate) spec: QueueSpec,
+    /// The home node of a classic queue; `None` for a quorum queue.
     home: Option<NodeId>,
-    client: Client,
+    client: QueueClient,
     replica: Option<Replica>,
-    records: Option<Records>,
+    records: Option<GroupRecords>,
     voters: Vec<NodeId>,
     learners: Vec<NodeId>,
-    /// Whether this turn's list of touched queues has it.
-    pub(crate) touched: bool,
-    /// The deadline that the shard has on its list.
+    /// Whether the queue is on the shard's list of queues to flush after this batch.
+    pub(crate) dirty: bool,
+    /// The deadline currently registered with the shard.
     pub(crate) deadline: Option<Timestamp>,
     used_at: Timestamp,
-    capacity: Capacity,
-    /// Publishes wait at most this long for a leader.
-    patience: Millis,
-    /// Nodes that were lost for too long, and are not back.
-    gone: BTreeSet<NodeId>,
-    /// Nodes that hold something and were not there when this one began to lead, and until when
-    /// they have time to come.
-    absent: BTreeMap<NodeId, Timestamp>,
-    /// Consumers of this node of a queue whose journal may move: they subscribe again where it goes.
-    subscribed: BTreeMap<ConsumerId, Subscribed>,
+    capacity: ConsumerCapacity,
+    /// How long a publish may wait for the leader before it is nacked.
+    publish_timeout: Millis,
+    /// Nodes that exceeded the node loss timeout and have not reconnected.
+    lost_nodes: BTreeSet<NodeId>,
+    /// Nodes with consumers or unsettled messages that were disconnected when this node became
+    /// leader, and when each will be considered lost.
+    reconnect_deadlines: BTreeMap<NodeId, Timestamp>,
+    /// Local consumers of a queue in a journal pair, kept to resubscribe them after a failover.
+    subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
 }
 
 impl ClusterQueue {
-    /// A queue without a leader yet; if this node is one of its members, the member starts.
-    pub(crate) fn open(profile: Profile, desk: &Desk, now: Timestamp) -> Self {
-        let me = desk.fabric.me();
-        let home = profile.quorum.is_none().then_some(profile.home);
-        let replica = profile.member(me.node).map(|member| start(desk, &profile, member));
-        let mut client = Client::new(profile.id, me);
+    /// Opens the queue, and starts the local replica if this node is a member.
+    pub(crate) fn open(spec: QueueSpec, cx: &ShardContext, now: Timestamp) -> Self {
+        let local = cx.cluster.local_boot();
+        let home = spec.quorum.is_none().then_some(spec.home);
+        let replica = spec.member(local.node).map(|member| start_replica(cx, &spec, member));
+        let mut client = QueueClient::new(spec.id, local);
         if home.is_none()
-            && let Some(leader) = desk.fabric.leader_of(profile.id)
+            && let Some(leader) = cx.cluster.leader_of(spec.id)
         {
-            client.follow(now, Some(leader));
+            client.set_leader(now, Some(leader));
         }
-        if let Some(leader) = keeper_of(&profile, desk) {
-            client.follow(now, Some(leader));
+        if let Some(leader) = home_leader(&spec, cx) {
+            client.set_leader(now, Some(leader));
         }
-        let patience = desk.publish_timeout;
+        let publish_timeout = cx.publish_timeout;
         Self {
-            profile,
+            spec,
             home,
             client,
             replica,
             records: None,
             voters: Vec::new(),
             learners: Vec::new(),
-            touched: false,
+            dirty: false,
             deadline: None,
             used_at: now,
-            capacity: Capacity::default(),
-            patience,
-            gone: BTreeSet::new(),
-            absent: BTreeMap::new(),
-            subscribed: BTreeMap::new(),
+            capacity: ConsumerCapacity::default(),
+            publish_timeout,
+            lost_nodes: BTreeSet::new(),
+            reconnect_deadlines: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
         }
     }
 
-    /// A message of a connection here.
+    /// Submits a publish from a local connection, or a dead letter.
     pub(crate) fn publish(
         &mut self,
         now: Timestamp,
-        origin: Option<&Arc<Origin>>,
+        origin: Option<&Arc<ConnectionHandle>>,
         bytes: usize,
-        arrival: Arrival,
+        enqueue: Enqueue,
     ) {
         self.used_at = now;
-        if arrival.is_dead_letter() && !self.client.is_responsive(now) {
-            // It waits on disk in its source queue instead of in memory here. A hibernating group
-            // elects a leader only for a waiting order.
-            if self.home.is_none() && self.client.leader().is_none() && !self.client.wants_leader()
+        if enqueue.is_dead_letter() && !self.client.is_responsive(now) {
+            // Leave the dead letter on disk in its source queue instead of buffering it here. The
+            // no-op wakes a hibernating group, which elects a leader only for a pending command.
+            if self.home.is_none() && self.client.leader().is_none() && !self.client.needs_leader()
             {
-                self.cast(now, Order::Nothing);
+                self.submit(now, QueueCommand::Noop);
             }
             return;
         }
-        let Arrival { content, persistent, priority, ttl, done, .. } = arrival;
+        let Enqueue { content, persistent, priority, ttl, confirm_target, .. } = enqueue;
         let message = content.message().clone();
-        let order = Order::Publish(Published { persistent, priority, ttl, message });
-        let asker = Asker::Publisher { origin: origin.cloned(), bytes, done };
-        self.client.order(now, order, asker);
+        let command =
+            QueueCommand::Publish(PublishedMessage { persistent, priority, ttl, message });
+        let waiter = Waiter::Publisher { origin: origin.cloned(), bytes, confirm: confirm_target };
+        self.client.submit(now, command, waiter);
     }
 
-    pub(crate) fn settle(&mut self, now: Timestamp, unsettled: &[Unsettled], how: Settlement) {
+    pub(crate) fn settle(&mut self, now: Timestamp, unsettled: &[Unsettled], outcome: Settlement) {
         self.used_at = now;
-        let runs = order::runs(unsettled);
-        self.client.order(now, Order::Settle { runs, outcome: how }, Asker::Nobody);
+        let ranges = command::to_ranges(unsettled);
+        self.client.submit(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
     }
 
-    /// An order that nobody waits for.
-    pub(crate) fn cast(&mut self, now: Timestamp, order: Order) {
-        self.client.order(now, order, Asker::Nobody);
+    /// Submits a command without waiting for its result.
+    pub(crate) fn submit(&mut self, now: Timestamp, command: QueueCommand) {
+        self.client.submit(now, command, Waiter::None);
     }
 
-    /// Channels of a connection on this node have closed.
+    /// Removes the consumers of closed local channels and requeues their messages.
     pub(crate) fn detach(
         &mut self,
-        desk: &mut Desk,
+        cx: &mut ShardContext,
         connection: ConnectionId,
         detach: Box<Detach>,
     ) {
         for &consumer in &detach.consumers {
-            self.subscribed.remove(&consumer);
-            self.client.unseat(&mut desk.outboxes, consumer);
+            self.subscriptions.remove(&consumer);
+            self.client.remove_consumer(&mut cx.outboxes, consumer);
         }
-        self.cast(desk.now, Order::Detach { connection, detach });
+        self.submit(cx.now, QueueCommand::Detach { connection, detach });
     }
 
-    pub(crate) fn consume(&mut self, desk: &mut Desk, consume: Consume) {
-        self.used_at = desk.now;
+    pub(crate) fn consume(&mut self, cx: &mut ShardContext, consume: Consume) {
+        self.used_at = cx.now;
         let consumer = consume.consumer;
-        let acks = self.acks(consume.no_ack);
+        let acks = self.ack_mode(consume.no_ack);
         let credit = consume.credit.bytes;
-        self.client.seat(
-            &mut desk.outboxes,
+        self.client.add_consumer(
+            &mut cx.outboxes,
             consumer,
-            &consume.origin,
+            &consume.connection,
             consume.channel,
             acks,
             consume.credit,
         );
-        let subscribed = Subscribed {
-            at: self.client.me(),
-            connection: consume.origin.id,
+        let subscription = ConsumerSpec {
+            node_boot: self.client.local_boot(),
+            connection: consume.connection.id,
             channel: consume.channel,
             consumer,
             tag: consume.tag,
             acks,
-            // Quorum queues pay no heed to it, as in RabbitMQ.
-            exclusive: consume.exclusive && self.profile.quorum.is_none(),
+            // Quorum queues ignore the exclusive flag, as in RabbitMQ.
+            exclusive: consume.exclusive && self.spec.quorum.is_none(),
             priority: consume.priority,
             timeout: consume.timeout,
             flow: consume.flow,
-            window: desk.consumer_window,
+            window: cx.consumer_window,
             credit,
             arguments: consume.arguments,
             user: consume.user.to_string(),
         };
-        if self.profile.journal.is_some() {
-            self.subscribed.insert(consumer, subscribed.clone());
+        if self.spec.journal.is_some() {
+            self.subscriptions.insert(consumer, subscription.clone());
         }
-        let asker = Asker::Consume(consumer, consume.answer);
-        self.client.order(desk.now, Order::Consume(Box::new(subscribed)), asker);
+        let waiter = Waiter::Consume(consumer, consume.reply_tx);
+        self.client.submit(cx.now, QueueCommand::Consume(Box::new(subscription)), waiter);
     }
 
     pub(crate) fn cancel(
         &mut self,
         now: Timestamp,
         consumer: ConsumerId,
-        answer: oneshot::Sender<bool>,
+        reply_to: oneshot::Sender<bool>,
     ) {
-        self.subscribed.remove(&consumer);
-        self.client.order(now, Order::Cancel { consumer }, Asker::Cancel(consumer, answer));
+        self.subscriptions.remove(&consumer);
+        self.client.submit(
+            now,
+            QueueCommand::Cancel { consumer },
+            Waiter::Cancel(consumer, reply_to),
+        );
     }
 
-    /// A connection of this node has ended without a word.
-    pub(crate) fn connection_gone(&mut self, desk: &mut Desk, connection: ConnectionId) {
-        self.subscribed.retain(|_, subscribed| subscribed.connection != connection);
-        if self.client.leave(&mut desk.outboxes, connection) {
-            self.cast(desk.now, Order::Left { connection });
+    /// Cleans up after a local connection that ended abruptly.
+    pub(crate) fn on_connection_lost(&mut self, cx: &mut ShardContext, connection: ConnectionId) {
+        self.subscriptions.retain(|_, subscription| subscription.connection != connection);
+        if self.client.remove_connection(&mut cx.outboxes, connection) {
+            self.submit(cx.now, QueueCommand::ConnectionLost { connection });
         }
     }
 
@@ -239,283 +245,295 @@ impl ClusterQueue {
         connection: ConnectionId,
         no_ack: bool,
         max_bytes: u64,
-        answer: oneshot::Sender<Got>,
+        reply_to: oneshot::Sender<GetResult>,
     ) {
         self.used_at = now;
-        let acks = self.acks(no_ack);
-        let asker = Asker::Get { connection, acks, max_bytes, to: answer };
-        self.client.order(now, Order::get(connection, acks, max_bytes), asker);
+        let acks = self.ack_mode(no_ack);
+        let waiter = Waiter::Get { connection, acks, max_bytes, reply_to };
+        self.client.submit(now, QueueCommand::get(connection, acks, max_bytes), waiter);
     }
 
-    /// Who settles what a client gets. One node keeps a classic queue, whose consumers end with it.
-    fn acks(&self, no_ack: bool) -> Acks {
-        match (no_ack, &self.profile.quorum) {
-            (false, _) => Acks::Client,
-            (true, Some(_)) => Acks::Node,
-            (true, None) => Acks::Nobody,
+    /// Chooses the acknowledgement mode. A classic queue need not track `no_ack` deliveries,
+    /// because its consumers do not outlive its home node.
+    fn ack_mode(&self, no_ack: bool) -> AckMode {
+        match (no_ack, &self.spec.quorum) {
+            (false, _) => AckMode::Client,
+            (true, Some(_)) => AckMode::Node,
+            (true, None) => AckMode::Untracked,
         }
     }
 
-    pub(crate) fn count(&mut self, now: Timestamp, answer: oneshot::Sender<Option<Counts>>) {
-        self.client.order(now, Order::Count, Asker::Count(answer));
+    pub(crate) fn count(&mut self, now: Timestamp, reply_to: oneshot::Sender<Option<QueueCounts>>) {
+        self.client.submit(now, QueueCommand::Count, Waiter::Count(reply_to));
     }
 
-    /// It was declared again: that matters to one that expires, wherever it is kept.
+    /// Resets the queue's expiry timer after a redeclaration.
     pub(crate) fn touch(&mut self, now: Timestamp) {
         self.used_at = now;
-        if self.profile.settings.expires.is_some() {
-            self.cast(now, Order::Touch);
+        if self.spec.settings.expires.is_some() {
+            self.submit(now, QueueCommand::Touch);
         }
     }
 
-    pub(crate) fn purge(&mut self, now: Timestamp, answer: oneshot::Sender<Option<u64>>) {
-        self.client.order(now, Order::Purge, Asker::Purge(answer));
+    pub(crate) fn purge(&mut self, now: Timestamp, reply_to: oneshot::Sender<Option<u64>>) {
+        self.client.submit(now, QueueCommand::Purge, Waiter::Purge(reply_to));
     }
 
     pub(crate) fn delete(
         &mut self,
         now: Timestamp,
-        only: OnlyIf,
-        answer: oneshot::Sender<Deleted>,
+        conditions: DeleteConditions,
+        reply_to: oneshot::Sender<DeleteResult>,
     ) {
-        self.client.order(now, Order::Delete(only), Asker::Delete(only, answer));
+        self.client.submit(
+            now,
+            QueueCommand::Delete(conditions),
+            Waiter::Delete(conditions, reply_to),
+        );
     }
 
-    /// Its settings or its members have changed.
-    pub(crate) fn configure(&mut self, desk: &mut Desk, profile: Profile) {
-        let member = profile.member(desk.fabric.me().node);
+    /// Applies changed settings or membership.
+    pub(crate) fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
+        let member = spec.member(cx.cluster.local_boot().node);
         let stream = self.replica.as_ref().map(Replica::stream);
-        let before = self.profile.member(desk.fabric.me().node).map(|member| member.group);
-        self.profile = profile;
-        if self.profile.journal.is_some() {
-            self.home = Some(self.profile.home);
-            let leader = keeper_of(&self.profile, desk);
+        let old_group = self.spec.member(cx.cluster.local_boot().node).map(|member| member.group);
+        self.spec = spec;
+        if self.spec.journal.is_some() {
+            self.home = Some(self.spec.home);
+            let leader = home_leader(&self.spec, cx);
             if leader != self.client.leader() {
-                self.move_to(desk, leader);
+                self.fail_over(cx, leader);
             }
         }
         if stream != member.map(|member| member.stream) {
-            self.leave(desk);
-            self.replica = member.map(|member| start(desk, &self.profile, member));
+            self.remove_replica(cx);
+            self.replica = member.map(|member| start_replica(cx, &self.spec, member));
         } else if let Some(member) = member
-            && before != Some(member.group)
+            && old_group != Some(member.group)
         {
-            let (id, alone) = (self.profile.id, member.stage == Stage::Sole);
-            desk.fabric.move_to(id, address(id, &member), alone);
+            let (id, force_shrink) = (self.spec.id, member.stage == MemberStage::SoleSurvivor);
+            cx.cluster.change_group(id, group_id(id, &member), force_shrink);
         }
         if let Some(replica) = &mut self.replica {
-            replica.configure(&self.profile);
+            replica.configure(&self.spec);
         }
     }
 
-    /// The journal that it is in is served by somebody else now, or by nobody.
-    fn move_to(&mut self, desk: &mut Desk, leader: Option<Leader>) {
-        self.client.give_up_questions(&mut desk.outboxes);
-        self.client.follow(desk.now, leader);
+    /// Switches to the new active node of the queue's journal pair, or to none.
+    fn fail_over(&mut self, cx: &mut ShardContext, leader: Option<Leader>) {
+        self.client.fail_requests(&mut cx.outboxes);
+        self.client.set_leader(cx.now, leader);
         if leader.is_some() {
-            self.client.subscribe_again(desk.now, self.subscribed.values());
+            self.client.resubscribe(cx.now, self.subscriptions.values());
         }
     }
 
-    /// This node's member goes, with all that is in the journal of it.
-    fn leave(&mut self, desk: &mut Desk) {
+    /// Stops the local replica and deletes its data from the journal.
+    fn remove_replica(&mut self, cx: &mut ShardContext) {
         let Some(mut replica) = self.replica.take() else { return };
-        let me = self.client.me().node;
-        replica.end(desk);
+        let local = self.client.local_boot().node;
+        replica.close(cx);
         self.records = None;
         (self.voters, self.learners) = (Vec::new(), Vec::new());
-        if self.client.leader().is_some_and(|leader| leader.node == me) {
-            self.client.follow(desk.now, None);
+        if self.client.leader().is_some_and(|leader| leader.node == local) {
+            self.client.set_leader(cx.now, None);
         }
-        desk.fabric.delete(self.profile.id, replica.stream());
+        cx.cluster.delete_replica(self.spec.id, replica.stream());
     }
 
-    /// Batches of another node, or of this one, for the leader.
-    pub(crate) fn orders(&mut self, desk: &Desk, batch: Bytes) {
-        if let Some(seat) = &self.profile.journal {
-            desk.fabric.keep(seat.journal, self.profile.id, batch);
+    /// Handles command batches addressed to this node as the leader.
+    pub(crate) fn on_commands(&mut self, cx: &ShardContext, batch: Bytes) {
+        if let Some(owner) = &self.spec.journal {
+            cx.cluster.send_to_journal(owner.journal, self.spec.id, batch);
         } else if let Some(replica) = &mut self.replica
-            && let Err(error) = replica.orders(batch)
+            && let Err(error) = replica.on_commands(batch)
         {
-            tracing::error!(queue = %self.profile.name, vhost = %self.profile.vhost, %error,
-                "orders of a node are passed over");
+            tracing::error!(queue = %self.spec.name, vhost = %self.spec.vhost, %error,
+                "dropping a malformed command batch");
         }
     }
 
-    /// The leader tells something.
-    pub(crate) fn notice(&mut self, desk: &mut Desk, notice: Notice) {
-        desk.counted.confirmed += self.client.notice(desk.now, &mut desk.outboxes, notice);
+    pub(crate) fn on_response(&mut self, cx: &mut ShardContext, response: QueueResponse) {
+        cx.pending_counters.confirmed +=
+            self.client.on_response(cx.now, &mut cx.outboxes, response);
     }
 
-    /// Somebody says that he leads.
-    pub(crate) fn leads(&mut self, now: Timestamp, leader: Leader) {
-        if self.client.leader().is_none_or(|known| known.term <= leader.term) {
-            self.client.follow(now, Some(leader));
+    pub(crate) fn on_leader_announced(&mut self, now: Timestamp, leader: Leader) {
+        if self.client.leader().is_none_or(|current| current.term <= leader.term) {
+            self.client.set_leader(now, Some(leader));
         }
     }
 
-    /// A node is connected: if it keeps this queue, the way to it is open.
-    pub(crate) fn up(&mut self, desk: &mut Desk, node: Sender) {
-        let now = desk.now;
-        self.gone.remove(&node.node);
-        self.absent.remove(&node.node);
+    /// Handles a node connecting, which may make the queue reachable again.
+    pub(crate) fn on_node_up(&mut self, cx: &mut ShardContext, node: NodeBoot) {
+        let now = cx.now;
+        self.lost_nodes.remove(&node.node);
+        self.reconnect_deadlines.remove(&node.node);
         if let Some(replica) = &mut self.replica {
-            replica.is_here(node);
+            replica.on_node_up(node);
         }
-        self.agree(desk);
-        // The topology may not have had a majority.
-        self.finish_deletion(desk);
-        if let Some(seat) = &self.profile.journal {
-            let leader = Leader { node: node.node, term: seat.term };
-            if seat.served == Some(node) && self.client.leader() != Some(leader) {
-                self.move_to(desk, Some(leader));
+        self.upgrade_machine_version(cx);
+        // An earlier attempt may have failed because the metadata group had no majority.
+        self.finish_deletion(cx);
+        if let Some(owner) = &self.spec.journal {
+            let leader = Leader { node: node.node, term: owner.term };
+            if owner.active_node == Some(node) && self.client.leader() != Some(leader) {
+                self.fail_over(cx, Some(leader));
             }
         } else if self.home == Some(node.node) {
-            self.client.follow(now, Some(Leader { node: node.node, term: node.boot }));
+            self.client.set_leader(now, Some(Leader { node: node.node, term: node.boot }));
         }
     }
 
-    /// A node is lost: if it led, nobody does for now; if it keeps this queue, there is nothing to
-    /// wait for.
-    pub(crate) fn lost(&mut self, desk: &mut Desk, node: NodeId) {
-        let now = desk.now;
-        if self.profile.journal.is_some() {
-            // The other node of the pair goes on with it soon.
+    /// Handles a node disconnecting. If it was the leader, commands wait for the next one; if it
+    /// was the home node, they fail.
+    pub(crate) fn on_node_down(&mut self, cx: &mut ShardContext, node: NodeId) {
+        let now = cx.now;
+        if self.spec.journal.is_some() {
+            // The other node of the pair is expected to take over.
             if self.client.leader().is_some_and(|leader| leader.node == node) {
-                self.move_to(desk, None);
+                self.fail_over(cx, None);
             }
         } else if self.home == Some(node) {
-            self.client.follow(now, None);
-            self.client.abandon(&mut desk.outboxes);
+            self.client.set_leader(now, None);
+            self.client.fail_all(&mut cx.outboxes);
         } else if self.client.leader().is_some_and(|leader| leader.node == node) {
-            self.client.follow(now, None);
+            self.client.set_leader(now, None);
         }
-        self.finish_deletion(desk);
+        self.finish_deletion(cx);
     }
 
-    /// Who has deleted the queue removes it from the topology after that, unless it is lost in between.
-    fn finish_deletion(&self, desk: &mut Desk) {
-        let leads = |replica: &&Replica| replica.led_in().is_some();
-        if self.replica.as_ref().filter(leads).is_some_and(Replica::is_deleted) {
-            desk.chore(Chore::DeleteQueue { queue: self.profile.id, only: OnlyIf::default() });
+    /// On the leader, removes a deleted queue from the metadata. The deleting node normally does
+    /// this, but may fail first.
+    fn finish_deletion(&self, cx: &mut ShardContext) {
+        let is_leader = |replica: &&Replica| replica.leader_term().is_some();
+        if self.replica.as_ref().filter(is_leader).is_some_and(Replica::is_deleted) {
+            cx.request_delete(DeleteRequest::Queue {
+                queue: self.spec.id,
+                conditions: DeleteConditions::default(),
+            });
         }
     }
 
-    /// A node has been lost for too long: its consumers are gone. Who leads says so in the log, now
-    /// or when it comes to lead.
-    pub(crate) fn lost_for_long(&mut self, node: NodeId) {
-        if self.profile.quorum.is_some() {
-            self.gone.insert(node);
+    /// Removes the consumers of a node that has been unreachable for too long. The command is
+    /// proposed now, or when this node becomes leader.
+    pub(crate) fn on_node_lost(&mut self, node: NodeId) {
+        if self.spec.quorum.is_some() {
+            self.lost_nodes.insert(node);
         }
         if let Some(replica) = &mut self.replica {
-            replica.is_lost(node);
+            replica.on_node_lost(node);
         }
     }
 
-    /// This node leads now: who holds something may have gone before.
-    fn look_for_holders(&mut self, desk: &Desk) {
+    /// After an election, checks whether nodes with consumers or unsettled messages have restarted
+    /// or disconnected.
+    fn check_holder_nodes(&mut self, cx: &ShardContext) {
         let Some(replica) = &mut self.replica else { return };
-        self.absent.clear();
+        self.reconnect_deadlines.clear();
         for node in replica.nodes() {
-            match desk.fabric.start_of(node) {
-                Some(start) => replica.is_here(start),
-                None if self.gone.contains(&node) || desk.fabric.has_ended(node) => {
-                    replica.is_lost(node);
+            match cx.cluster.boot_of(node) {
+                Some(boot) => replica.on_node_up(boot),
+                None if self.lost_nodes.contains(&node) || cx.cluster.is_presumed_down(node) => {
+                    replica.on_node_lost(node);
                 }
                 None => {
-                    let until = Timestamp(desk.now.0 + desk.fabric.patience().0);
-                    self.absent.insert(node, until);
+                    let deadline = Timestamp(cx.now.0 + cx.cluster.node_loss_timeout().0);
+                    self.reconnect_deadlines.insert(node, deadline);
                 }
             }
         }
     }
 
-    /// Sees to it that the newest version which the nodes of all members know comes into force.
-    fn agree(&mut self, desk: &Desk) {
-        let Some(replica) = self.replica.as_mut().filter(|replica| replica.led_in().is_some())
+    /// On the leader, upgrades to the newest state machine version that all members support.
+    fn upgrade_machine_version(&mut self, cx: &ShardContext) {
+        let Some(replica) = self.replica.as_mut().filter(|replica| replica.leader_term().is_some())
         else {
             return;
         };
         let members = self.voters.iter().chain(&self.learners);
-        let known: Option<Vec<u8>> = members.map(|node| desk.fabric.knows(*node)).collect();
-        if let Some(all_know) = known.and_then(|known| known.into_iter().min()) {
-            replica.agree(all_know);
+        let versions: Option<Vec<u8>> =
+            members.map(|node| cx.cluster.max_machine_version(*node)).collect();
+        if let Some(common_version) = versions.and_then(|versions| versions.into_iter().min()) {
+            replica.upgrade_machine_version(common_version);
         }
     }
 
-    /// The host of its group has something for its member. Returns whether it leads now and did
-    /// not before: then all nodes must hear of it.
+    /// Handles an event from the Raft host. If this node has just become leader, returns the leader
+    /// to announce to all nodes.
     ///
-    /// What is for a member that this node had before is nothing to this one.
-    pub(crate) fn input(
+    /// Events for an earlier replica, identified by `stream`, are ignored.
+    pub(crate) fn on_raft_event(
         &mut self,
-        desk: &mut Desk,
+        cx: &mut ShardContext,
         stream: StreamId,
-        input: Input,
+        event: RaftEvent,
     ) -> Option<Leader> {
         let replica = self.replica.as_mut().filter(|replica| replica.stream() == stream)?;
-        match input {
-            Input::Started(records) => self.records = Some(records),
-            Input::Committed(entries) => {
-                if replica.stopped().is_none()
-                    && let Err(error) = replica.committed(desk, &self.profile, entries)
+        match event {
+            RaftEvent::Started(records) => self.records = Some(records),
+            RaftEvent::Committed(entries) => {
+                if replica.stop_reason().is_none()
+                    && let Err(error) = replica.on_committed(cx, &self.spec, entries)
                 {
                     tracing::error!(
-                        queue = %self.profile.name, vhost = %self.profile.vhost, %error,
-                        "this member of a quorum queue cannot go on and is read-only"
+                        queue = %self.spec.name, vhost = %self.spec.vhost, %error,
+                        "failed to apply a committed entry; the quorum queue replica is \
+                         read-only until this node is upgraded"
                     );
-                    // It must not lead, and nothing must be taken for what it has not become.
-                    desk.fabric.halt(self.profile.id);
+                    // The state is now stale, so the replica must neither lead nor produce
+                    // snapshots.
+                    cx.cluster.halt_replica(self.spec.id);
                 }
             }
-            Input::Role(Role::Leader { term }) => {
-                replica.lead(desk.now, term, &self.profile);
-                let leader = Leader { node: self.client.me().node, term };
-                self.client.follow(desk.now, Some(leader));
-                self.look_for_holders(desk);
-                self.agree(desk);
-                self.finish_deletion(desk);
+            RaftEvent::Role(Role::Leader { term }) => {
+                replica.become_leader(cx.now, term, &self.spec);
+                let leader = Leader { node: self.client.local_boot().node, term };
+                self.client.set_leader(cx.now, Some(leader));
+                self.check_holder_nodes(cx);
+                self.upgrade_machine_version(cx);
+                self.finish_deletion(cx);
                 return Some(leader);
             }
-            Input::Role(Role::Follower { term, leader }) => {
+            RaftEvent::Role(Role::Follower { term, leader }) => {
                 replica.step_down();
-                // It says itself when it is ready to lead; this is for the case that it cannot be
-                // heard.
-                self.client.hint(desk.now, leader.map(|node| Leader { node, term }));
-                let me = self.client.me().node;
-                let is_over =
-                    |known: Leader| known.term < term || (known.term == term && known.node == me);
-                if self.client.leader().is_some_and(is_over) {
-                    self.client.follow(desk.now, None);
+                // A leader announces itself when it is ready. The hint covers a lost announcement.
+                self.client.set_leader_hint(cx.now, leader.map(|node| Leader { node, term }));
+                let local = self.client.local_boot().node;
+                let is_stale = |current: Leader| {
+                    current.term < term || (current.term == term && current.node == local)
+                };
+                if self.client.leader().is_some_and(is_stale) {
+                    self.client.set_leader(cx.now, None);
                 }
             }
-            Input::Checkpoint(answer) => {
-                // Dropping the answer stops the group.
-                if let Some(state) = replica.checkpoint() {
-                    crate::shard::command::answer(answer, state);
+            RaftEvent::Snapshot(reply_to) => {
+                // Dropping the reply channel stops the group.
+                if let Some(state) = replica.snapshot() {
+                    crate::shard::command::send_reply(reply_to, state);
                 }
             }
-            Input::Install { state, records, done } => {
-                match replica.install(desk, state, records) {
-                    Ok(()) => crate::shard::command::answer(done, ()),
-                    // Dropping the answer stops the group.
+            RaftEvent::InstallSnapshot { state, records, done } => {
+                match replica.install_snapshot(cx, state, records) {
+                    Ok(()) => crate::shard::command::send_reply(done, ()),
+                    // Dropping the reply channel stops the group.
                     Err(error) => tracing::error!(
-                        queue = %self.profile.name, %error, "a checkpoint cannot be read"
+                        queue = %self.spec.name, vhost = %self.spec.vhost, %error, "failed to decode snapshot; stopping the replica"
                     ),
                 }
             }
-            Input::Purged(index) => replica.purged(desk, self.profile.id, index),
-            Input::Stored { carried, positions } => {
-                replica.on_stored(desk, self.profile.id, &carried, &positions);
+            RaftEvent::Purged(index) => replica.on_purged(cx, self.spec.id, index),
+            RaftEvent::Compacted { compaction, positions } => {
+                replica.on_compaction_stored(cx, self.spec.id, &compaction, &positions);
             }
-            Input::Members { voters, learners } => {
+            RaftEvent::Members { voters, learners } => {
                 self.voters = voters;
                 self.learners = learners;
-                self.agree(desk);
+                self.upgrade_machine_version(cx);
             }
-            Input::Failed(error) => {
-                tracing::error!(queue = %self.profile.name, vhost = %self.profile.vhost, error,
-                    "this member of a quorum queue has failed");
+            RaftEvent::Failed(error) => {
+                tracing::error!(queue = %self.spec.name, vhost = %self.spec.vhost, error,
+                    "quorum queue replica failed");
                 replica.step_down();
             }
         }
@@ -524,222 +542,235 @@ impl ClusterQueue {
 
     pub(crate) fn on_bodies(
         &mut self,
-        desk: &mut Desk,
+        cx: &mut ShardContext,
         stream: StreamId,
         bodies: Vec<(Seq, Option<Message>)>,
-        carry: bool,
+        for_compaction: bool,
     ) {
         let current = self.replica.as_mut().filter(|replica| replica.stream() == stream);
         let Some(replica) = current else { return };
-        if !carry {
-            replica.on_read(desk, &self.profile, bodies);
+        if !for_compaction {
+            replica.on_read(cx, &self.spec, bodies);
         } else if let Some(records) = &self.records
-            && let Some((carried, payloads)) = replica.on_carried(bodies)
+            && let Some((compaction, payloads)) = replica.on_compaction_read(bodies)
         {
-            let (queue, inbox) = (self.profile.id, Arc::clone(&desk.inbox));
-            records.carry(payloads, move |positions| {
-                let input = Input::Stored { carried, positions };
-                inbox.post(Batch::one(Command::Raft { queue, stream, input }));
+            let (queue, inbox) = (self.spec.id, Arc::clone(&cx.inbox));
+            records.relocate(payloads, move |positions| {
+                let event = RaftEvent::Compacted { compaction, positions };
+                inbox.post(Batch::single(Command::Raft { queue, stream, input: event }));
             });
         }
     }
 
     /// Continues work that waited for memory.
-    pub(crate) fn resume(&mut self, desk: &mut Desk) {
+    pub(crate) fn resume(&mut self, cx: &mut ShardContext) {
         if let Some(replica) = &mut self.replica {
-            replica.resume(desk, &self.profile);
-            replica.carry(desk, self.profile.id);
+            replica.resume(cx, &self.spec);
+            replica.start_compaction(cx, self.spec.id);
         }
     }
 
-    /// The leader wants bodies of this node's member.
-    pub(crate) fn lend(&mut self, desk: &mut Desk, to: NodeId, seqs: Vec<Seq>) {
-        // One that has not started may do so yet: no answer is no denial.
+    /// Serves a body fetch from the leader.
+    pub(crate) fn serve_bodies(&mut self, cx: &mut ShardContext, to: NodeId, seqs: Vec<Seq>) {
+        // Without a replica, do not report the bodies as missing: it may still start.
         if let Some(replica) = &mut self.replica {
-            replica.lend(desk, &self.profile, to, seqs);
+            replica.serve_bodies(cx, &self.spec, to, seqs);
         }
     }
 
-    /// Somebody wants to see a message that waits.
-    pub(crate) fn peek(&self, desk: &Desk, peek: Peek) {
+    /// Reads a ready message without consuming it.
+    pub(crate) fn peek(&self, cx: &ShardContext, peek: PeekRequest) {
         match &self.replica {
-            Some(replica) => replica.peek(desk, self.profile.id, peek),
-            None => peek.answer(Err(Unseen::NotLeader)),
+            Some(replica) => replica.peek(cx, self.spec.id, peek),
+            None => peek.reply(Err(PeekError::NotLeader)),
         }
     }
 
-    /// Another member has answered that.
-    pub(crate) fn lent(&mut self, desk: &mut Desk, from: NodeId, bodies: Vec<(Seq, Lent)>) {
+    pub(crate) fn on_bodies_fetched(
+        &mut self,
+        cx: &mut ShardContext,
+        from: NodeId,
+        bodies: Vec<(Seq, FetchedBody)>,
+    ) {
         if let Some(replica) = &mut self.replica {
-            replica.lent(desk, &self.profile, from, bodies);
+            replica.on_bodies_fetched(cx, &self.spec, from, bodies);
         }
     }
 
-    pub(crate) fn dead_lettered(&mut self, desk: &Desk, answer: Answer) {
+    pub(crate) fn on_forward_result(&mut self, cx: &ShardContext, result: ForwardResult) {
         if let Some(replica) = &mut self.replica {
-            replica.dead_lettered(desk, &self.profile, answer);
+            replica.on_forward_result(cx, &self.spec, result);
         }
     }
 
-    /// The end of a turn: what has gathered goes to the leader, into the log, and to nodes.
-    pub(crate) fn hand_over(&mut self, desk: &mut Desk) {
-        if self.profile.journal.is_some() {
-            self.client.refuse_questions_without_leader(&mut desk.outboxes);
+    /// Sends buffered commands, proposals and responses at the end of a shard batch.
+    pub(crate) fn flush(&mut self, cx: &mut ShardContext) {
+        if self.spec.journal.is_some() {
+            self.client.fail_requests_if_leaderless(&mut cx.outboxes);
         } else if self.home.is_some() {
-            self.client.refuse_without_leader(&mut desk.outboxes);
-        } else if self.client.wants_leader() {
-            desk.fabric.want(self.profile.id);
+            self.client.fail_all_if_leaderless(&mut cx.outboxes);
+        } else if self.client.needs_leader() {
+            cx.cluster.request_leader(self.spec.id);
         }
-        let me = self.client.me();
+        let local = self.client.local_boot();
         if let Some(replica) = &mut self.replica {
-            replica.go_on(desk, &self.profile);
+            replica.poll(cx, &self.spec);
         }
         loop {
-            let mut moved = false;
-            while let Some((leader, batch)) = self.client.batch() {
-                moved = true;
-                if leader.node == me.node {
-                    self.orders(desk, batch);
+            let mut progressed = false;
+            while let Some((leader, batch)) = self.client.next_batch() {
+                progressed = true;
+                if leader.node == local.node {
+                    self.on_commands(cx, batch);
                 } else {
-                    desk.fabric.orders(leader.node, self.profile.id, batch);
+                    cx.cluster.send_commands(leader.node, self.spec.id, batch);
                 }
             }
             if let Some(replica) = &mut self.replica {
-                while let Some(entry) = replica.proposal(desk.now) {
-                    if !desk.fabric.propose(self.profile.id, entry.clone()) {
-                        replica.not_proposed(entry);
+                while let Some(entry) = replica.next_proposal(cx.now) {
+                    if !cx.cluster.propose(self.spec.id, entry.clone()) {
+                        replica.on_proposal_rejected(entry);
                         break;
                     }
                 }
-                for (sender, notice) in replica.take_notices() {
-                    moved = true;
-                    if sender == me {
-                        desk.counted.confirmed +=
-                            self.client.notice(desk.now, &mut desk.outboxes, notice);
+                for (sender, response) in replica.take_responses() {
+                    progressed = true;
+                    if sender == local {
+                        cx.pending_counters.confirmed +=
+                            self.client.on_response(cx.now, &mut cx.outboxes, response);
                     } else {
-                        desk.fabric.notice(sender.node, &notice);
+                        cx.cluster.send_response(sender.node, &response);
                     }
                 }
             }
-            if !moved {
+            if !progressed {
                 break;
             }
         }
-        desk.discards.add_refused(&self.profile.settings, self.client.take_refused());
+        cx.discards.add_refused(&self.spec.settings, self.client.take_refused());
         if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
-            self.capacity.observe(desk.now, replica.machine().queue());
+            self.capacity.observe(cx.now, replica.machine().queue());
             let free = replica.take_free();
             if !free.is_empty() {
                 records.release(&free);
             }
-            replica.report(desk);
+            replica.report_stats(cx);
         }
     }
 
-    /// When something has to be done next: a deadline of the machine, or of a publish that waits.
+    /// When [`Self::tick`] must be called next.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         let machine = self.replica.as_ref().and_then(Replica::deadline);
-        let publish =
-            self.client.oldest_publish().map(|since| Timestamp(since.0 + self.patience.0 + 1));
-        let refused = self.replica.as_ref().filter(|replica| replica.has_refused());
-        let again = refused.map(|_| Timestamp(self.used_at.0 + RETRY.0));
-        let absent = self.absent.values().copied();
+        let publish = self
+            .client
+            .oldest_publish()
+            .map(|since| Timestamp(since.0 + self.publish_timeout.0 + 1));
+        let refused = self.replica.as_ref().filter(|replica| replica.has_rejected_entry());
+        let proposal_retry = refused.map(|_| Timestamp(self.used_at.0 + PROPOSE_RETRY_DELAY.0));
+        let reconnect_deadlines = self.reconnect_deadlines.values().copied();
         let client = self.client.deadline();
-        let dead = self.replica.as_ref().and_then(Replica::again_deadline);
+        let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
         machine
             .into_iter()
-            .chain(dead)
+            .chain(replica_retry)
             .chain(publish)
-            .chain(again)
+            .chain(proposal_retry)
             .chain(client)
-            .chain(absent)
+            .chain(reconnect_deadlines)
             .min()
     }
 
-    /// That time has come.
-    pub(crate) fn tick(&mut self, desk: &Desk) {
-        let now = desk.now;
+    /// Runs the timers that are due.
+    pub(crate) fn tick(&mut self, cx: &ShardContext) {
+        let now = cx.now;
         if let Some(replica) = &mut self.replica
             && replica.deadline().is_some_and(|deadline| deadline <= now)
         {
             replica.tick();
         }
         if let Some(replica) = &mut self.replica {
-            replica.again(now);
+            replica.expire_retry_timers(now);
         }
-        while let Some((&node, _)) = self.absent.iter().find(|(_, until)| **until <= now) {
-            self.absent.remove(&node);
-            self.lost_for_long(node);
+        while let Some((&node, _)) =
+            self.reconnect_deadlines.iter().find(|(_, deadline)| **deadline <= now)
+        {
+            self.reconnect_deadlines.remove(&node);
+            self.on_node_lost(node);
         }
         self.used_at = now;
         self.client.tick(now);
-        if self.waits_for_room(desk) {
-            self.client.excuse(now);
+        if self.is_home_disk_full(cx) {
+            self.client.on_home_disk_full(now);
         }
-        let oldest = Timestamp(now.0.saturating_sub(self.patience.0));
-        let refused = self.client.refuse_older(oldest);
+        let cutoff = Timestamp(now.0.saturating_sub(self.publish_timeout.0));
+        let refused = self.client.expire_publishes(cutoff);
         if refused > 0 {
-            let why = match self.client.leader() {
-                None => "nobody has led the queue for too long",
-                Some(_) => "whoever leads the queue has not answered for too long",
+            let reason = match self.client.leader() {
+                None => "timed out waiting for the queue to have a leader",
+                Some(_) => "timed out waiting for the queue leader to respond",
             };
             tracing::warn!(
-                queue = %self.profile.name, vhost = %self.profile.vhost, refused,
-                "publishes were refused: {why}"
+                queue = %self.spec.name, vhost = %self.spec.vhost, refused,
+                "publishes were refused: {reason}"
             );
         }
     }
 
-    /// Whether the node that keeps it has no room, and blocks publishers therefore. A queue of several
-    /// members goes on with those that have some.
-    fn waits_for_room(&self, desk: &Desk) -> bool {
-        let keeper = self.client.leader().filter(|_| self.home.is_some());
-        keeper.is_some_and(|keeper| desk.fabric.has_no_room(keeper.node))
+    /// Whether the home node blocks publishers because its disk is full. Always `false` for a
+    /// quorum queue, which continues on its other members.
+    fn is_home_disk_full(&self, cx: &ShardContext) -> bool {
+        let home = self.client.leader().filter(|_| self.home.is_some());
+        home.is_some_and(|home| cx.cluster.is_disk_full(home.node))
     }
 
-    /// The journal has synced up to `lsn`: bodies up to there may be dropped.
-    pub(crate) fn synced(&mut self, desk: &mut Desk, lsn: journal::op::Lsn, keep: u64) {
+    /// Evicts cached bodies that are durable up to `lsn`, down to `cache_bytes`.
+    pub(crate) fn on_synced(
+        &mut self,
+        cx: &mut ShardContext,
+        lsn: journal::op::Lsn,
+        cache_bytes: u64,
+    ) {
         if let Some(replica) = &mut self.replica {
-            replica.synced(lsn, keep);
-            replica.report(desk);
+            replica.on_synced(lsn, cache_bytes);
+            replica.report_stats(cx);
         }
     }
 
-    /// The queue is gone.
-    pub(crate) fn end(mut self, desk: &mut Desk) {
+    /// Cleans up after the queue has been removed from the metadata.
+    pub(crate) fn close(mut self, cx: &mut ShardContext) {
         if let Some(replica) = &mut self.replica {
-            replica.count_deleted(desk, &self.profile);
+            replica.count_deleted(cx, &self.spec);
         }
-        self.leave(desk);
-        desk.counted.confirmed += self.client.end(&mut desk.outboxes);
+        self.remove_replica(cx);
+        cx.pending_counters.confirmed += self.client.close(&mut cx.outboxes);
     }
 
-    /// How it is, as this node knows it.
+    /// The queue's statistics, as known to this node.
     pub(crate) fn view(&self) -> QueueView {
         let Some(replica) = &self.replica else {
-            return QueueView { used_at: self.used_at.0, ..QueueView::empty(self.profile.id) };
+            return QueueView { last_used_at: self.used_at.0, ..QueueView::empty(self.spec.id) };
         };
         let (machine, queue) = (replica.machine(), replica.machine().queue());
         let (in_memory, in_memory_bytes) = replica.in_memory();
         let consumers = machine
-            .subscribed()
+            .subscriptions()
             .values()
-            .map(|one| ConsumerView {
-                id: one.consumer,
-                connection: one.connection,
-                channel: one.channel,
-                tag: one.tag.clone(),
-                no_ack: one.acks.no_ack(),
-                exclusive: one.exclusive,
-                prefetch: match one.flow {
+            .map(|subscription| ConsumerView {
+                id: subscription.consumer,
+                connection: subscription.connection,
+                channel: subscription.channel,
+                tag: subscription.tag.clone(),
+                no_ack: subscription.acks.no_ack(),
+                exclusive: subscription.exclusive,
+                prefetch: match subscription.flow {
                     Flow::Prefetch(count) => count,
                     Flow::Granted => 0,
                 },
-                arguments: one.arguments.clone(),
-                user: one.user.as_str().into(),
-                timeout: one
+                arguments: subscription.arguments.clone(),
+                user: subscription.user.as_str().into(),
+                timeout: subscription
                     .timeout
-                    .or(self.profile.settings.consumer_timeout)
+                    .or(self.spec.settings.consumer_timeout)
                     .map(|timeout| timeout.0),
             })
             .collect();
@@ -750,13 +781,13 @@ impl ClusterQueue {
             is_leaderless: self.is_leaderless(),
             machine_version: Some(machine.version()),
             commit_latency: replica.commit_latency(),
-            active: queue.active(),
-            term: self.led_in(),
+            active_consumer: queue.active_consumer(),
+            term: self.leader_term(),
             voters: self.voters.clone(),
             learners: self.learners.clone(),
             counters: replica.counters(),
-            used_at: self.used_at.max(machine.stamp()).0,
-            ..QueueView::of(self.profile.id, queue, consumers)
+            last_used_at: self.used_at.max(machine.timestamp()).0,
+            ..QueueView::from_state_machine(self.spec.id, queue, consumers)
         }
     }
 
@@ -766,41 +797,41 @@ impl ClusterQueue {
         has_state && self.client.leader().is_none()
     }
 
-    /// The term in which this node leads it, if it does.
-    pub(crate) fn led_in(&self) -> Option<u64> {
-        self.replica.as_ref().and_then(Replica::led_in)
+    /// The current term if this node is the leader.
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        self.replica.as_ref().and_then(Replica::leader_term)
     }
 }
 
-/// By which number the members of a queue's group know each other.
-fn address(queue: QueueId, member: &Member) -> GroupId {
+/// The Raft group ID, which defaults to the queue ID.
+fn group_id(queue: QueueId, member: &Member) -> GroupId {
     if member.group == 0 { queue.into() } else { GroupId(member.group) }
 }
 
-/// Who keeps a classic queue of another node or of a journal, as far as it can be reached.
-fn keeper_of(profile: &Profile, desk: &Desk) -> Option<Leader> {
-    if profile.quorum.is_some() {
+/// The node that serves a classic queue, if reachable: its home node or the active node of its
+/// journal pair.
+fn home_leader(spec: &QueueSpec, cx: &ShardContext) -> Option<Leader> {
+    if spec.quorum.is_some() {
         return None;
     }
-    let Some(seat) = &profile.journal else {
-        let keeper = desk.fabric.start_of(profile.home)?;
-        return Some(Leader { node: keeper.node, term: keeper.boot });
+    let Some(owner) = &spec.journal else {
+        let home = cx.cluster.boot_of(spec.home)?;
+        return Some(Leader { node: home.node, term: home.boot });
     };
-    let served = seat.served?;
-    // Another start of that node has not said that it serves it.
-    let is_there = desk.fabric.start_of(served.node) == Some(served);
-    is_there.then_some(Leader { node: served.node, term: seat.term })
+    let served = owner.active_node?;
+    // A different boot of that node has not claimed the journal.
+    let is_connected = cx.cluster.boot_of(served.node) == Some(served);
+    is_connected.then_some(Leader { node: served.node, term: owner.term })
 }
 
-/// Starts this node's member of a queue.
-fn start(desk: &Desk, profile: &Profile, member: Member) -> Replica {
-    let (queue, stream, group) = (profile.id, member.stream, address(profile.id, &member));
-    let containers = Arc::default();
-    let shards = Arc::clone(&desk.shards);
+fn start_replica(cx: &ShardContext, spec: &QueueSpec, member: Member) -> Replica {
+    let (queue, stream, group) = (spec.id, member.stream, group_id(spec.id, &member));
+    let body_index = Arc::default();
+    let shards = Arc::clone(&cx.shards);
     let stage = member.stage;
-    let member = QueueMember::new(queue, stream, shards, Arc::clone(&containers));
-    let (founders, led_by) = (profile.founders(), profile.led_by);
-    let berth = Berth { stream, stage, group, founders, led_by };
-    desk.fabric.start(queue, Arc::new(member), berth);
-    Replica::new(stream, containers)
+    let member = RaftAdapter::new(queue, stream, shards, Arc::clone(&body_index));
+    let (initial_members, initial_leader) = (spec.initial_members(), spec.initial_leader);
+    let replica_spec = ReplicaSpec { stream, stage, group, initial_members, initial_leader };
+    cx.cluster.start_replica(queue, Arc::new(member), replica_spec);
+    Replica::new(stream, body_index)
 }

@@ -1,77 +1,76 @@
-//! Which orders were refused. The answer may have gone with the leader that gave it, and is given again
-//! when the order comes again.
+//! Tracks refused commands, so that a resent command is refused again if the first response was
+//! lost with its leader.
 
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::replicated::numbered::Sender;
-use crate::replicated::order::{self, Malformed};
+use crate::replicated::command::{self, Malformed};
+use crate::replicated::sequencing::NodeBoot;
 
-/// The most runs of numbers that are kept of a sender.
-const RUNS_MAX: usize = 128;
+/// Maximum number of ranges per sender.
+const MAX_RANGES: usize = 128;
 
-/// Numbers of orders, as runs of neighbours: the first of each, and the last.
+/// The numbers of each sender's refused commands, as inclusive ranges.
 ///
-/// Nobody says when a sender has heard of them, so there are [`RUNS_MAX`] at most: beyond that the two
-/// oldest become one, with what is between them. Of that the sender has heard long ago; and if not, it is
-/// told of a refusal that there was not, which loses nothing.
+/// Senders do not acknowledge refusals, so the size is bounded by merging the two oldest ranges
+/// beyond [`MAX_RANGES`]. The commands between them were most likely answered long ago. If not, the
+/// sender gets a spurious nack, which loses no data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Refusals(BTreeMap<Sender, Vec<(u64, u64)>>);
+pub(crate) struct RefusedCommands(BTreeMap<NodeBoot, Vec<(u64, u64)>>);
 
-impl Refusals {
-    /// An order was refused. It is the newest of its sender's.
-    pub(crate) fn add(&mut self, sender: Sender, number: u64) {
-        let runs = self.0.entry(sender).or_default();
-        match runs.last_mut() {
+impl RefusedCommands {
+    /// Records a refusal. `number` must be higher than the sender's earlier refusals.
+    pub(crate) fn add(&mut self, sender: NodeBoot, number: u64) {
+        let ranges = self.0.entry(sender).or_default();
+        match ranges.last_mut() {
             Some((_, last)) if *last + 1 == number => *last = number,
-            _ => runs.push((number, number)),
+            _ => ranges.push((number, number)),
         }
-        if runs.len() > RUNS_MAX {
-            let (first, _) = runs.remove(0);
-            runs[0].0 = first;
+        if ranges.len() > MAX_RANGES {
+            let (first, _) = ranges.remove(0);
+            ranges[0].0 = first;
         }
     }
 
-    /// Whether an order that was performed was refused.
-    pub(crate) fn has(&self, sender: Sender, number: u64) -> bool {
-        self.0.get(&sender).is_some_and(|runs| {
-            let after = runs.partition_point(|(first, _)| *first <= number);
-            after.checked_sub(1).is_some_and(|at| number <= runs[at].1)
+    /// Whether an already applied command was refused.
+    pub(crate) fn contains(&self, sender: NodeBoot, number: u64) -> bool {
+        self.0.get(&sender).is_some_and(|ranges| {
+            let after = ranges.partition_point(|(first, _)| *first <= number);
+            after.checked_sub(1).is_some_and(|index| number <= ranges[index].1)
         })
     }
 
-    /// Forgets all starts of a node before this one: nothing of theirs can come any more.
-    pub(crate) fn forget_before(&mut self, sender: Sender) {
-        self.0.retain(|known, _| known.node != sender.node || known.boot >= sender.boot);
+    /// Removes the earlier boots of the sender's node, which can send no more commands.
+    pub(crate) fn remove_earlier_boots(&mut self, sender: NodeBoot) {
+        self.0.retain(|other, _| other.node != sender.node || other.boot >= sender.boot);
     }
 
-    /// Writes them.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
-        out.put_u32_le(u32::try_from(self.0.len()).expect("a cluster has few nodes"));
-        for (sender, runs) in &self.0 {
-            order::put_sender(out, *sender);
-            out.put_u8(u8::try_from(runs.len()).expect("runs are limited"));
-            for (first, last) in runs {
+        out.put_u32_le(u32::try_from(self.0.len()).expect("sender count fits in u32"));
+        for (sender, ranges) in &self.0 {
+            command::put_sender(out, *sender);
+            out.put_u8(u8::try_from(ranges.len()).expect("range count fits in u8"));
+            for (first, last) in ranges {
                 out.put_u64_le(*first);
                 out.put_u64_le(*last);
             }
         }
     }
 
-    /// Reads what [`Refusals::encode`] writes.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// If it is something else.
+    /// Returns an error if the input is truncated.
     pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let mut refusals = BTreeMap::new();
-        for _ in 0..order::u32_of(bytes)? {
-            let sender = order::take_sender(bytes)?;
-            let mut runs = Vec::new();
-            for _ in 0..order::u8_of(bytes)? {
-                runs.push((order::u64_of(bytes)?, order::u64_of(bytes)?));
+        for _ in 0..command::take_u32(bytes)? {
+            let sender = command::take_sender(bytes)?;
+            let mut ranges = Vec::new();
+            for _ in 0..command::take_u8(bytes)? {
+                ranges.push((command::take_u64(bytes)?, command::take_u64(bytes)?));
             }
-            refusals.insert(sender, runs);
+            refusals.insert(sender, ranges);
         }
         Ok(Self(refusals))
     }
@@ -79,30 +78,34 @@ impl Refusals {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use model::id::NodeId;
 
-    const ME: Sender = Sender { node: NodeId(7), boot: 1 };
+    use super::*;
+
+    const LOCAL: NodeBoot = NodeBoot { node: NodeId(7), boot: 1 };
 
     #[test]
-    fn whatever_was_refused_is_known_and_what_else_is_taken_for_it_is_old() {
-        let mut refusals = Refusals::default();
+    fn keeps_all_refusals_and_only_old_false_positives() {
+        let mut refusals = RefusedCommands::default();
         let was_refused = |number: u64| number % 7 < 3;
         for number in (1..=10_000).filter(|number| was_refused(*number)) {
-            refusals.add(ME, number);
+            refusals.add(LOCAL, number);
         }
         let mut out = BytesMut::new();
         refusals.encode(&mut out);
-        let mut refusals = Refusals::decode(&mut out.freeze()).expect("it was just written");
-        let oldest = 10_000 - 7 * (RUNS_MAX as u64 - 1);
+        let mut refusals = RefusedCommands::decode(&mut out.freeze()).expect("valid encoding");
+        let oldest = 10_000 - 7 * (MAX_RANGES as u64 - 1);
         for number in 1..=10_000 {
-            let known = refusals.has(ME, number);
-            assert!(known || !was_refused(number), "{number} was refused");
-            assert!(!known || was_refused(number) || number < oldest, "{number} was not");
+            let recorded = refusals.contains(LOCAL, number);
+            assert!(recorded || !was_refused(number), "{number} was refused");
+            assert!(
+                !recorded || was_refused(number) || number < oldest,
+                "{number} was not refused"
+            );
         }
-        let next = Sender { boot: 2, ..ME };
-        assert!(!refusals.has(next, 1));
-        refusals.forget_before(next);
-        assert_eq!(refusals, Refusals::default());
+        let next = NodeBoot { boot: 2, ..LOCAL };
+        assert!(!refusals.contains(next, 1));
+        refusals.remove_earlier_boots(next);
+        assert_eq!(refusals, RefusedCommands::default());
     }
 }

@@ -1,21 +1,22 @@
-//! This node's member of a quorum queue: the state, and what a leader does beyond keeping it.
+//! The local replica of a quorum queue: its state machine and the leader's duties.
 //!
 //! ```text
-//!  batches of all nodes ─► proposals ─► Raft ─► committed ─► Machine ─► outputs ─┐
-//!                                                                               ▼
-//!  every member: bodies are released   the leader: notices to nodes ◄── `outgoing` (waits for
-//!                                                  dead letters     ◄── `dead`      bodies)
+//!  batches of all nodes ─► proposals ─► Raft ─► committed ─► state machine ─► outputs
+//!
+//!  outputs ─┬─► every replica: release bodies
+//!           ├─► leader: `outgoing`     ─ wait for bodies ─► responses to nodes
+//!           └─► leader: `dead_letters` ─ wait for bodies ─► target queues
 //! ```
 //!
-//! At most [`IN_FLIGHT`] entries of this node are under way at once; everything that arrives
-//! meanwhile becomes the next one.
+//! At most [`MAX_IN_FLIGHT_ENTRIES`] proposals are uncommitted at a time. Commands that arrive
+//! meanwhile are batched into the next entry.
 
-pub(crate) mod carry;
-pub(crate) mod checkpoint;
-mod dead;
-mod lend;
+pub(crate) mod compaction;
+mod dead_letter;
+mod fetch;
 pub(crate) mod peek;
 mod read;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -31,529 +32,558 @@ use model::message::Message;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
 use queue::effect::Effect;
-use quorum::member::Committed;
+use quorum::api::CommittedEntry;
 
-use crate::copies;
-use crate::death;
-use crate::replicated::containers::{Containers, Place};
-use crate::replicated::machine::{Got, Machine, Output};
-use crate::replicated::notice::{Item, Notice, Reply};
-use crate::replicated::numbered::Sender;
-use crate::replicated::order::{self, Malformed, OWN, Order, Published, Run};
-use crate::replicated::version::{self, Unreadable};
-use crate::shard::bodies::{Bodies, Body as Kept, Weight};
-use crate::shard::command::{OnlyIf, Settlement};
-use crate::shard::desk::{Chore, Desk};
+use crate::cc_bcc;
+use crate::dead_letter::with_header;
+use crate::replicated::body_index::{BodyIndex, BodyLocation};
+use crate::replicated::command::{
+    self, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
+};
+use crate::replicated::response::{QueueEvent, QueueResponse, Reply};
+use crate::replicated::sequencing::NodeBoot;
+use crate::replicated::state_machine::{GetDelivery, Output, QueueStateMachine};
+use crate::replicated::version::{self, DecodeError};
+use crate::shard::body_cache::{BodyCache, CachedBody, MemoryUsage};
+use crate::shard::command::{DeleteConditions, Settlement};
+use crate::shard::context::{DeleteRequest, ShardContext};
 use crate::shard::forwarder::Forwarder;
-use crate::shard::memory::Purpose;
-use crate::shard::profile::Profile;
+use crate::shard::memory::PoolKind;
+use crate::shard::spec::QueueSpec;
 use crate::totals::Counters;
 
-/// Entries under way at once.
-const IN_FLIGHT: usize = 2;
-/// An entry takes no more batches when it has this many bytes.
-const ENTRY_BYTES: usize = 2 << 20;
-/// After so many milliseconds what was not durable is read again.
-const REREAD: u64 = 20;
-/// Most messages that one read brings back.
-const READ_MESSAGES: usize = 512;
+const MAX_IN_FLIGHT_ENTRIES: usize = 2;
+/// No more batches are added to an entry once it reaches this size.
+const TARGET_ENTRY_BYTES: usize = 2 << 20;
+/// Delay before retrying the read of a record that was not yet durable.
+const READ_RETRY_DELAY_MS: u64 = 20;
+const MAX_READ_MESSAGES: usize = 512;
 
-/// Something on its way out that waits for its body, or for one before it.
+/// An event that waits for its body to be read, or for an earlier event.
 #[derive(Debug)]
 enum Outgoing {
-    Deliver { consumer: ConsumerId, seq: Seq, redelivered: bool, delivery_count: u32, again: bool },
-    Got(Got),
-    Attaching(Sender, u64),
-    Attached(Sender, u64),
+    Deliver { consumer: ConsumerId, seq: Seq, redelivered: bool, delivery_count: u32, resent: bool },
+    GetDelivery(GetDelivery),
+    Attaching(NodeBoot, u64),
+    Attached(NodeBoot, u64),
 }
 
 impl Outgoing {
     fn seq(&self) -> Option<Seq> {
         match self {
             Self::Deliver { seq, .. } => Some(*seq),
-            Self::Got(got) => Some(got.seq),
+            Self::GetDelivery(get) => Some(get.seq),
             Self::Attaching(..) | Self::Attached(..) => None,
         }
     }
 }
 
-/// What the leader of a term has under way.
+/// Volatile state of the leader for one term.
 #[derive(Debug, Default)]
-struct Leading {
+struct LeaderState {
     term: u64,
     /// When each uncommitted entry was proposed.
     in_flight: VecDeque<Instant>,
     commit_latency: Option<Duration>,
-    /// An entry that the host had no room for.
-    refused: Option<Bytes>,
+    /// An entry that the Raft host did not accept and that must be proposed again.
+    rejected_entry: Option<Bytes>,
     /// Encoded batches for the next entry.
-    waiting: VecDeque<Bytes>,
-    /// The leader's own orders for it.
-    own: Vec<Order>,
-    /// What a queue that nobody has used yet is like: it comes with the first order.
-    first: Option<Order>,
-    /// The version that all members know, which comes with the next order.
-    version: Option<u8>,
-    /// What this turn has to tell.
-    notices: BTreeMap<Sender, Notice>,
+    pending_batches: VecDeque<Bytes>,
+    /// The leader's internal commands for the next entry.
+    internal_commands: Vec<QueueCommand>,
+    /// The settings of an unused queue, deferred until the first command.
+    initial_configure: Option<QueueCommand>,
+    /// A version upgrade, deferred until the next command.
+    pending_version: Option<u8>,
+    /// Responses to send at the next flush.
+    responses: BTreeMap<NodeBoot, QueueResponse>,
     outgoing: VecDeque<Outgoing>,
-    dead: Forwarder,
-    /// Messages that are gone for the machine and wait in `outgoing`: released when they are sent.
-    held: BTreeSet<Seq>,
-    /// By how much the clock of a former leader was ahead of this one's: time goes on from there, and
-    /// does not stand still until this one has come up.
-    ahead: Millis,
-    /// A tick is proposed.
-    ticking: bool,
-    /// The version that is proposed.
-    agreed: u8,
-    /// Nodes whose consumers may lack what an earlier leader had assigned to them: they get nothing
-    /// new before they have asked for that, or the order would break.
-    unattached: BTreeSet<Sender>,
+    dead_letters: Forwarder,
+    /// Messages that the state machine has released but `outgoing` still needs. They are released
+    /// once sent.
+    deferred_releases: BTreeSet<Seq>,
+    /// How far an earlier leader's clock was ahead of the local one. Added to timestamps, so that
+    /// queue time does not stall until the local clock catches up.
+    clock_offset: Millis,
+    /// Whether a tick has been submitted but not yet committed.
+    tick_pending: bool,
+    /// The highest version submitted in this term.
+    proposed_version: u8,
+    /// Nodes whose consumers may have missed deliveries from an earlier leader. To preserve
+    /// ordering, they get no new deliveries until they attach.
+    unattached: BTreeSet<NodeBoot>,
 }
 
-/// See the module head.
+/// Applies committed entries and, on the leader, builds proposals and sends deliveries.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    /// Where its records are.
+    /// The journal stream that holds the replica's records.
     stream: StreamId,
-    machine: Machine,
-    containers: Arc<Mutex<Containers>>,
-    bodies: Bodies,
-    leading: Option<Leading>,
-    /// The last term in which it led since the node started.
-    last_led: Option<u64>,
+    machine: QueueStateMachine,
+    body_index: Arc<Mutex<BodyIndex>>,
+    bodies: BodyCache,
+    leader: Option<LeaderState>,
+    /// The last term in which this replica was leader since the node booted.
+    last_leader_term: Option<u64>,
     outputs: Vec<Output>,
-    /// Where consumers were that the entry being performed ends: what comes before their end is for them.
-    leaving: BTreeMap<ConsumerId, (Sender, bool)>,
-    /// What is being read, and where it lay then.
-    reading: Option<Vec<(Seq, Place)>>,
-    /// Everything applied lies before this in the journal.
-    applied: journal::op::Lsn,
-    /// Something was not durable when it was to be read: when it is read again.
-    reread: Option<Timestamp>,
-    /// What other members are asked for.
-    wanted: lend::Wanted,
-    /// The container whose last bodies are being carried over.
-    carrying: Option<Seq>,
-    /// How often another state was installed.
-    installs: u64,
-    /// Why it has stopped, if it has.
-    stopped: Option<String>,
-    weighed: Weight,
+    /// Locations of the consumers that the current entry removes, needed for the outputs that
+    /// precede the removal.
+    removed_consumers: BTreeMap<ConsumerId, (NodeBoot, bool)>,
+    /// The bodies being read, with their locations when the read started.
+    pending_read: Option<Vec<(Seq, BodyLocation)>>,
+    /// All applied entries are durable locally once the journal has synced this LSN.
+    applied_lsn: journal::op::Lsn,
+    /// When to retry a read of records that were not yet durable.
+    read_retry_at: Option<Timestamp>,
+    /// Unreadable bodies to fetch from other replicas.
+    fetch: fetch::FetchState,
+    /// First sequence number of the container being compacted.
+    compacting: Option<Seq>,
+    /// Number of snapshots installed, used to detect stale compactions.
+    snapshot_epoch: u64,
+    /// The error that stopped the replica, if any.
+    stop_reason: Option<String>,
+    reported_memory: MemoryUsage,
     counters: Counters,
     reported: Counters,
 }
 
 impl Replica {
-    /// An empty member whose records are in that stream.
-    pub(crate) fn new(stream: StreamId, containers: Arc<Mutex<Containers>>) -> Self {
+    /// Creates an empty replica that stores its records in `stream`.
+    pub(crate) fn new(stream: StreamId, body_index: Arc<Mutex<BodyIndex>>) -> Self {
         Self {
             stream,
-            machine: Machine::new(version::NEWEST),
-            containers,
-            bodies: Bodies::default(),
-            leading: None,
-            last_led: None,
+            machine: QueueStateMachine::new(version::LATEST),
+            body_index,
+            bodies: BodyCache::default(),
+            leader: None,
+            last_leader_term: None,
             outputs: Vec::new(),
-            leaving: BTreeMap::new(),
-            reading: None,
-            applied: journal::op::Lsn(0),
-            reread: None,
-            wanted: lend::Wanted::default(),
-            carrying: None,
-            installs: 0,
-            stopped: None,
-            weighed: Weight::default(),
+            removed_consumers: BTreeMap::new(),
+            pending_read: None,
+            applied_lsn: journal::op::Lsn(0),
+            read_retry_at: None,
+            fetch: fetch::FetchState::default(),
+            compacting: None,
+            snapshot_epoch: 0,
+            stop_reason: None,
+            reported_memory: MemoryUsage::default(),
             counters: Counters::default(),
             reported: Counters::default(),
         }
     }
 
-    /// Where its records are.
     pub(crate) fn stream(&self) -> StreamId {
         self.stream
     }
 
-    /// It is a member no more, or its queue is gone: nothing of it is in memory from now on.
-    pub(crate) fn end(&mut self, desk: &mut Desk) {
+    /// Frees cached bodies when the replica is removed or the queue is deleted.
+    pub(crate) fn close(&mut self, cx: &mut ShardContext) {
         self.step_down();
-        self.bodies = Bodies::default();
-        self.report(desk);
+        self.bodies = BodyCache::default();
+        self.report_stats(cx);
     }
 
-    /// The replicated state, to look at.
-    pub(crate) fn machine(&self) -> &Machine {
+    pub(crate) fn machine(&self) -> &QueueStateMachine {
         &self.machine
     }
 
-    /// The term in which it leads, if it does.
-    pub(crate) fn led_in(&self) -> Option<u64> {
-        self.leading.as_ref().map(|leading| leading.term)
+    /// The current term if this replica is the leader.
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        self.leader.as_ref().map(|leader| leader.term)
     }
 
-    /// Why it has stopped, if it has: then it is read-only.
-    pub(crate) fn stopped(&self) -> Option<&str> {
-        self.stopped.as_deref()
+    /// The error that stopped the replica and made it read-only, if any.
+    pub(crate) fn stop_reason(&self) -> Option<&str> {
+        self.stop_reason.as_deref()
     }
 
     pub(crate) fn counters(&self) -> Counters {
-        self.machine.stats().with(&self.counters)
+        self.machine.stats().merge(&self.counters)
     }
 
     /// Time from proposal to commit of this leader's last entry.
     pub(crate) fn commit_latency(&self) -> Option<Duration> {
-        self.leading.as_ref()?.commit_latency
+        self.leader.as_ref()?.commit_latency
     }
 
-    /// Bodies in memory, and their size.
+    /// Number and total size in bytes of the cached bodies.
     pub(crate) fn in_memory(&self) -> (u64, u64) {
         (self.bodies.len() as u64, self.bodies.bytes())
     }
 
-    /// It leads from now on.
-    pub(crate) fn lead(&mut self, now: Timestamp, term: u64, profile: &Profile) {
+    /// Takes over as leader for `term`.
+    pub(crate) fn become_leader(&mut self, now: Timestamp, term: u64, spec: &QueueSpec) {
         self.step_down();
-        // Earlier entries are in the totals of the node that led then.
+        // Earlier entries are counted in the totals of the node that was leader then.
         self.reported = self.counters();
-        let mut leading = Leading { term, ..Leading::default() };
-        let configure = Order::Configure(profile.settings.encode().into());
-        if self.machine.is_new() && profile.settings.expires.is_none() {
-            leading.first = Some(configure);
-        } else if self.machine.is_new() || *self.machine.queue().settings() != profile.settings {
-            leading.own.push(configure);
+        let mut leader = LeaderState { term, ..LeaderState::default() };
+        let configure = QueueCommand::Configure(spec.settings.encode().into());
+        if self.machine.is_new() && spec.settings.expires.is_none() {
+            leader.initial_configure = Some(configure);
+        } else if self.machine.is_new() || *self.machine.queue().settings() != spec.settings {
+            leader.internal_commands.push(configure);
         }
-        if profile.settings.expires.is_some() {
-            // Its clock may be ahead of its predecessor's, and nobody could use the queue in between.
-            leading.own.push(Order::Touch);
+        if spec.settings.expires.is_some() {
+            // Restart the expiry timer: this clock may be ahead of the previous leader's, and
+            // clients could not use the queue during the election.
+            leader.internal_commands.push(QueueCommand::Touch);
         }
-        let consumers = self.machine.subscribed().values();
-        leading.unattached = consumers.map(|one| one.at).collect();
-        for (seq, reason) in self.machine.queue().deaths() {
-            leading.dead.push(seq, reason);
+        let consumers = self.machine.subscriptions().values();
+        leader.unattached = consumers.map(|subscription| subscription.node_boot).collect();
+        for (seq, reason) in self.machine.queue().dead_letters() {
+            leader.dead_letters.push(seq, reason);
         }
-        self.last_led = Some(term);
-        leading.ahead = self.machine.ahead_of(now);
-        self.leading = Some(leading);
+        self.last_leader_term = Some(term);
+        leader.clock_offset = self.machine.ahead_of(now);
+        self.leader = Some(leader);
     }
 
-    /// It leads no longer. What it had under way is the next leader's concern, or lost as its
-    /// sender knows.
+    /// Drops the leader state. Clients resend their pending commands to the next leader.
     pub(crate) fn step_down(&mut self) {
-        let Some(leading) = self.leading.take() else { return };
-        self.wanted = lend::Wanted::default();
-        let waiting = leading.outgoing.iter().filter_map(Outgoing::seq);
-        let gone: BTreeSet<Seq> = waiting.filter(|seq| leading.held.contains(seq)).collect();
-        for seq in gone {
+        let Some(leader) = self.leader.take() else { return };
+        self.fetch = fetch::FetchState::default();
+        let waiting = leader.outgoing.iter().filter_map(Outgoing::seq);
+        let released: BTreeSet<Seq> =
+            waiting.filter(|seq| leader.deferred_releases.contains(seq)).collect();
+        for seq in released {
             self.release(seq, seq);
         }
     }
 
-    /// Batches of orders for the leader. What cannot stand in an entry is dropped, and its sender is
-    /// not answered.
+    /// Queues command batches for the next entry. Does nothing on a follower.
     ///
     /// # Errors
-    /// If they are dropped.
-    pub(crate) fn orders(&mut self, batches: Bytes) -> Result<(), Malformed> {
-        if let Some(leading) = &mut self.leading {
-            order::check_batches(&batches)?;
-            leading.waiting.push_back(batches);
+    /// Returns an error if the batches are invalid. They are dropped without a response.
+    pub(crate) fn on_commands(&mut self, batches: Bytes) -> Result<(), Malformed> {
+        if let Some(leader) = &mut self.leader {
+            command::check_batches(&batches)?;
+            leader.pending_batches.push_back(batches);
         }
         Ok(())
     }
 
-    /// An order of the leader itself, for the next entry.
-    pub(crate) fn own(&mut self, order: Order) {
-        if let Some(leading) = &mut self.leading {
-            leading.own.push(order);
+    /// Queues an internal command at the front of the next entry. Does nothing on a follower.
+    pub(crate) fn submit_internal(&mut self, command: QueueCommand) {
+        if let Some(leader) = &mut self.leader {
+            leader.internal_commands.push(command);
         }
     }
 
-    /// The same for one that concerns all orders before it, also those that are still waiting.
-    fn own_behind(&mut self, order: &Order) {
-        if let Some(leading) = &mut self.leading {
+    /// Queues an internal command that must be applied after all pending batches.
+    fn submit_internal_last(&mut self, command: &QueueCommand) {
+        if let Some(leader) = &mut self.leader {
             let mut batch = BytesMut::new();
-            order::write_batch(&mut batch, OWN, 0, std::iter::once(order));
-            leading.waiting.push_back(batch.freeze());
+            command::write_batch(&mut batch, LEADER_SENDER, 0, std::iter::once(command));
+            leader.pending_batches.push_back(batch.freeze());
         }
     }
 
-    /// Whether orders are on their way into the state, whose effects cannot be seen in it yet.
-    fn is_busy(&self) -> bool {
-        self.leading.as_ref().is_some_and(|leading| {
-            !leading.in_flight.is_empty()
-                || leading.refused.is_some()
-                || !leading.waiting.is_empty()
+    /// Whether accepted batches or proposals are not yet reflected in the state machine.
+    fn has_unapplied_commands(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| {
+            !leader.in_flight.is_empty()
+                || leader.rejected_entry.is_some()
+                || !leader.pending_batches.is_empty()
         })
     }
 
-    /// A node is not there any more: what it holds comes back.
-    pub(crate) fn is_lost(&mut self, node: NodeId) {
-        if self.leading.is_some() && (self.is_busy() || self.machine.nodes().contains(&node)) {
-            self.own_behind(&Order::Lost { node });
+    /// Proposes to requeue the messages of a lost node, if it may hold any.
+    pub(crate) fn on_node_lost(&mut self, node: NodeId) {
+        if self.leader.is_some()
+            && (self.has_unapplied_commands() || self.machine.nodes().contains(&node))
+        {
+            self.submit_internal_last(&QueueCommand::NodeLost { node });
         }
     }
 
-    /// The effective arguments have changed.
-    pub(crate) fn configure(&mut self, profile: &Profile) {
+    /// Proposes the queue's settings if they may have changed.
+    pub(crate) fn configure(&mut self, spec: &QueueSpec) {
         // An earlier change may be uncommitted, and this one may revert it.
-        let may_change =
-            self.is_busy() || self.leading.as_ref().is_some_and(|leading| !leading.own.is_empty());
-        let has_first = self.leading.as_ref().is_some_and(|leading| leading.first.is_some());
-        if has_first && let Some(leading) = &mut self.leading {
-            leading.first = Some(Order::Configure(profile.settings.encode().into()));
-            if profile.settings.expires.is_some() {
-                leading.own.push(Order::Touch);
+        let may_change = self.has_unapplied_commands()
+            || self.leader.as_ref().is_some_and(|leader| !leader.internal_commands.is_empty());
+        let has_initial =
+            self.leader.as_ref().is_some_and(|leader| leader.initial_configure.is_some());
+        if has_initial && let Some(leader) = &mut self.leader {
+            leader.initial_configure = Some(QueueCommand::Configure(spec.settings.encode().into()));
+            if spec.settings.expires.is_some() {
+                leader.internal_commands.push(QueueCommand::Touch);
             }
-        } else if may_change || *self.machine.queue().settings() != profile.settings {
-            self.own(Order::Configure(profile.settings.encode().into()));
+        } else if may_change || *self.machine.queue().settings() != spec.settings {
+            self.submit_internal(QueueCommand::Configure(spec.settings.encode().into()));
         }
     }
 
-    /// The nodes of all members know this version: if it leads, that is in force soon.
-    pub(crate) fn agree(&mut self, all_know: u8) {
-        let next = all_know.min(self.machine.known());
-        let Some(leading) = &mut self.leading else { return };
-        if next > self.machine.version() && leading.agreed < next {
-            leading.agreed = next;
-            leading.version = Some(next);
+    /// On the leader, schedules an upgrade to `common_version`, which all members support.
+    pub(crate) fn upgrade_machine_version(&mut self, common_version: u8) {
+        let next = common_version.min(self.machine.max_version());
+        let Some(leader) = &mut self.leader else { return };
+        if next > self.machine.version() && leader.proposed_version < next {
+            leader.proposed_version = next;
+            leader.pending_version = Some(next);
         }
     }
 
-    /// Whether it was deleted, and is here until the topology says so.
+    /// Whether the queue was deleted and awaits removal from the metadata.
     pub(crate) fn is_deleted(&self) -> bool {
         self.machine.is_deleted()
     }
 
-    /// When the machine wants to be told the time.
+    /// When the state machine needs its next tick, by the local clock.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
-        let leading = self.leading.as_ref()?;
-        let deadline = self.machine.queue().next_deadline().filter(|_| !leading.ticking);
-        deadline.map(|deadline| Timestamp(deadline.0.saturating_sub(leading.ahead.0)))
+        let leader = self.leader.as_ref()?;
+        let deadline = self.machine.queue().next_deadline().filter(|_| !leader.tick_pending);
+        deadline.map(|deadline| Timestamp(deadline.0.saturating_sub(leader.clock_offset.0)))
     }
 
-    /// The time has come.
+    /// Submits a tick unless one is pending.
     pub(crate) fn tick(&mut self) {
-        if let Some(leading) = &mut self.leading
-            && !leading.ticking
+        if let Some(leader) = &mut self.leader
+            && !leader.tick_pending
         {
-            leading.ticking = true;
-            leading.own.push(Order::Tick);
+            leader.tick_pending = true;
+            leader.internal_commands.push(QueueCommand::Tick);
         }
     }
 
-    /// The next entry to propose, if there is something to say and few enough are under way.
-    pub(crate) fn proposal(&mut self, now: Timestamp) -> Option<Bytes> {
-        let leading = self.leading.as_mut()?;
-        if leading.in_flight.len() >= IN_FLIGHT || self.stopped.is_some() {
+    /// Builds the next entry, if commands are pending and the in-flight limit allows it.
+    pub(crate) fn next_proposal(&mut self, now: Timestamp) -> Option<Bytes> {
+        let leader = self.leader.as_mut()?;
+        if leader.in_flight.len() >= MAX_IN_FLIGHT_ENTRIES || self.stop_reason.is_some() {
             return None;
         }
-        if let Some(refused) = leading.refused.take() {
-            leading.in_flight.push_back(Instant::now());
-            return Some(refused);
+        if let Some(rejected_entry) = leader.rejected_entry.take() {
+            leader.in_flight.push_back(Instant::now());
+            return Some(rejected_entry);
         }
-        leading.bury();
-        if leading.waiting.is_empty() && leading.own.is_empty() {
+        leader.ack_dead_letters();
+        if leader.pending_batches.is_empty() && leader.internal_commands.is_empty() {
             return None;
         }
-        let version = leading.version.take().map(Order::Version);
-        leading.own.splice(0..0, leading.first.take().into_iter().chain(version));
-        let weight: usize = leading.waiting.iter().map(Bytes::len).sum();
-        let mut entry = BytesMut::with_capacity(order::ENTRY_HEAD + weight.min(ENTRY_BYTES) + 64);
-        leading.ahead = leading.ahead.max(self.machine.ahead_of(now));
-        order::begin_entry(&mut entry, self.machine.version(), now + leading.ahead);
-        if !leading.own.is_empty() {
-            order::write_batch(&mut entry, OWN, 0, leading.own.iter());
-            leading.own.clear();
+        let version = leader.pending_version.take().map(QueueCommand::Version);
+        leader
+            .internal_commands
+            .splice(0..0, leader.initial_configure.take().into_iter().chain(version));
+        let size: usize = leader.pending_batches.iter().map(Bytes::len).sum();
+        let mut entry =
+            BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size.min(TARGET_ENTRY_BYTES) + 64);
+        leader.clock_offset = leader.clock_offset.max(self.machine.ahead_of(now));
+        command::begin_entry(&mut entry, self.machine.version(), now + leader.clock_offset);
+        if !leader.internal_commands.is_empty() {
+            command::write_batch(&mut entry, LEADER_SENDER, 0, leader.internal_commands.iter());
+            leader.internal_commands.clear();
         }
-        while entry.len() < ENTRY_BYTES
-            && let Some(batch) = leading.waiting.pop_front()
+        while entry.len() < TARGET_ENTRY_BYTES
+            && let Some(batch) = leader.pending_batches.pop_front()
         {
             entry.put_slice(&batch);
         }
-        leading.in_flight.push_back(Instant::now());
+        leader.in_flight.push_back(Instant::now());
         Some(entry.freeze())
     }
 
-    /// The host did not take an entry: it is proposed again, unless another one leads by then.
-    pub(crate) fn not_proposed(&mut self, entry: Bytes) {
-        if let Some(leading) = &mut self.leading {
-            leading.refused = Some(entry);
-            leading.in_flight.pop_back();
+    /// Keeps an entry that the Raft host did not accept, to retry it within this term.
+    pub(crate) fn on_proposal_rejected(&mut self, entry: Bytes) {
+        if let Some(leader) = &mut self.leader {
+            leader.rejected_entry = Some(entry);
+            leader.in_flight.pop_back();
         }
     }
 
-    /// Whether an entry has to be proposed again.
-    pub(crate) fn has_refused(&self) -> bool {
-        self.leading.as_ref().is_some_and(|leading| leading.refused.is_some())
+    /// Whether an entry must be proposed again.
+    pub(crate) fn has_rejected_entry(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.rejected_entry.is_some())
     }
 
-    /// Entries are committed.
+    /// Applies committed entries and executes their outputs.
     ///
     /// # Errors
-    /// If one cannot be read: the member stops, and says why.
-    pub(crate) fn committed(
+    /// Returns an error and stops the replica if an entry needs a newer version.
+    pub(crate) fn on_committed(
         &mut self,
-        desk: &mut Desk,
-        profile: &Profile,
-        entries: Vec<Committed>,
-    ) -> Result<(), Unreadable> {
-        for Committed { index, term, position, payload } in entries {
-            let first = self.machine.last().next();
+        cx: &mut ShardContext,
+        spec: &QueueSpec,
+        entries: Vec<CommittedEntry>,
+    ) -> Result<(), DecodeError> {
+        for CommittedEntry { index, term, position, payload } in entries {
+            let first = self.machine.last_seq().next();
             if payload.is_empty() {
-                self.containers.lock().entry(index, position, first, 0);
+                self.body_index.lock().add_entry(index, position, first, 0);
                 continue;
             }
-            if let Some(leading) = &mut self.leading
-                && leading.term == term
+            if let Some(leader) = &mut self.leader
+                && leader.term == term
             {
-                leading.commit_latency = leading.in_flight.pop_front().map(|at| at.elapsed());
-                leading.ticking = leading.own.iter().any(|order| matches!(order, Order::Tick));
+                leader.commit_latency =
+                    leader.in_flight.pop_front().map(|proposed_at| proposed_at.elapsed());
+                leader.tick_pending = leader
+                    .internal_commands
+                    .iter()
+                    .any(|command| matches!(command, QueueCommand::Tick));
             }
             let mut outputs = std::mem::take(&mut self.outputs);
             let count = self.machine.apply(payload, &mut outputs).inspect_err(|error| {
-                self.stopped = Some(error.to_string());
+                self.stop_reason = Some(error.to_string());
             })?;
-            self.containers.lock().entry(index, position, first, count);
+            self.body_index.lock().add_entry(index, position, first, count);
             // Only the node that proposed an entry counts it: not followers, and not a replay.
             if let Some(removals) = self.machine.take_removals()
-                && self.last_led == Some(term)
+                && self.last_leader_term == Some(term)
             {
-                desk.discards.add_removals(self.machine.queue().settings(), &removals);
+                cx.discards.add_removals(self.machine.queue().settings(), &removals);
             }
-            self.perform(desk, profile, &mut outputs);
+            self.execute_outputs(cx, spec, &mut outputs);
             self.outputs = outputs;
         }
-        // Everything applied lies before this in the journal.
-        let lsn = desk.journal.submit(Vec::new());
-        self.bodies.handed(lsn, self.machine.last());
-        self.applied = lsn;
+        // An empty submission returns an LSN that covers all applied entries.
+        let lsn = cx.journal.submit(Vec::new());
+        self.bodies.on_submitted(lsn, self.machine.last_seq());
+        self.applied_lsn = lsn;
         Ok(())
     }
 
-    fn perform(&mut self, desk: &mut Desk, profile: &Profile, outputs: &mut Vec<Output>) {
-        // The machine has applied the whole entry, and knows these no longer.
-        self.leaving.extend(outputs.iter().filter_map(|output| match output {
-            Output::Unsubscribed { consumer, was } => Some((*consumer, (*was)?)),
+    fn execute_outputs(
+        &mut self,
+        cx: &mut ShardContext,
+        spec: &QueueSpec,
+        outputs: &mut Vec<Output>,
+    ) {
+        // The state machine has applied the whole entry and has already removed these consumers.
+        self.removed_consumers.extend(outputs.iter().filter_map(|output| match output {
+            Output::Unsubscribed { consumer, previous } => Some((*consumer, (*previous)?)),
             _ => None,
         }));
-        let mut purged_dead = 0;
+        let mut purged_dead_letters = 0;
         for output in outputs.drain(..) {
             match output {
                 Output::Malformed(error) => {
-                    tracing::error!(queue = %profile.name, %error, "rejected a malformed command");
+                    tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error, "rejected a malformed command");
                 }
-                Output::Stored { seq, published: Published { message, .. } } => {
-                    if self.leading.is_some() {
-                        self.bodies.insert(seq, Kept { message, journalled: true });
+                Output::Stored { seq, publish: PublishedMessage { message, .. } } => {
+                    if self.leader.is_some() {
+                        self.bodies.insert(seq, CachedBody { message, journalled: true });
                     }
                 }
                 Output::Dropped { seq } => self.release(seq, seq),
                 Output::Effect(Effect::DeadLettersPurged) => {
-                    purged_dead = self.purge_dead(desk, profile);
+                    purged_dead_letters = self.purge_dead_letters(cx, spec);
                 }
-                Output::Effect(effect) => self.effect(desk, profile, effect),
+                Output::Effect(effect) => self.execute_effect(cx, spec, effect),
                 Output::Refused { sender, number } => {
                     self.counters.refused += 1;
-                    self.tell(profile.id, sender, Item::Refused { number });
+                    self.push_event(spec.id, sender, QueueEvent::Refused { number });
                 }
                 Output::Reply { sender, number, mut reply } => {
                     if let Reply::Purged(count) = &mut reply {
-                        *count += std::mem::take(&mut purged_dead);
+                        *count += std::mem::take(&mut purged_dead_letters);
                     }
-                    self.tell(profile.id, sender, Item::Reply { number, reply });
+                    self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
                 }
-                Output::Got(got) => {
-                    self.send(desk, profile, Outgoing::Got(got));
+                Output::GetDelivery(get) => {
+                    self.send(cx, spec, Outgoing::GetDelivery(get));
                 }
                 Output::Attaching { sender, number } => {
-                    self.cancel_forbidden_consumers(desk, profile, sender);
-                    self.send(desk, profile, Outgoing::Attaching(sender, number));
+                    self.cancel_forbidden_consumers(cx, spec, sender);
+                    self.send(cx, spec, Outgoing::Attaching(sender, number));
                 }
-                Output::Again { consumer, seq, redelivered, delivery_count } => {
-                    let again = true;
+                Output::Resend { consumer, seq, redelivered, delivery_count } => {
+                    let resent = true;
                     let deliver =
-                        Outgoing::Deliver { consumer, seq, redelivered, delivery_count, again };
-                    self.send(desk, profile, deliver);
+                        Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent };
+                    self.send(cx, spec, deliver);
                 }
                 Output::Attached { sender, number, unknown } => {
-                    if let Some(leading) = &mut self.leading {
-                        leading.unattached.remove(&sender);
+                    if let Some(leader) = &mut self.leader {
+                        leader.unattached.remove(&sender);
                     }
                     for consumer in unknown {
-                        self.tell(profile.id, sender, Item::Cancelled { consumer });
+                        self.push_event(spec.id, sender, QueueEvent::Cancelled { consumer });
                     }
-                    self.send(desk, profile, Outgoing::Attached(sender, number));
+                    self.send(cx, spec, Outgoing::Attached(sender, number));
                 }
                 Output::Unsubscribed { consumer, .. } => {
-                    self.leaving.remove(&consumer);
-                    self.forget(consumer);
+                    self.removed_consumers.remove(&consumer);
+                    self.cancel_outgoing(consumer);
                 }
-                Output::Done { sender, first, last } => {
-                    if let Some(notice) = self.notice(profile.id, sender) {
-                        notice.performed(first, last);
+                Output::Applied { sender, first, last } => {
+                    if let Some(response) = self.response_for(spec.id, sender) {
+                        response.add_applied(first, last);
                     }
                 }
                 Output::Gap { sender, expected } => {
-                    if let Some(notice) = self.notice(profile.id, sender) {
-                        notice.expected = expected;
+                    if let Some(response) = self.response_for(spec.id, sender) {
+                        response.expected = expected;
                     }
                 }
             }
         }
-        self.pump_dead(desk, profile);
+        self.forward_dead_letters(cx, spec);
     }
 
-    fn effect(&mut self, desk: &mut Desk, profile: &Profile, effect: Effect) {
-        let queue = profile.id;
-        match effect {
+    fn execute_effect(&mut self, cx: &mut ShardContext, spec: &QueueSpec, queue_effect: Effect) {
+        let queue = spec.id;
+        match queue_effect {
             Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
-                if self.may_get(consumer) {
-                    let again = false;
+                if self.can_deliver(consumer) {
+                    let resent = false;
                     let deliver =
-                        Outgoing::Deliver { consumer, seq, redelivered, delivery_count, again };
-                    self.send(desk, profile, deliver);
+                        Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent };
+                    self.send(cx, spec, deliver);
                 }
             }
             Effect::Release { first, last } => self.release(first, last),
             Effect::DeadLetter { seq, reason } => {
-                if let Some(leading) = &mut self.leading {
-                    leading.dead.push(seq, reason);
+                if let Some(leader) = &mut self.leader {
+                    leader.dead_letters.push(seq, reason);
                 }
             }
-            // The state itself is what is kept.
-            Effect::Noted { .. } => {}
+            // Message metadata is persisted as part of the replicated state.
+            Effect::MetaChanged { .. } => {}
             Effect::Demand { consumer } => {
-                self.tell_consumer(queue, consumer, Item::Demand { consumer });
+                self.notify_consumer(queue, consumer, QueueEvent::Demand { consumer });
             }
             Effect::CreditRequest { consumer, last, bytes } => {
-                self.tell_consumer(queue, consumer, Item::CreditRequest { consumer, last, bytes });
+                self.notify_consumer(
+                    queue,
+                    consumer,
+                    QueueEvent::CreditRequest { consumer, last, bytes },
+                );
             }
             Effect::GrantUnused { consumer, count } => {
-                self.tell_consumer(queue, consumer, Item::GrantUnused { consumer, count });
+                self.notify_consumer(queue, consumer, QueueEvent::GrantUnused { consumer, count });
             }
             Effect::ConsumerCancelled { consumer } => {
-                self.tell_consumer(queue, consumer, Item::Cancelled { consumer });
+                self.notify_consumer(queue, consumer, QueueEvent::Cancelled { consumer });
             }
             Effect::TimedOut { consumer, returned } => {
-                let Some(one) = self.machine.subscribed().get(&consumer) else { return };
-                let timeout = one.timeout.or(profile.settings.consumer_timeout);
+                let Some(subscription) = self.machine.subscriptions().get(&consumer) else {
+                    return;
+                };
+                let timeout = subscription.timeout.or(spec.settings.consumer_timeout);
                 let timeout = timeout.map_or(0, |timeout| timeout.0);
-                let channel = one.channel;
-                if self.leading.is_some() {
+                let channel = subscription.channel;
+                if self.leader.is_some() {
                     tracing::warn!(
-                        queue = %profile.name, vhost = %profile.vhost, consumer = %one.tag,
-                        returned, timeout_ms = timeout, "consumer held messages too long"
+                        queue = %spec.name, vhost = %spec.vhost, consumer = %subscription.tag,
+                        returned, timeout_ms = timeout, "consumer did not acknowledge deliveries in time; acknowledge sooner \
+                             or increase the consumer timeout"
                     );
                 }
                 let Error { code, text } = Error::ack_timeout(channel, timeout);
-                self.tell_consumer(queue, consumer, Item::TimedOut { consumer, code, text });
+                self.notify_consumer(
+                    queue,
+                    consumer,
+                    QueueEvent::TimedOut { consumer, code, text },
+                );
             }
             Effect::ActiveChanged { .. } | Effect::LastConsumerGone | Effect::DeadLettersPurged => {
             }
             Effect::Expired => {
-                if self.leading.is_some() {
-                    desk.chore(Chore::DeleteQueue { queue, only: OnlyIf::EXPIRED });
+                if self.leader.is_some() {
+                    cx.request_delete(DeleteRequest::Queue {
+                        queue,
+                        conditions: DeleteConditions::EXPIRED,
+                    });
                 }
             }
         }
@@ -561,139 +591,152 @@ impl Replica {
 
     /// Cancels the consumers of a reconnecting node whose users have lost read permission. The node
     /// learns of this before any redelivery, so it requeues those messages.
-    fn cancel_forbidden_consumers(&mut self, desk: &Desk, profile: &Profile, node: Sender) {
-        let consumers = self.machine.subscribed().values();
+    fn cancel_forbidden_consumers(&mut self, cx: &ShardContext, spec: &QueueSpec, node: NodeBoot) {
+        let consumers = self.machine.subscriptions().values();
         let forbidden: Vec<ConsumerId> = consumers
-            .filter(|one| one.at == node && !desk.fabric.may_consume(&one.user, profile))
-            .map(|one| one.consumer)
+            .filter(|subscription| {
+                subscription.node_boot == node && !cx.cluster.may_consume(&subscription.user, spec)
+            })
+            .map(|subscription| subscription.consumer)
             .collect();
         for consumer in forbidden {
-            self.tell(profile.id, node, Item::Cancelled { consumer });
-            self.own(Order::Cancel { consumer });
+            self.push_event(spec.id, node, QueueEvent::Cancelled { consumer });
+            self.submit_internal(QueueCommand::Cancel { consumer });
         }
     }
 
-    /// Whether a consumer may be sent something new now.
-    fn may_get(&self, consumer: ConsumerId) -> bool {
-        let Some(leading) = &self.leading else { return false };
-        let subscribed = self.machine.subscribed().get(&consumer).map(|one| one.at);
-        let place = subscribed.or_else(|| self.leaving.get(&consumer).map(|(at, _)| *at));
-        place.is_some_and(|at| !leading.unattached.contains(&at))
+    /// Whether new deliveries may be sent to a consumer.
+    fn can_deliver(&self, consumer: ConsumerId) -> bool {
+        let Some(leader) = &self.leader else { return false };
+        let subscribed =
+            self.machine.subscriptions().get(&consumer).map(|subscription| subscription.node_boot);
+        let location =
+            subscribed.or_else(|| self.removed_consumers.get(&consumer).map(|(boot, _)| *boot));
+        location.is_some_and(|boot| !leader.unattached.contains(&boot))
     }
 
-    /// What this turn tells a sender.
-    fn notice(&mut self, queue: QueueId, sender: Sender) -> Option<&mut Notice> {
-        let leading = self.leading.as_mut()?;
-        let term = leading.term;
-        Some(leading.notices.entry(sender).or_insert_with(|| Notice {
+    /// The response being built for `sender`; `None` on a follower.
+    fn response_for(&mut self, queue: QueueId, sender: NodeBoot) -> Option<&mut QueueResponse> {
+        let leader = self.leader.as_mut()?;
+        let term = leader.term;
+        Some(leader.responses.entry(sender).or_insert_with(|| QueueResponse {
             queue,
             term,
             boot: sender.boot,
             first: 0,
-            upto: 0,
+            up_to: 0,
             expected: 0,
-            items: Vec::new(),
+            events: Vec::new(),
         }))
     }
 
-    fn tell(&mut self, queue: QueueId, sender: Sender, item: Item) {
-        if let Some(notice) = self.notice(queue, sender) {
-            notice.items.push(item);
+    fn push_event(&mut self, queue: QueueId, sender: NodeBoot, event: QueueEvent) {
+        if let Some(response) = self.response_for(queue, sender) {
+            response.events.push(event);
         }
     }
 
-    fn tell_consumer(&mut self, queue: QueueId, consumer: ConsumerId, item: Item) {
-        if let Some(at) = self.machine.subscribed().get(&consumer).map(|one| one.at) {
-            self.tell(queue, at, item);
+    fn notify_consumer(&mut self, queue: QueueId, consumer: ConsumerId, event: QueueEvent) {
+        if let Some(boot) =
+            self.machine.subscriptions().get(&consumer).map(|subscription| subscription.node_boot)
+        {
+            self.push_event(queue, boot, event);
         }
     }
 
-    /// Takes what has to be told.
-    pub(crate) fn take_notices(&mut self) -> BTreeMap<Sender, Notice> {
-        self.leading
-            .as_mut()
-            .map(|leading| std::mem::take(&mut leading.notices))
-            .unwrap_or_default()
+    pub(crate) fn take_responses(&mut self) -> BTreeMap<NodeBoot, QueueResponse> {
+        self.leader.as_mut().map(|leader| std::mem::take(&mut leader.responses)).unwrap_or_default()
     }
 
-    /// Sends something, behind what waits already.
-    fn send(&mut self, desk: &mut Desk, profile: &Profile, what: Outgoing) {
-        let Some(leading) = &mut self.leading else { return };
-        leading.outgoing.push_back(what);
-        if leading.outgoing.len() == 1 {
-            self.pump(desk, profile);
+    /// Sends an event after those already queued.
+    fn send(&mut self, cx: &mut ShardContext, spec: &QueueSpec, outgoing: Outgoing) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.outgoing.push_back(outgoing);
+        if leader.outgoing.len() == 1 {
+            self.drain_outgoing(cx, spec);
         }
     }
 
-    /// Sends what waits, as far as its bodies are here.
-    fn pump(&mut self, desk: &mut Desk, profile: &Profile) {
+    /// Sends queued events in order, and starts a read at the first body that is not cached.
+    fn drain_outgoing(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
         loop {
-            let Some(leading) = &mut self.leading else { return };
-            let Some(front) = leading.outgoing.front() else { return };
+            let Some(leader) = &mut self.leader else { return };
+            let Some(front) = leader.outgoing.front() else { return };
             let message = match front.seq() {
                 None => None,
                 Some(seq) => match self.bodies.get(seq) {
                     Some(body) => Some(body.message.clone()),
-                    None => return self.read(desk, profile),
+                    None => return self.read_bodies(cx, spec),
                 },
             };
-            let Some(front) = leading.outgoing.pop_front() else { return };
+            let Some(front) = leader.outgoing.pop_front() else { return };
             let seq = front.seq();
-            self.send_now(profile, front, message);
-            let Some(leading) = &mut self.leading else { return };
+            self.send_now(spec, front, message);
+            let Some(leader) = &mut self.leader else { return };
             if let Some(seq) = seq
-                && leading.held.remove(&seq)
+                && leader.deferred_releases.remove(&seq)
             {
                 self.release(seq, seq);
             }
         }
     }
 
-    fn send_now(&mut self, profile: &Profile, what: Outgoing, message: Option<Message>) {
-        match (what, message) {
+    fn send_now(&mut self, spec: &QueueSpec, outgoing: Outgoing, message: Option<Message>) {
+        match (outgoing, message) {
             (Outgoing::Attaching(sender, number), _) => {
-                self.tell(profile.id, sender, Item::Attaching { number });
+                self.push_event(spec.id, sender, QueueEvent::Attaching { number });
             }
             (Outgoing::Attached(sender, number), _) => {
-                self.tell(profile.id, sender, Item::Attached { number });
+                self.push_event(spec.id, sender, QueueEvent::Attached { number });
             }
             (
-                Outgoing::Deliver { consumer, seq, redelivered, delivery_count, again },
+                Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent },
                 Some(message),
             ) => {
                 tracing::trace!(target: "walk", "deliver");
-                let known = self.leaving.get(&consumer).copied();
-                let Some((at, _)) = known.or_else(|| self.machine.place_of(consumer)) else {
+                let removed = self.removed_consumers.get(&consumer).copied();
+                let Some((boot, _)) = removed.or_else(|| self.machine.consumer_location(consumer))
+                else {
                     return;
                 };
-                let message = self.shown(message, Some(consumer), seq, redelivered, delivery_count);
-                self.tell(
-                    profile.id,
-                    at,
-                    Item::Deliver { consumer, seq, redelivered, again, message },
+                let message = self.prepare_delivery(
+                    message,
+                    Some(consumer),
+                    seq,
+                    redelivered,
+                    delivery_count,
+                );
+                self.push_event(
+                    spec.id,
+                    boot,
+                    QueueEvent::Deliver { consumer, seq, redelivered, resent, message },
                 );
             }
-            (Outgoing::Got(got), Some(message)) => {
-                let reply = Reply::Got {
-                    seq: got.seq,
-                    redelivered: got.redelivered,
-                    message: self.shown(
+            (Outgoing::GetDelivery(get), Some(message)) => {
+                let reply = Reply::GetOk {
+                    seq: get.seq,
+                    redelivered: get.redelivered,
+                    message: self.prepare_delivery(
                         message,
                         None,
-                        got.seq,
-                        got.redelivered,
-                        got.delivery_count,
+                        get.seq,
+                        get.redelivered,
+                        get.delivery_count,
                     ),
-                    remaining: got.remaining,
+                    remaining: get.remaining,
                 };
-                self.tell(profile.id, got.sender, Item::Reply { number: got.number, reply });
+                self.push_event(
+                    spec.id,
+                    get.sender,
+                    QueueEvent::Reply { number: get.number, reply },
+                );
             }
             _ => {}
         }
     }
 
     /// The message as its consumer sees it: a redelivery carries its non-zero counters as headers.
-    fn shown(
+    fn prepare_delivery(
         &self,
         message: Message,
         holder: Option<ConsumerId>,
@@ -701,208 +744,226 @@ impl Replica {
         redelivered: bool,
         failures: u32,
     ) -> Message {
-        let mut message = copies::hide(message);
+        let mut message = cc_bcc::strip_bcc(message);
         if redelivered {
             let acquired = self.machine.queue().acquired_count(holder, seq);
             for (name, count) in [("x-acquired-count", acquired), ("x-delivery-count", failures)] {
                 if count > 0 {
                     let count = AMQPValue::LongLongInt(count.into());
-                    message = death::with_header(&message, name, count);
+                    message = with_header(&message, name, count);
                 }
             }
         }
         message
     }
 
-    /// A consumer is gone: what waits for it is not sent, unless it may have it already.
-    fn forget(&mut self, consumer: ConsumerId) {
-        let Some(leading) = &mut self.leading else { return };
-        let holds = self.machine.place_of(consumer).is_some();
+    /// Drops and requeues the queued deliveries of a removed consumer, except those it may already
+    /// have received.
+    fn cancel_outgoing(&mut self, consumer: ConsumerId) {
+        let Some(leader) = &mut self.leader else { return };
+        let has_unsettled = self.machine.consumer_location(consumer).is_some();
         let mut unsent = Vec::new();
-        leading.outgoing.retain(|one| match one {
-            Outgoing::Deliver { consumer: to, seq, again, .. }
-                if *to == consumer && !(*again && holds) =>
+        leader.outgoing.retain(|outgoing| match outgoing {
+            Outgoing::Deliver { consumer: target, seq, resent, .. }
+                if *target == consumer && !(*resent && has_unsettled) =>
             {
                 unsent.push(*seq);
                 false
             }
             _ => true,
         });
-        let mut runs = Vec::new();
+        let mut ranges = Vec::new();
         let mut released = Vec::new();
         for seq in unsent {
-            if leading.held.remove(&seq) {
+            if leader.deferred_releases.remove(&seq) {
                 released.push(seq);
             } else {
-                runs.push(Run { holder: Some(consumer), first: seq, last: seq });
+                ranges.push(SeqRange { holder: Some(consumer), first: seq, last: seq });
             }
         }
         for seq in released {
             self.release(seq, seq);
         }
-        if !runs.is_empty() {
-            // Its client never saw them. If they have come back already, nothing happens.
+        if !ranges.is_empty() {
+            // The client never saw these messages. This is a no-op if they are already requeued.
             let outcome = Settlement::Client(amqp::request::Outcome::Return);
-            self.own(Order::Settle { runs, outcome });
+            self.submit_internal(QueueCommand::Settle { ranges, outcome });
         }
     }
 
-    /// Reads the bodies that are missing at the heads of what waits, and some behind them.
-    fn read(&mut self, desk: &mut Desk, profile: &Profile) {
-        let Some(leading) = &self.leading else { return };
-        if self.reading.is_some()
-            || self.reread.is_some()
-            || desk.memory.is_waiting(Purpose::Reads, profile.id)
+    /// Reads the bodies that queued deliveries and dead letters need, with read-ahead.
+    fn read_bodies(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        let Some(leader) = &self.leader else { return };
+        if self.pending_read.is_some()
+            || self.read_retry_at.is_some()
+            || cx.memory.is_waiting(PoolKind::Reads, spec.id)
         {
             return;
         }
-        let containers = self.containers.lock();
-        let waiting = leading.outgoing.iter().filter_map(Outgoing::seq);
-        let dead = leading.dead.wanted();
+        let body_index = self.body_index.lock();
+        let waiting = leader.outgoing.iter().filter_map(Outgoing::seq);
+        let dead_letters = leader.dead_letters.missing_bodies();
         let ahead = self.machine.queue().oldest_ready().map_or(0..0, |next| {
-            next.0..(next.0 + READ_MESSAGES as u64).min(self.machine.last().0 + 1)
+            next.0..(next.0 + MAX_READ_MESSAGES as u64).min(self.machine.last_seq().0 + 1)
         });
-        let ahead = ahead.map(Seq).filter(|seq| self.machine.queue().head(*seq).is_some());
-        let needed = waiting.chain(dead).map(|seq| (seq, None));
-        let room = desk.cache_room().min(read::READ_BYTES);
+        let ahead = ahead.map(Seq).filter(|seq| self.machine.queue().message_meta(*seq).is_some());
+        let needed = waiting.chain(dead_letters).map(|seq| (seq, None));
+        let read_ahead_limit = cx.cache_free_bytes().min(read::MAX_READ_BYTES);
         let mut batch = read::ReadBatch::default();
-        for (seq, room) in needed.chain(ahead.map(|seq| (seq, Some(room)))) {
-            if self.bodies.get(seq).is_some() || self.wanted.has(seq) {
+        for (seq, read_ahead_limit) in needed.chain(ahead.map(|seq| (seq, Some(read_ahead_limit))))
+        {
+            if self.bodies.get(seq).is_some() || self.fetch.contains(seq) {
                 continue;
             }
-            let size = self.machine.queue().head(seq).map_or(0, |head| head.size());
-            let only_ahead = room.is_some() && batch.is_empty();
-            if only_ahead || !batch.add(&containers, seq, size, room.unwrap_or(read::READ_BYTES)) {
+            let size = self.machine.queue().message_meta(seq).map_or(0, |head| head.size());
+            let only_ahead = read_ahead_limit.is_some() && batch.is_empty();
+            if only_ahead
+                || !batch.add(
+                    &body_index,
+                    seq,
+                    size,
+                    read_ahead_limit.unwrap_or(read::MAX_READ_BYTES),
+                )
+            {
                 break;
             }
         }
-        drop(containers);
+        drop(body_index);
         if batch.is_empty() {
             return;
         }
-        let (places, bytes) = batch.finish();
-        let Some(memory) = desk.reserve(Purpose::Reads, profile.id, bytes) else { return };
-        self.reading = Some(places.clone());
-        self.counters.disk_reads += places.len() as u64;
-        desk.read_places(profile.id, self.stream, places, false, memory);
+        let (locations, bytes) = batch.finish();
+        let Some(memory) = cx.reserve(PoolKind::Reads, spec.id, bytes) else { return };
+        self.pending_read = Some(locations.clone());
+        self.counters.disk_reads += locations.len() as u64;
+        cx.read_replica_bodies(spec.id, self.stream, locations, false, memory);
     }
 
-    /// Bodies have come from the journal; `None`: they cannot be read.
+    /// Handles a completed journal read. `None` marks a body that could not be read.
     pub(crate) fn on_read(
         &mut self,
-        desk: &mut Desk,
-        profile: &Profile,
+        cx: &mut ShardContext,
+        spec: &QueueSpec,
         bodies: Vec<(Seq, Option<Message>)>,
     ) {
-        let asked: BTreeMap<Seq, Place> = self.reading.take().into_iter().flatten().collect();
-        if self.leading.is_none() {
+        let requested: BTreeMap<Seq, BodyLocation> =
+            self.pending_read.take().into_iter().flatten().collect();
+        if self.leader.is_none() {
             return;
         }
-        let containers = self.containers.lock();
+        let body_index = self.body_index.lock();
         let mut unreadable = BTreeSet::new();
         for (seq, message) in bodies {
             match message {
                 Some(message) if self.bodies.get(seq).is_none() => {
-                    self.bodies.insert(seq, Kept { message, journalled: true });
+                    self.bodies.insert(seq, CachedBody { message, journalled: true });
                 }
                 Some(_) => {}
-                // It was carried elsewhere meanwhile, and is read again.
-                None if containers.place(seq) != asked.get(&seq).copied() => {}
+                // Compaction moved the body during the read; it will be read again.
+                None if body_index.locate(seq) != requested.get(&seq).copied() => {}
                 None => {
                     unreadable.insert(seq);
                 }
             }
         }
-        drop(containers);
-        if !unreadable.is_empty() && desk.journal.durable() < self.applied {
-            // The others have it on their disks, and this one, which followed until now, not yet.
-            self.reread = Some(Timestamp(desk.now.0 + REREAD));
+        drop(body_index);
+        if !unreadable.is_empty() && cx.journal.durable() < self.applied_lsn {
+            // A new leader may have applied entries that are durable on a majority but not yet
+            // locally.
+            self.read_retry_at = Some(Timestamp(cx.now.0 + READ_RETRY_DELAY_MS));
             return;
         }
-        self.want(desk, profile, unreadable);
-        self.resume(desk, profile);
+        self.fetch_unreadable(cx, spec, unreadable);
+        self.resume(cx, spec);
     }
 
     /// Continues deliveries and dead-lettering that waited for bodies or for memory.
-    pub(crate) fn resume(&mut self, desk: &mut Desk, profile: &Profile) {
-        self.pump(desk, profile);
-        self.pump_dead(desk, profile);
+    pub(crate) fn resume(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        self.drain_outgoing(cx, spec);
+        self.forward_dead_letters(cx, spec);
     }
 
-    /// The log needs nothing up to `index` any more.
-    pub(crate) fn purged(&mut self, desk: &mut Desk, queue: QueueId, index: u64) {
-        self.containers.lock().purged(index);
-        self.carry(desk, queue);
+    /// Records that the log has been purged up to `index`, and starts a compaction if needed.
+    pub(crate) fn on_purged(&mut self, cx: &mut ShardContext, queue: QueueId, index: u64) {
+        self.body_index.lock().on_purged(index);
+        self.start_compaction(cx, queue);
     }
 
-    /// Messages are gone: from memory, and from their records.
+    /// Removes messages from the body cache and the body index.
     fn release(&mut self, first: Seq, last: Seq) {
-        if let Some(leading) = &mut self.leading
-            && !leading.outgoing.is_empty()
+        if let Some(leader) = &mut self.leader
+            && !leader.outgoing.is_empty()
         {
-            let waits: Vec<Seq> = leading
+            let needed: Vec<Seq> = leader
                 .outgoing
                 .iter()
                 .filter_map(Outgoing::seq)
                 .filter(|seq| (first..=last).contains(seq))
                 .collect();
-            if !waits.is_empty() {
-                // Their bodies are needed once more; the rest goes now.
-                leading.held.extend(&waits);
-                let held: BTreeSet<Seq> = waits.into_iter().collect();
-                for seq in (first.0..=last.0).map(Seq).filter(|seq| !held.contains(seq)) {
+            if !needed.is_empty() {
+                // Defer the bodies that queued deliveries still need, and release the rest.
+                leader.deferred_releases.extend(&needed);
+                let deferred_releases: BTreeSet<Seq> = needed.into_iter().collect();
+                for seq in
+                    (first.0..=last.0).map(Seq).filter(|seq| !deferred_releases.contains(seq))
+                {
                     self.bodies.remove(seq);
-                    self.containers.lock().release(seq, seq);
+                    self.body_index.lock().release(seq, seq);
                 }
                 return;
             }
         }
         self.bodies.remove_range(first, last);
-        self.containers.lock().release(first, last);
+        self.body_index.lock().release(first, last);
     }
 
-    /// Records that the journal may forget.
+    /// Takes the positions of the journal records that can be released.
     pub(crate) fn take_free(&mut self) -> Vec<Seq> {
-        self.containers.lock().take_free()
+        self.body_index.lock().take_free()
     }
 
-    /// The journal has synced up to `lsn`: bodies up to there may be dropped.
-    pub(crate) fn synced(&mut self, lsn: journal::op::Lsn, keep: u64) {
-        self.bodies.synced(lsn);
-        self.bodies.evict(keep, self.machine.queue().oldest_ready().unwrap_or(Seq(u64::MAX)));
+    /// Evicts cached bodies that are durable up to `lsn`, down to `cache_bytes`.
+    pub(crate) fn on_synced(&mut self, lsn: journal::op::Lsn, cache_bytes: u64) {
+        self.bodies.on_synced(lsn);
+        self.bodies
+            .evict(cache_bytes, self.machine.queue().oldest_ready().unwrap_or(Seq(u64::MAX)));
     }
 
-    /// Reports to the desk what has changed since the last report.
-    pub(crate) fn report(&mut self, desk: &mut Desk) {
-        let before = std::mem::replace(&mut self.weighed, self.bodies.weight());
-        desk.weight.follow(before, self.weighed);
-        self.containers.lock().weigh(self.machine.queue().body_bytes());
-        if self.leading.is_some() {
-            desk.counted.add_difference(&self.counters(), &self.reported);
+    /// Adds the changes in memory usage and counters since the last call to the shard's totals.
+    pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
+        let before = std::mem::replace(&mut self.reported_memory, self.bodies.usage());
+        cx.usage.apply_change(before, self.reported_memory);
+        self.body_index.lock().set_body_bytes(self.machine.queue().body_bytes());
+        if self.leader.is_some() {
+            cx.pending_counters.add_difference(&self.counters(), &self.reported);
         }
         self.reported = self.counters();
     }
 
-    /// A node is connected with this start: earlier ones hold nothing any more.
-    pub(crate) fn is_here(&mut self, start: Sender) {
-        let earlier = |at: Sender| at.node == start.node && at.boot < start.boot;
-        let may_hold = || self.is_busy() || self.machine.holders().any(|(at, _)| earlier(at));
-        if self.leading.is_some() && may_hold() {
-            self.own_behind(&Order::Restarted { start });
+    /// Proposes to requeue the messages of a node's boots before `current`, if they may hold any.
+    pub(crate) fn on_node_up(&mut self, current: NodeBoot) {
+        let is_earlier = |boot: NodeBoot| boot.node == current.node && boot.boot < current.boot;
+        let may_hold = || {
+            self.has_unapplied_commands()
+                || self.machine.holders().any(|(boot, _)| is_earlier(boot))
+        };
+        if self.leader.is_some() && may_hold() {
+            self.submit_internal_last(&QueueCommand::NodeRestarted { current });
         }
     }
 
-    /// Nodes that have consumers or hold messages here.
+    /// The nodes that have consumers or unsettled messages.
     pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
         self.machine.nodes()
     }
 }
 
-/// The name under which a body is carried to another record or node.
-pub(crate) fn body_name(first: Seq, whole_record: bool) -> u64 {
+/// Encodes the key that identifies a body record in compaction and snapshot transfer. The lowest
+/// bit distinguishes a container from a single message.
+pub(crate) fn encode_body_key(first: Seq, whole_record: bool) -> u64 {
     (first.0 << 1) | u64::from(whole_record)
 }
 
-fn named_body(name: u64) -> (Seq, bool) {
-    (Seq(name >> 1), name & 1 == 1)
+fn decode_body_key(key: u64) -> (Seq, bool) {
+    (Seq(key >> 1), key & 1 == 1)
 }

@@ -1,56 +1,60 @@
-//! Versions of a quorum queue's machine: what entries and states mean.
+//! Versions of the quorum queue state machine, which define the meaning of entries and snapshots.
 //!
 //! ```text
-//!   every node says which version it knows   2      2      1
-//!   in force in a group                      1 ───────────────────────▶ 1
-//!   … after the third is upgraded            2      2      2
-//!   its leader commits Version(2)            1 ────────┤ 2 ───────────▶ 2
+//!   version supported by each node       2      2      1
+//!   effective version of the group       1 ───────────────────────▶ 1
+//!   after the third node is upgraded     2      2      2
+//!   the leader commits Version(2)        1 ────────┤ 2 ───────────▶ 2
 //! ```
 //!
-//! The version in force is part of the replicated state. It begins as [`FIRST`] and rises by an entry,
-//! so that all members change what they do at the same place of the log; its leader proposes that
-//! once the nodes of all members are connected and know a higher one. Entries and states begin with
-//! it. A member that meets one that its node does not know (the node was put back to an older
-//! release, or joined with one) cannot go on: it stops, says so, gives no state to anybody, and goes
-//! on where it was once its node is a newer one.
+//! The effective version is part of the replicated state. It starts at [`INITIAL`] and is increased
+//! by a log entry, so that all replicas change behaviour at the same index. The leader proposes the
+//! upgrade once all members are connected and support it.
 //!
-//! | version | brings |
+//! Entries and snapshots start with their version. A replica that encounters an unsupported one
+//! (its node was downgraded, or joined with an older release) logs an error, stops and produces no
+//! snapshots. It resumes after its node is upgraded.
+//!
+//! | Version | Change |
 //! |---|---|
-//! | 1 | everything so far |
-//! | 2 | refusals are remembered, and said again when an order comes again; a deleted queue is known to be one |
-//! | 3 | a deleted queue takes no publishes |
+//! | 1 | Initial version |
+//! | 2 | Refusals are recorded and repeated for resent commands; deletion is recorded |
+//! | 3 | A deleted queue drops publishes |
 
-use crate::replicated::order::Malformed;
+use crate::replicated::command::Malformed;
 
-/// The version of a new group, and of groups from before there were others.
-pub(crate) const FIRST: u8 = 1;
+/// The version of a new group, and of groups that predate versioning.
+pub(crate) const INITIAL: u8 = 1;
 
-/// The newest version that this node knows.
-pub(crate) const NEWEST: u8 = 3;
+/// The newest version that this node supports.
+pub(crate) const LATEST: u8 = 3;
 
-/// The first one that remembers what was refused, and that it was deleted.
-pub(crate) const REMEMBERS: u8 = 2;
+/// The first version that records refusals and the queue's deletion.
+pub(crate) const TRACKS_REFUSALS: u8 = 2;
 
-/// The first one whose deleted queues take no publishes.
-pub(crate) const ENDS: u8 = 3;
+/// The first version in which a deleted queue drops publishes.
+pub(crate) const DROPS_AFTER_DELETE: u8 = 3;
 
-/// Why a member cannot take what was committed, or a state.
+/// The reason a log entry or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unreadable {
+pub(crate) enum DecodeError {
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    #[error("it takes version {found} of the queue machine, and this node knows {known} at most")]
-    Newer { found: u8, known: u8 },
+    #[error(
+        "queue state machine version {found} is required, but this node supports at most \
+         {max_version}"
+    )]
+    UnsupportedVersion { found: u8, max_version: u8 },
 }
 
-/// Whether a node that knows `known` can read what begins with this version.
+/// Checks that the version `found` is supported, and returns it.
 ///
 /// # Errors
-/// If not, or if there is no such version.
-pub(crate) fn check(found: u8, known: u8) -> Result<u8, Unreadable> {
+/// Returns an error if `found` is 0 or exceeds `max_version`.
+pub(crate) fn check(found: u8, max_version: u8) -> Result<u8, DecodeError> {
     match found {
-        0 => Err(Malformed("version 0").into()),
-        found if found > known => Err(Unreadable::Newer { found, known }),
+        0 => Err(Malformed("invalid version 0").into()),
+        found if found > max_version => Err(DecodeError::UnsupportedVersion { found, max_version }),
         found => Ok(found),
     }
 }

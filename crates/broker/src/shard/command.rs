@@ -1,4 +1,4 @@
-//! What a shard can be asked for.
+//! The commands that a shard accepts, and their results.
 
 use std::sync::Arc;
 
@@ -10,144 +10,151 @@ use model::time::Millis;
 use queue::command::Detach;
 use tokio::sync::oneshot;
 
+use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::credit::StandingCredit;
-use crate::origin::{Group, Origin};
-use crate::pair::backfill::Survey;
+use crate::pair::initial_sync::MessageScan;
+use crate::replicated::body_fetch::FetchedBody;
 use crate::replicated::client::Leader;
-use crate::replicated::loan::Lent;
-use crate::replicated::notice::Notice;
-use crate::replicated::numbered::Sender;
-use crate::replicated::queue::Input;
-use crate::replicated::replica::peek::Peek;
-use crate::shard::forwarder::{Answer, Receipt};
-use crate::shard::profile::Profile;
+use crate::replicated::queue::RaftEvent;
+use crate::replicated::replica::peek::PeekRequest;
+use crate::replicated::response::QueueResponse;
+use crate::replicated::sequencing::NodeBoot;
+use crate::shard::forwarder::{ForwardReceipt, ForwardResult};
+use crate::shard::spec::QueueSpec;
 use crate::shard::view::{QueueView, ShardView};
 
-/// What somebody posts at once. The shard performs it in order.
+/// Commands posted together, which the shard applies in order.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    /// The connection, if it is one; publishes without a group are confirmed to it.
-    pub(crate) origin: Option<Arc<Origin>>,
-    /// Bytes of publishes, counted in flight at the origin until they are safe.
+    /// The sending connection, if any. Receives the confirms for [`ConfirmTarget::Confirm`].
+    pub(crate) connection: Option<Arc<ConnectionHandle>>,
+    /// Size of the publishes, charged to the connection's in-flight bytes until they complete.
     pub(crate) bytes: usize,
     pub(crate) commands: Vec<Command>,
 }
 
 impl Batch {
-    /// A batch of one command that nobody counts.
-    pub(crate) fn one(command: Command) -> Self {
-        Self { origin: None, bytes: 0, commands: vec![command] }
+    /// Creates a batch of one command, without a connection or in-flight accounting.
+    pub(crate) fn single(command: Command) -> Self {
+        Self { connection: None, bytes: 0, commands: vec![command] }
     }
 }
 
-/// See the module head.
+/// A request or notification for a shard.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// A message for one queue.
-    Publish(Arrival),
-    /// Messages that a session held. All of one queue, in the order of their delivery.
+    /// Enqueues a message.
+    Publish(Enqueue),
+    /// Settles messages of one queue, listed in delivery order.
     Settle { queue: QueueId, unsettled: Vec<Unsettled>, outcome: Settlement },
-    /// Deliveries to a consumer have reached its socket.
+    /// Deliveries to a consumer have been written to its socket.
     Sent { queue: QueueId, consumer: ConsumerId, messages: u32, bytes: u64 },
-    /// A consumer gets only what is granted from now on (one limit for its whole channel).
+    /// Puts a consumer under a channel-wide prefetch limit, so that its deliveries require grants.
     Limit { queue: QueueId, consumer: ConsumerId },
-    /// A consumer may take more (one limit for its whole channel).
+    /// Grants a consumer `count` slots of the channel-wide prefetch limit.
     Grant { queue: QueueId, consumer: ConsumerId, count: u32 },
     /// A consumer's connection has reserved memory for its deliveries up to `last`.
     Credit { queue: QueueId, consumer: ConsumerId, last: Seq },
     /// Channels of a connection have closed: removes their consumers and requeues their messages.
     Detach { queue: QueueId, connection: ConnectionId, detach: Box<Detach> },
-    /// A connection has ended without a word: its consumers end, and what it held comes back. Goes
+    /// A connection ended without detaching: removes its consumers and requeues its messages. Sent
     /// to every shard.
-    ConnectionGone { connection: ConnectionId },
-    /// A subscription.
+    ConnectionAborted { connection: ConnectionId },
+    /// `basic.consume`.
     Consume(Box<Consume>),
-    /// The end of one; answered by whether the queue has to be deleted now with its last consumer.
-    Cancel { queue: QueueId, consumer: ConsumerId, answer: oneshot::Sender<bool> },
+    /// `basic.cancel`. The reply is `true` if the caller must now auto-delete the queue.
+    Cancel { queue: QueueId, consumer: ConsumerId, reply_tx: oneshot::Sender<bool> },
     /// `basic.get`.
     Get {
         queue: QueueId,
         connection: ConnectionId,
         no_ack: bool,
         max_bytes: u64,
-        answer: oneshot::Sender<Got>,
+        reply_tx: oneshot::Sender<GetResult>,
     },
-    /// Removes ready messages.
-    Purge { queue: QueueId, answer: oneshot::Sender<Option<u64>> },
-    /// A new queue.
-    Create(Box<Profile>),
-    /// A quorum queue that is known from before the start.
-    Open(Box<Profile>),
-    /// Its policies or its dead-letter target changed.
-    Configure(Box<Profile>),
-    /// Asks whether the queue may be deleted, and if so stops it: from then on it takes nothing.
-    Delete { queue: QueueId, only: OnlyIf, answer: oneshot::Sender<Deleted> },
-    /// The queue is gone from the topology: forget it. (Quorum queues; a classic one is deleted.)
+    /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
+    /// exist.
+    Purge { queue: QueueId, reply_tx: oneshot::Sender<Option<u64>> },
+    /// Creates a newly declared queue.
+    Create(Box<QueueSpec>),
+    /// Opens a cluster queue that was declared before this boot.
+    Open(Box<QueueSpec>),
+    /// Applies an updated spec, for example after a policy change.
+    Configure(Box<QueueSpec>),
+    /// Stops the queue if the conditions hold. The caller then deletes the metadata record.
+    Delete { queue: QueueId, conditions: DeleteConditions, reply_tx: oneshot::Sender<DeleteResult> },
+    /// Drops a cluster queue whose metadata record was deleted. Local classic queues use `Delete`.
     Remove { queue: QueueId },
-    /// It was declared again: it is not idle.
+    /// Resets the idle timer after a redeclaration.
     Touch { queue: QueueId },
-    /// Counts for declare-ok.
-    Count { queue: QueueId, answer: oneshot::Sender<Option<Counts>> },
-    /// Bodies that were read back.
-    Read { queue: QueueId, bodies: Vec<(Seq, Option<Bytes>)> },
-    /// Bodies of a quorum queue that were read back; `carry`: to get records of their own.
-    Bodies { queue: QueueId, stream: StreamId, bodies: Vec<(Seq, Option<Message>)>, carry: bool },
-    /// The leader of a quorum queue wants bodies of this node's member.
-    Lend { queue: QueueId, to: NodeId, seqs: Vec<Seq> },
-    /// A member of a quorum queue has answered that.
-    Lent { queue: QueueId, from: NodeId, bodies: Vec<(Seq, Lent)> },
-    /// The host of a quorum queue's group has something for its member here, the one with that
-    /// stream.
-    Raft { queue: QueueId, stream: StreamId, input: Input },
-    /// Another node's orders for a queue that this node leads or keeps.
-    Orders { queue: QueueId, batch: Bytes },
-    /// The leader or keeper of a queue tells something.
-    Notice(Box<Notice>),
-    /// A node says that it leads a quorum queue.
-    Leads { queue: QueueId, leader: Leader },
-    /// A node is connected. Goes to every shard.
-    Up { node: Sender },
-    /// A node is lost: what it led has no leader. Goes to every shard.
-    Lost { node: NodeId },
-    /// A node is lost for too long: its consumers are gone. Goes to every shard.
-    LostForLong { node: NodeId },
-    /// A target queue has answered a dead letter of `queue`.
-    DeadLettered { queue: QueueId, answer: Answer },
-    /// A queue of a journal that is served here, new or known already.
-    Keep(Box<Profile>),
-    /// A look at the stored messages of a queue from a position on, at the end of a turn.
-    Survey { queue: QueueId, from: Seq, most: usize, then: Surveyed },
-    /// A look at one message of a quorum queue that this node leads.
-    Peek { queue: QueueId, peek: Peek },
-    /// A look at one queue.
-    View { queue: QueueId, answer: oneshot::Sender<Option<QueueView>> },
-    /// A look at everything, `copies` of queues that others lead included if wanted.
-    ViewAll { copies: bool, answer: oneshot::Sender<ShardView> },
-    /// Stop after this; everything that was handed to the journal stays handed.
-    /// The answer: up to which message each queue may have handed out.
-    Stop { answer: oneshot::Sender<Vec<(QueueId, Seq)>> },
+    /// Requests the counts for `declare-ok`.
+    Count { queue: QueueId, reply_tx: oneshot::Sender<Option<QueueCounts>> },
+    /// A journal read for a classic queue has completed. `None` marks an unreadable body.
+    BodiesRead { queue: QueueId, bodies: Vec<(Seq, Option<Bytes>)> },
+    /// A journal read for a quorum queue has completed. With `compact`, the bodies are to be
+    /// rewritten as separate records.
+    ReplicaBodiesRead {
+        queue: QueueId,
+        stream: StreamId,
+        bodies: Vec<(Seq, Option<Message>)>,
+        compact: bool,
+    },
+    /// The leader of a quorum queue requests bodies from the local replica.
+    ServeBodies { queue: QueueId, to: NodeId, seqs: Vec<Seq> },
+    /// Another replica's response to `ServeBodies`.
+    BodiesFetched { queue: QueueId, from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
+    /// Input from the Raft host for the local replica identified by `stream`.
+    Raft { queue: QueueId, stream: StreamId, input: RaftEvent },
+    /// Encoded commands from another node for a queue that this node leads or hosts.
+    RemoteCommands { queue: QueueId, batch: Bytes },
+    /// A response from the leader or home node of a queue.
+    Response(Box<QueueResponse>),
+    /// A node has announced that it leads a quorum queue.
+    LeaderAnnounced { queue: QueueId, leader: Leader },
+    /// A node has connected. Sent to every shard.
+    NodeUp { node: NodeBoot },
+    /// A node has disconnected, so the queues that it led have no leader. Sent to every shard.
+    NodeLost { node: NodeId },
+    /// A node has been disconnected long enough for its consumers to be removed. Sent to every
+    /// shard.
+    NodeExpired { node: NodeId },
+    /// The result of forwarding a dead letter of `queue` to one target.
+    DeadLettered { queue: QueueId, result: ForwardResult },
+    /// Creates a queue in a locally active paired journal, unless the queue exists.
+    EnsurePaired(Box<QueueSpec>),
+    /// Lists a queue's stored messages starting at `from`. Runs at the end of the batch.
+    Scan { queue: QueueId, from: Seq, max_records: usize, callback: ScanCallback },
+    /// Inspects one message of a quorum queue that this node leads.
+    Peek { queue: QueueId, peek: PeekRequest },
+    /// Requests the statistics of one queue.
+    View { queue: QueueId, reply_tx: oneshot::Sender<Option<QueueView>> },
+    /// Requests the statistics of all queues, optionally including queues led by other nodes.
+    ViewAll { include_followers: bool, reply_tx: oneshot::Sender<ShardView> },
+    /// Stops the shard after the current batch; submitted journal writes are unaffected. Replies
+    /// with the highest sequence number that each durable classic queue may have delivered.
+    Stop { reply_tx: oneshot::Sender<Vec<(QueueId, Seq)>> },
 }
 
-/// Takes what a look at a queue has found, within the turn of its shard.
-pub(crate) struct Surveyed(pub(crate) Box<dyn FnOnce(Survey) + Send>);
+/// Receives the result of [`Command::Scan`]. Runs on the shard task, before the next batch.
+pub(crate) struct ScanCallback(pub(crate) Box<dyn FnOnce(MessageScan) + Send>);
 
-impl std::fmt::Debug for Surveyed {
+impl std::fmt::Debug for ScanCallback {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Surveyed")
+        f.write_str("ScanCallback")
     }
 }
 
 impl Command {
-    /// The one queue that it is for, if it is for one.
+    /// The target queue, or `None` for a shard-wide command.
     pub(crate) fn queue(&self) -> Option<QueueId> {
         match self {
-            Self::Publish(arrival) => Some(arrival.queue),
+            Self::Publish(enqueue) => Some(enqueue.queue),
             Self::Consume(consume) => Some(consume.queue),
-            Self::Create(profile)
-            | Self::Open(profile)
-            | Self::Keep(profile)
-            | Self::Configure(profile) => Some(profile.id),
-            Self::Notice(notice) => Some(notice.queue),
+            Self::Create(spec)
+            | Self::Open(spec)
+            | Self::EnsurePaired(spec)
+            | Self::Configure(spec) => Some(spec.id),
+            Self::Response(response) => Some(response.queue),
             Self::Settle { queue, .. }
             | Self::Sent { queue, .. }
             | Self::Limit { queue, .. }
@@ -161,35 +168,35 @@ impl Command {
             | Self::Remove { queue }
             | Self::Touch { queue }
             | Self::Count { queue, .. }
-            | Self::Read { queue, .. }
-            | Self::Bodies { queue, .. }
-            | Self::Lend { queue, .. }
-            | Self::Lent { queue, .. }
+            | Self::BodiesRead { queue, .. }
+            | Self::ReplicaBodiesRead { queue, .. }
+            | Self::ServeBodies { queue, .. }
+            | Self::BodiesFetched { queue, .. }
             | Self::Raft { queue, .. }
-            | Self::Orders { queue, .. }
-            | Self::Leads { queue, .. }
-            | Self::Survey { queue, .. }
+            | Self::RemoteCommands { queue, .. }
+            | Self::LeaderAnnounced { queue, .. }
+            | Self::Scan { queue, .. }
             | Self::DeadLettered { queue, .. }
             | Self::Peek { queue, .. }
             | Self::View { queue, .. } => Some(*queue),
-            Self::ConnectionGone { .. }
-            | Self::Up { .. }
-            | Self::Lost { .. }
-            | Self::LostForLong { .. }
+            Self::ConnectionAborted { .. }
+            | Self::NodeUp { .. }
+            | Self::NodeLost { .. }
+            | Self::NodeExpired { .. }
             | Self::ViewAll { .. }
             | Self::Stop { .. } => None,
         }
     }
 }
 
-/// Answers somebody who may be gone.
-pub(crate) fn answer<T>(to: oneshot::Sender<T>, value: T) {
-    let _gone = to.send(value);
+/// Sends a reply, ignoring a dropped receiver.
+pub(crate) fn send_reply<T>(reply_tx: oneshot::Sender<T>, value: T) {
+    let _unsent = reply_tx.send(value);
 }
 
-/// A message on its way into one queue.
+/// A request to add a message to one queue.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct Enqueue {
     pub(crate) queue: QueueId,
     pub(crate) content: Content,
     /// `delivery_mode` 2.
@@ -197,81 +204,81 @@ pub(crate) struct Arrival {
     pub(crate) priority: Option<u8>,
     /// From the `expiration` property.
     pub(crate) ttl: Option<Millis>,
-    pub(crate) done: Done,
+    pub(crate) confirm_target: ConfirmTarget,
 }
 
-impl Arrival {
+impl Enqueue {
     pub(crate) fn is_dead_letter(&self) -> bool {
-        matches!(self.done, Done::DeadLetter(_))
+        matches!(self.confirm_target, ConfirmTarget::DeadLetter(_))
     }
 
-    /// What it counts among its connection's bytes in flight.
-    pub(crate) fn weight(&self) -> usize {
+    /// Bytes charged to the connection's in-flight limit.
+    pub(crate) fn in_flight_bytes(&self) -> usize {
         self.content.message().encoded_len() + Self::OVERHEAD
     }
 
-    /// What a message costs in flight beyond its bytes.
+    /// Bytes charged per in-flight message in addition to its encoded size.
     pub(crate) const OVERHEAD: usize = 256;
 }
 
-/// A message, alone or on its way to several queues.
+/// A message for one queue, or shared between several queues.
 #[derive(Debug, Clone)]
 pub(crate) enum Content {
-    Own(Message),
-    /// Stored once for all queues that it goes to.
-    Shared(Arc<journal::op::Shared>),
+    Owned(Message),
+    /// Stored once in the journal for all target queues.
+    Shared(Arc<journal::op::SharedMessage>),
 }
 
 impl Content {
-    /// A message for so many queues.
+    /// Wraps a message that is routed to `count` queues.
     pub(crate) fn for_targets(message: Message, count: usize) -> Self {
         // Otherwise each queue would make its own copy to release the read buffer.
-        let message = if count > 4 { super::bodies::detached(&message) } else { message };
+        let message = if count > 4 { super::body_cache::to_detached(&message) } else { message };
         if count > 1 {
-            Self::Shared(Arc::new(journal::op::Shared::new(message)))
+            Self::Shared(Arc::new(journal::op::SharedMessage::new(message)))
         } else {
-            Self::Own(message)
+            Self::Owned(message)
         }
     }
 
     pub(crate) fn message(&self) -> &Message {
         match self {
-            Content::Own(message) => message,
+            Content::Owned(message) => message,
             Content::Shared(shared) => shared.message(),
         }
     }
 }
 
-/// Whom to tell when the queue has it.
+/// The recipient of the result of an enqueue.
 #[derive(Debug)]
-pub(crate) enum Done {
-    /// Nobody.
-    Nothing,
-    /// The batch's origin.
+pub(crate) enum ConfirmTarget {
+    /// No confirm was requested.
+    None,
+    /// The connection that posted the batch.
     Confirm { channel: ChannelId, number: u64 },
-    /// One answer of several.
-    Group(Arc<Group>),
+    /// A confirm that combines the results of all target queues.
+    Fanout(Arc<FanoutConfirm>),
     /// The source queue of a dead letter.
-    DeadLetter(Box<Receipt>),
+    DeadLetter(Box<ForwardReceipt>),
 }
 
-/// What becomes of a message that a session held.
+/// How a delivered message is settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Settlement {
-    /// The client said so.
+    /// The client acknowledged, rejected or requeued the message.
     Client(Outcome),
-    /// The node accepts it on behalf of a `no_ack` client, which does not count as an ack.
+    /// The node settles on behalf of a `no_ack` client, which does not count as an ack.
     AutoAck,
-    /// Its channel or connection is gone.
+    /// The channel or connection has closed.
     Lost,
 }
 
-/// A subscription.
+/// A request to add a consumer to a queue.
 #[derive(Debug)]
 pub(crate) struct Consume {
     pub(crate) queue: QueueId,
     pub(crate) consumer: ConsumerId,
-    pub(crate) origin: Arc<Origin>,
+    pub(crate) connection: Arc<ConnectionHandle>,
     pub(crate) channel: ChannelId,
     pub(crate) tag: String,
     pub(crate) no_ack: bool,
@@ -282,22 +289,22 @@ pub(crate) struct Consume {
     pub(crate) credit: StandingCredit,
     pub(crate) arguments: amq_protocol_types::FieldTable,
     pub(crate) user: Arc<str>,
-    pub(crate) answer: oneshot::Sender<Consumed>,
+    pub(crate) reply_tx: oneshot::Sender<ConsumeResult>,
 }
 
-/// The answer to a subscription.
+/// The result of `basic.consume`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Consumed {
-    Done,
-    /// Somebody has it exclusively, or it has consumers and this one wants it exclusively.
+pub(crate) enum ConsumeResult {
+    Subscribed,
+    /// The queue has an exclusive consumer, or exclusive access was requested while it has
+    /// consumers.
     ExclusiveUse,
-    /// The queue is gone.
     NoQueue,
 }
 
-/// The answer to `basic.get`.
+/// The result of `basic.get`.
 #[derive(Debug)]
-pub(crate) enum Got {
+pub(crate) enum GetResult {
     Message {
         seq: Seq,
         redelivered: bool,
@@ -312,37 +319,37 @@ pub(crate) enum Got {
     NoQueue,
 }
 
-/// What must be so for a queue to be deleted; else it stays.
+/// Preconditions for deleting a queue. All conditions that are set must hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct OnlyIf {
-    /// Nobody consumes.
+pub(crate) struct DeleteConditions {
+    /// The queue has no consumers.
     pub(crate) unused: bool,
-    /// Nothing waits.
+    /// The queue is empty.
     pub(crate) empty: bool,
-    /// It was idle for too long, and still is.
+    /// The queue has been idle for longer than `x-expires`.
     pub(crate) expired: bool,
 }
 
-impl OnlyIf {
-    /// For somebody who found that nobody consumes: somebody may, by now.
+impl DeleteConditions {
+    /// For auto-delete. Guards against a consumer that subscribed after the deletion was requested.
     pub(crate) const UNUSED: Self = Self { unused: true, empty: false, expired: false };
-    /// For somebody who found that it was idle for too long: it may be in use again.
+    /// For queue expiry. Guards against any use after the deletion was requested.
     pub(crate) const EXPIRED: Self = Self { unused: true, empty: false, expired: true };
 }
 
-/// The answer to a deletion.
+/// The result of [`Command::Delete`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Deleted {
-    /// It is stopped; so many messages were ready.
-    Done(u64),
+pub(crate) enum DeleteResult {
+    /// The queue has stopped. Contains the number of ready messages dropped.
+    Deleted(u64),
     InUse,
     NotEmpty,
     NoQueue,
 }
 
-/// What declare-ok tells.
+/// The counts reported in `queue.declare-ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct QueueCounts {
     pub(crate) ready: u64,
     pub(crate) consumers: u64,
 }

@@ -1,4 +1,4 @@
-//! Publishes that wait until the journal has synced them.
+//! Confirms that wait for a journal sync.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,37 +6,38 @@ use std::sync::Arc;
 use amqp::request::{ChannelId, Event};
 use journal::op::Lsn;
 
-use crate::origin::{Group, Origin};
-use crate::shard::forwarder::Receipt;
-use crate::shard::visitors::Visit;
+use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
+use crate::shard::forwarder::ForwardReceipt;
+use crate::shard::remote_clients::PendingResponse;
 
-/// What one batch of one connection waits for.
+/// The confirms and responses due for one batch of commands from one sender.
 #[derive(Debug, Default)]
-pub(crate) struct Owed {
-    pub(crate) origin: Option<Arc<Origin>>,
-    /// Bytes in flight.
+pub(crate) struct PendingConfirms {
+    pub(crate) connection: Option<Arc<ConnectionHandle>>,
+    /// In-flight bytes to release.
     pub(crate) bytes: usize,
     pub(crate) confirms: Vec<(ChannelId, u64)>,
-    pub(crate) groups: Vec<Arc<Group>>,
-    pub(crate) dead_letters: Vec<Receipt>,
-    /// Another node's orders.
-    pub(crate) visit: Option<Visit>,
+    pub(crate) fanouts: Vec<Arc<FanoutConfirm>>,
+    pub(crate) dead_letters: Vec<ForwardReceipt>,
+    /// The response to send if the commands came from another node.
+    pub(crate) response: Option<PendingResponse>,
 }
 
-impl Owed {
-    /// Pays: confirms, answers groups, frees the bytes in flight. Returns the number of confirms.
-    fn pay(self) -> u64 {
-        for group in &self.groups {
-            group.answer(true);
+impl PendingConfirms {
+    /// Reports success to all recipients and releases the in-flight bytes. Returns the number of
+    /// confirms sent directly to the connection.
+    fn send_confirms(self) -> u64 {
+        for fanout in &self.fanouts {
+            fanout.complete_one(true);
         }
         for receipt in self.dead_letters {
-            receipt.answer(true);
+            receipt.complete(true);
         }
-        if let Some(visit) = self.visit {
-            visit.pay();
+        if let Some(response) = self.response {
+            response.send();
         }
         let count = self.confirms.len() as u64;
-        if let Some(origin) = &self.origin {
+        if let Some(connection) = &self.connection {
             if !self.confirms.is_empty() {
                 tracing::trace!(target: "walk", "confirm");
                 let mut events: Vec<Event> = self
@@ -44,54 +45,56 @@ impl Owed {
                     .into_iter()
                     .map(|(channel, number)| Event::Confirmed { channel, number, accepted: true })
                     .collect();
-                origin.outlet.post(&mut events);
+                connection.sink.post(&mut events);
             }
             if self.bytes > 0 {
-                origin.in_flight.settle(self.bytes);
+                connection.in_flight.release(self.bytes);
             }
         }
         count
     }
 }
 
-/// Batches in the order in which they were handed to the journal.
+/// Pending confirms in LSN order.
 #[derive(Debug, Default)]
-pub(crate) struct Confirms {
-    waiting: VecDeque<(Lsn, Owed)>,
+pub(crate) struct ConfirmQueue {
+    waiting: VecDeque<(Lsn, PendingConfirms)>,
 }
 
-impl Confirms {
-    /// Remembers a batch that is safe when the journal has synced `lsn`.
-    pub(crate) fn push(&mut self, lsn: Lsn, owed: Owed) {
-        self.waiting.push_back((lsn, owed));
+impl ConfirmQueue {
+    /// Defers confirms until `lsn` is durable.
+    pub(crate) fn push(&mut self, lsn: Lsn, pending: PendingConfirms) {
+        self.waiting.push_back((lsn, pending));
     }
 
-    /// Pays everything up to `durable`; returns the number of confirms.
-    pub(crate) fn durable(&mut self, durable: Lsn) -> u64 {
+    /// Sends the confirms up to `durable_lsn` and returns their number.
+    pub(crate) fn on_durable(&mut self, durable_lsn: Lsn) -> u64 {
         let mut count = 0;
-        while self.waiting.front().is_some_and(|(lsn, _)| *lsn <= durable) {
-            if let Some((_, owed)) = self.waiting.pop_front() {
-                count += owed.pay();
+        while self.waiting.front().is_some_and(|(lsn, _)| *lsn <= durable_lsn) {
+            if let Some((_, pending)) = self.waiting.pop_front() {
+                count += pending.send_confirms();
             }
         }
         count
     }
 
-    /// A batch that needs no disk is paid at once; but orders of another node wait for those before
-    /// them, for which their answer stands too. Returns the number of confirms.
-    pub(crate) fn settle(&mut self, owed: Owed) -> u64 {
+    /// Handles confirms that need no sync, and returns the number sent.
+    ///
+    /// Local confirms are sent at once. A response to another node is cumulative, so it must wait
+    /// behind all earlier entries.
+    pub(crate) fn send_or_defer(&mut self, pending: PendingConfirms) -> u64 {
         match self.waiting.back() {
-            Some((lsn, _)) if owed.visit.is_some() => {
+            Some((lsn, _)) if pending.response.is_some() => {
                 let lsn = *lsn;
-                self.waiting.push_back((lsn, owed));
+                self.waiting.push_back((lsn, pending));
                 0
             }
-            _ => owed.pay(),
+            _ => pending.send_confirms(),
         }
     }
 
-    /// Pays a batch that needs no disk.
-    pub(crate) fn pay_now(owed: Owed) -> u64 {
-        owed.pay()
+    /// Sends confirms immediately and returns their number.
+    pub(crate) fn send_now(pending: PendingConfirms) -> u64 {
+        pending.send_confirms()
     }
 }

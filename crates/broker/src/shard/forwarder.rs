@@ -9,7 +9,7 @@
 //!
 //! The queue state machine owns the dead letters and the journal holds their bodies. The forwarder
 //! holds only sequence numbers and is rebuilt after a restart or an election. Its owner calls
-//! [`Forwarder::pump`], reads the bodies in [`Forwarder::wanted`], and removes
+//! [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and removes
 //! [`Forwarder::take_finished`] from the state machine.
 
 mod lane;
@@ -24,114 +24,115 @@ use budget::Reservation;
 use metadata::effective::Overflow;
 use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
-use queue::effect::Reason;
+use queue::effect::DeadLetterReason;
 use queue::queue::Queue;
 
 use self::lane::Lane;
-use self::route::{Routed, RoutingVersion};
+use self::route::{RoutedLetter, RoutingVersion};
 use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
-use crate::shard::bodies::Bodies;
-use crate::shard::command::{Arrival, Batch, Command, Done};
-use crate::shard::desk::Desk;
-use crate::shard::memory::Purpose;
-use crate::shard::profile::Profile;
+use crate::shard::body_cache::BodyCache;
+use crate::shard::command::{Batch, Command, ConfirmTarget, Enqueue};
+use crate::shard::context::ShardContext;
+use crate::shard::memory::PoolKind;
+use crate::shard::spec::QueueSpec;
 
-/// Most messages handled by one pump, in flight to one target, or finished and not yet taken.
-const BATCH: usize = 512;
+/// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
+/// taken.
+const MAX_BATCH_MESSAGES: usize = 512;
 /// Routing steps that count as one more message of a pump, so that it cannot stall the shard.
 const ROUTING_STEPS_PER_MESSAGE: usize = 1000;
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
 const LANE_SHARE: u64 = 16;
 /// Milliseconds between checks for stalled lanes and changed routes while dead letters are pending.
-const CHECK_INTERVAL: u64 = 500;
+const CHECK_INTERVAL_MS: u64 = 500;
 /// A target that settles nothing for this long is reported in the log.
 const WARN_AFTER: Millis = Millis(3_000);
-/// Least time between two warnings of one kind about one queue.
+/// Minimum time between two warnings of the same kind for one queue.
 const WARN_INTERVAL: Millis = Millis(60_000);
 
 #[derive(Debug, Clone, Copy)]
-struct Letter {
+struct PendingLetter {
     seq: Seq,
-    reason: Reason,
+    reason: DeadLetterReason,
 }
 
 /// The queue whose dead letters are forwarded.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Source<'a> {
-    pub(crate) profile: &'a Profile,
+pub(crate) struct SourceQueue<'a> {
+    pub(crate) spec: &'a QueueSpec,
     pub(crate) queue: &'a Queue,
-    pub(crate) bodies: &'a Bodies,
+    pub(crate) bodies: &'a BodyCache,
 }
 
 /// The result of publishing one dead letter to one target.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Answer {
+pub(crate) struct ForwardResult {
     seq: Seq,
     target: QueueId,
     /// `None`: the target is unavailable, and may or may not have the message.
     accepted: Option<bool>,
 }
 
-/// Travels with a dead letter and answers its source when it is dropped, so that no failure path
-/// can lose the answer or leak the memory reservation.
+/// Accompanies a dead letter and reports the result to the source queue on drop, so that no failure
+/// path can lose the result or leak the memory reservation.
 #[derive(Debug)]
-pub(crate) struct Receipt {
+pub(crate) struct ForwardReceipt {
     inbox: Arc<Inbox>,
     source: QueueId,
-    answer: Answer,
+    result: ForwardResult,
     _memory: Reservation,
 }
 
-impl Receipt {
+impl ForwardReceipt {
     /// Reports the decision of the target. Without this call the target counts as unavailable.
-    pub(crate) fn answer(mut self, accepted: bool) {
-        self.answer.accepted = Some(accepted);
+    pub(crate) fn complete(mut self, accepted: bool) {
+        self.result.accepted = Some(accepted);
     }
 }
 
-impl Drop for Receipt {
+impl Drop for ForwardReceipt {
     fn drop(&mut self) {
-        let command = Command::DeadLettered { queue: self.source, answer: self.answer };
-        self.inbox.post(Batch::one(command));
+        let command = Command::DeadLettered { queue: self.source, result: self.result };
+        self.inbox.post(Batch::single(command));
     }
 }
 
 /// The progress of a dead letter with several targets.
 #[derive(Debug, Default)]
 struct Fanout {
-    /// Sorted; includes those that have settled it.
+    /// Sorted; includes the targets that have already settled the message.
     targets: Vec<QueueId>,
     unsettled: usize,
 }
 
 /// The state of one call to [`Forwarder::send`].
 #[derive(Debug, Default)]
-struct Pass {
+struct SendPass {
     steps: usize,
     /// The last message built, which the next lane often needs too.
-    routed: Option<Routed>,
+    routed: Option<RoutedLetter>,
 }
 
 /// Why a dead letter cannot be sent now.
-enum Blocked {
-    /// Its body must be read first.
-    Body,
+enum SendBlocked {
+    /// The body must be read from the journal first.
+    MissingBody,
     /// The pass is over; a deadline or the memory pool resumes the queue.
-    Later,
+    Throttled,
 }
 
-/// See the module documentation.
+/// Routes the dead letters of one queue and tracks them until every target has responded.
 #[derive(Debug, Default)]
 pub(crate) struct Forwarder {
-    unrouted: VecDeque<Letter>,
+    unrouted: VecDeque<PendingLetter>,
     lanes: BTreeMap<QueueId, Lane>,
     fanouts: BTreeMap<Seq, Fanout>,
-    unroutable: Vec<Letter>,
+    unroutable: Vec<PendingLetter>,
     /// No newer than the routes under which any of `unroutable` was tried.
     routing: RoutingVersion,
     reroute_at: Timestamp,
-    wanted: Vec<Seq>,
+    missing_bodies: Vec<Seq>,
     finished: Vec<Seq>,
     deadline: Option<Timestamp>,
     warn_pending_at: Timestamp,
@@ -139,8 +140,8 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    pub(crate) fn push(&mut self, seq: Seq, reason: Reason) {
-        self.unrouted.push_back(Letter { seq, reason });
+    pub(crate) fn push(&mut self, seq: Seq, reason: DeadLetterReason) {
+        self.unrouted.push_back(PendingLetter { seq, reason });
     }
 
     /// Whether no dead letter is waiting or in flight.
@@ -159,8 +160,8 @@ impl Forwarder {
     }
 
     /// The bodies that the last pump lacked, most urgent first.
-    pub(crate) fn wanted(&self) -> impl Iterator<Item = Seq> + '_ {
-        self.wanted.iter().copied()
+    pub(crate) fn missing_bodies(&self) -> impl Iterator<Item = Seq> + '_ {
+        self.missing_bodies.iter().copied()
     }
 
     /// Takes the dead letters that the queue can release.
@@ -169,63 +170,71 @@ impl Forwarder {
     }
 
     /// Sends a bounded number of dead letters. Returns whether bodies must be read.
-    pub(crate) fn pump(&mut self, desk: &mut Desk, source: Source<'_>) -> bool {
+    pub(crate) fn pump(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) -> bool {
         self.deadline = None;
-        self.wanted = Vec::new();
+        self.missing_bodies = Vec::new();
         if self.is_idle() {
             return false;
         }
-        self.retry_unroutable(desk, source);
+        self.retry_unroutable(cx, source);
         // A leader that cannot commit must not run ahead: its successor would repeat everything.
-        if self.finished.len() < BATCH {
-            self.send(desk, source);
+        if self.finished.len() < MAX_BATCH_MESSAGES {
+            self.send(cx, source);
         }
-        // A late answer or an earlier leader may have released a message that is still listed here.
-        let released =
-            self.wanted.extract_if(.., |seq| source.queue.death(*seq).is_none()).collect();
+        // A late result or a previous leader may have released a message that is still listed here.
+        let released = self
+            .missing_bodies
+            .extract_if(.., |seq| source.queue.dead_letter_reason(*seq).is_none())
+            .collect();
         self.remove(&released);
         self.lanes.retain(|_, lane| !lane.is_empty());
         if self.unrouted.is_empty() {
             self.unrouted.shrink_to(4);
         }
         if !self.is_idle() {
-            let check = Timestamp((desk.now.0 + 1).next_multiple_of(CHECK_INTERVAL));
-            let retries = self.lanes.values().map(|lane| lane.retry_at).filter(|at| *at > desk.now);
+            let check = Timestamp((cx.now.0 + 1).next_multiple_of(CHECK_INTERVAL_MS));
+            let retries = self.lanes.values().map(|lane| lane.retry_at).filter(|at| *at > cx.now);
             self.deadline = retries.chain(self.deadline).chain([check]).min();
-            self.warn_if_stuck(desk, source);
+            self.warn_if_stuck(cx, source);
         }
-        !self.wanted.is_empty()
+        !self.missing_bodies.is_empty()
     }
 
-    /// Records the answer of a target. Follow with [`Forwarder::pump`].
-    pub(crate) fn on_answer(&mut self, desk: &Desk, source: Source<'_>, answer: Answer) {
-        let Answer { seq, target, accepted } = answer;
+    /// Records the result from a target. Call [`Forwarder::pump`] afterwards.
+    pub(crate) fn on_result(
+        &mut self,
+        cx: &ShardContext,
+        source: SourceQueue<'_>,
+        result: ForwardResult,
+    ) {
+        let ForwardResult { seq, target, accepted } = result;
         let Some(lane) = self.lanes.get_mut(&target) else { return };
         let at_least_once = source.queue.settings().at_least_once;
         // A target that dead-letters what it refuses has taken over the message. Every retry would
         // add another copy behind it.
-        let refusal =
-            (accepted == Some(false)).then(|| route::settings_of(desk, target)).filter(|target| {
+        let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target)).filter(
+            |target| {
                 target.overflow != Overflow::RejectPublishDlx
                     || target.dead_letter_exchange.is_none()
-            });
+            },
+        );
         let retry = accepted.is_none() || (refusal.is_some() && at_least_once);
-        if !lane.on_answer(desk.now, seq, retry) {
+        if !lane.on_result(cx.now, seq, retry) {
             return;
         }
         if retry {
             // A message that can never fit must not block the smaller ones behind it.
             if let Some(limit) = refusal.and_then(|target| target.max_bytes)
-                && let Some(head) =
-                    lane.backlog.front().and_then(|first| source.queue.head(first.seq))
-                && u64::from(head.bytes) > limit
+                && let Some(header) =
+                    lane.backlog.front().and_then(|first| source.queue.message_meta(first.seq))
+                && u64::from(header.bytes) > limit
             {
                 lane.backlog.rotate_left(1);
             }
             return;
         }
         if refusal.is_some() {
-            self.count_drop(desk, source, DiscardReason::DeadLetterRefused);
+            self.count_drop(cx, source, DiscardReason::DeadLetterRefused);
         }
         if let Some(fanout) = self.fanouts.get_mut(&seq)
             && fanout.unsettled > 1
@@ -235,11 +244,12 @@ impl Forwarder {
         }
         self.finish(seq);
         if at_least_once {
-            desk.discards.add_confirmed();
+            cx.discards.add_confirmed();
         }
     }
 
-    /// Drops those of `seqs` that wait here, because their bodies cannot be read. Returns how many.
+    /// Drops the waiting dead letters in `seqs`, whose bodies are unreadable, and returns their
+    /// number.
     pub(crate) fn drop_unreadable(&mut self, seqs: &BTreeSet<Seq>) -> usize {
         let removed = self.remove(seqs);
         self.finished.extend(&removed);
@@ -251,32 +261,32 @@ impl Forwarder {
     /// purge has the same outcome whether or not the two are applied in one batch.
     pub(crate) fn abandon(
         &mut self,
-        desk: &mut Desk,
-        source: Source<'_>,
+        cx: &mut ShardContext,
+        source: SourceQueue<'_>,
         reason: DiscardReason,
     ) -> u64 {
-        self.send(desk, source);
-        let routed = self.lanes.values().flat_map(|lane| lane.undelivered(desk.now));
+        self.send(cx, source);
+        let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
         let routed: BTreeSet<Seq> = routed.map(|letter| letter.seq).collect();
         let count = (self.unrouted.len() + self.unroutable.len() + routed.len()) as u64;
-        desk.discards.add(reason, count);
+        cx.discards.add(reason, count);
         let Self { warn_pending_at, warn_dropped_at, .. } = *self;
         *self = Self { warn_pending_at, warn_dropped_at, ..Self::default() };
         count
     }
 
     /// Works through the backlogs of the lanes, then through the unrouted dead letters.
-    fn send(&mut self, desk: &mut Desk, source: Source<'_>) {
-        let now = desk.now;
-        let mut pass = Pass::default();
-        let due = self.lanes.iter().filter(|(_, lane)| lane.next(now).is_some());
+    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) {
+        let now = cx.now;
+        let mut pass = SendPass::default();
+        let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
         for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
-            while let Some(letter) = self.lanes[&target].next(now) {
-                let routed = match self.route(desk, source, letter, &mut pass) {
+            while let Some(letter) = self.lanes[&target].peek_sendable(now) {
+                let routed = match self.route(cx, source, letter, &mut pass) {
                     Ok(routed) => routed,
-                    Err(Blocked::Later) => return,
-                    Err(Blocked::Body) => {
-                        want(&mut self.wanted, self.lanes[&target].upcoming());
+                    Err(SendBlocked::Throttled) => return,
+                    Err(SendBlocked::MissingBody) => {
+                        add_missing(&mut self.missing_bodies, self.lanes[&target].upcoming());
                         break;
                     }
                 };
@@ -284,31 +294,29 @@ impl Forwarder {
                 lane.backlog.pop_front();
                 match routed {
                     Some(routed) if routed.targets.contains(&target) => {
-                        publish(desk, source, lane, target, letter, routed);
+                        publish(cx, source, lane, target, letter, routed);
                     }
                     // The target was deleted or unbound while the message waited for it.
-                    _ => self.assign(desk, source, letter, routed, Some(target)),
+                    _ => self.assign(cx, source, letter, routed, Some(target)),
                 }
             }
         }
         while let Some(&letter) = self.unrouted.front()
             && !self.lanes.values().any(|lane| lane.is_congested(now))
         {
-            match self.route(desk, source, letter, &mut pass) {
+            match self.route(cx, source, letter, &mut pass) {
                 // Blocking publishers does not stop this kind of growth.
-                Ok(Some(routed)) if routed.amplifies && desk.fabric.has_alarm() => {
-                    return self.warn_pending(
-                        desk,
-                        source,
-                        "a resource alarm pauses their fan-out",
-                    );
+                Ok(Some(routed)) if routed.amplifies && cx.cluster.has_alarm() => {
+                    return self.warn_pending(cx, source, "a resource alarm pauses their fan-out");
                 }
                 Ok(routed) => {
                     self.unrouted.pop_front();
-                    self.assign(desk, source, letter, routed, None);
+                    self.assign(cx, source, letter, routed, None);
                 }
-                Err(Blocked::Later) => return,
-                Err(Blocked::Body) => return want(&mut self.wanted, self.unrouted.iter()),
+                Err(SendBlocked::Throttled) => return,
+                Err(SendBlocked::MissingBody) => {
+                    return add_missing(&mut self.missing_bodies, self.unrouted.iter());
+                }
             }
         }
     }
@@ -316,24 +324,24 @@ impl Forwarder {
     /// Builds and routes a dead letter. `None`: the queue no longer has a dead letter exchange.
     fn route<'p>(
         &mut self,
-        desk: &mut Desk,
-        source: Source<'_>,
-        letter: Letter,
-        pass: &'p mut Pass,
-    ) -> Result<Option<&'p Routed>, Blocked> {
-        if pass.steps >= BATCH {
-            self.deadline = Some(desk.now + Millis(1));
-            return Err(Blocked::Later);
+        cx: &mut ShardContext,
+        source: SourceQueue<'_>,
+        letter: PendingLetter,
+        pass: &'p mut SendPass,
+    ) -> Result<Option<&'p RoutedLetter>, SendBlocked> {
+        if pass.steps >= MAX_BATCH_MESSAGES {
+            self.deadline = Some(cx.now + Millis(1));
+            return Err(SendBlocked::Throttled);
         }
-        let Some(to) = &source.profile.dead_letter else {
+        let Some(destination) = &source.spec.dead_letter else {
             pass.steps += 1;
             return Ok(None);
         };
-        // Only waits for room: each copy is charged when it is published.
-        drop(desk.reserve(Purpose::DeadLetters, source.profile.id, 0).ok_or(Blocked::Later)?);
+        // Only waits for free capacity: each copy is charged when it is published.
+        drop(cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).ok_or(SendBlocked::Throttled)?);
         if pass.routed.as_ref().is_none_or(|routed| routed.seq != letter.seq) {
-            let body = source.bodies.get(letter.seq).ok_or(Blocked::Body)?;
-            let routed = Routed::new(desk, source.profile, to, letter, &body.message);
+            let body = source.bodies.get(letter.seq).ok_or(SendBlocked::MissingBody)?;
+            let routed = RoutedLetter::new(cx, source.spec, destination, letter, &body.message);
             pass.steps += routed.routing_steps / ROUTING_STEPS_PER_MESSAGE;
             pass.routed = Some(routed);
         }
@@ -345,10 +353,10 @@ impl Forwarder {
     /// is a former target that it is no longer routed to.
     fn assign(
         &mut self,
-        desk: &mut Desk,
-        source: Source<'_>,
-        letter: Letter,
-        routed: Option<&Routed>,
+        cx: &mut ShardContext,
+        source: SourceQueue<'_>,
+        letter: PendingLetter,
+        routed: Option<&RoutedLetter>,
         obsolete: Option<QueueId>,
     ) {
         let mut fanout = self.fanouts.remove(&letter.seq).unwrap_or_default();
@@ -357,17 +365,17 @@ impl Forwarder {
             fanout.unsettled -= 1;
         }
         if let Some(routed) = routed {
-            let window = desk.memory.budget.dead_letters.capacity().div_ceil(LANE_SHARE);
+            let window = cx.memory.budget.dead_letters.capacity().div_ceil(LANE_SHARE);
             for &target in &routed.targets {
                 let Err(index) = fanout.targets.binary_search(&target) else { continue };
                 fanout.targets.insert(index, target);
                 fanout.unsettled += 1;
-                let lane = self.lanes.entry(target).or_insert_with(|| Lane::new(desk.now, window));
+                let lane = self.lanes.entry(target).or_insert_with(|| Lane::new(cx.now, window));
                 if lane.backlog.is_empty()
-                    && lane.can_send(desk.now)
-                    && desk.reserve(Purpose::DeadLetters, source.profile.id, 0).is_some()
+                    && lane.can_send(cx.now)
+                    && cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).is_some()
                 {
-                    publish(desk, source, lane, target, letter, routed);
+                    publish(cx, source, lane, target, letter, routed);
                 } else {
                     lane.backlog.push_back(letter);
                 }
@@ -383,8 +391,8 @@ impl Forwarder {
             self.unroutable.push(letter);
         } else {
             let reason =
-                routed.map_or(DiscardReason::DeadLetterUnroutable, |routed| routed.no_target);
-            self.count_drop(desk, source, reason);
+                routed.map_or(DiscardReason::DeadLetterUnroutable, |routed| routed.discard_reason);
+            self.count_drop(cx, source, reason);
             self.finish(letter.seq);
         }
     }
@@ -407,100 +415,105 @@ impl Forwarder {
             letters.retain(|letter| !seqs.contains(&letter.seq));
         }
         self.fanouts.retain(|seq, _| !removed.contains(seq));
-        self.wanted.retain(|seq| !removed.contains(seq));
+        self.missing_bodies.retain(|seq| !removed.contains(seq));
         removed
     }
 
     /// Routes the unroutable dead letters again if the outcome may have changed.
-    fn retry_unroutable(&mut self, desk: &Desk, source: Source<'_>) {
+    fn retry_unroutable(&mut self, cx: &ShardContext, source: SourceQueue<'_>) {
         if self.unroutable.is_empty() {
             if source.queue.settings().at_least_once {
-                self.routing = RoutingVersion::current(desk, source);
+                self.routing = RoutingVersion::current(cx, source);
             }
             return;
         }
-        let current = RoutingVersion::current(desk, source);
-        if desk.now < self.reroute_at || current == self.routing {
+        let current = RoutingVersion::current(cx, source);
+        if cx.now < self.reroute_at || current == self.routing {
             return;
         }
         self.routing = current;
         // Every body is read again, so under constant topology churn the pause grows with the
         // backlog: one second per 5,000 messages or 20 MB, up to a minute.
-        let pause = source.queue.dead() / 5 + source.queue.dead_bytes() / 20_000;
-        self.reroute_at = desk.now + Millis(pause.min(60_000));
+        let delay_ms =
+            source.queue.dead_letter_count() / 5 + source.queue.dead_letter_bytes() / 20_000;
+        self.reroute_at = cx.now + Millis(delay_ms.min(60_000));
         for letter in std::mem::take(&mut self.unroutable).into_iter().rev() {
             self.unrouted.push_front(letter);
         }
     }
 
-    fn count_drop(&mut self, desk: &Desk, source: Source<'_>, reason: DiscardReason) {
-        desk.discards.add(reason, 1);
-        if self.warn_dropped_at <= desk.now {
-            self.warn_dropped_at = desk.now + WARN_INTERVAL;
+    fn count_drop(&mut self, cx: &ShardContext, source: SourceQueue<'_>, reason: DiscardReason) {
+        cx.discards.add(reason, 1);
+        if self.warn_dropped_at <= cx.now {
+            self.warn_dropped_at = cx.now + WARN_INTERVAL;
             tracing::warn!(
-                queue = %source.profile.name, vhost = %source.profile.vhost, reason = reason.label(),
+                queue = %source.spec.name, vhost = %source.spec.vhost, reason = reason.label(),
                 "dropping dead letters; check the dead letter exchange, its bindings and its queues"
             );
         }
     }
 
-    fn warn_if_stuck(&mut self, desk: &Desk, source: Source<'_>) {
-        if desk.now < self.warn_pending_at {
+    fn warn_if_stuck(&mut self, cx: &ShardContext, source: SourceQueue<'_>) {
+        if cx.now < self.warn_pending_at {
             return;
         }
-        let stuck = self.lanes.iter().find(|(_, lane)| lane.progress_at + WARN_AFTER <= desk.now);
+        let stuck = self.lanes.iter().find(|(_, lane)| lane.progress_at + WARN_AFTER <= cx.now);
         if let Some((&target, _)) = stuck
-            && let Some(target) = desk.router.state().queue_by_id(target)
+            && let Some(target) = cx.router.state().queue_by_id(target)
         {
             let cause = format!("target queue '{}' is unavailable or full", target.name);
-            self.warn_pending(desk, source, &cause);
+            self.warn_pending(cx, source, &cause);
         } else if !self.unroutable.is_empty() {
-            self.warn_pending(desk, source, "they are unroutable or would form a cycle");
+            self.warn_pending(cx, source, "they are unroutable or would form a cycle");
         }
     }
 
-    fn warn_pending(&mut self, desk: &Desk, source: Source<'_>, cause: &str) {
-        if self.warn_pending_at <= desk.now {
-            self.warn_pending_at = desk.now + WARN_INTERVAL;
+    fn warn_pending(&mut self, cx: &ShardContext, source: SourceQueue<'_>, cause: &str) {
+        if self.warn_pending_at <= cx.now {
+            self.warn_pending_at = cx.now + WARN_INTERVAL;
             tracing::warn!(
-                queue = %source.profile.name, vhost = %source.profile.vhost,
-                pending = source.queue.dead(), cause,
+                queue = %source.spec.name, vhost = %source.spec.vhost,
+                pending = source.queue.dead_letter_count(), cause,
                 "cannot forward dead letters; they are kept until this is resolved or the queue is purged"
             );
         }
     }
 }
 
-fn want<'a>(wanted: &mut Vec<Seq>, letters: impl Iterator<Item = &'a Letter>) {
+fn add_missing<'a>(
+    missing_bodies: &mut Vec<Seq>,
+    letters: impl Iterator<Item = &'a PendingLetter>,
+) {
     // Several lanes may wait for the same bodies.
-    let known: BTreeSet<Seq> = wanted.iter().copied().collect();
-    let seqs = letters.take(BATCH.saturating_sub(known.len())).map(|letter| letter.seq);
-    wanted.extend(seqs.filter(|seq| !known.contains(seq)));
+    let listed: BTreeSet<Seq> = missing_bodies.iter().copied().collect();
+    let seqs =
+        letters.take(MAX_BATCH_MESSAGES.saturating_sub(listed.len())).map(|letter| letter.seq);
+    missing_bodies.extend(seqs.filter(|seq| !listed.contains(seq)));
 }
 
 fn publish(
-    desk: &Desk,
-    source: Source<'_>,
+    cx: &ShardContext,
+    source: SourceQueue<'_>,
     lane: &mut Lane,
     target: QueueId,
-    letter: Letter,
-    routed: &Routed,
+    letter: PendingLetter,
+    routed: &RoutedLetter,
 ) {
-    let bytes = (routed.content.message().encoded_len() + Arrival::OVERHEAD) as u64;
+    let bytes = (routed.content.message().encoded_len() + Enqueue::OVERHEAD) as u64;
     lane.on_sent(letter, bytes);
-    let receipt = Receipt {
-        inbox: Arc::clone(&desk.inbox),
-        source: source.profile.id,
-        answer: Answer { seq: letter.seq, target, accepted: None },
-        _memory: desk.memory.budget.dead_letters.charge(bytes),
+    let receipt = ForwardReceipt {
+        inbox: Arc::clone(&cx.inbox),
+        source: source.spec.id,
+        result: ForwardResult { seq: letter.seq, target, accepted: None },
+        _memory: cx.memory.budget.dead_letters.charge(bytes),
     };
-    let arrival = Arrival {
+    let enqueue = Enqueue {
         queue: target,
         content: routed.content.clone(),
-        persistent: routed.facts.persistent,
-        priority: routed.facts.priority,
+        persistent: routed.options.persistent,
+        priority: routed.options.priority,
         ttl: None,
-        done: Done::DeadLetter(Box::new(receipt)),
+        confirm_target: ConfirmTarget::DeadLetter(Box::new(receipt)),
     };
-    desk.shards.post(target, Batch::one(Command::Publish(arrival)));
+    cx.shards.post(target, Batch::single(Command::Publish(enqueue)));
 }

@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use wire::properties::Properties;
 
-use crate::shard::ground::Ground;
+use crate::shard::storage::ShardStorage;
 
 /// Allows one read at a time, so that monitoring holds at most one body in memory.
-static READS: Semaphore = Semaphore::const_new(1);
+static READ_PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// The result of a queue's last read.
 pub(crate) type Cache = Arc<Mutex<Option<(Seq, Option<u64>)>>>;
@@ -26,17 +26,17 @@ pub(crate) enum HeadTimestamp {
     Known(Option<u64>),
     OnDisk {
         seq: Seq,
-        journal: Weak<dyn Ground>,
+        journal: Weak<dyn ShardStorage>,
         cache: Cache,
     },
 }
 
 impl HeadTimestamp {
-    pub(crate) fn of(message: &Message) -> Self {
-        Self::Known(property(message))
+    pub(crate) fn from_message(message: &Message) -> Self {
+        Self::Known(timestamp_property(message))
     }
 
-    pub(crate) fn on_disk(seq: Seq, journal: &Arc<dyn Ground>, cache: &Cache) -> Self {
+    pub(crate) fn on_disk(seq: Seq, journal: &Arc<dyn ShardStorage>, cache: &Cache) -> Self {
         match *cache.lock() {
             Some((cached, timestamp)) if cached == seq => Self::Known(timestamp),
             _ => Self::OnDisk { seq, journal: Arc::downgrade(journal), cache: Arc::clone(cache) },
@@ -54,17 +54,17 @@ impl HeadTimestamp {
     /// Reads the message if necessary. If this is cancelled, the result still reaches the cache.
     pub(crate) async fn load(&mut self, queue: QueueId) {
         let Self::OnDisk { seq, journal, cache } = self.clone() else { return };
-        let permit = READS.acquire().await;
+        let permit = READ_PERMIT.acquire().await;
         let Some(journal) = journal.upgrade() else { return };
         let (sender, receiver) = oneshot::channel();
-        journal.read_later(
+        journal.read_in_background(
             queue.into(),
             vec![seq],
             Box::new(move |mut records| {
                 let message = records.pop().and_then(|record| Message::decode(record.ok()?).ok());
-                if let Some(timestamp) = message.map(|message| property(&message)) {
+                if let Some(timestamp) = message.map(|message| timestamp_property(&message)) {
                     *cache.lock() = Some((seq, timestamp));
-                    super::command::answer(sender, timestamp);
+                    super::command::send_reply(sender, timestamp);
                 }
                 drop(permit);
             }),
@@ -73,6 +73,6 @@ impl HeadTimestamp {
     }
 }
 
-fn property(message: &Message) -> Option<u64> {
-    Properties::scan(message.properties()).ok()?.timestamp
+fn timestamp_property(message: &Message) -> Option<u64> {
+    Properties::parse(message.properties()).ok()?.timestamp
 }

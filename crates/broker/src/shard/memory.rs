@@ -1,5 +1,5 @@
-//! Reservations by the queues of a shard. A shard cannot block, so a queue that finds a pool full
-//! is put on a wait list and resumed in a later turn, in FIFO order.
+//! Memory reservations by the queues of a shard. A shard cannot block, so a queue that finds a pool
+//! full is put on a wait list and resumed in a later batch, in FIFO order.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -9,13 +9,13 @@ use std::task::{Context, Waker};
 use budget::{MemoryBudget, Pool, Reservation, Reserve};
 use model::id::QueueId;
 
-use super::desk::Desk;
-use super::{Shard, busy};
+use super::context::ShardContext;
+use super::{Shard, mark_cluster_dirty};
 use crate::inbox::Inbox;
 
 /// The pools that queues wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum PoolKind {
     Reads,
     DeadLetters,
 }
@@ -33,7 +33,7 @@ struct WaitList {
     members: BTreeSet<QueueId>,
     /// The queue that is being resumed, which goes ahead of the list.
     resumed: Option<QueueId>,
-    /// An empty request that wakes the shard when the pool has room.
+    /// A zero-byte request that wakes the shard when the pool has capacity.
     probe: Option<Reserve>,
 }
 
@@ -43,16 +43,16 @@ impl ShardMemory {
     }
 
     /// Whether `queue` is on the wait list, in which case it will be resumed.
-    pub(crate) fn is_waiting(&self, purpose: Purpose, queue: QueueId) -> bool {
-        self.waiting[purpose as usize].members.contains(&queue)
+    pub(crate) fn is_waiting(&self, kind: PoolKind, queue: QueueId) -> bool {
+        self.waiting[kind as usize].members.contains(&queue)
     }
 
-    fn parts(&mut self, purpose: Purpose) -> (&Pool, &mut WaitList) {
-        let pool = match purpose {
-            Purpose::Reads => &self.budget.reads,
-            Purpose::DeadLetters => &self.budget.dead_letters,
+    fn pool_and_wait_list(&mut self, kind: PoolKind) -> (&Pool, &mut WaitList) {
+        let pool = match kind {
+            PoolKind::Reads => &self.budget.reads,
+            PoolKind::DeadLetters => &self.budget.dead_letters,
         };
-        (pool, &mut self.waiting[purpose as usize])
+        (pool, &mut self.waiting[kind as usize])
     }
 }
 
@@ -62,29 +62,30 @@ impl std::task::Wake for Inbox {
     }
 }
 
-impl Desk {
-    /// Reserves `bytes` for `queue`. After `None`, the queue's `resume` method is called once the
-    /// pool has room.
+impl ShardContext {
+    /// Reserves `bytes` for `queue`. If this returns `None`, the queue's `resume` method is called
+    /// once the pool has capacity.
     pub(crate) fn reserve(
         &mut self,
-        purpose: Purpose,
+        kind: PoolKind,
         queue: QueueId,
         bytes: u64,
     ) -> Option<Reservation> {
-        let (pool, list) = self.memory.parts(purpose);
+        let (pool, list) = self.memory.pool_and_wait_list(kind);
         let is_first = list.order.is_empty() || list.resumed == Some(queue);
         let reservation = is_first.then(|| pool.try_reserve(bytes)).flatten();
         if reservation.is_none() && list.members.insert(queue) {
             list.order.push_back(queue);
-            // The next turn registers the shard with the pool.
+            // The next batch registers the shard's waker with the pool.
             self.inbox.wake();
         }
         reservation
     }
 
-    /// The next waiting queue if the pool has room; otherwise the pool will wake the shard.
-    fn next_to_resume(&mut self, purpose: Purpose) -> Option<QueueId> {
-        let (pool, list) = self.memory.parts(purpose);
+    /// Pops the next waiting queue if the pool has capacity; otherwise the pool will wake the
+    /// shard.
+    fn next_to_resume(&mut self, kind: PoolKind) -> Option<QueueId> {
+        let (pool, list) = self.memory.pool_and_wait_list(kind);
         list.resumed = None;
         let queue = *list.order.front()?;
         let waker = Waker::from(Arc::clone(&self.inbox));
@@ -100,13 +101,13 @@ impl Desk {
 }
 
 impl Shard {
-    /// Resumes queues that wait for memory, while their pool has room.
+    /// Resumes queues that wait for memory, while their pool has capacity.
     pub(super) fn resume_waiting(&mut self) {
-        for purpose in [Purpose::Reads, Purpose::DeadLetters] {
-            while let Some(id) = self.desk.next_to_resume(purpose) {
-                match busy(&mut self.cluster, &mut self.busy, id) {
-                    Some(queue) => queue.resume(&mut self.desk),
-                    None => self.follow_up(id, super::Slot::resume),
+        for kind in [PoolKind::Reads, PoolKind::DeadLetters] {
+            while let Some(id) = self.cx.next_to_resume(kind) {
+                match mark_cluster_dirty(&mut self.cluster_queues, &mut self.dirty_cluster, id) {
+                    Some(queue) => queue.resume(&mut self.cx),
+                    None => self.with_live_or_deleted(id, super::ClassicQueue::resume),
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Events on their way to connections, gathered during one turn of the shard.
+//! Buffers events per connection, so that a batch needs only one post to each mailbox.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,40 +6,41 @@ use std::sync::Arc;
 use amqp::request::Event;
 use model::id::{ConnectionId, QueueId};
 
-use crate::origin::Origin;
-use crate::outlet::Outlet;
+use crate::connection_handle::ConnectionHandle;
+use crate::event_sink::EventSink;
 
-/// Names an outbox; valid as long as one of its users is.
+/// A reference to an outbox, valid until it is passed to [`Outboxes::release`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OutboxId(usize);
 
 #[derive(Debug)]
 struct Outbox {
-    origin: Arc<Origin>,
-    users: usize,
+    connection: Arc<ConnectionHandle>,
+    ref_count: usize,
     events: Vec<Event>,
 }
 
 /// One outbox for each connection that consumes from this shard.
 #[derive(Debug, Default)]
 pub(crate) struct Outboxes {
-    /// A connection of another node has one for each queue.
+    /// A remote connection has a separate outbox for each queue.
     by_connection: HashMap<(ConnectionId, Option<QueueId>), OutboxId>,
     slots: Vec<Option<Outbox>>,
     free: Vec<usize>,
-    filled: Vec<usize>,
+    dirty: Vec<usize>,
 }
 
 impl Outboxes {
-    /// Registers one more user of a connection's outbox.
-    pub(crate) fn join(&mut self, origin: &Arc<Origin>) -> OutboxId {
-        if let Some(&id) = self.by_connection.get(&key(origin)) {
+    /// Returns a counted reference to the connection's outbox, creating the outbox if necessary.
+    pub(crate) fn acquire(&mut self, connection: &Arc<ConnectionHandle>) -> OutboxId {
+        if let Some(&id) = self.by_connection.get(&outbox_key(connection)) {
             if let Some(outbox) = &mut self.slots[id.0] {
-                outbox.users += 1;
+                outbox.ref_count += 1;
             }
             return id;
         }
-        let outbox = Outbox { origin: Arc::clone(origin), users: 1, events: Vec::new() };
+        let outbox =
+            Outbox { connection: Arc::clone(connection), ref_count: 1, events: Vec::new() };
         let index = if let Some(index) = self.free.pop() {
             self.slots[index] = Some(outbox);
             index
@@ -47,50 +48,49 @@ impl Outboxes {
             self.slots.push(Some(outbox));
             self.slots.len() - 1
         };
-        self.by_connection.insert(key(origin), OutboxId(index));
+        self.by_connection.insert(outbox_key(connection), OutboxId(index));
         OutboxId(index)
     }
 
-    /// Ends what [`Outboxes::join`] began. What has been gathered is still sent.
-    pub(crate) fn leave(&mut self, id: OutboxId) {
+    /// Releases a reference. Releasing the last reference flushes and removes the outbox.
+    pub(crate) fn release(&mut self, id: OutboxId) {
         let Some(outbox) = &mut self.slots[id.0] else { return };
-        outbox.users -= 1;
-        if outbox.users == 0 {
+        outbox.ref_count -= 1;
+        if outbox.ref_count == 0 {
             if !outbox.events.is_empty() {
-                outbox.origin.outlet.post(&mut outbox.events);
+                outbox.connection.sink.post(&mut outbox.events);
             }
-            self.by_connection.remove(&key(&outbox.origin));
+            self.by_connection.remove(&outbox_key(&outbox.connection));
             self.slots[id.0] = None;
             self.free.push(id.0);
         }
     }
 
-    /// Adds an event.
     pub(crate) fn push(&mut self, id: OutboxId, event: Event) {
         if let Some(outbox) = &mut self.slots[id.0] {
             if outbox.events.is_empty() {
-                self.filled.push(id.0);
+                self.dirty.push(id.0);
             }
             outbox.events.push(event);
         }
     }
 
-    /// Sends what has been gathered.
+    /// Posts all buffered events.
     pub(crate) fn flush(&mut self) {
-        for index in self.filled.drain(..) {
+        for index in self.dirty.drain(..) {
             if let Some(outbox) = &mut self.slots[index]
                 && !outbox.events.is_empty()
             {
-                outbox.origin.outlet.post(&mut outbox.events);
+                outbox.connection.sink.post(&mut outbox.events);
             }
         }
     }
 }
 
-fn key(origin: &Origin) -> (ConnectionId, Option<QueueId>) {
-    let queue = match &origin.outlet {
-        Outlet::Mailbox(_) => None,
-        Outlet::Away(way) => Some(way.queue),
+fn outbox_key(connection: &ConnectionHandle) -> (ConnectionId, Option<QueueId>) {
+    let queue = match &connection.sink {
+        EventSink::Mailbox(_) => None,
+        EventSink::Remote(sink) => Some(sink.queue),
     };
-    (origin.id, queue)
+    (connection.id, queue)
 }

@@ -1,10 +1,10 @@
-//! Checks of the data directory that come before anything in it is changed.
+//! Integrity checks that run before anything in the data directory is modified.
 
 use std::path::Path;
 
 use journal::disk::real::RealDisk;
 use journal::error::OpenError;
-use journal::loss::{self, Checked};
+use journal::loss::{self, CheckResult};
 use metadata::objects::queue::QueueKind;
 use metadata::state::State;
 use model::id::NodeId;
@@ -20,31 +20,31 @@ use crate::start::StartError;
 /// # Errors
 /// The directory has another format version, is in use or cannot be read; it is unchanged then.
 pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartError> {
-    let failed = |error: OpenError| StartError(error.to_string());
-    let known = identity::read(data_dir).map_err(StartError)?;
-    let expected = known.as_ref().and_then(|known| known.journal);
-    let loss = match (loss::check(&RealDisk, dir).map_err(failed)?, expected) {
+    let open_error = |error: OpenError| StartError(error.to_string());
+    let stored = identity::read(data_dir).map_err(StartError)?;
+    let expected = stored.as_ref().and_then(|stored| stored.journal);
+    let loss = match (loss::check(&RealDisk, dir).map_err(open_error)?, expected) {
         (None, None) => None,
         (None, Some(_)) => Some("the directory is missing or empty".to_owned()),
         (Some(found), Some(uid)) if found.uid != uid => {
             Some("it was replaced by another journal".to_owned())
         }
-        (Some(Checked { uid, losses }), _) if losses.is_empty() => return Ok(uid),
+        (Some(CheckResult { uid, losses }), _) if losses.is_empty() => return Ok(uid),
         (Some(found), _) => Some(loss::describe(&found.losses)),
     };
     if let Some(loss) = loss {
-        if known.is_none() {
-            return Err(lost_identity(data_dir));
+        if stored.is_none() {
+            return Err(lost_identity_error(data_dir));
         }
         loss_log::record(data_dir, dir, &loss)
             .map_err(|error| StartError(format!("failed to record the loss: {error}")))?;
-        identity::update(data_dir, |identity| identity.resync = identity.data_set != 0)
+        identity::update(data_dir, |identity| identity.resync = identity.cluster_id != 0)
             .map_err(StartError)?;
     }
-    loss::accept(&RealDisk, dir).map_err(failed)
+    loss::accept(&RealDisk, dir).map_err(open_error)
 }
 
-pub(super) fn lost_identity(data_dir: &Path) -> StartError {
+pub(super) fn lost_identity_error(data_dir: &Path) -> StartError {
     StartError(format!(
         "data_dir {} has lost its identity file; restore it, or start with an empty directory and \
          let the node join again",
@@ -53,16 +53,16 @@ pub(super) fn lost_identity(data_dir: &Path) -> StartError {
 }
 
 /// Logs an unacknowledged loss, with the durable queues whose only copy is in the node's journal.
-pub(super) fn report_loss(data_dir: &Path, state: &State, me: NodeId) {
-    const NAMED: usize = 50;
+pub(super) fn report_loss(data_dir: &Path, state: &State, local_id: NodeId) {
+    const MAX_LISTED_QUEUES: usize = 50;
     let Some(loss) = loss_log::unacknowledged(data_dir) else { return };
     let mut queues: Vec<String> = state
         .all_queues()
-        .filter(|queue| queue.durable && queue.stream(me).is_some())
-        .filter(|queue| queue.kind == QueueKind::Classic || !has_other_copy(queue, me))
+        .filter(|queue| queue.durable && queue.stream(local_id).is_some())
+        .filter(|queue| queue.kind == QueueKind::Classic || !has_other_copy(queue, local_id))
         .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))
         .collect();
     let unreplicated_queues = queues.len();
-    queues.truncate(NAMED);
+    queues.truncate(MAX_LISTED_QUEUES);
     tracing::error!(unreplicated_queues, ?queues, "{loss}");
 }

@@ -1,245 +1,257 @@
-//! `leveret recover-metadata`: a cluster whose majority is lost for good goes on from one node.
+//! `leveret recover-metadata`: rebuilds a cluster from one node after the permanent loss of a
+//! majority.
 //!
 //! ```text
-//!  what this node has of the topology, all of it ─► plan ─► said ─► confirmed?
-//!     │ in the identity: recovering, and the new data set
-//!     │ in the journal:  each group that has a member here founded anew by it alone, the metadata
-//!     │                  group last, with the plan's commands behind
-//!     └ in the identity: not recovering any more
+//!  replay the whole local metadata log ─► plan ─► print ─► confirmed?
+//!     1. identity file: set `recovering` and the new cluster ID
+//!     2. journal: make this node the only member of each local Raft group; the metadata
+//!        group comes last, followed by the plan's commands
+//!     3. identity file: clear `recovering`
 //! ```
 //!
-//! The topology goes on under another data set, so that no node of before can talk to this one (see
-//! [`crate::cluster::admission`]). Cut off anywhere, the node does not start, and doing it again does
-//! all of it.
+//! The new cluster ID keeps nodes of the old cluster from connecting (see
+//! [`crate::cluster::admission`]). If the command is interrupted, the node refuses to start until
+//! it is run again, which repeats all steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::command::{Command, MemberName, PutNode, SerialQueueId};
-use metadata::coordination::Coordination;
+use metadata::command::{Command, MemberRef, PutNode, SerdeQueueId};
+use metadata::coordination::CoordinationCommand;
 use metadata::objects::node::Node;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::id::{NodeId, QueueId, Seq, StreamId};
-use quorum::log::Log;
-use quorum::offline::{Dormant, Part};
-use quorum::recovered::Recovered;
+use quorum::log::RaftJournal;
+use quorum::offline::{OfflineLog, ReplayItem};
+use quorum::recovered::RecoveredLog;
 
-use crate::cluster::GROUP;
-use crate::cluster::identity;
 use crate::cluster::proposal::Proposal;
+use crate::cluster::{METADATA_GROUP, identity};
 use crate::config::Config;
-use crate::node::tool_name;
+use crate::metadata_store::MetadataStore;
+use crate::node::qualified_node_name;
 use crate::router::Router;
-use crate::start::{Opened, StartError, has_stream, together};
-use crate::topology::Topology;
+use crate::start::{OpenedStorage, StartError, clustered, has_stream};
 
-/// How many things of a kind are listed by name.
-const LISTED: usize = 20;
+/// Maximum number of lost queues that the summary lists by name.
+const MAX_LISTED_QUEUES: usize = 20;
 
-/// What was done.
+/// The outcome of [`recover`].
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Done {
-    /// Nothing: this name of the cluster has to be confirmed.
+pub(crate) enum RecoverOutcome {
+    /// Nothing was changed. Holds the cluster name that the operator must confirm.
     NotConfirmed(String),
-    /// The topology was recovered.
     Recovered,
 }
 
-/// A topology as one node has it, and its journal.
-pub(super) struct Found {
+/// The metadata and storage of a stopped node.
+pub(super) struct OfflineMetadata {
     pub(super) state: Arc<State>,
     /// The log of the metadata group.
-    pub(super) dormant: Dormant,
-    pub(super) opened: Opened,
+    pub(super) offline_log: OfflineLog,
+    pub(super) opened: OpenedStorage,
 }
 
-/// What becomes of the topology.
+/// The changes that a recovery makes to the metadata.
 #[derive(Debug, Default)]
-struct Plan {
-    /// Nodes that are forgotten.
-    nodes: Vec<Arc<Node>>,
-    /// Quorum queues that go on with this node's member alone.
+struct RecoveryPlan {
+    forgotten_nodes: Vec<Arc<Node>>,
+    /// Quorum queues that continue with the local member as their only member.
     kept: Vec<Arc<Queue>>,
-    /// Queues that are gone, and why.
+    /// Queues to delete, each with the reason.
     lost: Vec<(Arc<Queue>, String)>,
 }
 
-/// Recovers the topology from `data_dir` if the cluster's name is confirmed. `say` is given lines.
+/// Prints the recovery plan line by line through `print`, and executes it if `confirmed` is the
+/// name of the cluster.
 ///
 /// # Errors
-/// What is wrong with the directory. Nothing has changed then, or it can be done again.
+/// Fails if the data directory is unusable. It is safe to retry after an error.
 pub(crate) fn recover(
     config: Config,
     confirmed: Option<&str>,
-    say: &mut dyn FnMut(&str),
-) -> Result<Done, StartError> {
+    print: &mut dyn FnMut(&str),
+) -> Result<RecoverOutcome, StartError> {
     let directory = config.data_dir.clone();
     if identity::read(&directory).map_err(StartError)?.is_none() {
-        return Err(StartError(format!("data_dir {} is no node's", directory.display())));
+        return Err(StartError(format!("{} is not a Leveret data directory", directory.display())));
     }
-    let found = Found::read(Opened::open(config, None)?)?;
-    let Found { state, dormant, opened } = found;
-    let me = opened.me;
-    let known = state.node(me.node).map(Arc::clone).ok_or_else(|| {
-        StartError(format!("node {} is not known to the topology that it has", me.node))
+    let offline = OfflineMetadata::read(OpenedStorage::open(config, None)?)?;
+    let OfflineMetadata { state, offline_log, opened } = offline;
+    let local = opened.local;
+    let local_record = state.node(local.node).map(Arc::clone).ok_or_else(|| {
+        StartError(format!("node {} is not registered in its local metadata", local.node))
     })?;
-    let cluster = name_of(&state, &opened.config);
+    let cluster = cluster_name(&state, &opened.config);
 
-    let Opened { journal, recovery, starts, resync, .. } = opened;
-    let mut groups: BTreeMap<StreamId, Recovered> = BTreeMap::new();
+    let OpenedStorage { journal, recovery, boot_nonces, resync, .. } = opened;
+    let mut groups: BTreeMap<StreamId, RecoveredLog> = BTreeMap::new();
     let members = state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum);
-    let here: BTreeSet<StreamId> = members.filter_map(|queue| queue.stream(me.node)).collect();
-    for known in recovery.streams().iter().filter(|known| here.contains(&known.stream)) {
-        groups.insert(known.stream, Recovered::new(known.highest));
+    let local_streams: BTreeSet<StreamId> =
+        members.filter_map(|queue| queue.stream(local.node)).collect();
+    for info in recovery.streams().iter().filter(|info| local_streams.contains(&info.stream)) {
+        groups.insert(info.stream, RecoveredLog::new(info.highest_seq));
     }
-    let note = |stream, seq: Seq, head: &[u8], bytes| {
+    let on_record = |stream, seq: Seq, meta: &[u8], bytes| {
         if let Some(group) = groups.get_mut(&stream) {
-            group.note(seq, head, bytes);
+            group.add_record(seq, meta, bytes);
         }
     };
-    recovery.for_each(note).map_err(|error| StartError(format!("journal: {error}")))?;
-    let mut dormants: BTreeMap<QueueId, Result<Dormant, String>> = BTreeMap::new();
+    recovery.for_each(on_record).map_err(|error| StartError(format!("journal: {error}")))?;
+    let mut queue_logs: BTreeMap<QueueId, Result<OfflineLog, String>> = BTreeMap::new();
     for queue in state.all_queues() {
-        if let Some(stream) = queue.stream(me.node).filter(|stream| here.contains(stream)) {
+        if let Some(stream) =
+            queue.stream(local.node).filter(|stream| local_streams.contains(stream))
+        {
             let recovered = groups.remove(&stream).unwrap_or_default();
-            dormants.insert(queue.id, Dormant::new(stream, recovered));
+            queue_logs.insert(queue.id, OfflineLog::new(stream, recovered));
         }
     }
 
-    let plan = Plan::of(&state, me.node, |queue| match dormants.get(&queue) {
-        None => Err("it has no member on this node".into()),
-        Some(Err(reason)) => Err(format!("its member on this node cannot be used: {reason}")),
+    let plan = RecoveryPlan::new(&state, local.node, |queue| match queue_logs.get(&queue) {
+        None => Err("no member on this node".into()),
+        Some(Err(reason)) => Err(format!("the member on this node is unusable: {reason}")),
         Some(Ok(_)) => Ok(()),
     });
-    plan.say(&state, &known, &cluster, &dormant, say);
+    plan.print_summary(&state, &local_record, &cluster, &offline_log, print);
     if resync {
-        say(
-            "This node's journal has lost data, so its topology and queues may be incomplete. Recover from an intact node if there is one.",
+        print(
+            "This node's journal has lost data, so its metadata and queues may be incomplete. \
+             Recover from an intact node if there is one.",
         );
     }
     if confirmed != Some(cluster.as_str()) {
-        return Ok(Done::NotConfirmed(cluster));
+        return Ok(RecoverOutcome::NotConfirmed(cluster));
     }
 
-    let data_set = loop {
-        let drawn: u64 = rand::random();
-        if drawn != 0 && drawn != state.data_set() {
-            break drawn;
+    let cluster_id = loop {
+        let candidate: u64 = rand::random();
+        if candidate != 0 && candidate != state.cluster_id() {
+            break candidate;
         }
     };
     let put = PutNode {
-        id: me.node.0,
-        name: Arc::clone(&known.name),
-        address: known.address.clone(),
-        role: known.role,
-        boot: me.boot,
-        starts,
-        zone: known.zone.clone(),
+        id: local.node.0,
+        name: Arc::clone(&local_record.name),
+        address: local_record.address.clone(),
+        role: local_record.role,
+        boot: local.boot,
+        boot_nonces,
+        zone: local_record.zone.clone(),
     };
-    let commands = plan.commands(put, data_set);
+    let commands = plan.commands(put, cluster_id);
     let mut after = State::clone(&state);
     for command in &commands {
         after.apply(command.clone()).map_err(|refusal| {
-            StartError(format!("the recovered topology would be refused: {refusal}"))
+            StartError(format!("the recovery plan cannot be applied to the metadata: {refusal}"))
         })?;
     }
     let commands: Vec<Bytes> = commands.iter().map(Command::encode).collect();
-    let word = Proposal { sender: me, first: 1, commands }.encode();
+    let proposal = Proposal { sender: local, first_seq: 1, commands }.encode();
 
     identity::update(&directory, |identity| {
-        identity.noted = identity.starts.len().saturating_sub(1);
-        (identity.overtaken, identity.resync) = (false, false);
-        (identity.formed, identity.data_set, identity.recovering) = (true, data_set, true);
+        identity.registered_index = identity.boot_nonces.len().saturating_sub(1);
+        (identity.superseded, identity.resync) = (false, false);
+        (identity.formed, identity.cluster_id, identity.recovering) = (true, cluster_id, true);
     })
     .map_err(StartError)?;
     let mut ops = Vec::new();
     for queue in &plan.kept {
-        if let Some(Ok(dormant)) = dormants.get(&queue.id) {
-            ops.extend(dormant.refound(me.node, None));
+        if let Some(Ok(offline_log)) = queue_logs.get(&queue.id) {
+            ops.extend(offline_log.force_shrink(local.node, None));
         }
     }
-    ops.extend(dormant.refound(me.node, Some(word)));
+    ops.extend(offline_log.force_shrink(local.node, Some(proposal)));
     journal.submit(ops);
-    close(journal)?;
+    close_journal(journal)?;
     identity::update(&directory, |identity| identity.recovering = false).map_err(StartError)?;
-    Ok(Done::Recovered)
+    Ok(RecoverOutcome::Recovered)
 }
 
-/// Waits until all of it is on the disk.
-pub(super) fn close(journal: Arc<journal::journal::Journal>) -> Result<(), StartError> {
+/// Closes the journal, blocking until all submitted writes are durable.
+pub(super) fn close_journal(journal: Arc<journal::journal::Journal>) -> Result<(), StartError> {
     let journal = Arc::into_inner(journal)
         .ok_or_else(|| StartError("the journal is still in use in this process".into()))?;
     journal.close().map_err(|error| StartError(format!("journal: {error}")))
 }
 
-impl Found {
-    /// Reads the topology of a node of a cluster, with all that is in its log.
-    pub(super) fn read(opened: Opened) -> Result<Self, StartError> {
+impl OfflineMetadata {
+    /// Rebuilds the metadata of a clustered node from its entire Raft log, including uncommitted
+    /// entries.
+    pub(super) fn read(opened: OpenedStorage) -> Result<Self, StartError> {
         let directory = opened.config.data_dir.display();
-        if !has_stream(&opened.recovery, GROUP.stream()) {
-            return Err(StartError(format!(
-                "data_dir {directory} has no part of a cluster's topology"
-            )));
+        if !has_stream(&opened.recovery, METADATA_GROUP.stream()) {
+            return Err(StartError(format!("data_dir {directory} contains no cluster metadata")));
         }
-        let failed =
-            |error: String| StartError(format!("the topology in data_dir {directory}: {error}"));
-        let dormant =
-            Dormant::new(GROUP.stream(), together::recovered(&opened)?).map_err(failed)?;
+        let load_error = |error: String| {
+            StartError(format!("failed to load metadata from data_dir {directory}: {error}"))
+        };
+        let offline_log =
+            OfflineLog::new(METADATA_GROUP.stream(), clustered::recover_metadata_log(&opened)?)
+                .map_err(load_error)?;
         let router = Arc::new(Router::new(State::new()));
-        let place = opened.place(None);
-        let topology = Topology::new(opened.parts(&router, place), State::new(), 0, 0);
-        let log: &dyn Log = &*opened.journal;
-        dormant
+        let place = opened.local_node(None);
+        let metadata_store =
+            MetadataStore::new(opened.metadata_store_parts(&router, place), State::new(), 0, 0);
+        let log: &dyn RaftJournal = &*opened.journal;
+        offline_log
             .replay(log, |part| match part {
-                Part::Checkpoint(index, state) => topology.install(index, state).map(drop),
-                Part::Entries(entries) => topology.commit(&entries).map(drop),
+                ReplayItem::Snapshot(index, state) => {
+                    metadata_store.install_snapshot(index, state).map(drop)
+                }
+                ReplayItem::Entries(entries) => metadata_store.apply_committed(&entries).map(drop),
             })
-            .map_err(failed)?;
+            .map_err(load_error)?;
         let state = router.state();
-        Ok(Self { state, dormant, opened })
+        Ok(Self { state, offline_log, opened })
     }
 }
 
-/// What the cluster is called.
-fn name_of(state: &State, config: &Config) -> String {
-    let given = state.global_parameter("cluster_name");
-    if let Some(name) = given.and_then(|given| given.value.as_str()) {
+/// Returns the cluster name that a running node would report.
+fn cluster_name(state: &State, config: &Config) -> String {
+    let parameter = state.global_parameter("cluster_name");
+    if let Some(name) = parameter.and_then(|parameter| parameter.value.as_str()) {
         return name.to_owned();
     }
-    if !config.cluster.given_name.is_empty() {
-        return config.cluster.given_name.clone();
+    if !config.cluster.configured_name.is_empty() {
+        return config.cluster.configured_name.clone();
     }
     let first = state.nodes().min_by_key(|node| node.number);
-    tool_name(first.map_or("", |node| &node.name))
+    qualified_node_name(first.map_or("", |node| &node.name))
 }
 
-/// Whether this node has nothing of a classic queue.
-fn is_elsewhere(state: &State, queue: &Queue, me: NodeId) -> bool {
+/// Returns whether this node has no copy of a classic queue.
+fn is_remote(state: &State, queue: &Queue, local_id: NodeId) -> bool {
     match queue.journal.as_deref().and_then(|name| state.journal(name)) {
-        Some(journal) => !journal.is_on(me),
-        None => queue.home != me,
+        Some(journal) => !journal.is_on(local_id),
+        None => queue.home != local_id,
     }
 }
 
-impl Plan {
-    /// `usable`: whether this node's member of a quorum queue can go on.
-    fn of(state: &State, me: NodeId, usable: impl Fn(QueueId) -> Result<(), String>) -> Self {
-        let nodes = state.nodes().filter(|node| node.id != me).map(Arc::clone).collect();
-        let mut plan = Self { nodes, ..Self::default() };
+impl RecoveryPlan {
+    /// Plans a recovery. `usable` checks that the local member of a quorum queue can be kept.
+    fn new(
+        state: &State,
+        local_id: NodeId,
+        usable: impl Fn(QueueId) -> Result<(), String>,
+    ) -> Self {
+        let forgotten_nodes =
+            state.nodes().filter(|node| node.id != local_id).map(Arc::clone).collect();
+        let mut plan = Self { forgotten_nodes, ..Self::default() };
         for queue in state.all_queues() {
             match queue.kind {
                 QueueKind::Quorum => match usable(queue.id) {
                     Ok(()) => plan.kept.push(Arc::clone(queue)),
                     Err(reason) => plan.lost.push((Arc::clone(queue), reason)),
                 },
-                QueueKind::Classic if is_elsewhere(state, queue, me) => {
+                QueueKind::Classic if is_remote(state, queue, local_id) => {
                     let home = state.node(queue.home);
                     let home =
-                        home.map_or_else(|| queue.home.to_string(), |it| it.name.to_string());
-                    plan.lost.push((Arc::clone(queue), format!("node '{home}' keeps it")));
+                        home.map_or_else(|| queue.home.to_string(), |node| node.name.to_string());
+                    plan.lost.push((Arc::clone(queue), format!("hosted on node '{home}'")));
                 }
                 QueueKind::Classic => {}
             }
@@ -247,81 +259,87 @@ impl Plan {
         plan
     }
 
-    /// What has to be done to the topology, in order; `put` makes this node known.
-    fn commands(&self, put: PutNode, data_set: u64) -> Vec<Command> {
-        let me = put.id;
+    /// Returns the metadata commands that execute the plan, in order. `put` registers this node.
+    fn commands(&self, put: PutNode, cluster_id: u64) -> Vec<Command> {
+        let local_id = put.id;
         let mut commands = vec![
             Command::PutNode(put),
-            Command::Coordinate(Coordination::NewDataSet { incarnation: data_set }),
+            Command::Coordinate(CoordinationCommand::SetClusterId { cluster_id }),
         ];
         for queue in &self.kept {
-            let name = |member: &metadata::objects::member::Member| MemberName {
-                queue: SerialQueueId(queue.id),
+            let name = |member: &metadata::objects::member::Member| MemberRef {
+                queue: SerdeQueueId(queue.id),
                 node: member.node.0,
                 stream: member.stream.0,
             };
-            let (mine, others): (Vec<MemberName>, Vec<MemberName>) =
-                queue.members.iter().map(name).partition(|member| member.node == me);
+            let (local, others): (Vec<MemberRef>, Vec<MemberRef>) =
+                queue.members.iter().map(name).partition(|member| member.node == local_id);
             commands.extend(others.into_iter().map(Command::RemoveMember));
-            commands.push(Command::MembersStarted(mine));
+            commands.push(Command::MembersStarted(local));
         }
         commands.extend(self.lost.iter().map(|(queue, _)| Command::DeleteQueue {
             vhost: Arc::clone(&queue.vhost),
             name: Arc::clone(&queue.name),
-            id: Some(SerialQueueId(queue.id)),
+            id: Some(SerdeQueueId(queue.id)),
         }));
-        commands.extend(self.nodes.iter().map(|node| Command::ForgetNode { id: node.id.0 }));
+        commands
+            .extend(self.forgotten_nodes.iter().map(|node| Command::ForgetNode { id: node.id.0 }));
         commands
     }
 
-    /// Says what it comes to.
-    fn say(
+    /// Prints the consequences of the recovery for the operator.
+    fn print_summary(
         &self,
         state: &State,
-        me: &Node,
+        local: &Node,
         cluster: &str,
-        log: &Dormant,
-        say: &mut dyn FnMut(&str),
+        log: &OfflineLog,
+        print: &mut dyn FnMut(&str),
     ) {
         let end = log.end();
-        say(&format!("Cluster {cluster}, from node {} ({}) alone.", me.name, me.id));
-        say(&format!(
-            "Its topology ends with entry {} of term {}: what the others decided after that is lost.",
+        print(&format!(
+            "Recovery plan for cluster {cluster}, from node {} ({}).",
+            local.name, local.id
+        ));
+        print(&format!(
+            "The local metadata log ends at entry {} of term {}; later changes committed by \
+             other nodes will be lost.",
             end.index, end.term
         ));
-        let nodes = self.nodes.iter().filter(|node| !node.lost);
+        let nodes = self.forgotten_nodes.iter().filter(|node| !node.lost);
         let nodes: Vec<String> = nodes.map(|node| format!("{} ({})", node.name, node.id)).collect();
-        say(&format!(
-            "Nodes that are forgotten, and must never run again on the data that they have: {}.",
+        print(&format!(
+            "Nodes to forget, which must never be restarted with their current data: {}.",
             if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") }
         ));
         let classic = state.all_queues().filter(|queue| {
-            queue.kind == QueueKind::Classic && queue.journal.is_none() && queue.home == me.id
+            queue.kind == QueueKind::Classic && queue.journal.is_none() && queue.home == local.id
         });
-        say(&format!("Classic queues of this node, which go on as they are: {}.", classic.count()));
-        say(&format!(
-            "Quorum queues that go on with what this node has: {}. A message that the others \
-             confirmed without it is lost, and one that they had settled may come again.",
+        print(&format!("Classic queues on this node, kept unchanged: {}.", classic.count()));
+        print(&format!(
+            "Quorum queues recovered from the local member: {}. Confirmed messages that were not \
+             replicated to this node will be lost, and acknowledged messages may be redelivered.",
             self.kept.len()
         ));
-        for journal in state.journals().filter(|journal| journal.is_on(me.id)) {
-            let queues = state.queues_of_journal(&journal.name).count();
-            let what = if journal.paired {
-                "is held until an operator goes on with it (leveretctl journal adopt): what the other \
-                 copy has more is lost then"
+        for journal in state.journals().filter(|journal| journal.is_on(local.id)) {
+            let queues = state.queues_in_journal(&journal.name).count();
+            let outcome = if journal.paired {
+                "is held until an operator runs `leveretctl journal adopt`, which loses any data \
+                 that only the other copy has"
             } else {
-                "goes on as it is"
+                "is kept unchanged"
             };
-            say(&format!("Journal '{}' with {queues} queues {what}.", journal.name));
+            print(&format!("Journal '{}' with {queues} queues {outcome}.", journal.name));
         }
-        say(&format!("Queues that are lost, with all that is in them: {}.", self.lost.len()));
-        for (queue, reason) in self.lost.iter().take(LISTED) {
-            say(&format!("  queue '{}' in vhost '{}': {reason}", queue.name, queue.vhost));
+        print(&format!("Queues to delete, with all their messages: {}.", self.lost.len()));
+        for (queue, reason) in self.lost.iter().take(MAX_LISTED_QUEUES) {
+            print(&format!("  queue '{}' in vhost '{}': {reason}", queue.name, queue.vhost));
         }
-        if self.lost.len() > LISTED {
+        if self.lost.len() > MAX_LISTED_QUEUES {
             let mut more = String::new();
-            write!(more, "  … and {} more", self.lost.len() - LISTED).expect("a string takes it");
-            say(&more);
+            write!(more, "  … and {} more", self.lost.len() - MAX_LISTED_QUEUES)
+                .expect("writing to a String cannot fail");
+            print(&more);
         }
     }
 }
@@ -339,14 +357,14 @@ mod tests {
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
 
-    fn put(id: NodeId, boot: u64, starts: &[u64]) -> PutNode {
+    fn put_node(id: NodeId, boot: u64, boot_nonces: &[u64]) -> PutNode {
         PutNode {
             id: id.0,
             name: format!("n{}", id.0).into(),
             address: String::new(),
             role: NodeRole::Full,
             boot,
-            starts: starts.to_vec(),
+            boot_nonces: boot_nonces.to_vec(),
             zone: None,
         }
     }
@@ -367,12 +385,12 @@ mod tests {
             user: "guest".into(),
             home,
             members: members.to_vec(),
-            away: Vec::new(),
+            offline_members: Vec::new(),
         };
-        state.apply(Command::DeclareQueue(declare)).expect("it is new");
+        state.apply(Command::DeclareQueue(declare)).expect("declare queue");
     }
 
-    fn declare_in(state: &mut State, journal: &str, name: &str) {
+    fn declare_in_journal(state: &mut State, journal: &str, name: &str) {
         let mut arguments = FieldTable::default();
         arguments.insert("x-journal".into(), AMQPValue::LongString(journal.into()));
         let declare = DeclareQueue {
@@ -386,24 +404,24 @@ mod tests {
             user: "guest".into(),
             home: B,
             members: Vec::new(),
-            away: Vec::new(),
+            offline_members: Vec::new(),
         };
-        state.apply(Command::DeclareQueue(declare)).expect("it is new");
+        state.apply(Command::DeclareQueue(declare)).expect("declare queue");
     }
 
     #[test]
-    fn one_node_goes_on_with_what_it_has_and_the_rest_is_gone() {
+    fn recovery_keeps_local_queues_and_deletes_the_rest() {
         let mut state = State::new();
-        state.apply(Command::PutVhost(Vhost::named("/"))).expect("it is new");
+        state.apply(Command::PutVhost(Vhost::named("/"))).expect("create vhost");
         for node in [A, B, C] {
-            state.apply(Command::PutNode(put(node, 4, &[node.0]))).expect("it is new");
+            state.apply(Command::PutNode(put_node(node, 4, &[node.0]))).expect("register node");
         }
         declare(&mut state, "mine", A, &[]);
         declare(&mut state, "theirs", B, &[]);
         declare(&mut state, "shared", B, &[A, B, C]);
         declare(&mut state, "damaged", B, &[A, B, C]);
         declare(&mut state, "elsewhere", B, &[B, C]);
-        // Journals: one that this node has a copy of, wherever it is served, and one that it has not.
+        // Node A has a copy of journal "pair", but not of journal "far".
         for (name, uid, node, backup) in [("pair", "1", B, A), ("far", "2", B, C)] {
             let create = JournalChange::Create {
                 name: name.into(),
@@ -412,23 +430,23 @@ mod tests {
                 backup: backup.0,
                 incarnation: 5,
             };
-            state.apply(Command::ChangeJournal(create)).expect("it is new");
-            declare_in(&mut state, name, &format!("in-{name}"));
+            state.apply(Command::ChangeJournal(create)).expect("create journal");
+            declare_in_journal(&mut state, name, &format!("in-{name}"));
         }
         let id = |state: &State, name: &str| state.queue("/", name).map(|queue| queue.id);
         let shared = id(&state, "shared");
-        let plan = Plan::of(&state, A, |queue| {
-            if Some(queue) == shared { Ok(()) } else { Err("it is so".into()) }
+        let plan = RecoveryPlan::new(&state, A, |queue| {
+            if Some(queue) == shared { Ok(()) } else { Err("unusable".into()) }
         });
         let lost: Vec<&str> = plan.lost.iter().map(|(queue, _)| &*queue.name).collect();
         assert_eq!(lost.len(), 4, "{lost:?}");
-        for command in plan.commands(put(A, 5, &[1, 7]), 99) {
-            state.apply(command).expect("it is in order");
+        for command in plan.commands(put_node(A, 5, &[1, 7]), 99) {
+            state.apply(command).expect("apply recovery command");
         }
-        assert_eq!(state.data_set(), 99);
+        assert_eq!(state.cluster_id(), 99);
         let nodes: Vec<(NodeId, u64)> = state.nodes().map(|node| (node.id, node.boot)).collect();
         assert_eq!(nodes, [(A, 5)]);
-        for (name, there) in [
+        for (name, exists) in [
             ("mine", true),
             ("shared", true),
             ("theirs", false),
@@ -437,15 +455,15 @@ mod tests {
             ("in-pair", true),
             ("in-far", false),
         ] {
-            assert_eq!(id(&state, name).is_some(), there, "{name}");
+            assert_eq!(id(&state, name).is_some(), exists, "{name}");
         }
         let journal = state.journal("pair").expect("this node has a copy");
         assert_eq!((journal.node, journal.backup, journal.paired), (A, NodeId(0), true));
-        // The register is of the data set before, so the copy is held.
-        assert!(state.coordinated(&journal.uid).register.is_none());
+        // The register belonged to the previous cluster ID, so the copy is blocked.
+        assert!(state.coordination_view(&journal.uid).register.is_none());
         assert!(state.journal("far").is_none());
-        let queue = state.queue("/", "shared").expect("it is kept");
+        let queue = state.queue("/", "shared").expect("the queue is kept");
         assert_eq!(queue.nodes().collect::<Vec<_>>(), [A]);
-        assert_eq!(queue.members[0].stage, metadata::objects::member::Stage::Started);
+        assert_eq!(queue.members[0].stage, metadata::objects::member::MemberStage::Started);
     }
 }

@@ -1,132 +1,143 @@
-//! `leveret reincarnate`: a data directory that was copied, or put back from a backup, becomes that of
-//! another node under the same name, which has nothing.
+//! `leveret reincarnate`: turns a copied or restored data directory into that of a new, empty node
+//! with the same name.
 //!
-//! Under its old identity it would vote again on what it has voted on since, and lack what it has
-//! acknowledged. Its members of quorum queues have others that hold the same; of its classic queues
-//! nobody else has anything, so that they have to be given up knowingly.
+//! With its old identity the node could vote twice in a term and would lack log entries that it had
+//! acknowledged. Its quorum queue members can be rebuilt from other replicas, but its classic
+//! queues have no other copy, so the operator must confirm their loss.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use metadata::objects::queue::QueueKind;
 
 use crate::cluster::identity;
-use crate::config::{Config, written};
-use crate::pair::left;
-use crate::start::recover::{Found, close};
-use crate::start::{Opened, StartError};
+use crate::config::{Config, sources};
+use crate::pair::abandoned;
+use crate::start::recover::{OfflineMetadata, close_journal};
+use crate::start::{OpenedStorage, StartError};
 
-/// What was done.
+/// The outcome of [`reincarnate`].
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Done {
-    /// Nothing: the node is on its own, and votes with nobody.
-    Alone,
-    /// Nothing: the directory may hold messages, and deleting them needs `--force`.
-    NotForced,
-    /// It is another node now.
+pub(crate) enum ReincarnateOutcome {
+    /// Nothing was changed: a standalone node has no peers and can keep its identity.
+    Standalone,
+    /// Nothing was changed: the directory may hold messages, and deleting them requires `--force`.
+    ForceRequired,
+    /// The directory has a new identity.
     Reincarnated,
 }
 
-/// Makes `directory` that of another node. `say` is given lines.
+/// Deletes the node's data in `directory` and gives it a new identity. Output is passed to `print`
+/// line by line.
 ///
 /// # Errors
-/// The directory is no node's, is in use or cannot be read; without `force` nothing has changed then.
+/// Fails if the directory is not a data directory, is in use or cannot be read. Without `force`,
+/// nothing has been changed in that case.
 pub(crate) fn reincarnate(
     directory: &Path,
     force: bool,
-    say: &mut dyn FnMut(&str),
-) -> Result<Done, StartError> {
-    let shown = directory.display();
-    let known = identity::read(directory).map_err(StartError)?;
-    let Some(known) = known else {
-        return Err(StartError(format!("{shown} is no node's data directory")));
+    print: &mut dyn FnMut(&str),
+) -> Result<ReincarnateOutcome, StartError> {
+    let dir_name = directory.display();
+    let previous = identity::read(directory).map_err(StartError)?;
+    let Some(previous) = previous else {
+        return Err(StartError(format!("{dir_name} is not a Leveret data directory")));
     };
-    let opened = Opened::open(config(directory)?, None)?;
-    if opened.data_set.is_none() {
-        close(opened.journal)?;
-        say(&format!(
-            "{shown} belongs to a node on its own. It votes with nobody, so it can be started as it is."
+    let opened = OpenedStorage::open(config_for(directory)?, None)?;
+    if opened.cluster_id.is_none() {
+        close_journal(opened.journal)?;
+        print(&format!(
+            "{dir_name} belongs to a standalone node, which needs no new identity and can be \
+             started as it is."
         ));
-        return Ok(Done::Alone);
+        return Ok(ReincarnateOutcome::Standalone);
     }
-    say(
-        "This deletes the node's messages and its copy of the topology (vhosts, users, policies, exchanges, queues).",
+    print(
+        "This deletes the node's messages and its copy of the metadata (vhosts, users, policies, \
+         exchanges, queues).",
     );
-    say(
+    print(
         "Use it only while a majority of the cluster runs on current data. After restoring all nodes from one backup, start them without it: it would empty the cluster.",
     );
-    let may_have_messages = match Found::read(opened) {
-        Ok(found) => given_up(found, say)?,
+    let may_have_messages = match OfflineMetadata::read(opened) {
+        Ok(offline) => report_losses(offline, print)?,
         Err(error) => {
-            say(&format!("The contents of {shown} cannot be listed: {error}"));
+            print(&format!("The contents of {dir_name} cannot be listed: {error}"));
             true
         }
     };
     if may_have_messages && !force {
-        say("Nothing was deleted; repeat with --force to proceed.");
-        return Ok(Done::NotForced);
+        print("Nothing was deleted; repeat with --force to proceed.");
+        return Ok(ReincarnateOutcome::ForceRequired);
     }
-    // Their copies may be old, and their age does not say so.
-    let failed = |error: io::Error| StartError(format!("{shown}: {error}"));
-    for folder in left::folders(directory).map_err(failed)? {
-        folder.mark().map_err(failed)?;
-        say(&format!(
-            "The copy of journal '{}' is set aside, and held until an operator adopts or discards it.",
-            folder.name
+    // Copies of named journals may be stale without their activation sequence showing it.
+    let io_error = |error: io::Error| StartError(format!("{dir_name}: {error}"));
+    for journal_dir in abandoned::list_dirs(directory).map_err(io_error)? {
+        journal_dir.mark_reincarnated().map_err(io_error)?;
+        print(&format!(
+            "The copy of journal '{}' is set aside and held until an operator adopts or discards \
+             it.",
+            journal_dir.name
         ));
     }
-    // In this order: a node that finds its identity and no journal does not vote.
-    for part in ["journal", "metadata"] {
-        let path = directory.join(part);
+    // Delete the data before renewing the identity. An interruption is then safe, because a node
+    // with an identity but no journal does not vote.
+    for subdir in ["journal", "metadata"] {
+        let path = directory.join(subdir);
         match fs::remove_dir_all(&path) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(StartError(format!("{}: {error}", path.display()))),
         }
     }
-    let node = identity::renew(directory).map_err(StartError)?;
-    say(&format!("{shown} was node {} and is node {node}, which has nothing.", known.me.node));
-    Ok(Done::Reincarnated)
+    let node = identity::regenerate(directory).map_err(StartError)?;
+    print(&format!(
+        "{dir_name} was node {} and is now the empty node {node}.",
+        previous.local.node
+    ));
+    Ok(ReincarnateOutcome::Reincarnated)
 }
 
-fn config(directory: &Path) -> Result<Config, StartError> {
-    // Nothing else of the configuration matters here.
-    let set = format!("data_dir={}", directory.display());
-    let (lines, mut complaints) = written::command_line(&[set]);
-    match Config::read(lines) {
-        Ok((config, _)) if complaints.is_empty() => Ok(config),
-        Ok(_) => Err(StartError(complaints.remove(0).to_string())),
-        Err(more) => {
-            complaints.extend(more);
-            Err(StartError(complaints.remove(0).to_string()))
+fn config_for(directory: &Path) -> Result<Config, StartError> {
+    // No other setting affects this command.
+    let argument = format!("data_dir={}", directory.display());
+    let (entries, mut errors) = sources::parse_command_line(&[argument]);
+    match Config::from_entries(entries) {
+        Ok((config, _)) if errors.is_empty() => Ok(config),
+        Ok(_) => Err(StartError(errors.remove(0).to_string())),
+        Err(validation_errors) => {
+            errors.extend(validation_errors);
+            Err(StartError(errors.remove(0).to_string()))
         }
     }
 }
 
-/// Says what the directory has that is given up; returns whether that may include messages.
-fn given_up(found: Found, say: &mut dyn FnMut(&str)) -> Result<bool, StartError> {
-    let Found { state, opened, .. } = found;
-    let me = opened.me.node;
+/// Prints the data that would be deleted and returns whether it may include messages.
+fn report_losses(
+    offline: OfflineMetadata,
+    print: &mut dyn FnMut(&str),
+) -> Result<bool, StartError> {
+    let OfflineMetadata { state, opened, .. } = offline;
+    let local_id = opened.local.node;
     let members = state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum);
-    let members = members.filter(|queue| queue.member(me).is_some()).count();
-    say(&format!("Members of quorum queues, which their queues have to replace: {members}."));
+    let members = members.filter(|queue| queue.member(local_id).is_some()).count();
+    print(&format!("Quorum queue members that will have to be replaced: {members}."));
     let mut messages = 0;
     for queue in state
         .all_queues()
-        .filter(|queue| queue.kind == QueueKind::Classic && queue.home == me && queue.durable)
+        .filter(|queue| queue.kind == QueueKind::Classic && queue.home == local_id && queue.durable)
         .filter(|queue| queue.journal.is_none())
     {
-        let records = opened.recovery.streams().iter().find(|it| it.stream == queue.id.into());
-        let count = records.map_or(0, |known| known.records);
+        let records = opened.recovery.streams().iter().find(|info| info.stream == queue.id.into());
+        let count = records.map_or(0, |info| info.records);
         messages += count;
-        say(&format!(
-            "Classic queue '{}' in vhost '{}', which is lost: {count} messages.",
+        print(&format!(
+            "Classic queue '{}' in vhost '{}' will be lost: {count} messages.",
             queue.name, queue.vhost
         ));
     }
-    let Opened { journal, recovery, .. } = opened;
+    let OpenedStorage { journal, recovery, .. } = opened;
     drop(recovery);
-    close(journal)?;
+    close_journal(journal)?;
     Ok(messages > 0 || members > 0)
 }

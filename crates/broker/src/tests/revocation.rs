@@ -2,38 +2,38 @@
 
 use std::time::Duration;
 
-use amqp::broker::Broker;
+use amqp::client_session::ClientSession;
 use amqp::request::{Error, Event, Reply, Request};
 use metadata::command::Command;
 use metadata::objects::user::User;
 use metadata::objects::vhost::Vhost;
 
-use super::bench::{Bench, queue};
+use super::fixture::{Fixture, queue};
 
 /// Connects `guest` to one node, changes another, and installs its snapshot on the first.
 async fn check_closed_by_snapshot(delete: Command, recreate: bool, reason: &str) {
-    let (leader, follower) = (Bench::start(), Bench::start());
+    let (leader, follower) = (Fixture::start(), Fixture::start());
     let mut client = follower.client().await;
-    let topology = &leader.started.node.topology;
-    let before = topology.state();
-    topology.submit(delete).await.unwrap();
+    let metadata_store = &leader.running.node.metadata_store;
+    let before = metadata_store.state();
+    metadata_store.submit(delete).await.unwrap();
     if recreate {
         for command in [
             Command::PutUser(User::clone(before.user("guest").unwrap())),
             Command::PutVhost(Vhost::clone(before.vhost("/").unwrap())),
             Command::PutPermission(before.permission("/", "guest").unwrap().clone()),
         ] {
-            topology.submit(command).await.unwrap();
+            metadata_store.submit(command).await.unwrap();
         }
     }
-    let node = &follower.started.node;
-    node.topology.install(100, topology.checkpoint()).unwrap();
+    let node = &follower.running.node;
+    node.metadata_store.install_snapshot(100, metadata_store.snapshot()).unwrap();
 
     let reply = client.gateway.call(Request::QueueDeclare(queue("q"))).await;
     let code = if node.router.state().vhost("/").is_some() { 403 } else { 404 };
     assert!(matches!(&reply, Reply::Refused(error) if error.code == code), "{reply:?}");
-    let mailbox = node.connections.all()[0].origin.outlet.mailbox().unwrap().clone();
-    let events = tokio::time::timeout(Duration::from_secs(30), mailbox.next()).await.unwrap();
+    let mailbox = node.connections.all()[0].handle.sink.mailbox().unwrap().clone();
+    let events = tokio::time::timeout(Duration::from_secs(30), mailbox.recv()).await.unwrap();
     let expected = Error::new(320, reason);
     assert!(matches!(events.last(), Some(Event::Close(error)) if *error == expected), "{events:?}");
 }

@@ -1,72 +1,72 @@
-//! The ages of copies, offline on a data directory.
+//! Offline `activation` commands.
 
 use std::fs;
 use std::path::Path;
 
-use ::activation::age::Age;
+use ::activation::copy_state::{CopyMark, CopyState, StateRecord};
 use ::activation::file::{self, JournalUid};
 use ::activation::register::Incarnation;
-use ::activation::standing::{Mark, Record, Standing};
+use ::activation::sequence::ActivationSequence;
 use ctl::exit::Exit;
+use journal::atomic_file;
 use journal::disk::real::RealDisk;
-use journal::disk::{Disk as _, Lock};
-use journal::whole;
+use journal::disk::{Disk as _, LockResult};
 use tempfile::TempDir;
 
-use crate::check;
+use crate::run_ctl;
 
 const UID: &str = "0123456789abcdef0011223344556677";
 
-struct Data(TempDir);
+struct DataDir(TempDir);
 
-impl Data {
+impl DataDir {
     fn new() -> Self {
-        Self(tempfile::tempdir().expect("a folder can be made"))
+        Self(tempfile::tempdir().expect("create temp directory"))
     }
 
     fn path(&self) -> &Path {
         self.0.path()
     }
 
-    fn folder(&self, name: &str) -> std::path::PathBuf {
+    fn journal_dir(&self, name: &str) -> std::path::PathBuf {
         self.path().join("journals").join(format!("{name}-{UID}"))
     }
 
-    fn with(self, name: &str, standing: Standing) -> Self {
-        let folder = self.folder(name);
-        fs::create_dir_all(&folder).expect("it can be made");
-        let uid = JournalUid(u128::from_str_radix(UID, 16).expect("a number"));
-        let record = Record { standing, incarnation: Some(Incarnation(0xab)) };
-        whole::replace(&RealDisk, &folder, "activation", &file::encode(uid, &record))
-            .expect("it is written");
+    fn with_copy(self, name: &str, state: CopyState) -> Self {
+        let dir = self.journal_dir(name);
+        fs::create_dir_all(&dir).expect("create journal directory");
+        let uid = JournalUid(u128::from_str_radix(UID, 16).expect("valid UID"));
+        let record = StateRecord { state, incarnation: Some(Incarnation(0xab)) };
+        atomic_file::replace(&RealDisk, &dir, "activation", &file::encode(uid, &record))
+            .expect("write state file");
         self
     }
 
-    fn run(&self, command: &str, line: &[&str]) -> (Exit, String, String) {
-        let directory = self.path().to_str().expect("a text");
-        let line: Vec<&str> =
-            ["activation", command, directory].into_iter().chain(line.iter().copied()).collect();
-        let (exit, out, err, asked) = check(&line, &[]);
-        assert!(asked.is_empty(), "no node is asked");
+    fn run(&self, command: &str, args: &[&str]) -> (Exit, String, String) {
+        let directory = self.path().to_str().expect("UTF-8 path");
+        let args: Vec<&str> =
+            ["activation", command, directory].into_iter().chain(args.iter().copied()).collect();
+        let (exit, out, err, requests) = run_ctl(&args, &[]);
+        assert!(requests.is_empty(), "offline commands must not send requests");
         (exit, out, err)
     }
 
-    fn list(&self, line: &[&str]) -> String {
-        let (exit, out, err) = self.run("list", &[&["-s"], line].concat());
-        assert_eq!((exit, err.as_str()), (Exit::Done, ""));
+    fn list(&self, args: &[&str]) -> String {
+        let (exit, out, err) = self.run("list", &[&["-s"], args].concat());
+        assert_eq!((exit, err.as_str()), (Exit::Success, ""));
         out.replace(UID, "UID")
     }
 
     fn files(&self) -> Vec<(String, Vec<u8>)> {
         let mut files = Vec::new();
-        let mut folders = vec![self.path().to_owned()];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).expect("it is there") {
-                let path = entry.expect("it is there").path();
+        let mut dirs = vec![self.path().to_owned()];
+        while let Some(dir) = dirs.pop() {
+            for entry in fs::read_dir(dir).expect("read directory") {
+                let path = entry.expect("read directory entry").path();
                 if path.is_dir() {
-                    folders.push(path);
+                    dirs.push(path);
                 } else {
-                    files.push((path.display().to_string(), fs::read(&path).expect("it is there")));
+                    files.push((path.display().to_string(), fs::read(&path).expect("read file")));
                 }
             }
         }
@@ -75,17 +75,17 @@ impl Data {
     }
 }
 
-fn valid(age: u64) -> Standing {
-    Standing::Valid(Age::new(age).expect("an age"))
+fn valid(sequence: u64) -> CopyState {
+    CopyState::Valid(ActivationSequence::new(sequence).expect("valid sequence"))
 }
 
 #[test]
-fn copies_are_listed_with_what_they_are_worth() {
-    let data = Data::new()
-        .with("a-b", valid(5))
-        .with("c", Standing::Syncing)
-        .with("d", Standing::Marked(Mark::Reincarnated, Age::new(7)));
-    fs::create_dir_all(data.folder("empty")).unwrap();
+fn list_classifies_copies() {
+    let data = DataDir::new()
+        .with_copy("a-b", valid(5))
+        .with_copy("c", CopyState::Syncing)
+        .with_copy("d", CopyState::Marked(CopyMark::Reincarnated, ActivationSequence::new(7)));
+    fs::create_dir_all(data.journal_dir("empty")).unwrap();
     fs::create_dir_all(data.path().join("journals/other")).unwrap();
     let before = data.files();
     assert_eq!(
@@ -109,18 +109,18 @@ fn copies_are_listed_with_what_they_are_worth() {
     }
     let out = data.list(&["--coordinated", "3", "--journal", "c"]);
     assert!(out.ends_with("\tincomplete\n"), "{out}");
-    assert_eq!(data.files(), before, "nothing was written, no lock file either");
-    // Nothing to list is nothing wrong; a journal that is not there is.
-    assert_eq!(Data::new().list(&[]), "");
+    assert_eq!(data.files(), before, "list must not write any file");
+    // An empty listing is not an error, but an unknown journal name is.
+    assert_eq!(DataDir::new().list(&[]), "");
     let (exit, _, err) = data.run("list", &["--journal", "x"]);
     assert_eq!(exit, Exit::Data);
     assert!(err.contains("there is no copy of journal 'x' in "), "{err}");
 }
 
 #[test]
-fn a_damaged_file_is_shown_and_never_none() {
-    let data = Data::new().with("j", valid(5));
-    let path = data.folder("j").join("activation");
+fn corrupt_state_file_is_not_treated_as_missing() {
+    let data = DataDir::new().with_copy("j", valid(5));
+    let path = data.journal_dir("j").join("activation");
     let mut bytes = fs::read(&path).unwrap();
     bytes[31] ^= 1;
     fs::write(&path, bytes).unwrap();
@@ -134,34 +134,34 @@ fn a_damaged_file_is_shown_and_never_none() {
     assert!(err.contains("from a damaged state file to 5"), "{err}");
     let (exit, out, _) =
         data.run("set", &["--journal", "j", "--to", "5", "--force", "--confirm", "j"]);
-    assert_eq!(exit, Exit::Done);
+    assert_eq!(exit, Exit::Success);
     assert_eq!(out, "journal 'j' local sequence from a damaged state file to 5\n");
     assert!(data.list(&[]).starts_with("j\tUID\t5\tvalid\t"));
 }
 
 #[test]
-fn down_is_free_and_up_is_confirmed() {
-    let data = Data::new().with("j", valid(5));
+fn only_increasing_the_sequence_requires_confirmation() {
+    let data = DataDir::new().with_copy("j", valid(5));
     let (exit, out, _) = data.run("set", &["--journal", "j", "--to", "4"]);
-    assert_eq!((exit, out.as_str()), (Exit::Done, "journal 'j' local sequence from 5 to 4\n"));
+    assert_eq!((exit, out.as_str()), (Exit::Success, "journal 'j' local sequence from 5 to 4\n"));
     let before = data.files();
-    for line in [&["--force"][..], &["--confirm", "j"], &["--force", "--confirm", "J"], &[]] {
-        let (exit, out, err) = data.run("set", &[&["--journal", "j", "--to", "6"], line].concat());
-        assert_eq!((exit, out.as_str()), (Exit::Data, ""), "{line:?}");
-        assert!(err.contains("every message is lost that was confirmed without it"), "{err}");
+    for args in [&["--force"][..], &["--confirm", "j"], &["--force", "--confirm", "J"], &[]] {
+        let (exit, out, err) = data.run("set", &[&["--journal", "j", "--to", "6"], args].concat());
+        assert_eq!((exit, out.as_str()), (Exit::Data, ""), "{args:?}");
+        assert!(err.contains("confirmed messages missing from it would be lost"), "{err}");
         assert!(err.contains("repeat with --force --confirm j"), "{err}");
     }
-    let line = ["--journal", "j", "--to", "6", "--dry_run"];
-    let (exit, out, _) = data.run("set", &line);
-    assert_eq!((exit, out.as_str()), (Exit::Done, "journal 'j' local sequence from 4 to 6\n"));
+    let args = ["--journal", "j", "--to", "6", "--dry_run"];
+    let (exit, out, _) = data.run("set", &args);
+    assert_eq!((exit, out.as_str()), (Exit::Success, "journal 'j' local sequence from 4 to 6\n"));
     assert_eq!(data.files(), before, "nothing was changed");
-    let line = ["--journal", "j", "--to", "6", "--force", "--confirm", "j"];
-    assert_eq!(data.run("set", &line).0, Exit::Done);
-    // The incarnation stays.
+    let args = ["--journal", "j", "--to", "6", "--force", "--confirm", "j"];
+    assert_eq!(data.run("set", &args).0, Exit::Success);
+    // The incarnation is preserved.
     assert_eq!(data.list(&[]), "j\tUID\t6\tvalid\t00000000000000ab\t\t\n");
-    let audit = fs::read_to_string(data.folder("j").join("activation.audit")).unwrap();
+    let audit = fs::read_to_string(data.journal_dir("j").join("activation.audit")).unwrap();
     let lines: Vec<&str> =
-        audit.lines().map(|line| line.split_once(' ').expect("a time").1).collect();
+        audit.lines().map(|line| line.split_once(' ').expect("timestamp prefix").1).collect();
     assert_eq!(
         lines,
         [
@@ -171,27 +171,29 @@ fn down_is_free_and_up_is_confirmed() {
     );
     let (exit, _, err) = data.run("set", &["--journal", "j", "--to", "9223372036854775807"]);
     assert_eq!(exit, Exit::Usage);
-    assert!(err.contains("is above the highest sequence"), "{err}");
+    assert!(err.contains("exceeds the maximum activation sequence"), "{err}");
 }
 
-/// What is being copied over or set aside becomes whole only by force.
+/// Marking a syncing or set-aside copy as valid requires `--force`.
 #[test]
 fn incomplete_copies_need_force() {
-    for standing in [Standing::Syncing, Standing::Marked(Mark::Operator, Age::new(9))] {
-        let data = Data::new().with("j", standing);
+    for state in
+        [CopyState::Syncing, CopyState::Marked(CopyMark::Operator, ActivationSequence::new(9))]
+    {
+        let data = DataDir::new().with_copy("j", state);
         let (exit, ..) = data.run("set", &["--journal", "j", "--to", "1"]);
         assert_eq!(exit, Exit::Data);
     }
 }
 
 #[test]
-fn a_directory_in_use_is_not_changed() {
-    let data = Data::new().with("j", valid(5));
+fn set_refuses_locked_directory() {
+    let data = DataDir::new().with_copy("j", valid(5));
     let node = data.path().join("journal");
     fs::create_dir_all(&node).unwrap();
-    for directory in [node, data.folder("j")] {
-        let lock = RealDisk.lock(&whole::lock_file(&directory)).unwrap();
-        assert!(matches!(lock, Lock::Held(_)));
+    for directory in [node, data.journal_dir("j")] {
+        let lock = RealDisk.lock(&atomic_file::lock_file(&directory)).unwrap();
+        assert!(matches!(lock, LockResult::Acquired(_)));
         let (exit, _, err) = data.run("set", &["--journal", "j", "--to", "4"]);
         assert_eq!(exit, Exit::Unavailable);
         let pid = std::process::id();
@@ -199,5 +201,5 @@ fn a_directory_in_use_is_not_changed() {
         assert!(data.list(&[]).starts_with("j\tUID\t5\tvalid\t"), "listing works");
         drop(lock);
     }
-    assert_eq!(data.run("set", &["--journal", "j", "--to", "4"]).0, Exit::Done);
+    assert_eq!(data.run("set", &["--journal", "j", "--to", "4"]).0, Exit::Success);
 }

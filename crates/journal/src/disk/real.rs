@@ -1,13 +1,14 @@
-//! The disk of the machine, through `std::fs`.
+//! [`Disk`] implementation based on `std::fs`.
 
-use crate::disk::{Access, Disk, File, Held, Lock};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The file system that the process sees.
+use crate::disk::{Access, Disk, File, LockGuard, LockResult};
+
+/// The host file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 
@@ -20,7 +21,7 @@ struct RealLock {
     _file: fs::File,
 }
 
-impl Held for RealLock {}
+impl LockGuard for RealLock {}
 
 impl Disk for RealDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
@@ -56,7 +57,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        // The parent of a relative name is the empty name.
+        // The parent of a single-component relative path is the empty path.
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         fs::File::open(dir)?.sync_all()
     }
@@ -71,23 +72,23 @@ impl Disk for RealDisk {
         std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id())
     }
 
-    fn lock(&self, path: &Path) -> io::Result<Lock> {
+    fn lock(&self, path: &Path) -> io::Result<LockResult> {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);
         let mut file = options.open(path)?;
         match file.try_lock() {
             Ok(()) => {
-                // The pid is a courtesy; on a full disk there may be no room for it.
+                // The PID is informational, and writing it can fail on a full disk.
                 let _written =
                     file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
-                Ok(Lock::Held(Box::new(RealLock { _file: file })))
+                Ok(LockResult::Acquired(Box::new(RealLock { _file: file })))
             }
-            Err(fs::TryLockError::WouldBlock) => Ok(Lock::Busy(pid_in(&mut file))),
+            Err(fs::TryLockError::WouldBlock) => Ok(LockResult::Busy(read_pid(&mut file))),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
     }
 
-    fn holder(&self, path: &Path) -> io::Result<Option<u32>> {
+    fn lock_holder(&self, path: &Path) -> io::Result<Option<u32>> {
         let mut file = match fs::File::open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -95,13 +96,13 @@ impl Disk for RealDisk {
         };
         match file.try_lock_shared() {
             Ok(()) => Ok(None),
-            Err(fs::TryLockError::WouldBlock) => Ok(Some(pid_in(&mut file))),
+            Err(fs::TryLockError::WouldBlock) => Ok(Some(read_pid(&mut file))),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
     }
 }
 
-fn pid_in(file: &mut fs::File) -> u32 {
+fn read_pid(file: &mut fs::File) -> u32 {
     let mut text = String::new();
     match file.read_to_string(&mut text) {
         Ok(_) => text.trim().parse().unwrap_or(0),

@@ -1,100 +1,112 @@
-//! The visit of everything that was recovered.
+//! Iteration over recovered records in per-stream sequence order.
 
-use crate::format::{Entry, What};
-use crate::index::{Index, Place, Slot};
-use crate::keeper::read_note;
-use crate::op::Head;
-use crate::recovery::replay::Source;
-use crate::scan::read_segment;
-use model::id::{Seq, StreamId};
-use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
-/// A walk through all records in log order, with excursions to those that were carried over and
-/// so lie behind their successors.
-pub(super) struct Walk<'a> {
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+
+use crate::format::{Entry, RecordFields};
+use crate::index::{Index, Location, Slot};
+use crate::op::RecordMeta;
+use crate::recovery::replay::SegmentSource;
+use crate::scan::read_segment;
+use crate::segment_worker::read_meta_update;
+
+/// Walks the records in log order. Compaction can move a record past its successors, so the walker
+/// looks such records up early to preserve sequence order.
+pub(super) struct RecordWalker<'a> {
     index: &'a Mutex<Index>,
-    sources: &'a [Source],
-    /// The next position of each stream, by its number in the index. A number that goes to another
-    /// stream meanwhile does not matter: what is put now is not visited.
+    sources: &'a [SegmentSource],
+    /// The next sequence number to visit, by stream index. Concurrent reuse of a stream index is
+    /// harmless because new puts are not visited.
     cursors: Vec<u64>,
-    /// What the segments of the latest excursions hold.
-    tables: VecDeque<(Slot, Table)>,
-    /// Where the latest note lay, and how many lay there in a row.
-    row: (Slot, u32),
+    /// Cache for out-of-order lookups, oldest first.
+    tables: VecDeque<(Slot, SegmentTable)>,
+    /// Slot of the last metadata update read, and the number of consecutive updates in that slot.
+    update_run: (Slot, u32),
 }
 
-/// Live records of one segment: head and payload length, and newest notes.
+/// Metadata and payload lengths of a segment's live records, and its live metadata updates.
 #[derive(Default)]
-struct Table {
-    records: BTreeMap<(StreamId, Seq), (Head, u32)>,
-    notes: BTreeMap<(StreamId, Seq), Head>,
+struct SegmentTable {
+    records: BTreeMap<(StreamId, Seq), (RecordMeta, u32)>,
+    meta_updates: BTreeMap<(StreamId, Seq), RecordMeta>,
 }
 
-/// How many tables are kept.
-const TABLES: usize = 4;
-/// So many notes in a row in one segment make its table worth reading. Notes of records that were
-/// returned at very different times lie all over the journal: each is read alone then.
-const ROW: u32 = 32;
+const MAX_CACHED_TABLES: usize = 4;
+/// Number of consecutive metadata updates in one segment after which its table is loaded. Updates
+/// scattered across the journal are cheaper to read individually.
+const TABLE_LOAD_THRESHOLD: u32 = 32;
 
-impl<'a> Walk<'a> {
-    pub(super) fn new(index: &'a Mutex<Index>, sources: &'a [Source]) -> Self {
-        Self { index, sources, cursors: Vec::new(), tables: VecDeque::new(), row: (0, 0) }
+impl<'a> RecordWalker<'a> {
+    pub(super) fn new(index: &'a Mutex<Index>, sources: &'a [SegmentSource]) -> Self {
+        Self { index, sources, cursors: Vec::new(), tables: VecDeque::new(), update_run: (0, 0) }
     }
 
-    /// Visits the record of an entry, if it is still needed, and what must come before it.
+    /// If `entry` is live, visits its unvisited predecessors in the stream and then the entry
+    /// itself.
     pub(super) fn on_entry(
         &mut self,
-        source: &Source,
+        source: &SegmentSource,
         entry: &Entry<'_>,
         visit: &mut impl FnMut(StreamId, Seq, &[u8], u32),
     ) -> io::Result<()> {
-        let (name, head, at, payload) = match entry.what {
-            What::Put { stream, seq, head, payload, .. } => {
-                ((stream, seq), head, entry.offset, payload)
+        let (key, meta, offset, payload_len) = match entry.fields {
+            RecordFields::Put { stream, seq, meta, payload_len, .. } => {
+                ((stream, seq), meta, entry.offset, payload_len)
             }
-            What::Ref { stream, seq, head, body_at, payload, .. } => {
-                ((stream, seq), head, body_at, payload)
+            RecordFields::Ref { stream, seq, meta, body_offset, payload_len, .. } => {
+                ((stream, seq), meta, body_offset, payload_len)
             }
             _ => return Ok(()),
         };
-        let Some((number, note, cursor, is_next)) = self.find(name, (source.slot, at)) else {
+        let Some((stream_index, meta_update, cursor, is_next)) =
+            self.find_unvisited(key, (source.slot, offset))
+        else {
             return Ok(());
         };
         if !is_next {
-            self.excursion(name.0, cursor, name.1.0, visit)?;
+            self.visit_range(key.0, cursor, key.1.0, visit)?;
         }
-        self.cursors[number as usize] = name.1.0.saturating_add(1);
-        if note.is_none() {
-            visit(name.0, name.1, head, payload);
+        self.cursors[stream_index as usize] = key.1.0.saturating_add(1);
+        if meta_update.is_none() {
+            visit(key.0, key.1, meta, payload_len);
             return Ok(());
         }
-        let newest = self.newest(name, note)?;
-        visit(name.0, name.1, newest.as_ref().map_or(head, Head::as_slice), payload);
+        let latest_meta = self.latest_meta(key, meta_update)?;
+        visit(key.0, key.1, latest_meta.as_ref().map_or(meta, RecordMeta::as_slice), payload_len);
         Ok(())
     }
 
-    /// If the record of this name lies here and was not visited: its stream's number, where its
-    /// note lies, the stream's cursor, and whether nothing comes between that and the record.
-    fn find(&mut self, name: (StreamId, Seq), at: (Slot, u32)) -> Option<(u32, Place, u64, bool)> {
+    /// Checks that the record is live at `position` and unvisited. Returns the stream index, the
+    /// location of the metadata update, the stream's cursor, and whether the record is next in its
+    /// stream.
+    fn find_unvisited(
+        &mut self,
+        key: (StreamId, Seq),
+        position: (Slot, u32),
+    ) -> Option<(u32, Location, u64, bool)> {
         let mut index = self.index.lock();
-        let number = index.find(name.0)?;
-        let stream = index.stream(number);
-        if self.cursors.len() <= number as usize {
-            self.cursors.resize(number as usize + 1, 0);
+        let stream_index = index.find_stream(key.0)?;
+        let stream = index.stream(stream_index);
+        if self.cursors.len() <= stream_index as usize {
+            self.cursors.resize(stream_index as usize + 1, 0);
         }
-        let cursor = self.cursors[number as usize];
-        let place = stream.place(name.1.0);
-        if name.1.0 < cursor || place.is_none() || (place.slot(), place.offset()) != at {
+        let cursor = self.cursors[stream_index as usize];
+        let location = stream.location(key.1.0);
+        if key.1.0 < cursor
+            || location.is_none()
+            || (location.slot(), location.offset()) != position
+        {
             return None;
         }
-        let is_next = stream.next(cursor).is_some_and(|(seq, _)| seq == name.1.0);
-        Some((number, stream.note(name.1.0), cursor, is_next))
+        let is_next = stream.first_from(cursor).is_some_and(|(seq, _)| seq == key.1.0);
+        Some((stream_index, stream.meta_update_location(key.1.0), cursor, is_next))
     }
 
-    /// Visits what a stream has from one position up to another, wherever it lies.
-    fn excursion(
+    /// Visits the records of `stream` in `from..to`, in whichever segments they are.
+    fn visit_range(
         &mut self,
         stream: StreamId,
         mut from: u64,
@@ -102,73 +114,88 @@ impl<'a> Walk<'a> {
         visit: &mut impl FnMut(StreamId, Seq, &[u8], u32),
     ) -> io::Result<()> {
         loop {
-            let (seq, place, note) = {
+            let (seq, location, meta_update) = {
                 let mut index = self.index.lock();
-                let Some(number) = index.find(stream) else { return Ok(()) };
-                let stream = index.stream(number);
-                match stream.next(from) {
-                    Some((seq, place)) if seq < to => (seq, place, stream.note(seq)),
+                let Some(stream_index) = index.find_stream(stream) else { return Ok(()) };
+                let stream = index.stream(stream_index);
+                match stream.first_from(from) {
+                    Some((seq, location)) if seq < to => {
+                        (seq, location, stream.meta_update_location(seq))
+                    }
                     _ => return Ok(()),
                 }
             };
-            let name = (stream, Seq(seq));
-            let record = self.table(place.slot())?.and_then(|table| table.records.get(&name));
-            if let Some(&(head, payload)) = record {
-                let mut newest = None;
-                if !note.is_none() {
-                    newest = self.newest(name, note)?;
+            let key = (stream, Seq(seq));
+            let record =
+                self.load_table(location.slot())?.and_then(|table| table.records.get(&key));
+            if let Some(&(meta, payload_len)) = record {
+                let mut latest_meta = None;
+                if !meta_update.is_none() {
+                    latest_meta = self.latest_meta(key, meta_update)?;
                 }
-                visit(stream, Seq(seq), newest.unwrap_or(head).as_slice(), payload);
+                visit(stream, Seq(seq), latest_meta.unwrap_or(meta).as_slice(), payload_len);
             }
             from = seq + 1;
         }
     }
 
-    /// The head in the note of a record; `None` if it is damaged or too new.
-    fn newest(&mut self, name: (StreamId, Seq), note: Place) -> io::Result<Option<Head>> {
-        let slot = note.slot();
-        self.row = (slot, if self.row.0 == slot { self.row.1.saturating_add(1) } else { 1 });
-        if self.row.1 > ROW || self.tables.iter().any(|&(other, _)| other == slot) {
-            return Ok(self.table(slot)?.and_then(|table| table.notes.get(&name).copied()));
+    /// Reads a metadata update. Returns `None` if it is corrupt or was written after the journal
+    /// was opened.
+    fn latest_meta(
+        &mut self,
+        key: (StreamId, Seq),
+        meta_update: Location,
+    ) -> io::Result<Option<RecordMeta>> {
+        let slot = meta_update.slot();
+        self.update_run =
+            (slot, if self.update_run.0 == slot { self.update_run.1.saturating_add(1) } else { 1 });
+        if self.update_run.1 > TABLE_LOAD_THRESHOLD
+            || self.tables.iter().any(|&(other, _)| other == slot)
+        {
+            return Ok(self
+                .load_table(slot)?
+                .and_then(|table| table.meta_updates.get(&key).copied()));
         }
         match self.sources.iter().find(|source| source.slot == slot) {
-            Some(source) => read_note(&source.salvaged(), note.offset(), source.seed),
+            Some(source) => {
+                read_meta_update(&source.salvage_reader(), meta_update.offset(), source.seed)
+            }
             None => Ok(None),
         }
     }
 
-    fn table(&mut self, slot: Slot) -> io::Result<Option<&Table>> {
-        if let Some(at) = self.tables.iter().position(|&(other, _)| other == slot) {
-            return Ok(Some(&self.tables[at].1));
+    fn load_table(&mut self, slot: Slot) -> io::Result<Option<&SegmentTable>> {
+        if let Some(pos) = self.tables.iter().position(|&(other, _)| other == slot) {
+            return Ok(Some(&self.tables[pos].1));
         }
         let Some(source) = self.sources.iter().find(|source| source.slot == slot) else {
             return Ok(None);
         };
-        let mut table = Table::default();
+        let mut table = SegmentTable::default();
         let index = self.index;
-        read_segment(&source.salvaged(), &source.header, source.seed, false, &mut |entry| {
-            let (name, head, at, payload) = match entry.what {
-                What::Put { stream, seq, head, payload, .. } => {
-                    ((stream, seq), head, entry.offset, payload)
+        read_segment(&source.salvage_reader(), &source.header, source.seed, false, &mut |entry| {
+            let (key, meta, offset, payload_len) = match entry.fields {
+                RecordFields::Put { stream, seq, meta, payload_len, .. } => {
+                    ((stream, seq), meta, entry.offset, payload_len)
                 }
-                What::Ref { stream, seq, head, body_at, payload, .. } => {
-                    ((stream, seq), head, body_at, payload)
+                RecordFields::Ref { stream, seq, meta, body_offset, payload_len, .. } => {
+                    ((stream, seq), meta, body_offset, payload_len)
                 }
-                What::Note { stream, seq, head } => {
-                    let place = index.lock().note_place(stream, seq);
-                    if (place.slot(), place.offset()) == (slot, entry.offset) {
-                        table.notes.insert((stream, seq), Head::new(head));
+                RecordFields::MetaUpdate { stream, seq, meta } => {
+                    let location = index.lock().meta_update_location(stream, seq);
+                    if (location.slot(), location.offset()) == (slot, entry.offset) {
+                        table.meta_updates.insert((stream, seq), RecordMeta::new(meta));
                     }
                     return;
                 }
                 _ => return,
             };
-            let place = index.lock().place(name.0, name.1);
-            if (place.slot(), place.offset()) == (slot, at) {
-                table.records.insert(name, (Head::new(head), payload));
+            let location = index.lock().location(key.0, key.1);
+            if (location.slot(), location.offset()) == (slot, offset) {
+                table.records.insert(key, (RecordMeta::new(meta), payload_len));
             }
         })?;
-        if self.tables.len() == TABLES {
+        if self.tables.len() == MAX_CACHED_TABLES {
             self.tables.pop_front();
         }
         self.tables.push_back((slot, table));

@@ -1,19 +1,21 @@
-//! What every journal does, on the real disk and on the simulated one.
+//! Basic behaviour, on both the real and the simulated disk.
+
+use std::time::Duration;
+
+use model::id::{Seq, StreamId};
 
 use super::support::{
-    SEGMENT, apply, note, on_both, open, open_only, put, put_shared, read, read_body, release,
-    shared, visited,
+    SEGMENT_BYTES, apply, on_both_disks, open, open_only, put, put_shared, read, read_body,
+    recovered_records, release, shared_message, update_meta,
 };
 use crate::error::ReadError;
 use crate::op::{Lsn, Op};
-use model::id::{Seq, StreamId};
-use std::time::Duration;
 
 #[test]
-fn what_was_put_is_read_and_comes_back() {
-    on_both(|disk, dir| {
+fn puts_are_readable_and_recovered() {
+    on_both_disks(|disk, dir| {
         let (mut journal, recovery) = open(disk, dir);
-        assert!(recovery.clean());
+        assert!(recovery.is_clean());
         assert!(recovery.streams().is_empty());
         drop(recovery);
         let mut now = Duration::ZERO;
@@ -28,35 +30,35 @@ fn what_was_put_is_read_and_comes_back() {
         journal.close(now).unwrap();
 
         let (journal, recovery) = open(disk, dir);
-        assert!(recovery.clean(), "{:?}", recovery.report());
+        assert!(recovery.is_clean(), "{:?}", recovery.report());
         assert_eq!(recovery.report().records, 2);
-        let known: Vec<_> =
-            recovery.streams().iter().map(|k| (k.stream.0, k.records, k.highest.0)).collect();
-        assert_eq!(known, [(1, 1, 2), (2, 1, 7)]);
-        let all = visited(recovery);
-        let head = |seq: u64| seq.to_le_bytes().to_vec();
-        assert_eq!(all, [(1, 2, head(2), 3), (2, 7, head(7), 0)]);
+        let streams: Vec<_> =
+            recovery.streams().iter().map(|k| (k.stream.0, k.records, k.highest_seq.0)).collect();
+        assert_eq!(streams, [(1, 1, 2), (2, 1, 7)]);
+        let records = recovered_records(recovery);
+        let meta = |seq: u64| seq.to_le_bytes().to_vec();
+        assert_eq!(records, [(1, 2, meta(2), 3), (2, 7, meta(7), 0)]);
         assert_eq!(read(&journal, 1, 2).unwrap(), "two");
     });
 }
 
 #[test]
-fn an_unclean_end_is_noticed_once() {
-    on_both(|disk, dir| {
+fn unclean_shutdown_is_reported_once() {
+    on_both_disks(|disk, dir| {
         let mut journal = open_only(disk, dir);
         let mut now = Duration::ZERO;
         apply(&mut journal, &mut now, vec![put(1, 1, b"one")]);
         drop(journal);
         let (journal, recovery) = open(disk, dir);
-        assert!(!recovery.clean());
+        assert!(!recovery.is_clean());
         assert_eq!(recovery.report().torn, None);
-        assert_eq!(visited(recovery).len(), 1);
+        assert_eq!(recovered_records(recovery).len(), 1);
         journal.close(now).unwrap();
         for _ in 0..3 {
             let (mut journal, recovery) = open(disk, dir);
-            assert!(recovery.clean(), "{:?}", recovery.report());
+            assert!(recovery.is_clean(), "{:?}", recovery.report());
             drop(recovery);
-            now = journal.settle(now, 50).unwrap();
+            now = journal.run_until_idle(now, 50).unwrap();
             assert_eq!(read(&journal, 1, 1).unwrap(), "one");
             journal.close(now).unwrap();
         }
@@ -64,51 +66,56 @@ fn an_unclean_end_is_noticed_once() {
 }
 
 #[test]
-fn the_newest_note_comes_back() {
-    on_both(|disk, dir| {
+fn latest_meta_update_is_recovered() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
-        let ops = vec![put(1, 1, b"one"), put(1, 2, b"two"), note(1, 1, b"a"), note(1, 9, b"x")];
+        let ops = vec![
+            put(1, 1, b"one"),
+            put(1, 2, b"two"),
+            update_meta(1, 1, b"a"),
+            update_meta(1, 9, b"x"),
+        ];
         apply(&mut journal, &mut now, ops);
-        apply(&mut journal, &mut now, vec![note(1, 1, b"b"), note(1, 2, b"")]);
-        apply(&mut journal, &mut now, vec![release(1, 2, 2), note(1, 2, b"late")]);
+        apply(&mut journal, &mut now, vec![update_meta(1, 1, b"b"), update_meta(1, 2, b"")]);
+        apply(&mut journal, &mut now, vec![release(1, 2, 2), update_meta(1, 2, b"late")]);
         drop(journal);
         let (_, recovery) = open(disk, dir);
-        assert_eq!(visited(recovery), [(1, 1, b"b".to_vec(), 3)]);
+        assert_eq!(recovered_records(recovery), [(1, 1, b"b".to_vec(), 3)]);
     });
 }
 
-/// Notes that lie together and notes that lie all over the journal.
+/// Covers both contiguous and scattered updates.
 #[test]
-fn notes_come_back_from_wherever_they_lie() {
-    on_both(|disk, dir| {
+fn meta_updates_are_recovered_across_segments() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
         for stream in [1, 2] {
             apply(&mut journal, &mut now, (1..=400).map(|seq| put(stream, seq, b"x")).collect());
         }
         for round in 0..8 {
-            let notes = (1..=400).filter(|seq| seq % 8 == round);
-            let ops = notes.map(|seq| note(1, seq, &seq.to_be_bytes())).collect();
+            let seqs = (1..=400).filter(|seq| seq % 8 == round);
+            let ops = seqs.map(|seq| update_meta(1, seq, &seq.to_be_bytes())).collect();
             apply(&mut journal, &mut now, ops);
-            // The next ones lie in another segment.
+            // Push the next round of updates into another segment.
             apply(&mut journal, &mut now, vec![put(3, 1 + round, &[7; 60_000])]);
         }
-        let ops = (1..=400).map(|seq| note(2, seq, &seq.to_be_bytes())).collect();
+        let ops = (1..=400).map(|seq| update_meta(2, seq, &seq.to_be_bytes())).collect();
         apply(&mut journal, &mut now, ops);
         drop(journal);
         let (_, recovery) = open(disk, dir);
-        let all = visited(recovery);
-        assert_eq!(all.len(), 808);
-        for (_, seq, head, _) in all.iter().filter(|record| record.0 < 3) {
-            assert_eq!(head, &seq.to_be_bytes());
+        let records = recovered_records(recovery);
+        assert_eq!(records.len(), 808);
+        for (_, seq, meta, _) in records.iter().filter(|record| record.0 < 3) {
+            assert_eq!(meta, &seq.to_be_bytes());
         }
     });
 }
 
 #[test]
-fn a_dropped_stream_is_gone() {
-    on_both(|disk, dir| {
+fn dropped_stream_is_not_recovered() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
         apply(&mut journal, &mut now, vec![put(1, 1, b"one"), put(2, 1, b"two")]);
@@ -117,17 +124,17 @@ fn a_dropped_stream_is_gone() {
         drop(journal);
         let (_, recovery) = open(disk, dir);
         assert_eq!(recovery.streams().len(), 1);
-        assert_eq!(visited(recovery).len(), 1);
+        assert_eq!(recovered_records(recovery).len(), 1);
     });
 }
 
 #[test]
-fn a_shared_body_is_stored_once_and_outlives_its_first_owner() {
-    on_both(|disk, dir| {
+fn shared_body_is_stored_once_and_outlives_first_ref() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
         let body = vec![9; 10_000];
-        let message = shared(&body);
+        let message = shared_message(&body);
         let ops = (1..=10).map(|stream| put_shared(stream, 1, &message)).collect();
         apply(&mut journal, &mut now, ops);
         let live = journal.stats().live_bytes;
@@ -139,9 +146,9 @@ fn a_shared_body_is_stored_once_and_outlives_its_first_owner() {
         drop(journal);
         let (mut journal, recovery) = open(disk, dir);
         let length = u32::try_from(message.message().encoded_len()).unwrap();
-        let all = visited(recovery);
-        assert_eq!(all.len(), 9);
-        assert!(all.iter().all(|&(_, _, _, payload)| payload == length));
+        let records = recovered_records(recovery);
+        assert_eq!(records.len(), 9);
+        assert!(records.iter().all(|&(_, _, _, payload)| payload == length));
         assert_eq!(read_body(&journal, 10, 1), body);
         let ops = (2..=10).map(|stream| release(stream, 1, 1)).collect();
         apply(&mut journal, &mut now, ops);
@@ -149,14 +156,14 @@ fn a_shared_body_is_stored_once_and_outlives_its_first_owner() {
     });
 }
 
-/// One old record stays while many segments flow past: the disk stays small, and the old ones
-/// come back first although they lie behind younger ones by then.
+/// A few old records stay live while many segments are recycled. Recovery visits them first,
+/// although compaction has moved them past newer records.
 #[test]
-fn old_records_are_carried_over_and_keep_their_place() {
-    on_both(|disk, dir| {
+fn compaction_bounds_disk_usage_and_preserves_order() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
-        let message = shared(b"shared and old");
+        let message = shared_message(b"shared and old");
         let ops = vec![
             put(1, 1, b"old"),
             put_shared(1, 2, &message),
@@ -170,39 +177,39 @@ fn old_records_are_carried_over_and_keep_their_place() {
             let ops = (first..first + 10).map(|seq| put(1, seq, &payload)).collect();
             apply(&mut journal, &mut now, ops);
             if round == 40 {
-                apply(&mut journal, &mut now, vec![note(1, 3, b"again")]);
+                apply(&mut journal, &mut now, vec![update_meta(1, 3, b"again")]);
             }
             apply(&mut journal, &mut now, vec![release(1, first, first + 9)]);
             let stats = journal.stats();
-            let bound = 3 * stats.live_bytes + 6 * SEGMENT;
+            let bound = 3 * stats.live_bytes + 6 * SEGMENT_BYTES;
             assert!(stats.disk_bytes <= bound, "{} > {bound}", stats.disk_bytes);
         }
         let stats = journal.stats();
-        assert!(stats.carried_records > 0 && stats.recycled_segments > 10, "{stats:?}");
+        assert!(stats.relocated_records > 0 && stats.recycled_segments > 10, "{stats:?}");
         apply(&mut journal, &mut now, vec![put(1, 9000, b"young"), put(2, 3, b"young")]);
         assert_eq!(read(&journal, 1, 1).unwrap(), "old");
         assert_eq!(read_body(&journal, 2, 2), "shared and old");
         drop(journal);
 
         let (journal, recovery) = open(disk, dir);
-        let all: Vec<_> = visited(recovery);
-        let names = |stream| {
-            let of = all.iter().filter(move |record| record.0 == stream);
-            of.map(|record| record.1).collect::<Vec<_>>()
+        let records: Vec<_> = recovered_records(recovery);
+        let seqs_in = |stream| {
+            let in_stream = records.iter().filter(move |record| record.0 == stream);
+            in_stream.map(|record| record.1).collect::<Vec<_>>()
         };
-        assert_eq!(names(1), [1, 2, 3, 9000]);
-        assert_eq!(names(2), [2, 3]);
-        assert!(all.contains(&(1, 3, b"again".to_vec(), 5)));
+        assert_eq!(seqs_in(1), [1, 2, 3, 9000]);
+        assert_eq!(seqs_in(2), [2, 3]);
+        assert!(records.contains(&(1, 3, b"again".to_vec(), 5)));
         assert_eq!(read(&journal, 1, 3).unwrap(), "noted");
     });
 }
 
 #[test]
-fn a_payload_larger_than_a_segment_is_kept() {
-    on_both(|disk, dir| {
+fn payload_larger_than_segment_is_stored() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
-        let large = vec![5; 5 * SEGMENT as usize];
+        let large = vec![5; 5 * SEGMENT_BYTES as usize];
         let ops = vec![put(1, 1, b"before"), put(1, 2, &large), put(1, 3, b"after")];
         apply(&mut journal, &mut now, ops);
         assert_eq!(read(&journal, 1, 2).unwrap(), large);
@@ -211,15 +218,15 @@ fn a_payload_larger_than_a_segment_is_kept() {
         let mut journal = open_only(disk, dir);
         assert_eq!(read(&journal, 1, 2).unwrap(), large);
         apply(&mut journal, &mut now, vec![release(1, 1, 2)]);
-        journal.settle(now, 50).unwrap();
+        journal.run_until_idle(now, 50).unwrap();
         assert_eq!(read(&journal, 1, 3).unwrap(), "after");
-        assert!(journal.stats().disk_bytes <= 7 * SEGMENT, "{:?}", journal.stats());
+        assert!(journal.stats().disk_bytes <= 7 * SEGMENT_BYTES, "{:?}", journal.stats());
     });
 }
 
 #[test]
-fn neighbours_are_read_together() {
-    on_both(|disk, dir| {
+fn batch_read_returns_adjacent_records() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
         let ops = (1..=300).map(|seq| put(1, seq, &[seq as u8; 100])).collect();
@@ -235,10 +242,10 @@ fn neighbours_are_read_together() {
     });
 }
 
-/// Releases that nobody waits for are written soon and synced later, together.
+/// Releases are written promptly but synced later, in batches.
 #[test]
-fn releases_alone_do_not_sync_each_time() {
-    on_both(|disk, dir| {
+fn releases_share_delayed_syncs() {
+    on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
         apply(&mut journal, &mut now, (1..=1000).map(|seq| put(1, seq, b"x")).collect());
@@ -248,18 +255,18 @@ fn releases_alone_do_not_sync_each_time() {
             journal.submit(vec![release(1, seq, seq)]);
             now += Duration::from_micros(100);
             journal.step(now, false).unwrap();
-            while journal.work() {}
+            while journal.run_job() {}
         }
         let stats = journal.stats();
         let (syncs, writes) = (stats.syncs - before.syncs, stats.writes - before.writes);
         assert!((3..=5).contains(&syncs), "{syncs} syncs in 90 ms");
         assert!(writes >= 900, "{writes} writes");
-        assert!(journal.durable() > durable && journal.durable() < journal.handed());
-        // Whoever waits says so.
+        assert!(journal.durable() > durable && journal.durable() < journal.submitted());
+        // A forced sync skips the delay.
         journal.step(now, true).unwrap();
         assert_eq!(journal.durable(), Lsn(1900));
-        // What is not there needs no record, and is durable at once.
-        journal.submit(vec![release(1, 1, 900), release(7, 1, 1), note(7, 7, b"")]);
+        // Operations on missing records write nothing and are durable immediately.
+        journal.submit(vec![release(1, 1, 900), release(7, 1, 1), update_meta(7, 7, b"")]);
         journal.step(now, false).unwrap();
         assert_eq!(journal.durable(), Lsn(1903));
         assert_eq!(journal.stats().written_bytes, stats.written_bytes);

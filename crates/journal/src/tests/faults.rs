@@ -1,6 +1,13 @@
-//! Disks that fail, fill up or lie.
+//! I/O errors, full disks and data corruption.
 
-use super::support::{SEGMENT, apply, note, open, options, put, read, release};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::id::{Seq, StreamId};
+
+use super::support::{SEGMENT_BYTES, apply, open, options, put, read, release, update_meta};
 use crate::disk::Disk;
 use crate::error::{OpenError, ReadError};
 use crate::inline::InlineJournal;
@@ -8,18 +15,13 @@ use crate::inspect::verify;
 use crate::loss;
 use crate::manifest::INITIAL_BYTES;
 use crate::op::Op;
-use crate::sim::{Dice, Fault, SimDisk};
-use model::id::{Seq, StreamId};
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use crate::sim::{Fault, SimDisk, SimRng};
 
 const DIR: &str = "/journal";
 
-/// A fixed piece of work that begins, fills and recycles segments. Stops at the first error.
-/// `durable` learns which sequence numbers were reported durable, `released` which were given up.
-fn work(disk: &SimDisk, outcome: &mut Outcome) -> Result<(), String> {
+/// Runs a fixed workload that starts, fills and recycles segments, and records its progress in
+/// `outcome`. Stops at the first error.
+fn run_workload(disk: &SimDisk, outcome: &mut Outcome) -> Result<(), String> {
     let (mut journal, recovery) =
         InlineJournal::open(options(Path::new(DIR)), Arc::new(disk.clone()))
             .map_err(|error| error.to_string())?;
@@ -33,37 +35,37 @@ fn work(disk: &SimDisk, outcome: &mut Outcome) -> Result<(), String> {
         let last = journal.submit(ops).0;
         lsns.extend((first..first + 10).map(|seq| (seq, last - 9 + seq - first)));
         if round > 0 {
-            // All but the first of each ten.
+            // Release all but the first record of the previous round.
             outcome.released.extend(first - 9..first);
-            let ops = vec![note(1, first, b"noted"), release(1, first - 9, first - 1)];
+            let ops = vec![update_meta(1, first, b"noted"), release(1, first - 9, first - 1)];
             releases.push((journal.submit(ops).0, first - 9..first));
         }
         let result = (0..6).try_for_each(|_| {
             now += Duration::from_millis(11);
             let result = journal.step(now, true);
-            while journal.work() {}
+            while journal.run_job() {}
             result
         });
         let durable = journal.durable().0;
         let reached = lsns.iter().filter(|&(_, &lsn)| lsn <= durable);
         outcome.durable.extend(reached.map(|(&seq, _)| seq));
         let reached = releases.iter().filter(|(lsn, _)| *lsn <= durable);
-        outcome.gone.extend(reached.flat_map(|(_, seqs)| seqs.clone()));
+        outcome.durably_released.extend(reached.flat_map(|(_, seqs)| seqs.clone()));
         outcome.was_full |= journal.is_full();
         if let Err(error) = result {
-            // Final: nothing more is ever reported.
+            // The failure is permanent, so the watermark must not advance.
             journal.submit(vec![put(1, 9999, b"late")]);
             for _ in 0..3 {
                 now += Duration::from_secs(1);
                 journal.step(now, true).unwrap();
-                while journal.work() {}
+                while journal.run_job() {}
             }
             assert_eq!(journal.durable().0, durable);
             return Err(error.to_string());
         }
     }
-    now = journal.settle(now, 300).unwrap();
-    assert_eq!(journal.durable(), journal.handed(), "it recovers by itself");
+    now = journal.run_until_idle(now, 300).unwrap();
+    assert_eq!(journal.durable(), journal.submitted(), "the journal should resume automatically");
     outcome.durable.extend(lsns.keys());
     journal.close(now).map_err(|error| error.to_string())
 }
@@ -72,8 +74,7 @@ fn work(disk: &SimDisk, outcome: &mut Outcome) -> Result<(), String> {
 struct Outcome {
     durable: std::collections::BTreeSet<u64>,
     released: std::collections::BTreeSet<u64>,
-    /// Given up, and that is durable.
-    gone: std::collections::BTreeSet<u64>,
+    durably_released: std::collections::BTreeSet<u64>,
     was_full: bool,
 }
 
@@ -81,9 +82,9 @@ fn payload(seq: u64) -> Vec<u8> {
     vec![seq as u8; 1500]
 }
 
-/// What was durable and not given up is there, with its bytes; what was given up durably is not.
-fn check(disk: &SimDisk, outcome: &Outcome) {
-    disk.heal();
+/// Checks that durable, unreleased records are intact and durably released records are absent.
+fn check_recovery(disk: &SimDisk, outcome: &Outcome) {
+    disk.clear_faults();
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let (journal, recovery) = open(&disk, Path::new(DIR));
     assert_eq!(recovery.report().quarantined, []);
@@ -91,23 +92,26 @@ fn check(disk: &SimDisk, outcome: &Outcome) {
     for &seq in outcome.durable.difference(&outcome.released) {
         assert_eq!(read(&journal, 1, seq).unwrap(), payload(seq));
     }
-    for &seq in &outcome.gone {
-        assert!(matches!(read(&journal, 1, seq), Err(ReadError::Missing)), "{seq} is back");
+    for &seq in &outcome.durably_released {
+        assert!(
+            matches!(read(&journal, 1, seq), Err(ReadError::Missing)),
+            "record {seq} reappeared after a durable release"
+        );
     }
 }
 
 #[test]
-fn a_failing_call_is_final_at_every_step() {
+fn io_error_at_any_step_is_permanent() {
     let disk = SimDisk::new(1);
-    work(&disk, &mut Outcome::default()).unwrap();
+    run_workload(&disk, &mut Outcome::default()).unwrap();
     let steps = disk.steps();
     assert!(steps > 100);
     let mut failed = 0;
     for step in 0..steps {
         let disk = SimDisk::new(1);
-        disk.fail_at(step, Fault::Broken);
+        disk.fail_at(step, Fault::IoError);
         let mut outcome = Outcome::default();
-        if let Err(error) = work(&disk, &mut outcome) {
+        if let Err(error) = run_workload(&disk, &mut outcome) {
             assert!(error.contains("input/output error"), "{error}");
             failed += 1;
         }
@@ -116,68 +120,67 @@ fn a_failing_call_is_final_at_every_step() {
         } else {
             disk.kill();
         }
-        check(&disk, &outcome);
+        check_recovery(&disk, &outcome);
     }
-    // The last steps may be jobs whose answer nobody waits for.
+    // The last steps may belong to jobs whose results the writer never processes.
     assert!(failed > steps - 5, "{failed} of {steps}");
 }
 
 #[test]
-fn a_full_disk_at_every_step_only_delays() {
+fn full_disk_at_any_step_only_delays_writes() {
     let disk = SimDisk::new(1);
-    work(&disk, &mut Outcome::default()).unwrap();
+    run_workload(&disk, &mut Outcome::default()).unwrap();
     let steps = disk.steps();
     let mut full = 0;
     for step in 0..steps {
         let disk = SimDisk::new(1);
         disk.fail_at(step, Fault::Full(1 + step as u32 % 3));
         let mut outcome = Outcome::default();
-        // Making the very first files needs room too.
-        match work(&disk, &mut outcome) {
+        // Creating the journal fails if the disk is already full.
+        match run_workload(&disk, &mut outcome) {
             Ok(()) => assert_eq!(outcome.durable.len(), 300),
-            Err(error) => assert!(error.contains("making the identity"), "{error}"),
+            Err(error) => assert!(error.contains("creating the identity file"), "{error}"),
         }
         full += u64::from(outcome.was_full);
         disk.crash();
-        check(&disk, &outcome);
+        check_recovery(&disk, &outcome);
     }
     assert!(full > 5, "{full} of {steps}");
 }
 
 #[test]
-fn puts_wait_on_a_full_disk_and_releases_do_not() {
+fn full_disk_blocks_puts_but_not_releases() {
     let disk = SimDisk::new(1);
-    // The identity, and room for seven segments.
-    disk.set_capacity(INITIAL_BYTES + 7 * SEGMENT + 100);
+    // Space for the identity file and seven segments.
+    disk.set_capacity(INITIAL_BYTES + 7 * SEGMENT_BYTES + 100);
     let disk: Arc<dyn Disk> = Arc::new(disk);
     let mut journal = open(&disk, Path::new(DIR)).0;
     let mut now = Duration::ZERO;
-    // Twice as much as there is room for.
+    // Submit twice as much as fits.
     for seq in 1..=600 {
         journal.submit(vec![put(1, seq, &payload(seq))]);
     }
-    now = journal.settle(now, 100).unwrap();
+    now = journal.run_until_idle(now, 100).unwrap();
     let stats = journal.stats();
     assert!(journal.is_full() && stats.full, "{stats:?}");
-    let reached = journal.durable().0;
-    assert!(reached > 100 && reached < 300, "{reached}");
-    assert_eq!(stats.held_puts, 600 - reached);
-    assert!(stats.segments_free >= 2, "the reserve is there: {stats:?}");
-    // A release of one that waits cancels both, one that was written goes through, and the head
-    // of one that waits can be changed.
-    journal.submit(vec![release(1, 400, 499), release(1, 1, 1), note(1, 600, b"noted")]);
-    now = journal.settle(now, 5).unwrap();
+    let durable_lsn = journal.durable().0;
+    assert!(durable_lsn > 100 && durable_lsn < 300, "{durable_lsn}");
+    assert_eq!(stats.blocked_bulk_puts, 600 - durable_lsn);
+    assert!(stats.segments_free >= 2, "the reserve should be intact: {stats:?}");
+    // Cancel blocked puts, release a written record and update the metadata of a blocked put.
+    journal.submit(vec![release(1, 400, 499), release(1, 1, 1), update_meta(1, 600, b"noted")]);
+    now = journal.run_until_idle(now, 5).unwrap();
     assert!(matches!(read(&journal, 1, 1), Err(ReadError::Missing)));
-    assert_eq!(journal.stats().held_puts, 500 - reached);
-    assert_eq!(journal.durable().0, reached, "order is kept");
-    // Consuming makes room, without more space from outside.
+    assert_eq!(journal.stats().blocked_bulk_puts, 500 - durable_lsn);
+    assert_eq!(journal.durable().0, durable_lsn, "the watermark must not pass blocked puts");
+    // Releases free enough space without any added capacity.
     let mut released = 1;
-    while journal.durable() < journal.handed() {
-        let reached = journal.durable().0.min(600);
-        assert!(reached > released || !journal.is_full(), "stuck at {reached}");
-        journal.submit(vec![release(1, released, reached)]);
-        released = reached;
-        now = journal.settle(now, 150).unwrap();
+    while journal.durable() < journal.submitted() {
+        let durable_lsn = journal.durable().0.min(600);
+        assert!(durable_lsn > released || !journal.is_full(), "stuck at {durable_lsn}");
+        journal.submit(vec![release(1, released, durable_lsn)]);
+        released = durable_lsn;
+        now = journal.run_until_idle(now, 150).unwrap();
     }
     assert!(!journal.is_full());
     assert_eq!(read(&journal, 1, 600).unwrap(), payload(600));
@@ -186,28 +189,27 @@ fn puts_wait_on_a_full_disk_and_releases_do_not() {
 }
 
 #[test]
-fn a_minimum_of_free_space_is_kept() {
+fn minimum_free_space_is_preserved() {
     let disk = SimDisk::new(1);
-    disk.set_capacity(INITIAL_BYTES + 20 * SEGMENT);
+    disk.set_capacity(INITIAL_BYTES + 20 * SEGMENT_BYTES);
     let options =
-        crate::options::Options { disk_free_min: 10 * SEGMENT, ..options(Path::new(DIR)) };
+        crate::options::Options { disk_free_min: 10 * SEGMENT_BYTES, ..options(Path::new(DIR)) };
     let (mut journal, recovery) = InlineJournal::open(options, Arc::new(disk.clone())).unwrap();
     drop(recovery);
     for seq in 1..=1000 {
         journal.submit(vec![put(1, seq, &payload(seq))]);
     }
-    let now = journal.settle(Duration::ZERO, 100).unwrap();
+    let now = journal.run_until_idle(Duration::ZERO, 100).unwrap();
     assert!(journal.is_full());
-    assert!(disk.used() <= INITIAL_BYTES + 10 * SEGMENT);
-    // Space appears.
+    assert!(disk.used_bytes() <= INITIAL_BYTES + 10 * SEGMENT_BYTES);
     disk.set_capacity(u64::MAX);
-    journal.settle(now, 300).unwrap();
+    journal.run_until_idle(now, 300).unwrap();
     assert!(!journal.is_full());
-    assert_eq!(journal.durable(), journal.handed());
+    assert_eq!(journal.durable(), journal.submitted());
 }
 
 /// A journal with live and dead records in several segments, closed or not.
-fn filled(seed: u64, close: bool) -> SimDisk {
+fn populated_disk(seed: u64, close: bool) -> SimDisk {
     let sim = SimDisk::new(seed);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let mut journal = open(&disk, Path::new(DIR)).0;
@@ -225,21 +227,21 @@ fn filled(seed: u64, close: bool) -> SimDisk {
 }
 
 #[test]
-fn flipped_bits_never_give_wrong_bytes() {
+fn bit_flips_never_yield_wrong_payloads() {
     let seeds = std::env::var("SEEDS").map_or(300, |seeds| seeds.parse().unwrap());
     let mut damaged = 0;
     for seed in 0..seeds {
-        let sim = filled(1, seed % 2 == 0);
+        let sim = populated_disk(1, seed % 2 == 0);
         sim.kill();
-        let mut dice = Dice(seed);
-        for _ in 0..=dice.below(4) {
+        let mut rng = SimRng(seed);
+        for _ in 0..=rng.below(4) {
             let paths = sim.paths();
-            let path = &paths[dice.below(paths.len() as u64) as usize];
+            let path = &paths[rng.below(paths.len() as u64) as usize];
             let length = sim.bytes(path).unwrap().len() as u64;
             if length > 0 {
-                // Headers and the like are a small part; aim at them now and then.
-                let reach = if dice.one_in(4) { length.min(1024) } else { length };
-                sim.flip(path, dice.below(reach), dice.below(8) as u8);
+                // Headers are a small part of the file, so target them occasionally.
+                let limit = if rng.one_in(4) { length.min(1024) } else { length };
+                sim.flip_bit(path, rng.below(limit), rng.below(8) as u8);
             }
         }
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
@@ -250,20 +252,20 @@ fn flipped_bits_never_give_wrong_bytes() {
                 assert!(reason.contains("damaged"), "{reason}");
                 continue;
             }
-            // Both copies of a header, or the manifest entry of an unused slot.
+            // The flips hit both header copies, or the manifest entry of an unused slot.
             Err(OpenError::Incomplete { .. }) => continue,
             Err(error) => panic!("seed {seed}: {error}"),
         };
-        let mut names = Vec::new();
-        recovery.for_each(|stream, seq, _, _| names.push((stream, seq))).unwrap();
+        let mut keys = Vec::new();
+        recovery.for_each(|stream, seq, _, _| keys.push((stream, seq))).unwrap();
         let mut out = Vec::new();
-        for (stream, seq) in names {
+        for (stream, seq) in keys {
             out.clear();
             journal.read(stream, &[seq], &mut out);
             match &out[0] {
                 Ok(bytes) if stream == StreamId(1) => assert_eq!(bytes, &payload(seq.0)),
                 Ok(bytes) => assert_eq!(bytes, "tiny"),
-                Err(ReadError::Damaged) => damaged += 1,
+                Err(ReadError::Corrupt) => damaged += 1,
                 Err(error) => panic!("seed {seed}: {error}"),
             }
         }
@@ -272,15 +274,15 @@ fn flipped_bits_never_give_wrong_bytes() {
 }
 
 #[test]
-fn damage_costs_one_record_and_is_found_by_verify() {
+fn corruption_affects_one_record_and_fails_verify() {
     for close in [true, false] {
-        let sim = filled(1, close);
+        let sim = populated_disk(1, close);
         sim.kill();
         let found = verify(&sim, Path::new(DIR), false).unwrap();
         assert!(found.is_intact(), "{found:?}");
-        // The payload of the record 4 of stream 1: it is in the first segment.
-        let (path, offset) = find(&sim, &payload(4));
-        sim.flip(&path, offset + 700, 3);
+        // Corrupt the payload of record 4 of stream 1, in the first segment.
+        let (path, offset) = find_bytes(&sim, &payload(4));
+        sim.flip_bit(&path, offset + 700, 3);
         let found = verify(&sim, Path::new(DIR), false).unwrap();
         assert_eq!(found.live_damaged, 1, "{found:?}");
         assert_eq!(found.damage.len(), 1);
@@ -288,10 +290,10 @@ fn damage_costs_one_record_and_is_found_by_verify() {
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
         let (mut journal, recovery) = open(&disk, Path::new(DIR));
         drop(recovery);
-        assert!(matches!(read(&journal, 1, 4), Err(ReadError::Damaged)));
+        assert!(matches!(read(&journal, 1, 4), Err(ReadError::Corrupt)));
         assert_eq!(journal.stats().quarantined, 1);
         assert_eq!(read(&journal, 1, 5).unwrap(), payload(5));
-        // It does not stand in the way: the segment is carried over and the damage stays known.
+        // The segment is still compacted, and the record is still reported as corrupt afterwards.
         let mut now = Duration::ZERO;
         apply(&mut journal, &mut now, vec![release(1, 5, 3000), release(2, 0, 3000)]);
         for round in 0..20 {
@@ -300,26 +302,26 @@ fn damage_costs_one_record_and_is_found_by_verify() {
             apply(&mut journal, &mut now, ops);
             apply(&mut journal, &mut now, vec![release(3, first, first + 9)]);
         }
-        assert!(journal.stats().disk_bytes <= 7 * SEGMENT, "{:?}", journal.stats());
-        assert!(matches!(read(&journal, 1, 4), Err(ReadError::Damaged)));
+        assert!(journal.stats().disk_bytes <= 7 * SEGMENT_BYTES, "{:?}", journal.stats());
+        assert!(matches!(read(&journal, 1, 4), Err(ReadError::Corrupt)));
     }
 }
 
-/// Where a piece of data stands.
-fn find(sim: &SimDisk, data: &[u8]) -> (std::path::PathBuf, u64) {
+/// Returns the file and offset of the first occurrence of `data`.
+fn find_bytes(sim: &SimDisk, data: &[u8]) -> (std::path::PathBuf, u64) {
     for path in sim.paths() {
         let bytes = sim.bytes(&path).unwrap();
-        if let Some(at) = bytes.windows(data.len()).position(|window| window == data) {
-            return (path, at as u64);
+        if let Some(offset) = bytes.windows(data.len()).position(|window| window == data) {
+            return (path, offset as u64);
         }
     }
-    panic!("it is nowhere");
+    panic!("data not found in any file");
 }
 
-/// In a segment that was not completed, marks tell damage from a torn tail.
+/// In an unsealed segment, the distinction relies on sync marks.
 #[test]
-fn damage_before_the_tail_is_told_from_the_torn_tail() {
-    let make = || {
+fn corruption_is_distinguished_from_torn_tail() {
+    let setup = || {
         let sim = SimDisk::new(1);
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
         let mut journal = open(&disk, Path::new(DIR)).0;
@@ -331,9 +333,9 @@ fn damage_before_the_tail_is_told_from_the_torn_tail() {
         sim.kill();
         (sim, disk)
     };
-    let (sim, disk) = make();
-    let (path, offset) = find(&sim, &payload(2));
-    sim.flip(&path, offset, 0);
+    let (sim, disk) = setup();
+    let (path, offset) = find_bytes(&sim, &payload(2));
+    sim.flip_bit(&path, offset, 0);
     let (journal, recovery) = open(&disk, Path::new(DIR));
     let report = recovery.report();
     assert_eq!((report.records, report.torn.is_some()), (4, false), "{report:?}");
@@ -343,9 +345,9 @@ fn damage_before_the_tail_is_told_from_the_torn_tail() {
     assert_eq!(read(&journal, 1, 3).unwrap(), payload(3));
     assert_eq!(read(&journal, 1, 5).unwrap(), payload(5));
 
-    let (sim, disk) = make();
-    let (path, offset) = find(&sim, &payload(5));
-    sim.flip(&path, offset, 0);
+    let (sim, disk) = setup();
+    let (path, offset) = find_bytes(&sim, &payload(5));
+    sim.flip_bit(&path, offset, 0);
     let (journal, recovery) = open(&disk, Path::new(DIR));
     let report = recovery.report();
     assert_eq!((report.records, report.torn.is_some()), (4, true), "{report:?}");
@@ -356,12 +358,12 @@ fn damage_before_the_tail_is_told_from_the_torn_tail() {
 }
 
 #[test]
-fn a_failing_read_is_reported_as_such() {
-    let sim = filled(1, false);
+fn failed_read_returns_io_error() {
+    let sim = populated_disk(1, false);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let (journal, recovery) = open(&disk, Path::new(DIR));
     drop(recovery);
-    // The files of an earlier life are dead.
+    // Invalidate the open files.
     sim.kill();
     let mut out = Vec::new();
     journal.read(StreamId(1), &[Seq(4), Seq(5)], &mut out);
@@ -369,45 +371,44 @@ fn a_failing_read_is_reported_as_such() {
     assert!(out.len() == 2 && out.iter().all(is_io));
 }
 
-/// A sector that cannot be read costs what is in it. Compaction leaves its segment alone: it must
-/// not end the journal, now and after each restart, nor keep others from being compacted.
+/// A bad sector loses only its own records. Compaction skips that segment without failing the
+/// journal, and still compacts other segments.
 #[test]
-fn a_bad_sector_does_not_stop_compaction() {
+fn bad_sector_does_not_stop_compaction() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let mut journal = open(&disk, Path::new(DIR)).0;
     let mut now = Duration::ZERO;
     apply(&mut journal, &mut now, (1..=10).map(|seq| put(1, seq, &payload(seq))).collect());
-    let (path, offset) = find(&sim, &payload(4));
-    sim.spoil(&path, offset + 700);
+    let (path, offset) = find_bytes(&sim, &payload(4));
+    sim.add_bad_sector(&path, offset + 700);
     apply(&mut journal, &mut now, vec![release(1, 1, 3), release(1, 5, 9)]);
-    flow(&mut journal, &mut now);
+    churn(&mut journal, &mut now);
     let stats = journal.stats();
-    assert!(stats.disk_bytes <= 8 * SEGMENT, "{stats:?}");
-    assert!(stats.carried_records > 0 && stats.quarantined > 0, "{stats:?}");
+    assert!(stats.disk_bytes <= 8 * SEGMENT_BYTES, "{stats:?}");
+    assert!(stats.relocated_records > 0 && stats.quarantined > 0, "{stats:?}");
     assert!(matches!(read(&journal, 1, 4), Err(ReadError::Io(_))));
     assert_eq!(read(&journal, 1, 10).unwrap(), payload(10));
 }
 
-/// Records of a few bytes have no index, so those that are damaged are found nowhere when their
-/// segment is to be carried over.
+/// A segment of tiny records has no index, so compaction cannot find the key of a corrupt record.
 #[test]
-fn damage_without_an_index_does_not_stop_compaction() {
+fn corruption_in_unindexed_segment_does_not_stop_compaction() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let mut journal = open(&disk, Path::new(DIR)).0;
     let mut now = Duration::ZERO;
     apply(&mut journal, &mut now, (1..=2000).map(|seq| put(4, seq, b"tiny")).collect());
-    let (path, offset) = find(&sim, b"tiny");
-    sim.flip(&path, offset, 3);
+    let (path, offset) = find_bytes(&sim, b"tiny");
+    sim.flip_bit(&path, offset, 3);
     apply(&mut journal, &mut now, vec![release(4, 2, 2000)]);
-    flow(&mut journal, &mut now);
+    churn(&mut journal, &mut now);
     let stats = journal.stats();
-    assert!(stats.disk_bytes <= 8 * SEGMENT, "{stats:?}");
-    assert!(matches!(read(&journal, 4, 1), Err(ReadError::Damaged)));
-    // Nothing is left to do.
+    assert!(stats.disk_bytes <= 8 * SEGMENT_BYTES, "{stats:?}");
+    assert!(matches!(read(&journal, 4, 1), Err(ReadError::Corrupt)));
+    // Compaction must not keep retrying.
     let steps = sim.steps();
-    now = journal.settle(now, 50).unwrap();
+    now = journal.run_until_idle(now, 50).unwrap();
     for _ in 0..100 {
         now += Duration::from_millis(11);
         journal.step(now, false).unwrap();
@@ -416,25 +417,25 @@ fn damage_without_an_index_does_not_stop_compaction() {
     assert_eq!(sim.steps(), steps);
 }
 
-/// Every page that cannot be read when a journal is opened costs what is in it, and is reported.
+/// A page that is unreadable during recovery loses only its own records, and the loss is reported.
 #[test]
-fn an_unreadable_page_does_not_keep_a_journal_from_opening() {
-    let (mut opened, mut set_aside, mut most) = (0, 0, 0);
+fn unreadable_page_does_not_prevent_opening() {
+    let (mut opened, mut set_aside, mut max_lost) = (0, 0, 0);
     for close in [true, false] {
-        let good = filled(1, close);
+        let good = populated_disk(1, close);
         good.kill();
         let disk: Arc<dyn Disk> = Arc::new(good.clone());
-        let expected = super::support::visited(open(&disk, Path::new(DIR)).1);
+        let expected = super::support::recovered_records(open(&disk, Path::new(DIR)).1);
         let is_segment = |path: &std::path::PathBuf| path.extension().is_some_and(|it| it == "seg");
         for path in good.paths().into_iter().filter(is_segment) {
-            for page in 0..SEGMENT / 4096 {
-                let sim = filled(1, close);
+            for page in 0..SEGMENT_BYTES / 4096 {
+                let sim = populated_disk(1, close);
                 sim.kill();
-                sim.spoil(&path, page * 4096 + page * 77 % 4096);
-                // The second header makes up for the first and the other way round.
+                sim.add_bad_sector(&path, page * 4096 + page * 77 % 4096);
+                // Either header copy is sufficient, so make both unreadable.
                 if page == 0 {
-                    sim.spoil(&path, 0);
-                    sim.spoil(&path, 512);
+                    sim.add_bad_sector(&path, 0);
+                    sim.add_bad_sector(&path, 512);
                 }
                 let losses = loss::check(&sim, Path::new(DIR)).unwrap().unwrap().losses;
                 loss::accept(&sim, Path::new(DIR)).unwrap();
@@ -446,51 +447,51 @@ fn an_unreadable_page_does_not_keep_a_journal_from_opening() {
                     assert_eq!(report.quarantined.len() + losses.len(), 1, "{path:?}");
                     set_aside += 1;
                 }
-                let found = super::support::visited(recovery);
+                let found = super::support::recovered_records(recovery);
                 let mut lost = 0;
                 for record in &expected {
-                    let is_there = found.contains(record);
-                    lost += usize::from(!is_there);
+                    let is_recovered = found.contains(record);
+                    lost += usize::from(!is_recovered);
                     match read(&journal, record.0, record.1) {
                         Ok(bytes) if record.0 == 1 => assert_eq!(bytes, payload(record.1)),
                         Ok(bytes) => assert_eq!(bytes, "tiny"),
-                        Err(ReadError::Io(_)) => assert!(is_there, "{path:?} {page}"),
-                        Err(error) => assert!(!is_there, "{path:?} {page}: {error}"),
+                        Err(ReadError::Io(_)) => assert!(is_recovered, "{path:?} {page}"),
+                        Err(error) => assert!(!is_recovered, "{path:?} {page}: {error}"),
                     }
                 }
                 if page > 0 {
-                    let is_said = !report.quarantined.is_empty() || report.torn.is_some();
-                    assert!(lost == 0 || is_said, "{path:?} {page} lost {lost}: {report:?}");
-                    most = most.max(lost);
+                    let is_reported = !report.quarantined.is_empty() || report.torn.is_some();
+                    assert!(lost == 0 || is_reported, "{path:?} {page} lost {lost}: {report:?}");
+                    max_lost = max_lost.max(lost);
                 }
-                // It goes on, and the next opening finds the same.
+                // The journal accepts writes, and the next open recovers the same records.
                 let mut now = Duration::ZERO;
                 apply(&mut journal, &mut now, vec![put(9, 1, b"new")]);
                 drop(journal);
                 sim.kill();
                 let (journal, recovery) = open(&disk, Path::new(DIR));
-                let again = super::support::visited(recovery);
-                assert!(found.iter().all(|record| again.contains(record)), "{path:?} {page}");
+                let reopened = super::support::recovered_records(recovery);
+                assert!(found.iter().all(|record| reopened.contains(record)), "{path:?} {page}");
                 assert_eq!(read(&journal, 9, 1).unwrap(), "new");
             }
         }
     }
     assert!(opened > 100 && set_aside > 5, "{opened} {set_aside}");
-    // A page holds parts of four records of 1,500 bytes, and what is tiny between them.
-    assert!((1..=8).contains(&most), "{most}");
+    // A page overlaps up to four 1,500-byte records and the tiny records between them.
+    assert!((1..=8).contains(&max_lost), "{max_lost}");
 }
 
-/// A process that died just when it had made a segment leaves a name that is not durable.
+/// A process that dies right after creating a segment leaves an unsynced directory entry.
 #[test]
-fn what_is_written_to_a_segment_does_not_go_with_its_name() {
-    for at in 0..40 {
-        let sim = SimDisk::new(at);
+fn open_syncs_directory_entries_left_by_crash() {
+    for step in 0..40 {
+        let sim = SimDisk::new(step);
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-        sim.fail_at(at, Fault::Gone);
+        sim.fail_at(step, Fault::Offline);
         if let Ok((mut journal, _)) =
             InlineJournal::open(options(Path::new(DIR)), Arc::clone(&disk))
         {
-            let _gone = journal.settle(Duration::ZERO, 20).is_err();
+            let _failed = journal.run_until_idle(Duration::ZERO, 20).is_err();
         }
         sim.kill();
         let mut journal = open(&disk, Path::new(DIR)).0;
@@ -500,12 +501,12 @@ fn what_is_written_to_a_segment_does_not_go_with_its_name() {
         sim.crash();
         let (journal, recovery) = open(&disk, Path::new(DIR));
         assert_eq!(recovery.report().quarantined, []);
-        assert_eq!(read(&journal, 1, 1).unwrap(), "kept", "step {at}");
+        assert_eq!(read(&journal, 1, 1).unwrap(), "kept", "step {step}");
     }
 }
 
-/// A few old records stay in each of the segments that flow past.
-fn flow(journal: &mut InlineJournal, now: &mut Duration) {
+/// Cycles through many segments, leaving a few long-lived records in each.
+fn churn(journal: &mut InlineJournal, now: &mut Duration) {
     for round in 0..60 {
         let first = 1000 + round * 10;
         apply(journal, now, (first..first + 10).map(|seq| put(3, seq, &payload(seq))).collect());
@@ -516,18 +517,18 @@ fn flow(journal: &mut InlineJournal, now: &mut Duration) {
     }
 }
 
-/// What a later version has written must not be taken for damage and set aside.
+/// A segment in a newer format must not be treated as corrupt and renamed.
 #[test]
-fn a_segment_of_a_later_version_is_refused() {
+fn segment_with_newer_version_is_rejected() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let mut journal = open(&disk, Path::new(DIR)).0;
     let mut now = Duration::ZERO;
     apply(&mut journal, &mut now, vec![put(1, 1, b"x")]);
     drop(journal);
-    let (path, _) = find(&sim, b"LVTSEGMT");
+    let (path, _) = find_bytes(&sim, b"LVTSEGMT");
     let file = disk.open(&path, crate::disk::Access::Write).unwrap();
-    let mut block = [0; crate::format::BLOCK];
+    let mut block = [0; crate::format::BLOCK_LEN];
     file.read_at(&mut block, 0).unwrap();
     block[8] = 3;
     let crc = crc32fast::hash(&block[..60]);
@@ -540,43 +541,43 @@ fn a_segment_of_a_later_version_is_refused() {
     assert_eq!(sim.paths(), before);
 }
 
-/// A file that was cut anywhere is read as far as it goes.
 #[test]
-fn a_file_that_was_cut_is_read_as_far_as_it_goes() {
+fn truncated_segment_does_not_panic_recovery() {
     let image = crate::fuzz::seed_image();
-    // Around the first records.
+    // Truncate near the first records.
     for length in 4096 + 512 + 20..4096 + 512 + 120 {
         crate::fuzz::recover_image(&image[..length]);
     }
 }
 
-/// Of two segments that are freed one after the other, the second holds the release of the
-/// first's records. If freeing the first fails, the second must stay.
+/// Two segments are freed in sequence, and the second holds the releases for the first. If freeing
+/// the first fails, the second must be kept.
 #[test]
-fn a_segment_is_not_freed_when_freeing_the_one_that_it_guards_failed() {
+fn tombstones_are_kept_if_freeing_older_segment_fails() {
     let mut failed = 0;
-    for at in 0..8 {
+    for step in 0..8 {
         let sim = SimDisk::new(1);
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
         let mut journal = open(&disk, Path::new(DIR)).0;
         let mut now = Duration::ZERO;
-        // 38 fill a segment.
+        // 38 records fill a segment.
         apply(&mut journal, &mut now, (1..=40).map(|seq| put(1, seq, &payload(seq))).collect());
         apply(&mut journal, &mut now, vec![release(1, 1, 37)]);
         apply(&mut journal, &mut now, (41..=100).map(|seq| put(1, seq, &payload(seq))).collect());
         journal.submit(vec![release(1, 38, 90)]);
         now += Duration::from_millis(11);
         journal.step(now, true).unwrap();
-        assert_eq!(journal.durable(), journal.handed());
-        sim.fail_at(sim.steps() + at, Fault::Broken);
-        while journal.work() {}
+        assert_eq!(journal.durable(), journal.submitted());
+        sim.fail_at(sim.steps() + step, Fault::IoError);
+        while journal.run_job() {}
         now += Duration::from_millis(11);
         failed += u64::from(journal.step(now, true).is_err());
         drop(journal);
         sim.kill();
         let (_, recovery) = open(&disk, Path::new(DIR));
-        let seqs: Vec<_> = super::support::visited(recovery).iter().map(|found| found.1).collect();
-        assert_eq!(seqs, (91..=100).collect::<Vec<_>>(), "call {at} failed");
+        let seqs: Vec<_> =
+            super::support::recovered_records(recovery).iter().map(|found| found.1).collect();
+        assert_eq!(seqs, (91..=100).collect::<Vec<_>>(), "call {step} failed");
     }
     assert!(failed >= 4, "{failed}");
 }

@@ -1,17 +1,20 @@
 //! Missing and truncated segments. The crash and fault tests show the absence of false alarms:
 //! they reopen the journal after every crash, and an incomplete journal does not open.
 
-use super::support::{SEGMENT, apply, open, open_only, options, put, read, release, visited};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::support::{
+    SEGMENT_BYTES, apply, open, open_only, options, put, read, recovered_records, release,
+};
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::inline::InlineJournal;
 use crate::inspect::{inspect, verify};
 use crate::loss::{self, LossKind};
 use crate::sim::{Fault, SimDisk};
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 const RECORDS: u64 = 100;
 
@@ -19,14 +22,14 @@ fn dir() -> &'static Path {
     Path::new("/journal")
 }
 
-fn shared(sim: &SimDisk) -> Arc<dyn Disk> {
+fn as_disk(sim: &SimDisk) -> Arc<dyn Disk> {
     Arc::new(sim.clone())
 }
 
 /// A journal with three segments in use.
-fn filled(seed: u64, close: bool) -> SimDisk {
+fn populated_disk(seed: u64, close: bool) -> SimDisk {
     let sim = SimDisk::new(seed);
-    let (mut journal, mut now) = (open_only(&shared(&sim), dir()), Duration::ZERO);
+    let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
     apply(&mut journal, &mut now, (1..=RECORDS).map(|seq| put(1, seq, &[7; 1500])).collect());
     if close {
         journal.close(now).unwrap();
@@ -38,7 +41,9 @@ fn filled(seed: u64, close: bool) -> SimDisk {
 /// The free segment files, or those in use in log order.
 fn segments(sim: &SimDisk, free: bool) -> Vec<PathBuf> {
     let all = inspect(sim, dir(), false).unwrap().segments.into_iter();
-    all.filter(|it| (it.state == "free") == free).map(|it| dir().join(it.file)).collect()
+    all.filter(|segment| (segment.state == "free") == free)
+        .map(|segment| dir().join(segment.file))
+        .collect()
 }
 
 fn overwrite(sim: &SimDisk, path: &Path, bytes: &[u8]) {
@@ -55,7 +60,7 @@ fn truncate(sim: &SimDisk, path: &Path, length: u64) {
 fn assert_incomplete(sim: &SimDisk, expected: &[LossKind]) {
     let contents = || sim.paths().iter().map(|path| sim.bytes(path)).collect::<Vec<_>>();
     let before = contents();
-    let error = InlineJournal::open(options(dir()), shared(sim)).unwrap_err();
+    let error = InlineJournal::open(options(dir()), as_disk(sim)).unwrap_err();
     let OpenError::Incomplete { losses, .. } = error else { panic!("{error}") };
     assert_eq!(losses.iter().map(|loss| loss.kind).collect::<Vec<_>>(), expected);
     assert_eq!(loss::check(sim, dir()).unwrap().unwrap().losses, losses);
@@ -68,8 +73,8 @@ fn accept(sim: &SimDisk) -> u64 {
     loss::accept(sim, dir()).unwrap();
     sim.crash();
     assert!(verify(sim, dir(), false).unwrap().is_intact());
-    let (journal, recovery) = open(&shared(sim), dir());
-    let records = visited(recovery);
+    let (journal, recovery) = open(&as_disk(sim), dir());
+    let records = recovered_records(recovery);
     for (stream, seq, ..) in &records {
         assert_eq!(read(&journal, *stream, *seq).unwrap(), vec![7; 1500]);
     }
@@ -77,10 +82,10 @@ fn accept(sim: &SimDisk) -> u64 {
 }
 
 #[test]
-fn a_missing_segment_is_detected_at_every_position() {
+fn missing_segment_is_detected_at_every_position() {
     for close in [false, true] {
         for removed in [0..1, 1..2, 2..3, 0..3] {
-            let sim = filled(1, close);
+            let sim = populated_disk(1, close);
             for path in &segments(&sim, false)[removed.clone()] {
                 sim.remove(path).unwrap();
             }
@@ -91,13 +96,13 @@ fn a_missing_segment_is_detected_at_every_position() {
 }
 
 #[test]
-fn a_truncated_segment_is_detected_and_keeps_its_intact_records() {
+fn truncated_segment_is_detected_and_keeps_intact_records() {
     for close in [false, true] {
         for position in 0..3 {
-            for length in [0, 100, 600, 4096, 10_000, SEGMENT - 512, SEGMENT - 1] {
-                let sim = filled(1, close);
+            for length in [0, 100, 600, 4096, 10_000, SEGMENT_BYTES - 512, SEGMENT_BYTES - 1] {
+                let sim = populated_disk(1, close);
                 truncate(&sim, &segments(&sim, false)[position], length);
-                let truncated = LossKind::Truncated { length, expected: SEGMENT };
+                let truncated = LossKind::Truncated { length, expected: SEGMENT_BYTES };
                 assert_incomplete(
                     &sim,
                     &[if length < 600 { LossKind::Invalid } else { truncated }],
@@ -109,8 +114,8 @@ fn a_truncated_segment_is_detected_and_keeps_its_intact_records() {
 }
 
 #[test]
-fn an_outdated_version_of_a_segment_is_detected() {
-    let sim = filled(1, true);
+fn outdated_segment_is_detected() {
+    let sim = populated_disk(1, true);
     let unused = sim.bytes(&segments(&sim, true)[0]).unwrap();
     overwrite(&sim, &segments(&sim, false)[2], &unused);
     assert_incomplete(&sim, &[LossKind::Invalid]);
@@ -118,8 +123,8 @@ fn an_outdated_version_of_a_segment_is_detected() {
 
 #[test]
 fn losing_free_segments_is_not_a_loss() {
-    let sim = filled(1, false);
-    let (mut journal, mut now) = (open_only(&shared(&sim), dir()), Duration::ZERO);
+    let sim = populated_disk(1, false);
+    let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
     apply(&mut journal, &mut now, vec![release(1, 1, 90)]);
     assert!(journal.stats().recycled_segments > 0);
     drop(journal);
@@ -128,15 +133,15 @@ fn losing_free_segments_is_not_a_loss() {
     for path in &free[1..] {
         sim.remove(path).unwrap();
     }
-    assert_eq!(open(&shared(&sim), dir()).1.report().records, 10);
+    assert_eq!(open(&as_disk(&sim), dir()).1.report().records, 10);
 }
 
 #[test]
-fn a_damaged_manifest_is_rebuilt() {
-    let sim = filled(1, true);
-    sim.flip(&dir().join("JOURNAL"), 4096 + 16, 7);
+fn corrupt_manifest_is_rebuilt() {
+    let sim = populated_disk(1, true);
+    sim.flip_bit(&dir().join("JOURNAL"), 4096 + 16, 7);
     truncate(&sim, &dir().join("JOURNAL"), 4096 + 40);
-    assert_eq!(open(&shared(&sim), dir()).1.report().records, RECORDS);
+    assert_eq!(open(&as_disk(&sim), dir()).1.report().records, RECORDS);
     for path in segments(&sim, false) {
         sim.remove(&path).unwrap();
     }
@@ -144,13 +149,13 @@ fn a_damaged_manifest_is_rebuilt() {
 }
 
 #[test]
-fn accepting_a_loss_can_be_repeated_after_a_power_cut() {
+fn accept_can_be_retried_after_power_loss() {
     for step in 0..12 {
-        let sim = filled(step, false);
+        let sim = populated_disk(step, false);
         let in_use = segments(&sim, false);
         truncate(&sim, &in_use[0], 10_000);
         truncate(&sim, &in_use[1], 0);
-        sim.fail_at(sim.steps() + step, Fault::Gone);
+        sim.fail_at(sim.steps() + step, Fault::Offline);
         drop(loss::accept(&sim, dir()));
         sim.crash();
         assert!(accept(&sim) > 0);
@@ -159,40 +164,41 @@ fn accepting_a_loss_can_be_repeated_after_a_power_cut() {
 
 /// Creates, reuses and removes segments. An oversized segment is removed when it is freed.
 fn churn(sim: &SimDisk) -> io::Result<()> {
-    let mut journal = InlineJournal::open(options(dir()), shared(sim)).map_err(io::Error::other)?.0;
+    let mut journal =
+        InlineJournal::open(options(dir()), as_disk(sim)).map_err(io::Error::other)?.0;
     let mut now = Duration::ZERO;
     for (seq, bytes) in (1..).zip([40_000, 40_000, 70_000, 40_000, 40_000, 40_000]) {
         journal.submit(vec![put(1, seq, &vec![7; bytes]), release(1, 0, seq - 1)]);
-        now = journal.settle(now, 200)?;
+        now = journal.run_until_idle(now, 200)?;
     }
     assert!(journal.stats().recycled_segments >= 4);
     Ok(())
 }
 
 #[test]
-fn no_crash_in_the_life_of_a_segment_looks_like_a_loss() {
+fn crash_during_segment_lifecycle_is_not_a_loss() {
     let sim = SimDisk::new(0);
     churn(&sim).unwrap();
     for step in 0..sim.steps() {
-        // The process dies; the power fails after so many steps of the next opening.
-        for reopening in 0..9 {
-            let sim = SimDisk::new(step * 9 + reopening);
-            sim.fail_at(step, Fault::Gone);
+        // Kill the process, then cut the power `reopen_step` steps into the next open.
+        for reopen_step in 0..9 {
+            let sim = SimDisk::new(step * 9 + reopen_step);
+            sim.fail_at(step, Fault::Offline);
             drop(churn(&sim));
             sim.kill();
-            sim.fail_at(sim.steps() + reopening, Fault::Gone);
-            drop(InlineJournal::open(options(dir()), shared(&sim)));
+            sim.fail_at(sim.steps() + reopen_step, Fault::Offline);
+            drop(InlineJournal::open(options(dir()), as_disk(&sim)));
             sim.crash();
             let losses = loss::check(&sim, dir()).unwrap().map(|checked| checked.losses);
-            assert_eq!(losses.unwrap_or_default(), [], "steps {step} and {reopening}");
+            assert_eq!(losses.unwrap_or_default(), [], "steps {step} and {reopen_step}");
         }
     }
 }
 
 #[test]
-fn a_put_within_a_segment_costs_one_write_and_one_sync() {
+fn put_within_segment_costs_one_write_and_one_sync() {
     let sim = SimDisk::new(1);
-    let (mut journal, mut now) = (open_only(&shared(&sim), dir()), Duration::ZERO);
+    let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
     apply(&mut journal, &mut now, vec![put(1, 1, b"first")]);
     let before = sim.steps();
     apply(&mut journal, &mut now, vec![put(1, 2, b"second")]);

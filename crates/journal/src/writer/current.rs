@@ -1,71 +1,74 @@
-//! The segment that is being filled.
+//! The segment that the writer is appending to.
 
-use crate::disk::File;
-use crate::format::{SegmentHeader, TRAILER_SPACE, Trailer, index_crc};
-use crate::index::{Index, Slot, State};
-use crate::keeper::write_header;
-use crate::manifest::Manifest;
 use std::io;
 use std::sync::Arc;
 
-/// An index larger than this share of the segment is not worth writing: with such small records
-/// it is as quick to read the records.
-const INDEX_SHARE: u64 = 8;
+use crate::disk::File;
+use crate::format::{SegmentHeader, TRAILER_SPACE, Trailer, index_crc};
+use crate::index::{Index, SegmentState, Slot};
+use crate::manifest::Manifest;
+use crate::segment_worker::write_header;
 
-/// See the module.
+/// The index is omitted if it exceeds the segment size divided by this value. The records are then
+/// so small that scanning them is equally fast.
+const MAX_INDEX_DIVISOR: u64 = 8;
+
+/// Write position and pending index of the current segment.
 #[derive(Debug)]
-pub(super) struct Current {
+pub(super) struct CurrentSegment {
     pub(super) slot: Slot,
     pub(super) file: Arc<dyn File>,
     pub(super) header: SegmentHeader,
     pub(super) header_written: bool,
-    /// It may have been part of the reserve.
-    pub(super) is_borrowed: bool,
+    /// The segment may have been taken from the reserve.
+    pub(super) from_reserve: bool,
     pub(super) seed: u32,
-    /// Where the buffer will be written.
+    /// Offset of the next write.
     pub(super) end: u32,
-    /// Everything before is synced.
+    /// Offset up to which the segment is synced.
     pub(super) synced: u32,
-    /// Index entries; `None` once they are too many to be worth it.
+    /// Encoded index entries, or `None` once the index has exceeded its size limit.
     pub(super) index: Option<Vec<u8>>,
-    pub(super) entries: u32,
+    pub(super) entry_count: u32,
 }
 
-/// A segment of the process before in which this one goes on. Behind its records are zeros.
+/// A recovered segment that the writer continues appending to. All bytes after its records are
+/// zero.
 #[derive(Debug)]
-pub(crate) struct Resumed {
+pub(crate) struct ResumedSegment {
     pub(crate) slot: Slot,
     pub(crate) records_end: u32,
-    /// Its index.
+    /// Encoded index entries.
     pub(crate) entries: Vec<u8>,
-    pub(crate) count: u32,
+    pub(crate) entry_count: u32,
 }
 
-impl Current {
-    pub(super) fn resume(resumed: Resumed, index: &mut Index, uid: u64) -> Self {
-        let Resumed { slot, records_end, entries, count } = resumed;
+impl CurrentSegment {
+    pub(super) fn resume(resumed: ResumedSegment, index: &mut Index, uid: u64) -> Self {
+        let ResumedSegment { slot, records_end, entries, entry_count } = resumed;
         let segment = &mut index.segments[slot as usize];
-        segment.state = State::Current;
+        segment.state = SegmentState::Current;
         segment.written = records_end;
         let (generation, bytes) = (segment.generation, segment.bytes);
-        let worth_it = entries.len() as u64 <= bytes / INDEX_SHARE;
+        let keep_index = entries.len() as u64 <= bytes / MAX_INDEX_DIVISOR;
         Self {
             slot,
             file: segment.file.clone().expect("a segment with records has a file"),
             header: SegmentHeader { free: false, generation, bytes, uid },
             header_written: true,
-            is_borrowed: true,
+            from_reserve: true,
             seed: segment.seed,
             end: records_end,
             synced: records_end,
-            index: worth_it.then_some(entries),
-            entries: count,
+            index: keep_index.then_some(entries),
+            entry_count,
         }
     }
 
-    /// Makes the header durable before anything of this generation is written. Were it lost, the
-    /// next process would give the generation again, and what was written would count in it.
-    pub(super) fn begin(&mut self, manifest: &Manifest) -> io::Result<()> {
+    /// Makes the header durable before the first record is written. If a crash lost only the
+    /// header, the next process would reuse the generation, and the stale records would pass
+    /// validation.
+    pub(super) fn ensure_header(&mut self, manifest: &Manifest) -> io::Result<()> {
         if !self.header_written {
             write_header(&*self.file, &self.header)?;
             self.file.sync()?;
@@ -77,17 +80,17 @@ impl Current {
 
     pub(super) fn add_entry(&mut self, buffer: &[u8], start: usize, length: usize) {
         let Some(entries) = &mut self.index else { return };
-        if (entries.len() + length) as u64 > self.header.bytes / INDEX_SHARE {
+        if (entries.len() + length) as u64 > self.header.bytes / MAX_INDEX_DIVISOR {
             self.index = None;
             return;
         }
         let offset = self.end + start as u32;
         entries.extend_from_slice(&offset.to_le_bytes());
         entries.extend_from_slice(&buffer[start + 4..start + length]);
-        self.entries += 1;
+        self.entry_count += 1;
     }
 
-    /// Writes index and trailer. Not synced.
+    /// Writes the index and trailer without syncing.
     pub(super) fn seal(&self, clean: bool) -> io::Result<Trailer> {
         let entries = self.index.as_deref().unwrap_or_default();
         let trailer = Trailer {
@@ -95,7 +98,7 @@ impl Current {
             records_end: self.end,
             index_bytes: entries.len() as u32,
             index_crc: index_crc(self.seed, entries),
-            entries: self.entries,
+            entries: self.entry_count,
             clean,
         };
         if !entries.is_empty() {

@@ -1,74 +1,78 @@
-//! Keeping the disk small: which segments are freed, carried over, prepared.
+//! Space reclamation: decides which segments to free, compact and prepare.
 //!
-//! A sealed segment is *dead* when no live record is in it, and *free to go* when besides no
-//! record of it is needed to keep an older segment's record dead: when every segment among its
-//! `kills` is gone. Two ways lead there when dead segments pile up behind one that stays: carry
-//! its few live records over, or, if it is dense, write the names of its dead records again
-//! (*survey*), after which the older segments that said so are not needed for it.
+//! A sealed segment is *dead* when it has no live records. It can be freed once its tombstones are
+//! no longer needed, that is, when every segment in its `tombstones_for` has been freed. One
+//! long-lived segment can therefore pin many dead segments. If that segment is sparse, *compaction*
+//! relocates its live records. If it is dense, a *tombstone rewrite* appends new releases for its
+//! dead records, which makes the earlier tombstones redundant.
 //!
-//! The aim: sealed segments stay below twice the live bytes plus one segment. With the current
-//! one, the reserve and one in preparation that is below 3 x live bytes + 6 segments.
+//! The target is to keep sealed segments below twice the live bytes plus one segment. Including the
+//! current segment, the reserve and one segment in preparation, disk usage stays below 3 x live
+//! bytes + 6 segments.
 
-use super::{Claim, RETRY, Step, Stop, Writer};
-use crate::format::{PREFIX, PUT_PREFIX, REF_PREFIX, SegmentHeader, padded, push_range};
-use crate::index::{Index, SLOT_MAX, Segment, Slot, State};
-use crate::keeper::{CarriedWhat, Carry, Collected, Done, Job, Surveyed};
-use model::id::{Seq, StreamId};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often the segments are looked at when nothing in particular happened.
-const LOOK: Duration = Duration::from_millis(10);
-/// Free segments beyond this are removed.
-const FREE_MAX: usize = 16;
-/// Bytes of ranges in one record of a survey.
-const RANGES: usize = 16 << 10;
+use model::id::{Seq, StreamId};
 
-/// What goes on beside the writing.
-#[expect(clippy::struct_excessive_bools, reason = "independent conditions, each said at its field")]
+use super::{DISK_FULL_RETRY_DELAY, Stall, StepOutput, WriteClass, Writer};
+use crate::format::{
+    PREFIX_LEN, PUT_PREFIX_LEN, REF_PREFIX_LEN, SegmentHeader, padded, push_range,
+};
+use crate::index::{Index, MAX_SLOT, Segment, SegmentState, Slot};
+use crate::segment_worker::{DeadRecords, Job, JobResult, LiveRecords, Relocation, RelocationKind};
+
+/// Minimum interval between planning passes if no segment has changed state.
+const PLAN_INTERVAL: Duration = Duration::from_millis(10);
+/// Free segments beyond this are removed.
+const MAX_FREE_SEGMENTS: usize = 16;
+/// Size limit for the encoded ranges in one record of a tombstone rewrite.
+const MAX_RANGES_BYTES: usize = 16 << 10;
+
+/// The writer's view of background segment work.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Default)]
-pub(crate) struct Reclaim {
-    /// Jobs that the keeper has.
-    out: usize,
+pub(crate) struct ReclaimState {
+    jobs_in_flight: usize,
     preparing: bool,
-    /// Segments being freed.
+    /// Number of segments being freed.
     retiring: usize,
-    /// A collection or survey is with the keeper.
-    looking: bool,
-    collected: Option<Collected>,
-    surveyed: Option<Surveyed>,
-    /// The file system refused a segment.
-    refused: bool,
-    /// The file system has less free than it should.
-    low: bool,
+    /// A `CollectLive` or `CollectDead` job is in flight.
+    collecting: bool,
+    live_records: Option<LiveRecords>,
+    dead_records: Option<DeadRecords>,
+    /// The last attempt to create a segment failed for lack of space or file descriptors.
+    prepare_failed: bool,
+    /// Free space is below `disk_free_min`.
+    low_space: bool,
     reported_full: bool,
-    /// When a refused segment is asked for again.
+    /// Time of the next attempt to create a segment.
     retry_at: Option<Duration>,
-    /// When the free space is looked at again.
-    space_at: Duration,
-    /// Since when no segment is made in the hope that one is freed.
-    patient_since: Option<Duration>,
+    /// Time of the next free space check.
+    space_check_at: Duration,
+    /// Start of the wait for a segment to be freed instead of creating a new file.
+    prepare_deferred_since: Option<Duration>,
     changed: bool,
     planned_at: Duration,
-    /// A look at the segments is due as soon as it may be.
-    skipped: bool,
-    /// There was no room to carry records over: not again before this.
-    look_at: Duration,
+    /// A planning pass was skipped and is due after [`PLAN_INTERVAL`].
+    plan_pending: bool,
+    /// End of the backoff after compaction ran out of space.
+    compact_after: Duration,
 }
 
-impl Reclaim {
-    pub(crate) fn changed(&mut self) {
+impl ReclaimState {
+    pub(crate) fn mark_changed(&mut self) {
         self.changed = true;
     }
 
-    pub(crate) fn asked(&mut self) {
-        self.out += 1;
+    pub(crate) fn on_job_submitted(&mut self) {
+        self.jobs_in_flight += 1;
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.out == 0 && self.collected.is_none() && self.surveyed.is_none()
+        self.jobs_in_flight == 0 && self.live_records.is_none() && self.dead_records.is_none()
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -76,74 +80,82 @@ impl Reclaim {
     }
 
     pub(crate) fn wake_at(&self, now: Duration) -> Option<Duration> {
-        let again = (self.collected.is_some() || self.surveyed.is_some() || self.changed)
-            .then_some(now + Duration::from_millis(1));
-        let again = again.or(self.skipped.then_some(self.planned_at + LOOK));
-        let again = again.or(self.patient_since.map(|_| self.planned_at + LOOK));
-        let space = (self.space_at > Duration::ZERO).then_some(self.space_at);
-        [again, self.retry_at, space].into_iter().flatten().min()
+        let next_plan =
+            (self.live_records.is_some() || self.dead_records.is_some() || self.changed)
+                .then_some(now + Duration::from_millis(1));
+        let next_plan = next_plan.or(self.plan_pending.then_some(self.planned_at + PLAN_INTERVAL));
+        let next_plan =
+            next_plan.or(self.prepare_deferred_since.map(|_| self.planned_at + PLAN_INTERVAL));
+        let space = (self.space_check_at > Duration::ZERO).then_some(self.space_check_at);
+        [next_plan, self.retry_at, space].into_iter().flatten().min()
     }
 }
 
 impl Writer {
-    pub(super) fn on_done(&mut self, now: Duration, done: Done, step: &mut Step) -> io::Result<()> {
-        self.reclaim.out -= 1;
+    pub(super) fn on_job_result(
+        &mut self,
+        now: Duration,
+        result: JobResult,
+        step: &mut StepOutput,
+    ) -> io::Result<()> {
+        self.reclaim.jobs_in_flight -= 1;
         self.reclaim.changed = true;
         let mut index = self.index.lock();
-        match done {
-            Done::Failed(error) => return Err(error),
-            Done::Settled => {}
-            Done::Prepared { slot, bytes, file } => {
+        match result {
+            JobResult::Failed(error) => return Err(error),
+            JobResult::Synced => {}
+            JobResult::Prepared { slot, bytes, file } => {
                 let mut segment = Segment::absent();
-                segment.state = State::Free;
+                segment.state = SegmentState::Free;
                 segment.bytes = bytes;
                 segment.file = Some(file);
                 index.segments[slot as usize] = segment;
                 self.reclaim.preparing = false;
-                self.reclaim.refused = false;
+                self.reclaim.prepare_failed = false;
             }
-            Done::Refused { slot } => {
+            JobResult::PrepareFailed { slot } => {
                 index.segments[slot as usize] = Segment::absent();
                 self.reclaim.preparing = false;
-                self.reclaim.refused = true;
-                self.reclaim.retry_at = Some(now + RETRY);
+                self.reclaim.prepare_failed = true;
+                self.reclaim.retry_at = Some(now + DISK_FULL_RETRY_DELAY);
             }
-            Done::Retired { slot, removed } => {
-                index.retired(slot);
-                index.segments[slot as usize].unwieldy = false;
+            JobResult::Retired { slot, removed } => {
+                index.on_retired(slot);
+                index.segments[slot as usize].skip_compaction = false;
                 index.segments[slot as usize].unreadable = false;
-                // It may be the one that said that the journal was closed properly.
+                // The freed segment may have held the clean shutdown flag.
                 self.clean = false;
                 let segment = &mut index.segments[slot as usize];
-                segment.state = State::Free;
+                segment.state = SegmentState::Free;
                 if removed {
                     *segment = Segment::absent();
-                    // There may be room now.
+                    // Removing the file freed space, so retry now.
                     self.reclaim.retry_at = self.reclaim.retry_at.map(|_| now);
                 }
                 self.reclaim.retiring -= 1;
                 self.stats.lock().recycled_segments += 1;
             }
-            Done::Removed { slot } => index.segments[slot as usize] = Segment::absent(),
-            Done::Collected(collected) => {
-                self.reclaim.looking = false;
-                index.quarantined += collected.damaged.len() as u64;
-                self.reclaim.collected = Some(collected);
+            JobResult::Removed { slot } => index.segments[slot as usize] = Segment::absent(),
+            JobResult::LiveCollected(live_records) => {
+                self.reclaim.collecting = false;
+                index.quarantined += live_records.corrupt.len() as u64;
+                self.reclaim.live_records = Some(live_records);
             }
-            Done::Surveyed(surveyed) => {
-                self.reclaim.looking = false;
-                self.reclaim.surveyed = Some(surveyed);
+            JobResult::DeadCollected(dead_records) => {
+                self.reclaim.collecting = false;
+                self.reclaim.dead_records = Some(dead_records);
             }
-            Done::Unreadable { slot } => {
-                self.reclaim.looking = false;
+            JobResult::Unreadable { slot } => {
+                self.reclaim.collecting = false;
                 let segment = &mut index.segments[slot as usize];
-                // The names in it may still be readable when a payload is not.
-                segment.unreadable = segment.unwieldy;
-                segment.unwieldy = true;
+                // The keys may be readable even if a payload is not, so only a second failure rules
+                // out a tombstone rewrite.
+                segment.unreadable = segment.skip_compaction;
+                segment.skip_compaction = true;
                 index.quarantined += 1;
             }
-            Done::Space { free } => {
-                self.reclaim.low = free < self.options.disk_free_min;
+            JobResult::FreeSpace { free } => {
+                self.reclaim.low_space = free < self.options.disk_free_min;
             }
         }
         drop(index);
@@ -151,57 +163,57 @@ impl Writer {
         Ok(())
     }
 
-    fn report_full(&mut self, step: &mut Step) {
-        let full = self.reclaim.refused || self.reclaim.low;
+    fn report_full(&mut self, step: &mut StepOutput) {
+        let full = self.reclaim.prepare_failed || self.reclaim.low_space;
         if full != self.reclaim.reported_full {
             self.reclaim.reported_full = full;
             step.full = Some(full);
         }
     }
 
-    /// Decides what the keeper does next.
-    pub(super) fn plan(&mut self, now: Duration, step: &mut Step) {
+    /// Schedules the next jobs for the segment worker.
+    pub(super) fn plan(&mut self, now: Duration, step: &mut StepOutput) {
         let index = Arc::clone(&self.index);
         let mut index = index.lock();
-        let seen = std::mem::take(&mut self.reclaim.changed);
-        let seen = std::mem::take(&mut index.emptied) || seen;
+        let changed = std::mem::take(&mut self.reclaim.changed);
+        let changed = std::mem::take(&mut index.segment_emptied) || changed;
         let retry = self.reclaim.retry_at.is_some_and(|at| now >= at);
-        if !seen && !retry && now < self.reclaim.planned_at + LOOK {
-            self.reclaim.skipped = true;
+        if !changed && !retry && now < self.reclaim.planned_at + PLAN_INTERVAL {
+            self.reclaim.plan_pending = true;
             return;
         }
-        self.reclaim.skipped = false;
+        self.reclaim.plan_pending = false;
         self.reclaim.planned_at = now;
         if self.closing {
-            if self.is_waiting() || !self.backlog.is_empty() {
+            if self.has_blocked_puts() || !self.backlog.is_empty() {
                 self.plan_prepare(now, &mut index, step);
             }
             return;
         }
-        if self.options.disk_free_min > 0 && now >= self.reclaim.space_at {
-            self.reclaim.space_at = now + RETRY;
-            self.ask(Job::Space, step);
+        if self.options.disk_free_min > 0 && now >= self.reclaim.space_check_at {
+            self.reclaim.space_check_at = now + DISK_FULL_RETRY_DELAY;
+            self.submit_job(Job::CheckSpace, step);
         }
-        if !self.visiting.load(Ordering::Acquire) {
+        if !self.recovering.load(Ordering::Acquire) {
             self.plan_retire(&mut index, step);
-            self.plan_look(now, &index, step);
+            self.plan_compaction(now, &index, step);
         }
         self.plan_prepare(now, &mut index, step);
         self.plan_trim(&mut index, step);
         let mut stats = self.stats.lock();
-        let files = index.segments.iter().filter(|segment| segment.state != State::Absent);
+        let files = index.segments.iter().filter(|segment| segment.state != SegmentState::Absent);
         stats.segments = files.clone().count() as u64;
         stats.disk_bytes = files.clone().map(|segment| segment.bytes).sum();
-        stats.segments_free = files.filter(|segment| segment.state == State::Free).count() as u64;
+        stats.segments_free =
+            files.filter(|segment| segment.state == SegmentState::Free).count() as u64;
     }
 
-    /// Whether puts wait for room.
-    fn is_waiting(&self) -> bool {
-        self.holding || self.parking
+    fn has_blocked_puts(&self) -> bool {
+        self.bulk_paused || self.reserved_paused
     }
 
-    fn ask(&mut self, job: Job, step: &mut Step) {
-        self.reclaim.out += 1;
+    fn submit_job(&mut self, job: Job, step: &mut StepOutput) {
+        self.reclaim.jobs_in_flight += 1;
         step.jobs.push(job);
     }
 
@@ -210,66 +222,74 @@ impl Writer {
         SegmentHeader { free: false, generation, bytes, uid: self.uid }
     }
 
-    /// Frees what is free to go, oldest first, so that no record outlives the one that says it is
-    /// dead. The keeper works in this order, so a segment may rely on those asked for before.
-    fn plan_retire(&mut self, index: &mut Index, step: &mut Step) {
+    /// Frees dead segments, oldest first, so that no record outlives its tombstone. The worker runs
+    /// jobs in order, so segments that are already retiring count as freed.
+    fn plan_retire(&mut self, index: &mut Index, step: &mut StepOutput) {
         let mut dead: Vec<(u64, Slot)> = (0..)
             .zip(&index.segments)
-            .filter(|(_, segment)| segment.state == State::Sealed && segment.live_records == 0)
+            .filter(|(_, segment)| {
+                segment.state == SegmentState::Sealed && segment.live_records == 0
+            })
             .map(|(slot, segment)| (segment.generation, slot))
             .collect();
         dead.sort_unstable();
         for (_, slot) in dead {
             let segment = &index.segments[slot as usize];
-            let is_going = |&other: &Slot| index.segments[other as usize].state == State::Retiring;
-            if segment.killed_at > self.synced || !segment.kills.iter().all(is_going) {
+            let is_retiring =
+                |&other: &Slot| index.segments[other as usize].state == SegmentState::Retiring;
+            if segment.retire_after > self.synced || !segment.tombstones_for.iter().all(is_retiring)
+            {
                 continue;
             }
-            let nominal = self.options.segment_bytes;
-            let remove = segment.bytes != nominal
-                || free_count(index, nominal) > self.options.reserve_segments as usize
-                    && is_too_large(index, nominal);
+            let segment_size = self.options.segment_bytes;
+            let remove = segment.bytes != segment_size
+                || free_count(index, segment_size) > self.options.reserve_segments as usize
+                    && exceeds_disk_target(index, segment_size);
             let file = segment.file.clone().expect("a sealed segment has a file");
             let header = self.header(segment);
-            index.segments[slot as usize].state = State::Retiring;
+            index.segments[slot as usize].state = SegmentState::Retiring;
             self.reclaim.retiring += 1;
-            self.ask(Job::Retire { slot, file, header, remove }, step);
+            self.submit_job(Job::Retire { slot, file, header, remove }, step);
         }
     }
 
-    /// Chooses a segment to carry over or to survey, if the disk holds too much that is not live.
-    fn plan_look(&mut self, now: Duration, index: &Index, step: &mut Step) {
-        let busy = self.reclaim.looking
-            || self.reclaim.collected.is_some()
-            || self.reclaim.surveyed.is_some();
-        let sealed = || index.segments.iter().filter(|segment| segment.state == State::Sealed);
+    /// Selects a segment for compaction or a tombstone rewrite if there is too much dead data.
+    fn plan_compaction(&mut self, now: Duration, index: &Index, step: &mut StepOutput) {
+        let busy = self.reclaim.collecting
+            || self.reclaim.live_records.is_some()
+            || self.reclaim.dead_records.is_some();
+        let sealed =
+            || index.segments.iter().filter(|segment| segment.state == SegmentState::Sealed);
         let sealed_bytes: u64 = sealed().map(|segment| segment.bytes).sum();
-        let aim = 2 * index.live_bytes() + self.options.segment_bytes;
-        if busy || now < self.reclaim.look_at || sealed_bytes <= aim && !self.is_waiting() {
+        let target_bytes = 2 * index.live_bytes() + self.options.segment_bytes;
+        if busy
+            || now < self.reclaim.compact_after
+            || sealed_bytes <= target_bytes && !self.has_blocked_puts()
+        {
             return;
         }
-        let live = (0..)
-            .zip(&index.segments)
-            .filter(|(_, segment)| segment.state == State::Sealed && segment.live_records > 0);
-        let sparse = live
-            .filter(|(_, segment)| !segment.unwieldy)
+        let live = (0..).zip(&index.segments).filter(|(_, segment)| {
+            segment.state == SegmentState::Sealed && segment.live_records > 0
+        });
+        let sparsest = live
+            .filter(|(_, segment)| !segment.skip_compaction)
             .map(|(slot, segment): (Slot, _)| (segment.live_bytes * 1000 / segment.bytes, slot))
             .min();
-        let lives = |&&slot: &&Slot| {
+        let is_live = |&&slot: &&Slot| {
             let segment = &index.segments[slot as usize];
-            segment.state == State::Sealed && segment.live_records > 0 && !segment.unreadable
+            segment.state == SegmentState::Sealed && segment.live_records > 0 && !segment.unreadable
         };
-        // What the oldest of the dead segments that cannot go waits for.
+        // Find the live segment that pins the oldest dead segment.
         let (_, blocker) = sealed()
-            .filter(|segment| segment.live_records == 0 && segment.killed_at <= self.synced)
+            .filter(|segment| segment.live_records == 0 && segment.retire_after <= self.synced)
             .filter_map(|segment| {
-                segment.kills.iter().find(lives).map(|&slot| (segment.generation, slot))
+                segment.tombstones_for.iter().find(is_live).map(|&slot| (segment.generation, slot))
             })
             .min()
             .unzip();
-        let most = if self.is_waiting() { 750 } else { 500 };
-        let (slot, survey) = match (sparse, blocker) {
-            (Some((permille, slot)), None) if permille <= most => (slot, false),
+        let max_live_permille = if self.has_blocked_puts() { 750 } else { 500 };
+        let (slot, rewrite_tombstones) = match (sparsest, blocker) {
+            (Some((permille, slot)), None) if permille <= max_live_permille => (slot, false),
             (Some((permille, slot)), Some(_)) if permille <= 125 => (slot, false),
             (_, Some(slot)) => (slot, true),
             _ => return,
@@ -277,129 +297,143 @@ impl Writer {
         let segment = &index.segments[slot as usize];
         let file = segment.file.clone().expect("a sealed segment has a file");
         let header = self.header(segment);
-        let job = if survey {
-            Job::Survey { slot, file, header }
+        let job = if rewrite_tombstones {
+            Job::CollectDead { slot, file, header }
         } else {
-            Job::Collect { slot, file, header }
+            Job::CollectLive { slot, file, header }
         };
-        self.reclaim.looking = true;
-        self.ask(job, step);
+        self.reclaim.collecting = true;
+        self.submit_job(job, step);
     }
 
-    fn plan_prepare(&mut self, now: Duration, index: &mut Index, step: &mut Step) {
-        let nominal = self.options.segment_bytes;
-        let vital = self.parked.first().map(|(_, op)| self.room_for(op));
-        let bulk = self.held.first().map(|(_, put)| self.room_for_held(put));
-        let mut waiting = [vital, bulk].into_iter().flatten().filter_map(|stop| match stop {
-            Some(Stop::SegmentFull { need, .. }) if self.is_waiting() => Some(need),
-            _ => None,
-        });
-        let waiting = waiting.next();
-        let special = waiting.filter(|&need| need > nominal).filter(|&need| {
+    fn plan_prepare(&mut self, now: Duration, index: &mut Index, step: &mut StepOutput) {
+        let segment_size = self.options.segment_bytes;
+        let reserved = self.blocked_reserved.first().map(|(_, op)| self.check_space_for_op(op));
+        let bulk = self.blocked_bulk.first().map(|(_, put)| self.check_space_for_put(put));
+        let mut blocked_size =
+            [reserved, bulk].into_iter().flatten().filter_map(|stall| match stall {
+                Some(Stall::SegmentFull { needed, .. }) if self.has_blocked_puts() => Some(needed),
+                _ => None,
+            });
+        let blocked_size = blocked_size.next();
+        let oversized = blocked_size.filter(|&needed| needed > segment_size).filter(|&needed| {
             let fits = |segment: &Segment| {
-                segment.state == State::Free && segment.bytes != nominal && segment.bytes >= need
+                segment.state == SegmentState::Free
+                    && segment.bytes != segment_size
+                    && segment.bytes >= needed
             };
             !index.segments.iter().any(fits)
         });
-        let bytes = match special {
-            Some(need) => need.next_multiple_of(4096),
-            None if free_count(index, nominal) > self.options.reserve_segments as usize => {
-                self.reclaim.refused = false;
+        let bytes = match oversized {
+            Some(needed) => needed.next_multiple_of(4096),
+            None if free_count(index, segment_size) > self.options.reserve_segments as usize => {
+                self.reclaim.prepare_failed = false;
                 self.reclaim.retry_at = None;
-                self.reclaim.patient_since = None;
+                self.reclaim.prepare_deferred_since = None;
                 self.report_full(step);
                 return;
             }
-            None => nominal,
+            None => segment_size,
         };
         if self.reclaim.preparing || self.reclaim.retry_at.is_some_and(|at| now < at) {
             return;
         }
-        // While something can be freed, wait for it rather than grow beyond the bound; but not
-        // for long, in case it cannot.
-        // What is live may be released while the segment is made: a segment's worth is left out.
-        let bound = 3 * index.live_bytes().saturating_sub(nominal) + 6 * nominal;
-        let dead = |segment: &Segment| segment.state == State::Sealed && segment.live_records == 0;
+        // Rather than exceed the disk usage bound, wait briefly for a segment to be freed. The
+        // bound discounts one segment of live data, which may be released while the file is being
+        // created.
+        let bound = 3 * index.live_bytes().saturating_sub(segment_size) + 6 * segment_size;
+        let dead =
+            |segment: &Segment| segment.state == SegmentState::Sealed && segment.live_records == 0;
         let freeing = self.reclaim.retiring > 0
-            || self.reclaim.looking
-            || self.reclaim.collected.is_some()
-            || self.reclaim.surveyed.is_some()
+            || self.reclaim.collecting
+            || self.reclaim.live_records.is_some()
+            || self.reclaim.dead_records.is_some()
             || index.segments.iter().any(dead);
-        if special.is_none() && freeing && disk_bytes(index) + bytes > bound {
-            let since = *self.reclaim.patient_since.get_or_insert(now);
-            if now < since + RETRY {
+        if oversized.is_none() && freeing && disk_bytes(index) + bytes > bound {
+            let since = *self.reclaim.prepare_deferred_since.get_or_insert(now);
+            if now < since + DISK_FULL_RETRY_DELAY {
                 return;
             }
         }
-        self.reclaim.patient_since = None;
-        let absent = |segment: &Segment| segment.state == State::Absent;
+        self.reclaim.prepare_deferred_since = None;
+        let absent = |segment: &Segment| segment.state == SegmentState::Absent;
         let slot = match index.segments.iter().skip(1).position(absent) {
-            Some(at) => at + 1,
-            None if index.segments.len() <= SLOT_MAX as usize => {
+            Some(pos) => pos + 1,
+            None if index.segments.len() <= MAX_SLOT as usize => {
                 index.segments.push(Segment::absent());
                 index.segments.len() - 1
             }
             None => return,
         };
-        // Not to be given to another job meanwhile; it counts for the bound.
+        // Reserve the slot for this job and count its size towards the bound.
         let segment = &mut index.segments[slot];
-        segment.state = State::Retiring;
+        segment.state = SegmentState::Retiring;
         segment.bytes = bytes;
         self.reclaim.preparing = true;
         self.reclaim.retry_at = None;
-        self.ask(Job::Prepare { slot: slot as Slot, bytes }, step);
+        self.submit_job(Job::Prepare { slot: slot as Slot, bytes }, step);
     }
 
-    /// Removes a free segment that is one too many.
-    fn plan_trim(&mut self, index: &mut Index, step: &mut Step) {
-        let nominal = self.options.segment_bytes;
-        let other = |segment: &Segment| segment.state == State::Free && segment.bytes != nominal;
-        let count = free_count(index, nominal);
-        let spare = count > self.options.reserve_segments as usize + 1
-            && (count > FREE_MAX || is_too_large(index, nominal));
-        let waits = self.is_waiting();
-        let free = |segment: &Segment| segment.state == State::Free && segment.bytes == nominal;
-        let slot = match index.segments.iter().position(other).filter(|_| !waits) {
+    /// Removes one surplus or odd-sized free segment.
+    fn plan_trim(&mut self, index: &mut Index, step: &mut StepOutput) {
+        let segment_size = self.options.segment_bytes;
+        let is_odd_sized = |segment: &Segment| {
+            segment.state == SegmentState::Free && segment.bytes != segment_size
+        };
+        let count = free_count(index, segment_size);
+        let has_surplus = count > self.options.reserve_segments as usize + 1
+            && (count > MAX_FREE_SEGMENTS || exceeds_disk_target(index, segment_size));
+        let is_blocked = self.has_blocked_puts();
+        let free = |segment: &Segment| {
+            segment.state == SegmentState::Free && segment.bytes == segment_size
+        };
+        let slot = match index.segments.iter().position(is_odd_sized).filter(|_| !is_blocked) {
             Some(slot) => slot,
-            None if spare => index.segments.iter().position(free).expect("there are some"),
+            None if has_surplus => {
+                index.segments.iter().position(free).expect("a surplus implies a free segment")
+            }
             None => return,
         };
-        index.segments[slot].state = State::Retiring;
+        index.segments[slot].state = SegmentState::Retiring;
         index.segments[slot].file = None;
         self.reclaim.changed = true;
-        self.ask(Job::Remove { slot: slot as Slot }, step);
+        self.submit_job(Job::Remove { slot: slot as Slot }, step);
     }
 
-    // ---- carrying over ------------------------------------------------------------------------
+    // ---- compaction ----
 
-    /// Writes what the keeper gathered.
-    pub(super) fn carry(&mut self, now: Duration, step: &mut Step) -> io::Result<()> {
-        if let Some(collected) = self.reclaim.collected.take() {
-            self.carry_over(now, &collected, step)?;
+    /// Writes the live records or tombstones that the segment worker has collected.
+    pub(super) fn write_collected(
+        &mut self,
+        now: Duration,
+        step: &mut StepOutput,
+    ) -> io::Result<()> {
+        if let Some(live_records) = self.reclaim.live_records.take() {
+            self.relocate(now, &live_records, step)?;
         }
-        if let Some(surveyed) = self.reclaim.surveyed.take() {
-            self.say_dead(now, &surveyed, step)?;
+        if let Some(dead_records) = self.reclaim.dead_records.take() {
+            self.rewrite_tombstones(now, &dead_records, step)?;
         }
         Ok(())
     }
 
-    /// Makes room for a record, by writing the buffer or taking another segment. False if there
-    /// is none.
-    fn make_room(
+    /// Flushes the buffer or starts a new segment until a record fits. Returns `false` if no
+    /// segment is available.
+    fn ensure_space(
         &mut self,
         now: Duration,
-        need: (usize, usize),
-        step: &mut Step,
-        moves: &mut Vec<Move>,
+        needed: (usize, usize),
+        step: &mut StepOutput,
+        updates: &mut Vec<IndexUpdate>,
     ) -> io::Result<bool> {
         loop {
-            match self.room(need, Claim::Carry) {
+            match self.check_space(needed, WriteClass::Compaction) {
                 None => return Ok(true),
-                Some(Stop::BufferFull) => self.flush_moves(now, moves)?,
-                Some(Stop::SegmentFull { need, claim }) => {
-                    self.flush_moves(now, moves)?;
-                    if !self.roll(need, claim, step)? {
-                        self.reclaim.look_at = now + 10 * LOOK;
+                Some(Stall::BufferFull) => self.flush_and_update_index(now, updates)?,
+                Some(Stall::SegmentFull { needed, write_class }) => {
+                    self.flush_and_update_index(now, updates)?;
+                    if !self.roll_segment(needed, write_class, step)? {
+                        self.reclaim.compact_after = now + 10 * PLAN_INTERVAL;
                         return Ok(false);
                     }
                 }
@@ -407,207 +441,243 @@ impl Writer {
         }
     }
 
-    /// Writes the buffer and only then tells readers where the records are now.
-    fn flush_moves(&mut self, now: Duration, moves: &mut Vec<Move>) -> io::Result<()> {
+    /// Flushes the buffer before updating the index, so that readers never see an unwritten
+    /// location.
+    fn flush_and_update_index(
+        &mut self,
+        now: Duration,
+        updates: &mut Vec<IndexUpdate>,
+    ) -> io::Result<()> {
         self.flush(now)?;
         let mut index = self.index.lock();
-        index.write = self.written;
-        for moved in moves.drain(..) {
-            match moved {
-                Move::Put { name, slot, offset, length } => index.put(name, slot, offset, length),
-                Move::Body { slot, offset, length } => index.body(slot, offset, length),
-                Move::Ref { name, slot, body_at } => {
-                    let known = index.reference(name, slot, body_at);
-                    assert!(known, "a ref follows its body");
+        index.write_seq = self.written;
+        for update in updates.drain(..) {
+            match update {
+                IndexUpdate::Put { key, slot, offset, length } => {
+                    index.insert_put(key, slot, offset, length)
                 }
-                Move::Note { name, slot, offset, length } => {
-                    let known = index.note(name, slot, offset, length);
-                    assert!(known, "the record was there when the note was carried");
+                IndexUpdate::Body { slot, offset, length } => {
+                    index.insert_body(slot, offset, length)
+                }
+                IndexUpdate::Ref { key, slot, body_offset } => {
+                    let inserted = index.insert_ref(key, slot, body_offset);
+                    assert!(inserted, "a ref follows its body");
+                }
+                IndexUpdate::MetaUpdate { key, slot, offset, length } => {
+                    let inserted = index.insert_meta_update(key, slot, offset, length);
+                    assert!(inserted, "a relocated metadata update belongs to a live record");
                 }
             }
         }
-        index.write = self.written + 1;
+        index.write_seq = self.written + 1;
         Ok(())
     }
 
-    fn carry_over(&mut self, now: Duration, from: &Collected, step: &mut Step) -> io::Result<()> {
-        let mut moves = Vec::new();
+    fn relocate(
+        &mut self,
+        now: Duration,
+        batch: &LiveRecords,
+        step: &mut StepOutput,
+    ) -> io::Result<()> {
+        let mut updates = Vec::new();
         let (mut records, mut bytes) = (0, 0);
-        for carry in &from.carries {
-            let need = need_of(carry);
-            if need.0 as u64 > self.options.segment_bytes / 2 && carry.records.len() > 1 {
-                // So many refs that they are carried one by one, each with a body of its own.
-                for record in &carry.records {
-                    let one = Carry { records: vec![record.again()], what: carry.what };
-                    if !self.make_room(now, need_of(&one), step, &mut moves)? {
-                        return self.flush_moves(now, &mut moves);
+        for relocation in &batch.relocations {
+            let needed = space_for_relocation(relocation);
+            if needed.0 as u64 > self.options.segment_bytes / 2 && relocation.records.len() > 1 {
+                // The body and its refs are too large to move together, so give each ref its own
+                // copy of the body.
+                for record in &relocation.records {
+                    let single =
+                        Relocation { records: vec![record.duplicate()], kind: relocation.kind };
+                    if !self.ensure_space(now, space_for_relocation(&single), step, &mut updates)? {
+                        return self.flush_and_update_index(now, &mut updates);
                     }
-                    self.carry_one(&one, &from.payloads, &mut moves);
+                    self.encode_relocation(&single, &batch.payloads, &mut updates);
                 }
                 continue;
             }
-            if !self.make_room(now, need, step, &mut moves)? {
+            if !self.ensure_space(now, needed, step, &mut updates)? {
                 let mut index = self.index.lock();
-                index.segments[from.slot as usize].unwieldy =
-                    need.0 as u64 > self.options.segment_bytes / 2;
+                index.segments[batch.slot as usize].skip_compaction =
+                    needed.0 as u64 > self.options.segment_bytes / 2;
                 break;
             }
-            records += carry.records.len() as u64;
-            bytes += need.0 as u64;
-            self.carry_one(carry, &from.payloads, &mut moves);
+            records += relocation.records.len() as u64;
+            bytes += needed.0 as u64;
+            self.encode_relocation(relocation, &batch.payloads, &mut updates);
         }
-        self.flush_moves(now, &mut moves)?;
-        if from.carries.is_empty() && !from.leaves {
-            // What lives in it is damaged, and so its name cannot be read.
-            let segment = &mut self.index.lock().segments[from.slot as usize];
-            segment.unwieldy |= segment.state == State::Sealed;
+        self.flush_and_update_index(now, &mut updates)?;
+        if batch.relocations.is_empty() && !batch.has_deferred {
+            // The remaining live records are corrupt, so the scan could not find their keys.
+            let segment = &mut self.index.lock().segments[batch.slot as usize];
+            segment.skip_compaction |= segment.state == SegmentState::Sealed;
         }
-        // Nobody waits for it, but the segment is not freed before.
+        // Sync promptly, because the source segment cannot be freed until the copies are durable.
         self.urgent = true;
         let mut stats = self.stats.lock();
-        stats.carried_records += records;
-        stats.carried_bytes += bytes;
+        stats.relocated_records += records;
+        stats.relocated_bytes += bytes;
         Ok(())
     }
 
-    /// Adds the records of one carry that still lie where they were found.
-    fn carry_one(&mut self, carry: &Carry, payloads: &[u8], moves: &mut Vec<Move>) {
+    /// Encodes the records of `relocation` that have not changed since they were collected.
+    fn encode_relocation(
+        &mut self,
+        relocation: &Relocation,
+        payloads: &[u8],
+        updates: &mut Vec<IndexUpdate>,
+    ) {
         let index = Arc::clone(&self.index);
         let index = index.lock();
-        let stays = |record: &&crate::keeper::CarriedRecord| {
-            index.place(record.name.0, record.name.1) == record.place
-                && index.note_place(record.name.0, record.name.1) == record.note
+        let is_unchanged = |record: &&crate::segment_worker::LiveRecord| {
+            index.location(record.key.0, record.key.1) == record.location
+                && index.meta_update_location(record.key.0, record.key.1) == record.meta_update
         };
-        let stay: Vec<_> = carry.records.iter().filter(stays).collect();
+        let unchanged: Vec<_> = relocation.records.iter().filter(is_unchanged).collect();
         drop(index);
-        if stay.is_empty() {
+        if unchanged.is_empty() {
             return;
         }
         let slot = self.slot();
-        let (start, offset) = self.begin();
-        match carry.what {
-            CarriedWhat::Note => {
-                let record = stay[0];
-                self.encoder().note(record.name, &record.head);
-                self.add_entry(start, PUT_PREFIX + record.head.as_slice().len());
+        let (start, offset) = self.begin_record();
+        match relocation.kind {
+            RelocationKind::MetaUpdate => {
+                let record = unchanged[0];
+                self.encoder().write_meta_update(record.key, &record.meta);
+                self.add_entry(start, PUT_PREFIX_LEN + record.meta.as_slice().len());
                 let length = self.buffer.len() - start;
-                moves.push(Move::Note { name: record.name, slot, offset, length });
+                updates.push(IndexUpdate::MetaUpdate { key: record.key, slot, offset, length });
             }
-            CarriedWhat::Payload { start: from, end, shared: false, lost } => {
-                let record = stay[0];
+            RelocationKind::Payload { start: from, end, shared: false, lost } => {
+                let record = unchanged[0];
                 let payload = &payloads[from..end];
-                let flags = flags_of(lost);
-                self.encoder()
-                    .put(record.name, &record.head, flags, |out| out.extend_from_slice(payload));
-                self.add_entry(start, PUT_PREFIX + record.head.as_slice().len());
+                let flags = record_flags(lost);
+                self.encoder().write_put(record.key, &record.meta, flags, |out| {
+                    out.extend_from_slice(payload)
+                });
+                self.add_entry(start, PUT_PREFIX_LEN + record.meta.as_slice().len());
                 let length = self.buffer.len() - start;
-                moves.push(Move::Put { name: record.name, slot, offset, length });
+                updates.push(IndexUpdate::Put { key: record.key, slot, offset, length });
             }
-            CarriedWhat::Payload { start: from, end, shared: true, lost } => {
+            RelocationKind::Payload { start: from, end, shared: true, lost } => {
                 let payload = &payloads[from..end];
-                self.encoder().body(|out| out.extend_from_slice(payload));
-                self.add_entry(start, PREFIX);
-                moves.push(Move::Body { slot, offset, length: self.buffer.len() - start });
-                for record in stay {
-                    let (start, _) = self.begin();
+                self.encoder().write_body(|out| out.extend_from_slice(payload));
+                self.add_entry(start, PREFIX_LEN);
+                updates.push(IndexUpdate::Body { slot, offset, length: self.buffer.len() - start });
+                for record in unchanged {
+                    let (start, _) = self.begin_record();
                     let length = payload.len() as u64;
-                    let flags = flags_of(lost);
-                    self.encoder().reference(record.name, &record.head, flags, offset, length);
-                    self.add_entry(start, REF_PREFIX + record.head.as_slice().len());
-                    moves.push(Move::Ref { name: record.name, slot, body_at: offset });
+                    let flags = record_flags(lost);
+                    self.encoder().write_ref(record.key, &record.meta, flags, offset, length);
+                    self.add_entry(start, REF_PREFIX_LEN + record.meta.as_slice().len());
+                    updates.push(IndexUpdate::Ref { key: record.key, slot, body_offset: offset });
                 }
             }
         }
     }
 
-    /// Writes once more which records of a segment are dead.
-    fn say_dead(&mut self, now: Duration, from: &Surveyed, step: &mut Step) -> io::Result<()> {
-        let mut said_in: Vec<Slot> = Vec::new();
-        for (stream, ranges) in &from.dead {
+    /// Appends new releases for the dead records of a segment, which unpins the segments that hold
+    /// the earlier tombstones.
+    fn rewrite_tombstones(
+        &mut self,
+        now: Duration,
+        scan: &DeadRecords,
+        step: &mut StepOutput,
+    ) -> io::Result<()> {
+        let mut tombstone_slots: Vec<Slot> = Vec::new();
+        for (stream, ranges) in &scan.dead {
             let mut ranges = &ranges[..];
             while !ranges.is_empty() {
                 let mut bytes = Vec::new();
                 let (mut count, mut end) = (0, 0);
                 while let Some((&(first, last), rest)) = ranges.split_first() {
-                    if bytes.len() >= RANGES {
+                    if bytes.len() >= MAX_RANGES_BYTES {
                         break;
                     }
                     push_range(&mut bytes, end, first, last);
                     (count, end, ranges) = (count + 1, last, rest);
                 }
-                let length = crate::format::RELEASE_PREFIX + bytes.len();
-                if !self.make_room(now, (padded(length), length), step, &mut Vec::new())? {
+                let length = crate::format::RELEASE_PREFIX_LEN + bytes.len();
+                if !self.ensure_space(now, (padded(length), length), step, &mut Vec::new())? {
                     return self.flush(now);
                 }
-                let (start, _) = self.begin();
-                self.encoder().release(*stream, count, &bytes);
+                let (start, _) = self.begin_record();
+                self.encoder().write_release(*stream, count, &bytes);
                 self.add_entry(start, length);
-                said_in.push(self.slot());
+                tombstone_slots.push(self.slot());
             }
         }
         self.flush(now)?;
         self.urgent = true;
         let mut index = self.index.lock();
-        for (stream, seq) in &from.moved {
-            let place = index.place(*stream, *seq);
-            if place.is_none() {
-                // Released since then: who guards this segment from it coming back is not known
-                // here, so all who did go on.
+        for (stream, seq) in &scan.moved {
+            let location = index.location(*stream, *seq);
+            if location.is_none() {
+                // The record was released after the scan. The segment with its tombstone is unknown
+                // here, so keep all existing dependencies.
                 return Ok(());
             }
-            said_in.push(place.slot());
+            tombstone_slots.push(location.slot());
         }
         for segment in &mut index.segments {
-            if segment.generation < from.before && segment.kills.contains(&from.slot) {
-                segment.kills.retain(|&slot| slot != from.slot);
-                segment.killed_at = segment.killed_at.max(self.written);
+            if segment.generation < scan.start_generation
+                && segment.tombstones_for.contains(&scan.slot)
+            {
+                segment.tombstones_for.retain(|&slot| slot != scan.slot);
+                segment.retire_after = segment.retire_after.max(self.written);
             }
         }
-        said_in.sort_unstable();
-        said_in.dedup();
-        for slot in said_in.into_iter().filter(|&slot| slot != from.slot) {
-            let kills = &mut index.segments[slot as usize].kills;
-            if let Err(at) = kills.binary_search(&from.slot) {
-                kills.insert(at, from.slot);
+        tombstone_slots.sort_unstable();
+        tombstone_slots.dedup();
+        for slot in tombstone_slots.into_iter().filter(|&slot| slot != scan.slot) {
+            let kills = &mut index.segments[slot as usize].tombstones_for;
+            if let Err(pos) = kills.binary_search(&scan.slot) {
+                kills.insert(pos, scan.slot);
             }
         }
         self.reclaim.changed = true;
-        self.stats.lock().surveyed_segments += 1;
+        self.stats.lock().tombstone_rewrites += 1;
         Ok(())
     }
 }
 
-/// A record that was carried over, once it is written.
-enum Move {
-    Put { name: (StreamId, Seq), slot: Slot, offset: u32, length: usize },
+/// The new location of a relocated record, applied to the index after the write.
+enum IndexUpdate {
+    Put { key: (StreamId, Seq), slot: Slot, offset: u32, length: usize },
     Body { slot: Slot, offset: u32, length: usize },
-    Ref { name: (StreamId, Seq), slot: Slot, body_at: u32 },
-    Note { name: (StreamId, Seq), slot: Slot, offset: u32, length: usize },
+    Ref { key: (StreamId, Seq), slot: Slot, body_offset: u32 },
+    MetaUpdate { key: (StreamId, Seq), slot: Slot, offset: u32, length: usize },
 }
 
-fn flags_of(lost: bool) -> u16 {
+fn record_flags(lost: bool) -> u16 {
     if lost { crate::format::FLAG_LOST } else { 0 }
 }
 
-/// Padded length of a carry's records and length of their index entries, at most.
-fn need_of(carry: &Carry) -> (usize, usize) {
-    let head = crate::op::Head::MAX;
-    match carry.what {
-        CarriedWhat::Note => (padded(PUT_PREFIX + head), PUT_PREFIX + head),
-        CarriedWhat::Payload { start, end, shared: false, .. } => {
-            (padded(PUT_PREFIX + head + end - start), PUT_PREFIX + head)
+/// Returns upper bounds for the padded length of the records and the length of their index entries.
+fn space_for_relocation(relocation: &Relocation) -> (usize, usize) {
+    let meta_len = crate::op::RecordMeta::MAX_LEN;
+    match relocation.kind {
+        RelocationKind::MetaUpdate => {
+            (padded(PUT_PREFIX_LEN + meta_len), PUT_PREFIX_LEN + meta_len)
         }
-        CarriedWhat::Payload { start, end, shared: true, .. } => {
-            let refs = carry.records.len();
-            let body = padded(PREFIX + end - start);
-            (body + refs * padded(REF_PREFIX + head), PREFIX + refs * (REF_PREFIX + head))
+        RelocationKind::Payload { start, end, shared: false, .. } => {
+            (padded(PUT_PREFIX_LEN + meta_len + end - start), PUT_PREFIX_LEN + meta_len)
+        }
+        RelocationKind::Payload { start, end, shared: true, .. } => {
+            let refs = relocation.records.len();
+            let body = padded(PREFIX_LEN + end - start);
+            (
+                body + refs * padded(REF_PREFIX_LEN + meta_len),
+                PREFIX_LEN + refs * (REF_PREFIX_LEN + meta_len),
+            )
         }
     }
 }
 
-/// Free segments of the usual size.
-pub(crate) fn free_count(index: &Index, nominal: u64) -> usize {
-    let free = |segment: &&Segment| segment.state == State::Free && segment.bytes == nominal;
+/// Counts the free segments of the configured size.
+pub(crate) fn free_count(index: &Index, segment_size: u64) -> usize {
+    let free =
+        |segment: &&Segment| segment.state == SegmentState::Free && segment.bytes == segment_size;
     index.segments.iter().filter(free).count()
 }
 
@@ -615,8 +685,8 @@ fn disk_bytes(index: &Index) -> u64 {
     index.segments.iter().map(|segment| segment.bytes).sum()
 }
 
-/// Whether a free segment is one too many. Six segments in all are what a steady flow turns over;
-/// with fewer it would remove and make files all the time.
-fn is_too_large(index: &Index, nominal: u64) -> bool {
-    disk_bytes(index) > 2 * index.live_bytes() + 6 * nominal
+/// Whether disk usage is high enough to delete free segments. A steady workload cycles through six
+/// segments; with fewer, files would be deleted and created constantly.
+fn exceeds_disk_target(index: &Index, segment_size: u64) -> bool {
+    disk_bytes(index) > 2 * index.live_bytes() + 6 * segment_size
 }

@@ -1,144 +1,145 @@
-//! Who may do what over HTTP.
+//! Authorization of HTTP requests by user tag.
 //!
-//! | tag | may |
+//! | Tag | Access |
 //! |---|---|
-//! | `management` | what its AMQP permissions allow, in its own virtual hosts |
-//! | `policymaker` | also change policies and parameters there |
-//! | `monitoring` | also see nodes and all clients, and of other virtual hosts names, limits and totals |
+//! | `management` | operations allowed by the user's AMQP permissions, in the user's virtual hosts |
+//! | `policymaker` | also policies and parameters in those virtual hosts |
+//! | `monitoring` | also nodes, all clients, and the names, limits and totals of all virtual hosts |
 //! | `administrator` | everything |
 //!
-//! One's own virtual hosts are those in which one has a permission, be it an empty one.
+//! A user's virtual hosts are those with a permission entry for the user, even an empty entry.
 
 use axum::http::StatusCode;
 use metadata::objects::vhost::Vhost;
 
-use super::call::Call;
-use super::resource::{PolicyList, Resource};
-use crate::http::failure::{Failure, Outcome};
+use super::context::RequestContext;
+use super::resource::{PolicyKind, Resource};
+use crate::http::error::{ApiError, ApiResult};
 use crate::node::Node;
 
-impl<N: Node> Call<'_, N> {
+impl<N: Node> RequestContext<'_, N> {
     /// Checks that the user may send a body to a resource, before any of it is read. Handlers check
     /// again, and more precisely.
-    pub(super) fn may_upload(&self, resource: &Resource) -> Outcome<()> {
+    pub(super) fn authorize_upload(&self, resource: &Resource) -> ApiResult<()> {
         match resource {
             Resource::Exchange(vhost, _)
             | Resource::Publish(vhost, _)
             | Resource::Queue(vhost, _)
             | Resource::QueueGet(vhost, _)
-            | Resource::QueueActions(vhost, _) => self.inside(vhost),
-            Resource::BindingsBetween(ends) => self.inside(&ends.vhost),
-            Resource::Parameter(_, vhost, _) | Resource::Policy(PolicyList::Users, vhost, _) => {
-                self.policymaker_in(vhost)
+            | Resource::QueueActions(vhost, _) => self.require_vhost_access(vhost),
+            Resource::BindingsBetween(endpoints) => self.require_vhost_access(&endpoints.vhost),
+            Resource::Parameter(_, vhost, _) | Resource::Policy(PolicyKind::Regular, vhost, _) => {
+                self.require_policymaker_in(vhost)
             }
-            _ => self.administrator(),
+            _ => self.require_administrator(),
         }
     }
 
-    /// Lets administrators pass.
-    pub(super) fn administrator(&self) -> Outcome<()> {
+    pub(super) fn require_administrator(&self) -> ApiResult<()> {
         if self.user.is_administrator() {
             Ok(())
         } else {
-            Err(Failure::not_authorised("Not administrator user"))
+            Err(ApiError::not_authorised("Not administrator user"))
         }
     }
 
-    /// Lets those pass who see the whole node.
-    pub(super) fn monitor(&self) -> Outcome<()> {
+    pub(super) fn require_monitor(&self) -> ApiResult<()> {
         if self.user.is_monitor() {
             Ok(())
         } else {
-            Err(Failure::not_authorised("Not monitor user"))
+            Err(ApiError::not_authorised("Not monitor user"))
         }
     }
 
-    /// Lets those pass who may see parameters.
-    pub(super) fn policymaker(&self) -> Outcome<()> {
+    pub(super) fn require_policymaker(&self) -> ApiResult<()> {
         if self.user.is_policymaker() {
             Ok(())
         } else {
-            Err(Failure::not_authorised("Not policymaker user"))
+            Err(ApiError::not_authorised("Not policymaker user"))
         }
     }
 
-    /// Lets those pass who may change policies and parameters of a virtual host, which exists.
-    pub(super) fn policymaker_in(&self, vhost: &str) -> Outcome<()> {
-        self.policymaker()?;
-        self.visible(vhost)
+    /// Checks that the virtual host exists and that the user may change its policies and
+    /// parameters.
+    pub(super) fn require_policymaker_in(&self, vhost: &str) -> ApiResult<()> {
+        self.require_policymaker()?;
+        self.require_vhost_visible(vhost)
     }
 
-    /// A virtual host that exists and whose objects may be seen.
-    pub(super) fn visible(&self, vhost: &str) -> Outcome<()> {
+    /// Checks that the virtual host exists and that the user may view its objects.
+    pub(super) fn require_vhost_visible(&self, vhost: &str) -> ApiResult<()> {
         if self.state.vhost(vhost).is_none() {
-            return Err(Failure::not_found());
+            return Err(ApiError::not_found());
         }
-        if self.sees(vhost) { Ok(()) } else { Err(not_visible()) }
+        if self.can_view_vhost(vhost) { Ok(()) } else { Err(hidden_vhost_error()) }
     }
 
-    /// A virtual host that exists and of which limits and clients may be seen.
-    pub(super) fn watchable(&self, vhost: &str) -> Outcome<()> {
+    /// Checks that the virtual host exists and that the user may view its limits and clients.
+    pub(super) fn require_vhost_monitoring(&self, vhost: &str) -> ApiResult<()> {
         if self.state.vhost(vhost).is_none() {
-            return Err(Failure::not_found());
+            return Err(ApiError::not_found());
         }
-        if self.watches(vhost) { Ok(()) } else { Err(not_visible()) }
+        if self.can_monitor_vhost(vhost) { Ok(()) } else { Err(hidden_vhost_error()) }
     }
 
-    /// A virtual host that exists and whose objects may be used, as far as permissions go.
-    pub(super) fn inside(&self, vhost: &str) -> Outcome<()> {
-        self.exists(vhost)?;
-        if self.state.permission(vhost, self.by()).is_some() { Ok(()) } else { Err(not_visible()) }
-    }
-
-    /// A virtual host that exists.
-    pub(super) fn exists(&self, vhost: &str) -> Outcome<()> {
-        if self.state.vhost(vhost).is_some() { Ok(()) } else { Err(Failure::vhost_not_found()) }
-    }
-
-    /// Whether the objects of a virtual host may be seen.
-    pub(super) fn sees(&self, vhost: &str) -> bool {
-        self.user.is_administrator() || self.state.permission(vhost, self.by()).is_some()
-    }
-
-    /// Whether it may be seen that there is a virtual host, and how much it does.
-    pub(super) fn watches(&self, vhost: &str) -> bool {
-        self.user.is_monitor() || self.sees(vhost)
-    }
-
-    /// Whether connections and limits of a user may be seen.
-    pub(super) fn sees_client(&self, user: &str) -> bool {
-        self.user.is_monitor() || self.by() == user
-    }
-
-    /// Lets those pass who may see connections and limits of a user.
-    pub(super) fn client_visible(&self, user: &str) -> Outcome<()> {
-        if self.sees_client(user) {
+    /// Checks that the virtual host exists and has a permission entry for the user. Administrators
+    /// are not exempt.
+    pub(super) fn require_vhost_access(&self, vhost: &str) -> ApiResult<()> {
+        self.require_vhost_exists(vhost)?;
+        if self.state.permission(vhost, self.username()).is_some() {
             Ok(())
         } else {
-            Err(Failure::not_authorised("User not authorised to access object"))
+            Err(hidden_vhost_error())
         }
     }
 
-    /// The virtual hosts whose objects are listed: the named one, or all where they may be seen.
-    pub(super) fn vhosts(&self, vhost: Option<&str>) -> Outcome<Vec<&Vhost>> {
+    pub(super) fn require_vhost_exists(&self, vhost: &str) -> ApiResult<()> {
+        if self.state.vhost(vhost).is_some() { Ok(()) } else { Err(ApiError::vhost_not_found()) }
+    }
+
+    /// Whether the user may view the objects in the virtual host.
+    pub(super) fn can_view_vhost(&self, vhost: &str) -> bool {
+        self.user.is_administrator() || self.state.permission(vhost, self.username()).is_some()
+    }
+
+    /// Whether the user may view the name, limits and totals of the virtual host.
+    pub(super) fn can_monitor_vhost(&self, vhost: &str) -> bool {
+        self.user.is_monitor() || self.can_view_vhost(vhost)
+    }
+
+    /// Whether the authenticated user may view the connections and limits of `user`.
+    pub(super) fn can_view_user(&self, user: &str) -> bool {
+        self.user.is_monitor() || self.username() == user
+    }
+
+    pub(super) fn require_user_visible(&self, user: &str) -> ApiResult<()> {
+        if self.can_view_user(user) {
+            Ok(())
+        } else {
+            Err(ApiError::not_authorised("User not authorised to access object"))
+        }
+    }
+
+    /// The virtual hosts that a listing covers: `vhost` if given, otherwise all that the user may
+    /// view.
+    pub(super) fn visible_vhosts(&self, vhost: Option<&str>) -> ApiResult<Vec<&Vhost>> {
         if let Some(name) = vhost {
-            self.visible(name)?;
+            self.require_vhost_visible(name)?;
         }
-        let wanted = |candidate: &&Vhost| match vhost {
+        let is_selected = |candidate: &&Vhost| match vhost {
             Some(name) => &*candidate.name == name,
-            None => self.sees(&candidate.name),
+            None => self.can_view_vhost(&candidate.name),
         };
-        Ok(self.state.vhosts().map(AsRef::as_ref).filter(wanted).collect())
+        Ok(self.state.vhosts().map(AsRef::as_ref).filter(is_selected).collect())
     }
 
-    /// The virtual hosts that may be watched.
-    pub(super) fn watched(&self) -> Vec<&Vhost> {
+    pub(super) fn monitored_vhosts(&self) -> Vec<&Vhost> {
         let vhosts = self.state.vhosts().map(AsRef::as_ref);
-        vhosts.filter(|vhost| self.watches(&vhost.name)).collect()
+        vhosts.filter(|vhost| self.can_monitor_vhost(&vhost.name)).collect()
     }
 }
 
-/// What a virtual host is to those who may not see it: as if it were not there.
-fn not_visible() -> Failure {
-    Failure::new(StatusCode::NOT_FOUND, "not_found", "Not Found")
+/// Users without access to a virtual host get 404, as if it did not exist.
+fn hidden_vhost_error() -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "not_found", "Not Found")
 }

@@ -1,78 +1,77 @@
-//! `/activation`: the activation sequence of journals, coordinated and local, and how operators set
-//! it.
+//! `/activation`: reads and overrides the coordinated and local activation sequences of journals.
 //!
-//! What is read is as it is now: the answer waits for a majority of the cluster.
+//! Reads are linearizable, so they need a majority of the cluster.
 
-use activation::age::Age;
-use activation::force::{Danger, Force, raises};
-use activation::register::{Incarnation, Register, View};
-use activation::standing::Standing;
+use activation::copy_state::CopyState;
+use activation::force::{ForceRisk, ForcedSequence, promotes_copy};
+use activation::register::{Incarnation, Register, RegisterView};
+use activation::sequence::ActivationSequence;
 use axum::http::StatusCode;
 use metadata::command::Command;
-use metadata::coordination::Coordination;
+use metadata::coordination::CoordinationCommand;
 use metadata::objects::Name;
 use metadata::state::State;
 use serde_json::{Value, json};
 
-use super::call::Call;
-use super::consent::Consent;
-use super::journals::{amend, answering_seat, wanted};
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
+use super::confirmation::Confirmation;
+use super::context::RequestContext;
+use super::journals::{amend_copy, reachable_copy, target_node_name};
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
-use crate::journals::{Seat, Sight, view};
+use crate::http::response::ApiResponse;
+use crate::journals::{JournalInfo, JournalMember, register_view};
 use crate::node::Node;
-use crate::view::copy::{Amendment, JournalCopy};
+use crate::view::copy::{CopyAmendment, JournalCopy};
 
 /// `GET /activation`.
-pub(super) async fn list<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.monitor()?;
-    call.node.catch_up().await?;
-    let (state, names) = (call.node.state(), call.node.names());
-    let told = call.node.all_journal_copies().await;
-    let show = |journal| {
-        let sight = Sight::new(&state, &names, &told, journal);
-        show(call, &state, &sight)
+pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_monitor()?;
+    cx.node.sync_metadata().await?;
+    let (state, names) = (cx.node.state(), cx.node.node_names());
+    let reports = cx.node.all_journal_copies().await;
+    let to_json = |journal| {
+        let info = JournalInfo::new(&state, &names, &reports, journal);
+        to_json(cx, &state, &info)
     };
-    list::respond(state.journals().map(|journal| show(journal)), &call.query)
+    list::respond(state.journals().map(|journal| to_json(journal)), &cx.query)
 }
 
 /// `GET /activation/JOURNAL`.
-pub(super) async fn get<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.monitor()?;
-    call.node.catch_up().await?;
-    let state = call.node.state();
-    let told = call.node.all_journal_copies().await;
-    let journal = state.journal(name).ok_or_else(Failure::not_found)?;
-    let sight = Sight::new(&state, &call.node.names(), &told, journal);
-    Ok(list::one(show(call, &state, &sight), &call.query))
+pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
+    cx.require_monitor()?;
+    cx.node.sync_metadata().await?;
+    let state = cx.node.state();
+    let reports = cx.node.all_journal_copies().await;
+    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
+    let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
+    Ok(list::respond_one(to_json(cx, &state, &info), &cx.query))
 }
 
-fn show<N: Node>(call: &Call<'_, N>, state: &State, sight: &Sight<'_>) -> Value {
-    let names = call.node.names();
-    let journal = sight.journal;
-    let register = sight.view.and_then(|view| view.register);
+fn to_json<N: Node>(cx: &RequestContext<'_, N>, state: &State, info: &JournalInfo<'_>) -> Value {
+    let names = cx.node.node_names();
+    let journal = info.journal;
+    let register = info.view.and_then(|view| view.register);
     let lock = state.lock(&journal.uid).and_then(|lock| {
         let holder = lock.holder.as_ref()?;
-        let node = names.of(model::id::NodeId(holder.node)).to_owned();
+        let node = names.name_of(model::id::NodeId(holder.node)).to_owned();
         Some(json!({ "node": node, "token": lock.token, "lease": holder.lease_ms }))
     });
-    let adopted = sight.view.and_then(|view| view.adopted).map(|adopted| {
-        json!({ "incarnation": life(adopted.incarnation), "sequence": adopted.age.get() })
+    let adopted = info.view.and_then(|view| view.adopted).map(|adopted| {
+        json!({ "incarnation": format_incarnation(adopted.incarnation), "sequence": adopted.sequence.get() })
     });
-    let copies = sight.seats.iter().map(|seat| {
-        let copy = seat.copy.as_ref();
+    let copies = info.members.iter().map(|member| {
+        let copy = member.copy.as_ref();
         json!({
-            "node": seat.name,
+            "node": member.name,
             "running": copy.is_some(),
             "local_sequence": copy.and_then(|copy| copy.sequence),
             "standing": copy.map(|copy| &copy.standing),
             "incarnation": copy.and_then(|copy| copy.incarnation.as_ref()),
-            "class": seat.class.map(|class| class.to_string()),
-            "serves": seat.is_serving(),
-            "may_start": sight.may_start(seat),
+            "class": member.class.map(|class| class.to_string()),
+            "serves": member.is_serving(),
+            "may_start": info.can_activate(member),
             "state": copy.map(|copy| &copy.state),
-            "waits_for": sight.wait(seat),
+            "waits_for": info.wait_reason(member),
         })
     });
     json!({
@@ -81,202 +80,229 @@ fn show<N: Node>(call: &Call<'_, N>, state: &State, sight: &Sight<'_>) -> Value 
         "paired": journal.paired,
         "coordinated_sequence": register.map(Register::signed),
         "claim_open": matches!(register, Some(Register::Claimed(_))),
-        "incarnation": sight.view.filter(|_| register.is_some()).map(|view| life(view.incarnation)),
+        "incarnation": info.view.filter(|_| register.is_some()).map(|view| format_incarnation(view.incarnation)),
         "adopted": adopted,
         "lock": lock,
         "copies": copies.collect::<Vec<_>>(),
-        "summary": sight.advice(),
+        "summary": info.summary(),
     })
 }
 
-fn life(incarnation: Incarnation) -> String {
+fn format_incarnation(incarnation: Incarnation) -> String {
     format!("{:016x}", incarnation.0)
 }
 
-/// The sequence that is wanted.
-fn wanted_age<N: Node>(call: &Call<'_, N>) -> Outcome<Age> {
-    let to = call.body.integer("to")?.ok_or_else(|| crate::http::body::missing("to"))?;
-    let to = u64::try_from(to).ok().and_then(Age::wanted);
+fn parse_target_sequence<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ActivationSequence> {
+    let to = cx.body.integer("to")?.ok_or_else(|| crate::http::body::missing_field("to"))?;
+    let to = u64::try_from(to).ok().and_then(ActivationSequence::new_forced);
     to.ok_or_else(|| {
-        Failure::bad_request(format!("'to' has to be a sequence, from 0 to {}", Age::MAX_WANTED))
+        ApiError::bad_request(format!(
+            "'to' must be an activation sequence from 0 to {}",
+            ActivationSequence::MAX_FORCED
+        ))
     })
 }
 
-/// `PUT /activation/JOURNAL/coordinated` with `to`; `node` names the copy that is meant if there are
-/// several of that sequence. What may lose something needs `force` and the journal's name as
-/// `confirm`; with `dry_run` it is only said what would become of the copies.
-pub(super) async fn set_coordinated<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    let consent = Consent::read(call, name)?;
-    let to = wanted_age(call)?;
-    call.node.catch_up().await?;
-    let (state, names) = (call.node.state(), call.node.names());
-    let told = call.node.all_journal_copies().await;
-    let journal = state.journal(name).ok_or_else(Failure::not_found)?;
-    let sight = Sight::new(&state, &names, &told, journal);
-    let view = sight.view.ok_or_else(|| {
-        Failure::bad_request(format!(
+/// `PUT /activation/JOURNAL/coordinated` with `to`.
+///
+/// `node` selects a copy if several have that sequence. A change that may lose messages requires
+/// `force`, and the journal's name as `confirm`. `dry_run` only reports the effect on each copy.
+pub(super) async fn set_coordinated<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let confirmation = Confirmation::from_request(cx, name)?;
+    let to = parse_target_sequence(cx)?;
+    cx.node.sync_metadata().await?;
+    let (state, names) = (cx.node.state(), cx.node.node_names());
+    let reports = cx.node.all_journal_copies().await;
+    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
+    let info = JournalInfo::new(&state, &names, &reports, journal);
+    let view = info.view.ok_or_else(|| {
+        ApiError::bad_request(format!(
             "journal '{name}' never had a backup, so it has no coordinated sequence"
         ))
     })?;
-    let wanted = call.body.text_or("node", Some(""))?;
-    let force = Force {
+    let node_name = cx.body.string_or("node", Some(""))?;
+    let force = ForcedSequence {
         to,
-        adopts: adopts(&sight, to, &wanted)?.unwrap_or(view.incarnation),
+        adopted_incarnation: incarnation_to_adopt(&info, to, &node_name)?
+            .unwrap_or(view.incarnation),
         incarnation: Incarnation(rand::random()),
     };
     let from = view.register.map(Register::signed);
-    let dangers = force.dangers(&view, &sight.owns());
-    let dangers: Vec<String> = dangers.iter().map(|danger| told_of(&sight, danger)).collect();
+    let dangers = force.risks(&view, &info.local_states());
+    let dangers: Vec<String> =
+        dangers.iter().map(|danger| describe_danger(&info, danger)).collect();
     let register = from.map_or("absent".to_owned(), |from| from.to_string());
-    let what = format!("set the coordinated sequence of journal '{name}' from {register} to {to}");
-    consent.check(&what, &dangers)?;
-    if !consent.dry_run {
-        set(call, &journal.uid, &view, &force).await?;
+    let action =
+        format!("set the coordinated sequence of journal '{name}' from {register} to {to}");
+    confirmation.check(&action, &dangers)?;
+    if !confirmation.dry_run {
+        force_register(cx, &journal.uid, &view, &force).await?;
         tracing::warn!(
-            journal = %name, from, to = %force.to, by = call.by(), ?dangers,
+            journal = %name, from, to = %force.to, by = cx.username(), ?dangers,
             "the coordinated sequence was set by an operator"
         );
     }
-    let copies = sight.seats.iter().map(|seat| {
-        let after = seat.copy.as_ref().and_then(JournalCopy::own).map(|own| force.class(&own));
-        let class = |class: Option<activation::class::Class>| class.map(|class| class.to_string());
-        json!({ "node": seat.name, "before": class(seat.class), "after": class(after) })
+    let copies = info.members.iter().map(|member| {
+        let after = member
+            .copy
+            .as_ref()
+            .and_then(JournalCopy::local_state)
+            .map(|local| force.classify(&local));
+        let class =
+            |class: Option<activation::class::CopyClass>| class.map(|class| class.to_string());
+        json!({ "node": member.name, "before": class(member.class), "after": class(after) })
     });
-    Ok(Answer::Json(json!({
+    Ok(ApiResponse::Json(json!({
         "from": from, "to": force.to.get(), "dangers": dangers,
-        "copies": copies.collect::<Vec<_>>(), "done": !consent.dry_run,
+        "copies": copies.collect::<Vec<_>>(), "done": !confirmation.dry_run,
     })))
 }
 
-/// Sets a register; fails if somebody has the lock, or if it is not what was seen when it was said what
-/// may be lost.
-pub(super) async fn set<N: Node>(
-    call: &Call<'_, N>,
+/// Overwrites the journal's register.
+///
+/// Fails with 409 if a node holds the lock, or if the register no longer matches `expected`, from
+/// which the risks were assessed.
+pub(super) async fn force_register<N: Node>(
+    cx: &RequestContext<'_, N>,
     uid: &Name,
-    seen: &View,
-    force: &Force,
-) -> Outcome<()> {
-    let founder = call.node.state().journal_by_uid(uid).map_or(0, |journal| journal.node.0);
+    expected: &RegisterView,
+    force: &ForcedSequence,
+) -> ApiResult<()> {
+    let initial_node = cx.node.state().journal_by_uid(uid).map_or(0, |journal| journal.node.0);
     let value = Register::Committed(force.to).signed();
-    let change = Coordination::Force {
+    let change = CoordinationCommand::Force {
         id: Name::clone(uid),
-        seen: seen.register.map(|register| (register.signed(), seen.incarnation.0)),
+        expected: expected.register.map(|register| (register.signed(), expected.incarnation.0)),
         value,
         incarnation: force.incarnation.0,
-        adopts: force.adopts.0,
-        founder,
+        adopted_incarnation: force.adopted_incarnation.0,
+        initial_node,
     };
-    call.node.submit(Command::Coordinate(change), call.by()).await?;
-    let state = call.node.state();
-    let found = view(&state, uid);
-    if found.incarnation == force.incarnation {
+    cx.node.submit(Command::Coordinate(change), cx.username()).await?;
+    let state = cx.node.state();
+    let current = register_view(&state, uid);
+    if current.incarnation == force.incarnation {
         return Ok(());
     }
     if let Some(holder) = state.lock(uid).and_then(|lock| lock.holder.as_ref()) {
-        let node = call.node.names().of(model::id::NodeId(holder.node)).to_owned();
+        let node = cx.node.node_names().name_of(model::id::NodeId(holder.node)).to_owned();
         let reason = format!(
-            "the coordinated sequence was not changed: {node} has the lock of the journal; stop it first"
+            "the coordinated sequence was not changed: {node} holds the journal's lock; stop \
+             that node first"
         );
-        return Err(Failure::new(StatusCode::CONFLICT, "locked", reason));
+        return Err(ApiError::new(StatusCode::CONFLICT, "locked", reason));
     }
-    let signed = |view: &View| view.register.map_or("absent".to_owned(), |now| now.to_string());
+    let format_register =
+        |view: &RegisterView| view.register.map_or("absent".to_owned(), |now| now.to_string());
     let reason = format!(
-        "the coordinated sequence was not changed: it is not what was looked at any more ({} then, {} \
-         now), so something else may be lost; ask again",
-        signed(seen),
-        signed(&found)
+        "the coordinated sequence was not changed: it was modified concurrently (expected {}, \
+         found {}), so the risks may differ; repeat the request",
+        format_register(expected),
+        format_register(&current)
     );
-    Err(Failure::new(StatusCode::CONFLICT, "changed", reason))
+    Err(ApiError::new(StatusCode::CONFLICT, "changed", reason))
 }
 
-/// The life of the copies of that age; `None`: there is none that could be seen.
-fn adopts(sight: &Sight<'_>, to: Age, node: &str) -> Outcome<Option<Incarnation>> {
-    let is_meant = |seat: &&Seat| node.is_empty() || seat.is_of(node);
-    let mut lives: Vec<(Incarnation, &str)> = Vec::new();
-    for seat in sight.seats.iter().filter(is_meant) {
-        let own = seat.copy.as_ref().and_then(JournalCopy::own);
-        if let Some(own) = own
-            && own.record.standing == Standing::Valid(to)
-            && let Some(life) = own.record.incarnation
-            && lives.iter().all(|(known, _)| *known != life)
+/// The incarnation of the copies with sequence `to`, restricted to `node` unless that is empty.
+/// Returns `None` if no such copy is reachable.
+fn incarnation_to_adopt(
+    info: &JournalInfo<'_>,
+    to: ActivationSequence,
+    node: &str,
+) -> ApiResult<Option<Incarnation>> {
+    let is_selected = |member: &&JournalMember| node.is_empty() || member.matches_name(node);
+    let mut incarnations: Vec<(Incarnation, &str)> = Vec::new();
+    for member in info.members.iter().filter(is_selected) {
+        let local = member.copy.as_ref().and_then(JournalCopy::local_state);
+        if let Some(local) = local
+            && local.record.state == CopyState::Valid(to)
+            && let Some(incarnation) = local.record.incarnation
+            && incarnations.iter().all(|(known, _)| *known != incarnation)
         {
-            lives.push((life, &seat.name));
+            incarnations.push((incarnation, &member.name));
         }
     }
-    match lives.as_slice() {
-        [] if !node.is_empty() => Err(Failure::bad_request(format!(
-            "there is no copy of sequence {to} on {node} that can be seen"
-        ))),
+    match incarnations.as_slice() {
+        [] if !node.is_empty() => {
+            Err(ApiError::bad_request(format!("no reachable copy with sequence {to} on {node}")))
+        }
         [] => Ok(None),
-        [(life, _)] => Ok(Some(*life)),
+        [(incarnation, _)] => Ok(Some(*incarnation)),
         several => {
             let names: Vec<&str> = several.iter().map(|(_, name)| *name).collect();
-            Err(Failure::bad_request(format!(
-                "the copies of sequence {to} on {} have different histories: name the node of the one \
-                 to go on with",
+            Err(ApiError::bad_request(format!(
+                "the copies with sequence {to} on {} have different histories; specify the node \
+                 whose copy to keep",
                 names.join(" and ")
             )))
         }
     }
 }
 
-pub(super) fn told_of(sight: &Sight<'_>, danger: &Danger) -> String {
-    let name = |at: usize| sight.seats.get(at).map_or("?", |seat| &*seat.name);
+pub(super) fn describe_danger(info: &JournalInfo<'_>, danger: &ForceRisk) -> String {
+    let name = |index: usize| info.members.get(index).map_or("?", |member| &*member.name);
     match *danger {
-        Danger::Back { confirmed } => format!(
-            "messages may have been confirmed under sequence {confirmed}: those are lost that no copy \
-             of the new sequence has"
+        ForceRisk::Rollback { confirmed } => format!(
+            "messages may have been confirmed under sequence {confirmed}: they will be lost \
+             unless a copy with the new sequence contains them"
         ),
-        Danger::Displaced(at) => {
-            format!("the copy on {} could be served and no longer can", name(at))
+        ForceRisk::Displaced(index) => {
+            format!("the copy on {} will no longer be eligible for activation", name(index))
         }
-        Danger::Newer(at, age) => format!(
-            "the copy on {} has sequence {age}: what only it has is lost, and it is held",
-            name(at)
+        ForceRisk::Newer(index, sequence) => format!(
+            "the copy on {} has sequence {sequence}: it will be held, and messages stored only \
+             there will be lost",
+            name(index)
         ),
-        Danger::Unseen(at) => {
-            format!("the copy on {} cannot be seen: it may have more than the others", name(at))
+        ForceRisk::Unavailable(index) => {
+            format!("the copy on {} is unreachable and may be newer than the others", name(index))
         }
-        Danger::Nobody => "no copy that can be seen could be served afterwards".to_owned(),
+        ForceRisk::NoCandidate => "no reachable copy will be eligible for activation".to_owned(),
     }
 }
 
-/// `PUT /activation/JOURNAL/local` with `to` and, unless it is the node that is asked, `node`: sets
-/// the sequence of a copy that is not in use. Upwards it needs `force` and `confirm`.
-pub(super) async fn set_local<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    let consent = Consent::read(call, name)?;
-    let to = wanted_age(call)?;
-    let state = call.node.state();
-    let names = call.node.names();
-    let journal = state.journal(name).ok_or_else(Failure::not_found)?;
-    let told = call.node.all_journal_copies().await;
-    let sight = Sight::new(&state, &names, &told, journal);
-    let (seat, copy) = answering_seat(&sight, &wanted(call)?)?;
-    let standing = copy.own().map(|own| own.record.standing);
+/// `PUT /activation/JOURNAL/local` with `to` and `node` (default: this node): sets the sequence of
+/// a copy that is not in use. Increasing it requires `force` and `confirm`.
+pub(super) async fn set_local<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let confirmation = Confirmation::from_request(cx, name)?;
+    let to = parse_target_sequence(cx)?;
+    let state = cx.node.state();
+    let names = cx.node.node_names();
+    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
+    let reports = cx.node.all_journal_copies().await;
+    let info = JournalInfo::new(&state, &names, &reports, journal);
+    let (member, copy) = reachable_copy(&info, &target_node_name(cx)?)?;
+    let copy_state = copy.local_state().map(|local| local.record.state);
     let mut dangers = Vec::new();
-    if standing.is_none_or(|standing| raises(standing, to)) {
+    if copy_state.is_none_or(|copy_state| promotes_copy(copy_state, to)) {
         dangers.push(
-            "a copy of a higher sequence may be served, and then every message is lost that was \
-             confirmed without it; other copies are overwritten from it"
+            "a higher sequence may allow this copy to activate and overwrite the other copies; \
+             confirmed messages that it lacks would be lost"
                 .to_owned(),
         );
     }
-    let what = format!(
+    let action = format!(
         "set the sequence of the copy of journal '{name}' on {} from {} to {to}",
-        seat.name, copy.standing
+        member.name, copy.standing
     );
-    consent.check(&what, &dangers)?;
+    confirmation.check(&action, &dangers)?;
     let mut from = copy.standing.clone();
-    if !consent.dry_run {
-        let amendment = Amendment::Sequence { to: to.get(), forced: consent.confirmed };
-        from = amend(call, seat, &journal.uid, amendment).await?;
+    if !confirmation.dry_run {
+        let amendment = CopyAmendment::SetSequence { to: to.get(), forced: confirmation.confirmed };
+        from = amend_copy(cx, member, &journal.uid, amendment).await?;
         tracing::warn!(
-            journal = %name, node = seat.name, %from, to = %to, by = call.by(),
+            journal = %name, node = member.name, %from, to = %to, by = cx.username(),
             "the local sequence was set by an operator"
         );
     }
-    Ok(Answer::Json(json!({
-        "node": seat.name, "from": from, "to": to.get(), "dangers": dangers,
-        "done": !consent.dry_run,
+    Ok(ApiResponse::Json(json!({
+        "node": member.name, "from": from, "to": to.get(), "dangers": dangers,
+        "done": !confirmation.dry_run,
     })))
 }

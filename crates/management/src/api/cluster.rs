@@ -1,5 +1,6 @@
-//! `/nodes/NODE/drain`, `/nodes/NODE/revive`, `/rebalance/queues`, and `DELETE /nodes/NODE`: what
-//! operators do with nodes. RabbitMQ has commands for these and, but for one, no paths.
+//! Node operations: `/nodes/NODE/drain`, `/nodes/NODE/revive`, `/rebalance/queues` and
+//! `DELETE /nodes/NODE`. RabbitMQ exposes only rebalancing over HTTP; the others are CLI commands
+//! there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,146 +12,161 @@ use metadata::objects::queue::{Queue, QueueKind};
 use model::id::NodeId;
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::replicas;
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
-use crate::inquiry::Wanted;
-use crate::journals::Sight;
+use crate::admin_request::StatsQuery;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+use crate::journals::JournalInfo;
 use crate::node::Node;
 
 /// `POST /nodes/NODE/drain`.
-pub(super) async fn drain<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let node = call.node.names().find(name).ok_or_else(Failure::not_found)?;
-    let drained = call.node.drain(node).await?;
-    let stayed = drained
-        .stayed
+pub(super) async fn drain<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let node = cx.node.node_names().find(name).ok_or_else(ApiError::not_found)?;
+    let report = cx.node.drain(node).await?;
+    let leaders = report
+        .leaders_remaining
         .iter()
         .map(|(vhost, name, reason)| json!({"vhost": vhost, "name": name, "reason": reason}));
-    let journals = drained
-        .journals_stayed
+    let journals = report
+        .journals_remaining
         .iter()
         .map(|(name, reason)| json!({"name": name, "reason": reason}));
-    Ok(Answer::Json(json!({
-        "connections": drained.connections,
-        "leaders_moved": drained.moved,
-        "leaders_stayed": stayed.collect::<Vec<_>>(),
-        "journals_moved": drained.journals_moved,
+    Ok(ApiResponse::Json(json!({
+        "connections": report.connections,
+        "leaders_moved": report.leaders_moved,
+        "leaders_stayed": leaders.collect::<Vec<_>>(),
+        "journals_moved": report.journals_moved,
         "journals_stayed": journals.collect::<Vec<_>>(),
     })))
 }
 
 /// `POST /nodes/NODE/revive`.
-pub(super) async fn revive<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let node = call.node.names().find(name).ok_or_else(Failure::not_found)?;
-    call.node.revive(node).await?;
-    Ok(Answer::Done)
+pub(super) async fn revive<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let node = cx.node.node_names().find(name).ok_or_else(ApiError::not_found)?;
+    cx.node.revive(node).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// `DELETE /nodes/NODE`: first its members of quorum queues go, then the node. With `"force": true`
-/// also what only it has. With `"keep_members": true` the members stay where they are, dangling, for
-/// reconciliation or for whoever takes them out later.
-pub(super) async fn forget<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let nodes = replicas::incarnations(call, name)?;
-    let force = call.body.flag("force", false)?;
-    let names = call.node.names();
-    let (own, others) = (call.node.stats().name, call.node.other_nodes());
-    let runs = |node: &NodeId| {
-        let name = names.of(*node);
-        name == own || others.iter().any(|other| other.running && other.name == name)
+/// `DELETE /nodes/NODE`: removes the node's quorum queue members, then forgets the node.
+///
+/// `"force": true` accepts the loss of data stored only on that node. `"keep_members": true` leaves
+/// the members dangling, for the reconciler or an operator to remove later.
+pub(super) async fn forget<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let nodes = replicas::resolve_incarnations(cx, name)?;
+    let force = cx.body.bool_or("force", false)?;
+    let names = cx.node.node_names();
+    let (local_name, others) = (cx.node.stats().name, cx.node.other_nodes());
+    let is_running = |node: &NodeId| {
+        let name = names.name_of(*node);
+        name == local_name || others.iter().any(|other| other.running && other.name == name)
     };
-    if nodes.iter().any(runs) {
+    if nodes.iter().any(is_running) {
         let reason =
             format!("node {name} is running; it must be stopped before it can be forgotten");
-        return Err(Failure::bad_request(reason));
+        return Err(ApiError::bad_request(reason));
     }
-    let sole: Vec<&Queue> = call
+    let lost_queues: Vec<&Queue> = cx
         .state
         .all_queues()
         .map(|queue| &**queue)
-        .filter(|queue| is_sole(queue, &nodes))
+        .filter(|queue| is_only_on(queue, &nodes))
         .collect();
-    if !sole.is_empty() && !force {
-        let some: Vec<String> = sole
+    if !lost_queues.is_empty() && !force {
+        let examples: Vec<String> = lost_queues
             .iter()
             .take(5)
             .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))
             .collect();
         let reason = format!(
-            "{} queues are only on {name} and would be lost, such as {}; use force to lose them",
-            sole.len(),
-            some.join(", ")
+            "{} queues are only on {name} and would be lost, such as {}; use force to accept the \
+             loss",
+            lost_queues.len(),
+            examples.join(", ")
         );
-        return Err(Failure::precondition_failed(reason));
+        return Err(ApiError::precondition_failed(reason));
     }
-    let journals = sole_journals(call, &nodes).await;
+    let journals = journals_at_risk(cx, &nodes).await;
     if !journals.is_empty() && !force {
         let reason = format!(
-            "journals would be lost, or what was confirmed last in them, since no other node that runs \
-             has a copy in sync: {}; use force to lose it",
+            "journals or their latest confirmed messages would be lost, because no other running \
+             node has a copy in sync: {}; use force to accept the loss",
             journals.join(", ")
         );
-        return Err(Failure::precondition_failed(reason));
+        return Err(ApiError::precondition_failed(reason));
     }
-    let keep_members = call.body.flag("keep_members", false)?;
+    let keep_members = cx.body.bool_or("keep_members", false)?;
     let recorded: Vec<NodeId> =
-        nodes.iter().copied().filter(|node| call.state.node(*node).is_some()).collect();
-    // This node may be the only one that has lost it: whoever decides is asked before anything is taken
-    // from it.
+        nodes.iter().copied().filter(|node| cx.state.node(*node).is_some()).collect();
+    // The node may be unreachable only from here. Check with the metadata leader before removing
+    // any members.
     for node in &recorded {
-        call.node.may_forget(*node).await?;
+        cx.node.check_forget(*node).await?;
     }
     let mut rows = if keep_members {
         Vec::new()
     } else {
-        replicas::shrink_all(call, &nodes, false, |queue| !is_sole(queue, &nodes)).await
+        replicas::shrink_all(cx, &nodes, false, |queue| !is_only_on(queue, &nodes)).await
     };
     let failed = rows.iter().filter(|row| row["result"] != "ok").count();
     if failed > 0 {
         let reason = format!(
-            "{failed} quorum queues still have a member on {name}, so it was not forgotten; with \
-             keep_members it is, and they stay as they are"
+            "{failed} quorum queues still have a member on {name}, so it was not forgotten; use \
+             keep_members to forget the node without removing its members"
         );
         let status = StatusCode::SERVICE_UNAVAILABLE;
         let error = "service_unavailable";
-        return Ok(Answer::Status(
+        return Ok(ApiResponse::Status(
             status,
             json!({"error": error, "reason": reason, "queues": rows}),
         ));
     }
-    // Nobody is left who could lead them. Classic ones go with the record of the node.
-    for queue in sole.into_iter().filter(|queue| queue.kind == QueueKind::Quorum) {
-        call.node.give_up(queue.id).await?;
+    // These quorum queues have no member left to lead them. Classic queues are deleted together
+    // with the node record.
+    for queue in lost_queues.into_iter().filter(|queue| queue.kind == QueueKind::Quorum) {
+        cx.node.delete_lost_queue(queue.id).await?;
         let (vhost, name) = (&*queue.vhost, &*queue.name);
         rows.push(json!({"vhost": vhost, "name": name, "size": 0, "result": "lost"}));
     }
     for node in recorded {
-        call.node.forget(node).await?;
+        cx.node.forget(node).await?;
     }
-    Ok(Answer::Json(json!({ "queues": rows })))
+    Ok(ApiResponse::Json(json!({ "queues": rows })))
 }
 
-/// Journals of which these nodes may be the only ones with the newest copy.
-async fn sole_journals<N: Node>(call: &Call<'_, N>, nodes: &[NodeId]) -> Vec<String> {
-    let on_them = |journal: &&Arc<Journal>| nodes.iter().any(|node| journal.is_on(*node));
-    if !call.state.journals().any(|journal| on_them(&journal)) {
+/// Returns the quoted names of journals whose newest copy may exist only on `nodes`.
+async fn journals_at_risk<N: Node>(cx: &RequestContext<'_, N>, nodes: &[NodeId]) -> Vec<String> {
+    let has_copy_on_nodes = |journal: &&Arc<Journal>| nodes.iter().any(|node| journal.is_on(*node));
+    if !cx.state.journals().any(|journal| has_copy_on_nodes(&journal)) {
         return Vec::new();
     }
-    let names = call.node.names();
-    let told = call.node.all_journal_copies().await;
-    let journals = call.state.journals().filter(on_them).filter(|journal| {
-        let sight = Sight::new(&call.state, &names, &told, journal);
-        !sight.seats.iter().any(|seat| !nodes.contains(&seat.node) && sight.may_start(seat))
+    let names = cx.node.node_names();
+    let reports = cx.node.all_journal_copies().await;
+    let journals = cx.state.journals().filter(has_copy_on_nodes).filter(|journal| {
+        let info = JournalInfo::new(&cx.state, &names, &reports, journal);
+        !info
+            .members
+            .iter()
+            .any(|member| !nodes.contains(&member.node) && info.can_activate(member))
     });
     journals.map(|journal| format!("'{}'", journal.name)).collect()
 }
 
-fn is_sole(queue: &Queue, nodes: &[NodeId]) -> bool {
+fn is_only_on(queue: &Queue, nodes: &[NodeId]) -> bool {
     match queue.kind {
-        // Of those in journals the other copy counts.
+        // Queues in named journals are covered by `journals_at_risk`.
         QueueKind::Classic => {
             queue.durable && queue.journal.is_none() && nodes.contains(&queue.home)
         }
@@ -158,52 +174,64 @@ fn is_sole(queue: &Queue, nodes: &[NodeId]) -> bool {
     }
 }
 
-/// While leaders are moved it is said so often that somebody is at it.
-const KEEP: Duration = Duration::from_secs(5);
+/// How often the rebalance lock is renewed while leaders are being transferred.
+const LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// `POST /rebalance/queues`: leaders of quorum queues move until all nodes lead about as many. One at a
-/// time in the whole cluster.
-/// RabbitMQ says nothing of what comes of it; with `?report=true` there is a list.
-pub(super) async fn rebalance<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.administrator()?;
-    let wanted = replicas::matching(call)?;
-    let grant = call.node.begin_rebalance().await?;
-    let ended = spread(call, wanted, grant).await;
-    call.node.end_rebalance(grant).await;
-    ended
+/// `POST /rebalance/queues`: spreads quorum queue leaders evenly over the nodes. Only one rebalance
+/// runs in the cluster at a time.
+///
+/// As in RabbitMQ, the response is empty; `?report=true` returns the leader count of each node.
+pub(super) async fn rebalance<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let queues = replicas::matching_queues(cx)?;
+    let token = cx.node.begin_rebalance().await?;
+    let result = rebalance_leaders(cx, queues, token).await;
+    cx.node.end_rebalance(token).await;
+    result
 }
 
-async fn spread<N: Node>(call: &Call<'_, N>, wanted: Vec<&Queue>, grant: u64) -> Outcome<Answer> {
-    let names = call.node.names();
-    let running = call.node.running_nodes();
-    let census = call.node.census(Wanted::QUEUES).await;
-    let mut leads = Vec::new();
-    for queue in wanted {
-        let place = census.queues.get(&queue.id).map(|sight| &sight.place);
-        let leader = place.filter(|place| place.is_led).and_then(|place| place.leader.as_deref());
+async fn rebalance_leaders<N: Node>(
+    cx: &RequestContext<'_, N>,
+    queues: Vec<&Queue>,
+    token: u64,
+) -> ApiResult<ApiResponse> {
+    let names = cx.node.node_names();
+    let running = cx.node.running_nodes();
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let mut assignments = Vec::new();
+    for queue in queues {
+        let placement = cluster_stats.queues.get(&queue.id).map(|info| &info.placement);
+        let leader = placement
+            .filter(|placement| placement.has_leader)
+            .and_then(|placement| placement.leader.as_deref());
         if let Some(leader) = leader.and_then(|leader| names.find(leader)) {
-            let may: Vec<NodeId> = queue.nodes().filter(|node| running.contains(node)).collect();
-            leads.push(Led { queue, leader, may });
+            let candidates: Vec<NodeId> =
+                queue.nodes().filter(|node| running.contains(node)).collect();
+            assignments.push(LeaderAssignment { queue, leader, candidates });
         }
     }
     let mut failed = 0;
-    let mut kept = Instant::now();
-    for (queue, to) in moves(&mut leads, &running) {
-        if kept.elapsed() > KEEP {
-            call.node.keep_rebalance(grant).await?;
-            kept = Instant::now();
+    let mut renewed_at = Instant::now();
+    for (queue, to) in plan_transfers(&mut assignments, &running) {
+        if renewed_at.elapsed() > LOCK_RENEWAL_INTERVAL {
+            cx.node.renew_rebalance(token).await?;
+            renewed_at = Instant::now();
         }
-        if call.node.transfer_leadership(queue.id, to).await.is_err() {
+        if cx.node.transfer_leadership(queue.id, to).await.is_err() {
             failed += 1;
         }
     }
-    if !call.query.is_true("report") {
-        return Ok(Answer::Done);
+    if !cx.query.is_true("report") {
+        return Ok(ApiResponse::NoContent);
     }
-    let census = call.node.census(Wanted::QUEUES).await;
-    let mut counts: BTreeMap<&str, u64> = running.iter().map(|node| (names.of(*node), 0)).collect();
-    for led in &leads {
-        let leader = census.queues.get(&led.queue.id).and_then(|it| it.place.leader.as_deref());
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let mut counts: BTreeMap<&str, u64> =
+        running.iter().map(|node| (names.name_of(*node), 0)).collect();
+    for assignment in &assignments {
+        let leader = cluster_stats
+            .queues
+            .get(&assignment.queue.id)
+            .and_then(|info| info.placement.leader.as_deref());
         if let Some(count) = leader.and_then(|leader| counts.get_mut(leader)) {
             *count += 1;
         }
@@ -211,41 +239,51 @@ async fn spread<N: Node>(call: &Call<'_, N>, wanted: Vec<&Queue>, grant: u64) ->
     let row =
         |(node, count): (&str, u64)| json!({"Node name": node, "Number of quorum queues": count});
     let rows: Vec<Value> = counts.into_iter().map(row).collect();
-    Ok(Answer::Json(json!({"nodes": rows, "failed": failed})))
+    Ok(ApiResponse::Json(json!({"nodes": rows, "failed": failed})))
 }
 
-/// A queue, who leads it, and who may.
-struct Led<'a> {
+/// A queue, its leader, and the nodes eligible to lead it.
+struct LeaderAssignment<'a> {
     queue: &'a Queue,
     leader: NodeId,
-    may: Vec<NodeId>,
+    candidates: Vec<NodeId>,
 }
 
-/// Which leaders have to move where, so that no node leads two more than another one that might lead
-/// one of them.
-fn moves<'a>(leads: &mut [Led<'a>], running: &[NodeId]) -> Vec<(&'a Queue, NodeId)> {
+/// Plans leadership transfers until no queue has a candidate that leads at least two queues fewer
+/// than its leader.
+fn plan_transfers<'a>(
+    assignments: &mut [LeaderAssignment<'a>],
+    running: &[NodeId],
+) -> Vec<(&'a Queue, NodeId)> {
     let mut counts: BTreeMap<NodeId, usize> = running.iter().map(|node| (*node, 0)).collect();
-    for led in &*leads {
-        *counts.entry(led.leader).or_default() += 1;
+    for assignment in &*assignments {
+        *counts.entry(assignment.leader).or_default() += 1;
     }
-    let mut moves: BTreeMap<usize, NodeId> = BTreeMap::new();
+    let mut transfers: BTreeMap<usize, NodeId> = BTreeMap::new();
     loop {
         let mut moved = false;
-        for (at, led) in leads.iter_mut().enumerate() {
+        for (index, assignment) in assignments.iter_mut().enumerate() {
             let count = |node: &NodeId| counts.get(node).copied().unwrap_or_default();
-            let fewest = led.may.iter().min_by_key(|node| (count(node), **node)).copied();
-            let here = count(&led.leader);
-            // Who is drained, or no member, gives away all that it has.
-            let stays = led.may.contains(&led.leader);
-            let Some(to) = fewest.filter(|to| !stays || count(to) + 1 < here) else { continue };
-            *counts.entry(led.leader).or_default() -= 1;
+            let least_loaded =
+                assignment.candidates.iter().min_by_key(|node| (count(node), **node)).copied();
+            let leader_load = count(&assignment.leader);
+            // A leader that is drained or no longer a member is replaced regardless of load.
+            let is_eligible = assignment.candidates.contains(&assignment.leader);
+            let Some(to) = least_loaded.filter(|to| !is_eligible || count(to) + 1 < leader_load)
+            else {
+                continue;
+            };
+            *counts.entry(assignment.leader).or_default() -= 1;
             *counts.entry(to).or_default() += 1;
-            led.leader = to;
-            moves.insert(at, to);
+            assignment.leader = to;
+            transfers.insert(index, to);
             moved = true;
         }
         if !moved {
-            return moves.into_iter().map(|(at, to)| (leads[at].queue, to)).collect();
+            return transfers
+                .into_iter()
+                .map(|(index, to)| (assignments[index].queue, to))
+                .collect();
         }
     }
 }
@@ -271,12 +309,12 @@ mod tests {
             user_who_performed_action: "guest".into(),
             home: NodeId(1),
             journal: None,
-            members: (1..=3).map(|node| Member::founding(QueueId(id), NodeId(node))).collect(),
+            members: (1..=3).map(|node| Member::initial(QueueId(id), NodeId(node))).collect(),
         };
         (1..=count).map(queue).collect()
     }
 
-    fn check(
+    fn assert_balanced(
         count: u64,
         leader: impl Fn(u64) -> u64,
         running: &[u64],
@@ -284,28 +322,35 @@ mod tests {
     ) -> usize {
         let queues = queues(count);
         let running: Vec<NodeId> = running.iter().map(|node| NodeId(*node)).collect();
-        let may = |queue: &Queue| queue.nodes().filter(|node| running.contains(node)).collect();
-        let led = |queue| Led { queue, leader: NodeId(leader(queue.id.0)), may: may(queue) };
-        let mut leads: Vec<Led<'_>> = queues.iter().map(led).collect();
-        let moves = moves(&mut leads, &running);
-        let count = |node: &NodeId| leads.iter().filter(|led| led.leader == *node).count();
+        let candidates =
+            |queue: &Queue| queue.nodes().filter(|node| running.contains(node)).collect();
+        let assignment = |queue| LeaderAssignment {
+            queue,
+            leader: NodeId(leader(queue.id.0)),
+            candidates: candidates(queue),
+        };
+        let mut assignments: Vec<LeaderAssignment<'_>> = queues.iter().map(assignment).collect();
+        let transfers = plan_transfers(&mut assignments, &running);
+        let count = |node: &NodeId| {
+            assignments.iter().filter(|assignment| assignment.leader == *node).count()
+        };
         let mut counts: Vec<usize> = running.iter().map(count).collect();
         counts.sort_unstable();
         assert_eq!(counts, expected);
-        moves.len()
+        transfers.len()
     }
 
     #[test]
-    fn leaders_are_spread_with_as_few_moves_as_needed() {
-        assert_eq!(check(9, |_| 1, &[1, 2, 3], &[3, 3, 3]), 6);
-        assert_eq!(check(10, |_| 2, &[1, 2, 3], &[3, 3, 4]), 6);
-        assert_eq!(check(9, |id| id % 3 + 1, &[1, 2, 3], &[3, 3, 3]), 0);
-        assert_eq!(check(4, |_| 1, &[1], &[4]), 0);
-        assert_eq!(check(0, |_| 1, &[1, 2], &[0, 0]), 0);
+    fn rebalance_uses_minimal_transfers() {
+        assert_eq!(assert_balanced(9, |_| 1, &[1, 2, 3], &[3, 3, 3]), 6);
+        assert_eq!(assert_balanced(10, |_| 2, &[1, 2, 3], &[3, 3, 4]), 6);
+        assert_eq!(assert_balanced(9, |id| id % 3 + 1, &[1, 2, 3], &[3, 3, 3]), 0);
+        assert_eq!(assert_balanced(4, |_| 1, &[1], &[4]), 0);
+        assert_eq!(assert_balanced(0, |_| 1, &[1, 2], &[0, 0]), 0);
     }
 
     #[test]
-    fn a_node_that_is_drained_gives_everything_away() {
-        assert_eq!(check(6, |_| 1, &[2, 3], &[3, 3]), 6);
+    fn drained_node_transfers_all_leaders() {
+        assert_eq!(assert_balanced(6, |_| 1, &[2, 3], &[3, 3]), 6);
     }
 }

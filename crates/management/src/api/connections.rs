@@ -2,136 +2,162 @@
 
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::{consumers, stats};
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
+use crate::admin_request::StatsQuery;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
 use crate::http::{list, table};
-use crate::inquiry::Wanted;
 use crate::node::Node;
-use crate::sampler::{Rates, details};
+use crate::sampler::{Rates, rate_details};
 use crate::view::connection::{ChannelInfo, ConnectionInfo};
 
-/// What clients are told that are closed without a reason.
-const REASON: &str = "Closed via management plugin";
+const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
 
 /// `GET /connections`, `/vhosts/VHOST/connections`.
-pub(super) async fn list<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Outcome<Answer> {
+pub(super) async fn list<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: Option<&str>,
+) -> ApiResult<ApiResponse> {
     if let Some(vhost) = vhost {
-        call.visible(vhost)?;
+        cx.require_vhost_visible(vhost)?;
     }
-    let mut connections = call.node.census(Wanted::CLIENTS).await.connections;
+    let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     connections.retain(|connection| {
-        call.sees_client(&connection.user) && vhost.is_none_or(|name| connection.vhost == name)
+        cx.can_view_user(&connection.user) && vhost.is_none_or(|name| connection.vhost == name)
     });
-    respond(call, &connections)
+    respond(cx, &connections)
 }
 
 /// `GET /connections/username/USER`.
-pub(super) async fn list_user<N: Node>(call: &Call<'_, N>, user: &str) -> Outcome<Answer> {
-    call.client_visible(user)?;
-    let mut connections = call.node.census(Wanted::CLIENTS).await.connections;
+pub(super) async fn list_for_user<N: Node>(
+    cx: &RequestContext<'_, N>,
+    user: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_user_visible(user)?;
+    let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     connections.retain(|connection| connection.user == user);
-    respond(call, &connections)
+    respond(cx, &connections)
 }
 
 /// `GET /connections/NAME`.
-pub(super) async fn get<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    let connection = find(call, name).await?;
-    Ok(list::one(show(&connection, &call.rates), &call.query))
+pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
+    let connection = find(cx, name).await?;
+    Ok(list::respond_one(to_json(&connection, &cx.rates), &cx.query))
 }
 
-/// `DELETE /connections/NAME`; the header `X-Reason` becomes the text of the close.
-pub(super) async fn close<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    let connection = find(call, name).await?;
-    if call.by() != connection.user {
-        call.administrator()?;
+/// `DELETE /connections/NAME`. The `X-Reason` header sets the reply text of `connection.close`.
+pub(super) async fn close<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let connection = find(cx, name).await?;
+    if cx.username() != connection.user {
+        cx.require_administrator()?;
     }
-    call.node.close_connection(name, reason(call)).await;
-    Ok(Answer::Done)
+    cx.node.close_connection(name, close_reason(cx)).await;
+    Ok(ApiResponse::NoContent)
 }
 
 /// `DELETE /connections/username/USER`.
-pub(super) async fn close_user<N: Node>(call: &Call<'_, N>, user: &str) -> Outcome<Answer> {
-    if call.by() != user {
-        call.administrator()?;
+pub(super) async fn close_for_user<N: Node>(
+    cx: &RequestContext<'_, N>,
+    user: &str,
+) -> ApiResult<ApiResponse> {
+    if cx.username() != user {
+        cx.require_administrator()?;
     }
-    for connection in call.node.census(Wanted::CLIENTS).await.connections {
+    for connection in cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections {
         if connection.user == user {
-            call.node.close_connection(&connection.name, reason(call)).await;
+            cx.node.close_connection(&connection.name, close_reason(cx)).await;
         }
     }
-    Ok(Answer::Done)
+    Ok(ApiResponse::NoContent)
 }
 
 /// `GET /connections/NAME/channels`.
-pub(super) async fn channels_of<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    let connection = find(call, name).await?;
-    let mut channels = call.node.census(Wanted::CLIENTS).await.channels;
+pub(super) async fn list_connection_channels<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let connection = find(cx, name).await?;
+    let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
     channels.retain(|channel| channel.connection == connection.id);
-    respond_channels(call, &channels)
+    respond_channels(cx, &channels)
 }
 
 /// `GET /channels`, `/vhosts/VHOST/channels`.
-pub(super) async fn channels<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Outcome<Answer> {
+pub(super) async fn list_channels<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: Option<&str>,
+) -> ApiResult<ApiResponse> {
     if let Some(vhost) = vhost {
-        call.visible(vhost)?;
+        cx.require_vhost_visible(vhost)?;
     }
-    let mut channels = call.node.census(Wanted::CLIENTS).await.channels;
+    let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
     channels.retain(|channel| {
-        call.sees_client(&channel.user) && vhost.is_none_or(|name| channel.vhost == name)
+        cx.can_view_user(&channel.user) && vhost.is_none_or(|name| channel.vhost == name)
     });
-    respond_channels(call, &channels)
+    respond_channels(cx, &channels)
 }
 
 /// `GET /channels/NAME`.
-pub(super) async fn channel<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    let census = call.node.census(Wanted::ALL).await;
-    let channel = census
+pub(super) async fn get_channel<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
+    let channel = cluster_stats
         .channels
         .iter()
         .find(|channel| channel.name() == name)
-        .ok_or_else(Failure::not_found)?;
-    call.client_visible(&channel.user)?;
-    let own = census.consumers().filter(|consumer| {
+        .ok_or_else(ApiError::not_found)?;
+    cx.require_user_visible(&channel.user)?;
+    let channel_consumers = cluster_stats.consumers().filter(|consumer| {
         consumer.connection_name == channel.connection_name && consumer.channel == channel.number
     });
-    let shown: Value = own.map(consumers::show).collect();
-    let mut item = show_channel(channel, &call.rates);
-    item["consumer_details"] = shown;
+    let consumer_details: Value = channel_consumers.map(consumers::to_json).collect();
+    let mut item = channel_to_json(channel, &cx.rates);
+    item["consumer_details"] = consumer_details;
     item["publishes"] = json!([]);
     item["deliveries"] = json!([]);
-    Ok(list::one(item, &call.query))
+    Ok(list::respond_one(item, &cx.query))
 }
 
-fn reason<'a, N>(call: &'a Call<'_, N>) -> &'a str {
-    call.headers.get("x-reason").and_then(|value| value.to_str().ok()).unwrap_or(REASON)
+fn close_reason<'a, N>(cx: &'a RequestContext<'_, N>) -> &'a str {
+    cx.headers.get("x-reason").and_then(|value| value.to_str().ok()).unwrap_or(DEFAULT_CLOSE_REASON)
 }
 
-async fn find<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<ConnectionInfo> {
-    let connections = call.node.census(Wanted::CLIENTS).await.connections;
+async fn find<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ConnectionInfo> {
+    let connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     let found = connections.into_iter().find(|connection| connection.name == name);
-    let found = found.ok_or_else(Failure::not_found)?;
-    call.client_visible(&found.user)?;
+    let found = found.ok_or_else(ApiError::not_found)?;
+    cx.require_user_visible(&found.user)?;
     Ok(found)
 }
 
-fn respond<N: Node>(call: &Call<'_, N>, connections: &[ConnectionInfo]) -> Outcome<Answer> {
-    let rates = &*call.rates;
-    let show = |connection: &ConnectionInfo| show(connection, rates);
-    list::respond(connections.iter().map(show), &call.query)
+fn respond<N: Node>(
+    cx: &RequestContext<'_, N>,
+    connections: &[ConnectionInfo],
+) -> ApiResult<ApiResponse> {
+    let rates = &*cx.rates;
+    let to_json = |connection: &ConnectionInfo| to_json(connection, rates);
+    list::respond(connections.iter().map(to_json), &cx.query)
 }
 
-fn respond_channels<N: Node>(call: &Call<'_, N>, channels: &[ChannelInfo]) -> Outcome<Answer> {
-    let rates = &*call.rates;
-    let show = |channel: &ChannelInfo| show_channel(channel, rates);
-    list::respond(channels.iter().map(show), &call.query)
+fn respond_channels<N: Node>(
+    cx: &RequestContext<'_, N>,
+    channels: &[ChannelInfo],
+) -> ApiResult<ApiResponse> {
+    let rates = &*cx.rates;
+    let to_json = |channel: &ChannelInfo| channel_to_json(channel, rates);
+    list::respond(channels.iter().map(to_json), &cx.query)
 }
 
-fn show(connection: &ConnectionInfo, rates: &Rates) -> Value {
+fn to_json(connection: &ConnectionInfo, rates: &Rates) -> Value {
     let id = connection.id;
-    let received = rates.of(|sample| sample.connections.get(&id).map(|bytes| bytes.0));
-    let sent = rates.of(|sample| sample.connections.get(&id).map(|bytes| bytes.1));
+    let received = rates.counter_rate(|sample| sample.connections.get(&id).map(|bytes| bytes.0));
+    let sent = rates.counter_rate(|sample| sample.connections.get(&id).map(|bytes| bytes.1));
     let client_properties = table::to_json(&connection.client_properties);
     let mut item = json!({
         "name": connection.name,
@@ -161,15 +187,15 @@ fn show(connection: &ConnectionInfo, rates: &Rates) -> Value {
         "timeout": connection.heartbeat_s,
         "connected_at": connection.connected_at_ms,
         "recv_oct": connection.received_bytes,
-        "recv_oct_details": details(received),
+        "recv_oct_details": rate_details(received),
         "recv_cnt": connection.received_count,
         "send_oct": connection.sent_bytes,
-        "send_oct_details": details(sent),
+        "send_oct_details": rate_details(sent),
         "send_cnt": connection.sent_count,
         "send_pend": connection.send_pending,
         "reductions": 0,
-        "reductions_details": details(0.0),
-        "garbage_collection": stats::NO_GARBAGE,
+        "reductions_details": rate_details(0.0),
+        "garbage_collection": stats::PLACEHOLDER_GC_STATS,
     });
     if let Some(name) = client_properties.get("connection_name") {
         item["user_provided_name"] = name.clone();
@@ -187,7 +213,7 @@ fn show(connection: &ConnectionInfo, rates: &Rates) -> Value {
     item
 }
 
-fn show_channel(channel: &ChannelInfo, rates: &Rates) -> Value {
+fn channel_to_json(channel: &ChannelInfo, rates: &Rates) -> Value {
     let key = (channel.connection, channel.number);
     json!({
         "name": channel.name(),
@@ -212,11 +238,11 @@ fn show_channel(channel: &ChannelInfo, rates: &Rates) -> Value {
             "peer_host": channel.peer_host,
             "peer_port": channel.peer_port,
         },
-        "message_stats": stats::messages(&channel.counters, rates, |sample| {
+        "message_stats": stats::for_channel(&channel.counters, rates, |sample| {
             sample.channels.get(&key)
         }),
         "reductions": 0,
-        "reductions_details": details(0.0),
-        "garbage_collection": stats::NO_GARBAGE,
+        "reductions_details": rate_details(0.0),
+        "garbage_collection": stats::PLACEHOLDER_GC_STATS,
     })
 }

@@ -2,28 +2,30 @@
 
 use serde_json::{Value, json};
 
-use super::call::Call;
-use crate::http::answer::Answer;
-use crate::http::failure::Outcome;
+use super::context::RequestContext;
+use crate::admin_request::StatsQuery;
+use crate::http::error::ApiResult;
+use crate::http::response::ApiResponse;
 use crate::http::{list, table};
-use crate::inquiry::Wanted;
 use crate::node::Node;
 use crate::view::consumer::ConsumerInfo;
 
 /// `GET /consumers`, `/consumers/VHOST`.
-pub(super) async fn list<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Outcome<Answer> {
+pub(super) async fn list<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: Option<&str>,
+) -> ApiResult<ApiResponse> {
     if let Some(vhost) = vhost {
-        call.watchable(vhost)?;
+        cx.require_vhost_monitoring(vhost)?;
     }
-    let census = call.node.census(Wanted::QUEUES).await;
-    let consumers = census.consumers().filter(|consumer| {
-        call.sees_client(&consumer.user) && vhost.is_none_or(|name| consumer.vhost == name)
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let consumers = cluster_stats.consumers().filter(|consumer| {
+        cx.can_view_user(&consumer.user) && vhost.is_none_or(|name| consumer.vhost == name)
     });
-    list::respond(consumers.map(show), &call.query)
+    list::respond(consumers.map(to_json), &cx.query)
 }
 
-/// A consumer as it is listed.
-pub(super) fn show(consumer: &ConsumerInfo) -> Value {
+pub(super) fn to_json(consumer: &ConsumerInfo) -> Value {
     json!({
         "consumer_tag": consumer.tag,
         "active": consumer.activity.is_active(),

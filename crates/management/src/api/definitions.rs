@@ -1,8 +1,9 @@
-//! `/definitions`: everything but messages, out and in.
+//! `/definitions`: export and import of metadata.
 //!
-//! An import adds and replaces; it deletes nothing. Queues, exchanges and bindings that exist with
-//! other properties stay as they are and are reported; so are bindings of what does not exist. What
-//! begins with `amq.` is the broker's own and is passed over: other brokers export some of it.
+//! An import adds and replaces objects but never deletes any. Queues, exchanges and bindings that
+//! already exist with different properties are left unchanged and reported, as are bindings with a
+//! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
+//! skipped.
 
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
@@ -10,108 +11,117 @@ use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::exchange::Exchange;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::Queue;
-use metadata::refusal::Kind;
+use metadata::refusal::RefusalKind;
 use model::id::NodeId;
 use serde_json::{Map, Value, json};
 
-use super::call::Call;
-use super::overview::date;
+use super::context::RequestContext;
+use super::overview::format_timestamp;
 use super::{limits, parameters, permissions, policies, users, vhosts};
 use crate::clock::now_ms;
-use crate::http::answer::Answer;
-use crate::http::body::Body;
-use crate::http::failure::{Failure, Outcome};
-use crate::http::name::{name, short};
+use crate::http::body::JsonBody;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::name::{validate_name, validate_short_string};
+use crate::http::response::ApiResponse;
 use crate::http::table;
 use crate::node::Node;
 use crate::version;
 
 /// `GET /definitions`.
-pub(super) fn export<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.administrator()?;
-    let state = &call.state;
-    let all: Vec<String> = state.vhosts().map(|vhost| vhost.name.to_string()).collect();
-    let mut item = header(call, "cluster");
-    item["original_cluster_name"] = json!(call.node.stats().cluster_name);
-    item["users"] = state.users().map(|user| users::show(call, user)).collect();
-    item["vhosts"] = state.vhosts().map(|vhost| vhosts::definition(vhost)).collect();
+pub(super) fn export<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let state = &cx.state;
+    let vhost_names: Vec<String> = state.vhosts().map(|vhost| vhost.name.to_string()).collect();
+    let mut item = export_header(cx, "cluster");
+    item["original_cluster_name"] = json!(cx.node.stats().cluster_name);
+    item["users"] = state.users().map(|user| users::to_json(cx, user)).collect();
+    item["vhosts"] = state.vhosts().map(|vhost| vhosts::definition_to_json(vhost)).collect();
     item["global_parameters"] =
-        state.global_parameters().map(|parameter| parameters::show_global(parameter)).collect();
-    let permissions = all.iter().flat_map(|vhost| state.permissions(vhost));
-    item["permissions"] = permissions.map(permissions::show).collect();
-    let topics = all.iter().flat_map(|vhost| state.topic_permissions(vhost));
-    item["topic_permissions"] = topics.map(|topic| permissions::show_topic(topic)).collect();
-    add_objects(call, &mut item, &all, true);
-    Ok(download(call, item))
+        state.global_parameters().map(|parameter| parameters::global_to_json(parameter)).collect();
+    let permissions = vhost_names.iter().flat_map(|vhost| state.permissions(vhost));
+    item["permissions"] = permissions.map(permissions::to_json).collect();
+    let topics = vhost_names.iter().flat_map(|vhost| state.topic_permissions(vhost));
+    item["topic_permissions"] = topics.map(|topic| permissions::topic_to_json(topic)).collect();
+    add_objects(cx, &mut item, &vhost_names, true);
+    Ok(export_response(cx, item))
 }
 
 /// `GET /definitions/VHOST`.
-pub(super) fn export_vhost<N: Node>(call: &Call<'_, N>, vhost: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    call.exists(vhost)?;
-    let mut item = header(call, "single_virtual_host");
+pub(super) fn export_vhost<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    cx.require_vhost_exists(vhost)?;
+    let mut item = export_header(cx, "single_virtual_host");
     item["original_vhost_name"] = json!(vhost);
-    if let Some(found) = call.state.vhost(vhost) {
-        let definition = vhosts::definition(found);
+    if let Some(found) = cx.state.vhost(vhost) {
+        let definition = vhosts::definition_to_json(found);
         item["description"] = definition["description"].clone();
         item["default_queue_type"] = definition["default_queue_type"].clone();
         item["metadata"] = definition["metadata"].clone();
     }
-    add_objects(call, &mut item, &[vhost.to_owned()], false);
-    Ok(download(call, item))
+    add_objects(cx, &mut item, &[vhost.to_owned()], false);
+    Ok(export_response(cx, item))
 }
 
-fn header<N: Node>(call: &Call<'_, N>, format: &str) -> Value {
+fn export_header<N: Node>(cx: &RequestContext<'_, N>, format: &str) -> Value {
     json!({
-        "rabbit_version": version::COMPATIBLE,
-        "rabbitmq_version": version::COMPATIBLE,
-        "product_name": version::PRODUCT,
-        "product_version": version::OWN,
+        "rabbit_version": version::RABBITMQ_VERSION,
+        "rabbitmq_version": version::RABBITMQ_VERSION,
+        "product_name": version::PRODUCT_NAME,
+        "product_version": version::PRODUCT_VERSION,
         "rabbitmq_definition_format": format,
         "explanation": format!(
             "Definitions of {} {} exported by user '{}' at {}",
-            version::PRODUCT, version::OWN, call.by(), date(now_ms())
+            version::PRODUCT_NAME, version::PRODUCT_VERSION, cx.username(), format_timestamp(now_ms())
         ),
     })
 }
 
-fn download<N: Node>(call: &Call<'_, N>, item: Value) -> Answer {
-    match call.query.get("download") {
-        Some(name) if !name.is_empty() => Answer::Download(item, name.to_owned()),
-        _ => Answer::Json(item),
+fn export_response<N: Node>(cx: &RequestContext<'_, N>, item: Value) -> ApiResponse {
+    match cx.query.get("download") {
+        Some(name) if !name.is_empty() => ApiResponse::Download(item, name.to_owned()),
+        _ => ApiResponse::Json(item),
     }
 }
 
-/// What lies in virtual hosts.
-fn add_objects<N: Node>(call: &Call<'_, N>, item: &mut Value, vhosts: &[String], named: bool) {
-    let state = &call.state;
+/// Adds the queues, exchanges, bindings, policies and parameters of `vhosts` to an export.
+fn add_objects<N: Node>(
+    cx: &RequestContext<'_, N>,
+    item: &mut Value,
+    vhosts: &[String],
+    include_vhost: bool,
+) {
+    let state = &cx.state;
     let strip = |mut value: Value| {
-        if !named && let Value::Object(object) = &mut value {
+        if !include_vhost && let Value::Object(object) = &mut value {
             object.remove("vhost");
         }
         value
     };
     let queues = vhosts.iter().flat_map(|vhost| state.queues(vhost));
     let queues = queues.filter(|queue| queue.exclusive_owner.is_none());
-    item["queues"] = queues.map(|queue| strip(show_queue(queue))).collect();
+    item["queues"] = queues.map(|queue| strip(queue_to_json(queue))).collect();
     let exchanges = vhosts.iter().flat_map(|vhost| state.exchanges(vhost));
-    let own = exchanges.filter(|one| !one.name.is_empty() && !one.name.starts_with("amq."));
-    item["exchanges"] = own.map(|exchange| strip(show_exchange(exchange))).collect();
+    let user_defined = exchanges
+        .filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."));
+    item["exchanges"] = user_defined.map(|exchange| strip(exchange_to_json(exchange))).collect();
     let bindings = vhosts.iter().flat_map(|vhost| state.bindings(vhost));
-    let kept = bindings.filter(|binding| match &binding.destination {
+    let exported = bindings.filter(|binding| match &binding.destination {
         Destination::Queue(name) => {
             state.queue(&binding.vhost, name).is_some_and(|queue| queue.exclusive_owner.is_none())
         }
         Destination::Exchange(_) => true,
     });
-    item["bindings"] = kept.map(|binding| strip(show_binding(binding))).collect();
+    item["bindings"] = exported.map(|binding| strip(binding_to_json(binding))).collect();
     let policies = vhosts.iter().flat_map(|vhost| state.policies(vhost));
-    item["policies"] = policies.map(|policy| strip(policies::show(policy))).collect();
-    let parameters = vhosts.iter().flat_map(|vhost| parameters::of_vhost(call, vhost));
+    item["policies"] = policies.map(|policy| strip(policies::to_json(policy))).collect();
+    let parameters = vhosts.iter().flat_map(|vhost| parameters::vhost_parameters(cx, vhost));
     item["parameters"] = parameters.map(strip).collect();
 }
 
-fn show_queue(queue: &Queue) -> Value {
+fn queue_to_json(queue: &Queue) -> Value {
     json!({
         "name": &*queue.name,
         "vhost": &*queue.vhost,
@@ -122,7 +132,7 @@ fn show_queue(queue: &Queue) -> Value {
     })
 }
 
-fn show_exchange(exchange: &Exchange) -> Value {
+fn exchange_to_json(exchange: &Exchange) -> Value {
     json!({
         "name": &*exchange.name,
         "vhost": &*exchange.vhost,
@@ -134,16 +144,16 @@ fn show_exchange(exchange: &Exchange) -> Value {
     })
 }
 
-fn show_binding(binding: &Binding) -> Value {
-    let mut item = super::bindings::show(binding);
+fn binding_to_json(binding: &Binding) -> Value {
+    let mut item = super::bindings::to_json(binding);
     if let Value::Object(object) = &mut item {
         object.remove("properties_key");
     }
     item
 }
 
-/// The definitions in a request: JSON, or a form with a part `file`.
-pub(super) fn body(headers: &HeaderMap, bytes: Vec<u8>) -> Outcome<Vec<u8>> {
+/// Extracts the definitions from a JSON body or from the `file` part of a multipart form.
+pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec<u8>> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     // An HTML form can produce valid JSON under other content types.
     let is_supported = |kind: &str| {
@@ -151,7 +161,7 @@ pub(super) fn body(headers: &HeaderMap, bytes: Vec<u8>) -> Outcome<Vec<u8>> {
         kind.starts_with("application/json") || kind.starts_with("multipart/form-data")
     };
     if !kind.is_none_or(is_supported) {
-        return Err(Failure::new(
+        return Err(ApiError::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "unsupported_media_type",
             "send definitions as application/json or multipart/form-data",
@@ -166,222 +176,241 @@ pub(super) fn body(headers: &HeaderMap, bytes: Vec<u8>) -> Outcome<Vec<u8>> {
     let file = text
         .split(&format!("--{boundary}"))
         .filter_map(|part| part.split_once("\r\n\r\n"))
-        .find(|(head, _)| head.contains("name=\"file\""))
+        .find(|(part_headers, _)| part_headers.contains("name=\"file\""))
         .map(|(_, content)| content.trim_end_matches("\r\n").to_owned());
-    let file = file.ok_or_else(|| Failure::bad_request("the form has no part named file"))?;
+    let file = file.ok_or_else(|| ApiError::bad_request("the form has no part named file"))?;
     Ok(file.into_bytes())
 }
 
 /// `POST /definitions`, `/definitions/VHOST`.
-pub(super) async fn import<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Outcome<Answer> {
-    // Of one virtual host too: an import asks for no permissions and may hold operator policies.
-    call.administrator()?;
+pub(super) async fn import<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: Option<&str>,
+) -> ApiResult<ApiResponse> {
+    // Required even for a single virtual host: an import bypasses permission checks and may contain
+    // operator policies.
+    cx.require_administrator()?;
     if let Some(vhost) = vhost {
-        call.exists(vhost)?;
+        cx.require_vhost_exists(vhost)?;
     }
-    // Everything is read before anything is done, so that nonsense changes nothing.
+    // Parse everything first, so that malformed input changes nothing.
     let mut skipped = Vec::new();
-    let commands = commands(call, vhost, &mut skipped)?;
-    for (what, command) in commands {
-        let declares = matches!(
+    let commands = build_commands(cx, vhost, &mut skipped)?;
+    for (label, command) in commands {
+        let is_declaration = matches!(
             command,
             Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_)
         );
-        match call.node.submit(command, call.by()).await {
+        match cx.node.submit(command, cx.username()).await {
             Ok(_) => {}
             Err(refusal)
-                if declares && matches!(refusal.kind, Kind::Precondition | Kind::NotFound) =>
+                if is_declaration
+                    && matches!(
+                        refusal.kind,
+                        RefusalKind::Precondition | RefusalKind::NotFound
+                    ) =>
             {
-                tracing::warn!(object = what, reason = refusal.text, "definition was not imported");
-                skipped.push(json!({"object": what, "reason": refusal.text}));
+                tracing::warn!(
+                    object = label,
+                    reason = refusal.text,
+                    "definition was not imported"
+                );
+                skipped.push(json!({"object": label, "reason": refusal.text}));
             }
-            Err(refusal) if refusal.kind == Kind::Unavailable => return Err(refusal.into()),
+            Err(refusal) if refusal.kind == RefusalKind::Unavailable => return Err(refusal.into()),
             Err(refusal) => {
-                return Err(Failure::bad_request(format!("{what}: {}", refusal.text)));
+                return Err(ApiError::bad_request(format!("{label}: {}", refusal.text)));
             }
         }
     }
     if skipped.is_empty() {
-        return Ok(Answer::Done);
+        return Ok(ApiResponse::NoContent);
     }
-    // The rest was imported, so it is no failure; but it is not silent either.
-    Ok(Answer::Json(json!({ "skipped": skipped })))
+    // A partial import succeeds, but reports the skipped objects.
+    Ok(ApiResponse::Json(json!({ "skipped": skipped })))
 }
 
-/// Commands with what each is about.
-type Commands = Vec<(String, Command)>;
+/// Metadata commands, each with a description of its object for error messages.
+type LabeledCommands = Vec<(String, Command)>;
 
-fn commands<N: Node>(
-    call: &Call<'_, N>,
+fn build_commands<N: Node>(
+    cx: &RequestContext<'_, N>,
     vhost: Option<&str>,
     skipped: &mut Vec<Value>,
-) -> Outcome<Commands> {
-    let mut commands = Commands::new();
+) -> ApiResult<LabeledCommands> {
+    let mut commands = LabeledCommands::new();
     if vhost.is_none() {
-        for entry in entries(&call.body, "users")? {
+        for entry in entries(&cx.body, "users")? {
             add_user(&mut commands, &entry)?;
         }
-        for mut entry in entries(&call.body, "vhosts")? {
-            let name = entry.text("name")?;
-            // Streams are refused one by one, and all other queues have their type with them.
-            if let Some(rest) = vhosts::without_streams(&entry)? {
-                let reason = "there are no streams; the default stays as it is, or is classic";
+        for mut entry in entries(&cx.body, "vhosts")? {
+            let name = entry.string("name")?;
+            // Dropping a `stream` default is safe: each exported queue states its type, and streams
+            // are refused individually.
+            if let Some(rest) = vhosts::strip_stream_default(&entry)? {
+                let reason = "streams are not supported; the default queue type is unchanged (classic for \
+                     a new vhost)";
                 let object = format!("default_queue_type of vhost '{name}'");
                 skipped.push(json!({"object": object, "reason": reason}));
                 entry = rest;
             }
-            let old = call.state.vhost(&name).map(AsRef::as_ref);
+            let old = cx.state.vhost(&name).map(AsRef::as_ref);
             let parsed = vhosts::parse(&entry, old, &name)?;
-            let what = format!("vhost '{name}'");
-            commands.push((what.clone(), Command::PutVhost(parsed)));
-            add_limits(&mut commands, &what, &name, &Body::from(entry.object("limits")?))?;
+            let label = format!("vhost '{name}'");
+            commands.push((label.clone(), Command::PutVhost(parsed)));
+            add_limits(&mut commands, &label, &name, &JsonBody::from(entry.object("limits")?))?;
         }
-        for entry in entries(&call.body, "permissions")? {
-            let (vhost, user) = (entry.text("vhost")?, entry.text("user")?);
+        for entry in entries(&cx.body, "permissions")? {
+            let (vhost, user) = (entry.string("vhost")?, entry.string("user")?);
             let permission = permissions::parse(&entry, &vhost, &user)?;
-            let what = format!("permission of '{user}' in '{vhost}'");
-            commands.push((what, Command::PutPermission(permission)));
+            let label = format!("permission of '{user}' in '{vhost}'");
+            commands.push((label, Command::PutPermission(permission)));
         }
-        for entry in entries(&call.body, "topic_permissions")? {
-            let (vhost, user) = (entry.text("vhost")?, entry.text("user")?);
+        for entry in entries(&cx.body, "topic_permissions")? {
+            let (vhost, user) = (entry.string("vhost")?, entry.string("user")?);
             let permission = permissions::parse_topic(&entry, &vhost, &user)?;
-            let what = format!("topic permission of '{user}' in '{vhost}'");
-            commands.push((what, Command::PutTopicPermission(permission)));
+            let label = format!("topic permission of '{user}' in '{vhost}'");
+            commands.push((label, Command::PutTopicPermission(permission)));
         }
-        for entry in entries(&call.body, "global_parameters")? {
-            let name = entry.text("name")?;
+        for entry in entries(&cx.body, "global_parameters")? {
+            let name = entry.string("name")?;
             let value = entry.get("value").cloned().unwrap_or_default();
             let parameter = GlobalParameter { name: name.as_str().into(), value };
-            let what = format!("global parameter '{name}'");
-            commands.push((what, Command::PutGlobalParameter(parameter)));
+            let label = format!("global parameter '{name}'");
+            commands.push((label, Command::PutGlobalParameter(parameter)));
         }
     }
-    for entry in entries(&call.body, "parameters")? {
-        add_parameter(&mut commands, &entry, &place(&entry, vhost)?, skipped)?;
+    for entry in entries(&cx.body, "parameters")? {
+        add_parameter(&mut commands, &entry, &target_vhost(&entry, vhost)?, skipped)?;
     }
-    for entry in entries(&call.body, "policies")? {
-        let (vhost, name) = (place(&entry, vhost)?, entry.text("name")?);
+    for entry in entries(&cx.body, "policies")? {
+        let (vhost, name) = (target_vhost(&entry, vhost)?, entry.string("name")?);
         let policy = policies::parse(&entry, &vhost, &name)?;
         commands.push((format!("policy '{name}'"), Command::PutPolicy(policy)));
     }
-    for entry in own_entries(&call.body, "exchanges")? {
-        let declaration = exchange(&entry, &place(&entry, vhost)?, call.by())?;
-        let what = format!("exchange '{}'", declaration.name);
-        commands.push((what, Command::DeclareExchange(declaration)));
+    for entry in unreserved_entries(&cx.body, "exchanges")? {
+        let declaration = parse_exchange(&entry, &target_vhost(&entry, vhost)?, cx.username())?;
+        let label = format!("exchange '{}'", declaration.name);
+        commands.push((label, Command::DeclareExchange(declaration)));
     }
-    for entry in own_entries(&call.body, "queues")? {
-        let declaration = queue(&entry, &place(&entry, vhost)?, call.by())?;
-        let what = format!("queue '{}'", declaration.name);
-        commands.push((what, Command::DeclareQueue(declaration)));
+    for entry in unreserved_entries(&cx.body, "queues")? {
+        let declaration = parse_queue(&entry, &target_vhost(&entry, vhost)?, cx.username())?;
+        let label = format!("queue '{}'", declaration.name);
+        commands.push((label, Command::DeclareQueue(declaration)));
     }
-    for entry in entries(&call.body, "bindings")? {
-        let binding = binding(&entry, &place(&entry, vhost)?)?;
+    for entry in entries(&cx.body, "bindings")? {
+        let binding = parse_binding(&entry, &target_vhost(&entry, vhost)?)?;
         if !binding.source.is_empty() {
-            let what = format!("binding {} -> {}", binding.source, binding.destination.name());
-            commands.push((what, Command::Bind(binding)));
+            let label = format!("binding {} -> {}", binding.source, binding.destination.name());
+            commands.push((label, Command::Bind(binding)));
         }
     }
     Ok(commands)
 }
 
-/// The objects of a list, which may be missing.
-fn entries(body: &Body, key: &str) -> Outcome<Vec<Body>> {
-    let not_objects = || Failure::bad_request(format!("{key} must be a list of objects"));
+/// Returns the objects in the array `key`. A missing array counts as empty.
+fn entries(body: &JsonBody, key: &str) -> ApiResult<Vec<JsonBody>> {
+    let not_objects = || ApiError::bad_request(format!("{key} must be a list of objects"));
     match body.get(key) {
         None => Ok(Vec::new()),
         Some(Value::Array(items)) => items
             .iter()
-            .map(|item| item.as_object().cloned().map(Body::from).ok_or_else(not_objects))
+            .map(|item| item.as_object().cloned().map(JsonBody::from).ok_or_else(not_objects))
             .collect(),
         Some(_) => Err(not_objects()),
     }
 }
 
-/// The same without those whose names are the broker's to give.
-fn own_entries(body: &Body, key: &str) -> Outcome<Vec<Body>> {
+/// Like [`entries`], but skips names with the reserved `amq.` prefix.
+fn unreserved_entries(body: &JsonBody, key: &str) -> ApiResult<Vec<JsonBody>> {
     let mut entries = entries(body, key)?;
     entries.retain(|entry| {
         let name = entry.get("name").and_then(Value::as_str).unwrap_or_default();
-        let is_own = !name.starts_with("amq.");
-        if !is_own {
-            tracing::info!(name, "a definition under a reserved name is passed over");
+        let is_unreserved = !name.starts_with("amq.");
+        if !is_unreserved {
+            tracing::info!(name, "skipping definition with a reserved name");
         }
-        is_own
+        is_unreserved
     });
     Ok(entries)
 }
 
-/// The virtual host of an entry: the one that the import is for, or the entry's own.
-fn place(entry: &Body, vhost: Option<&str>) -> Outcome<String> {
+/// The virtual host from the request path if given, otherwise the entry's `vhost` field.
+fn target_vhost(entry: &JsonBody, vhost: Option<&str>) -> ApiResult<String> {
     match vhost {
         Some(vhost) => Ok(vhost.to_owned()),
-        None => entry.text("vhost"),
+        None => entry.string("vhost"),
     }
 }
 
-fn add_user(commands: &mut Commands, entry: &Body) -> Outcome<()> {
-    let name = entry.text("name")?;
-    let what = format!("user '{name}'");
-    commands.push((what.clone(), Command::PutUser(users::parse(entry, &name)?)));
-    for (limit, value) in users::limits(entry)? {
+fn add_user(commands: &mut LabeledCommands, entry: &JsonBody) -> ApiResult<()> {
+    let name = entry.string("name")?;
+    let label = format!("user '{name}'");
+    commands.push((label.clone(), Command::PutUser(users::parse(entry, &name)?)));
+    for (limit, value) in users::parse_limits(entry)? {
         let user = name.as_str().into();
-        commands.push((what.clone(), Command::PutUserLimit { user, limit, value }));
+        commands.push((label.clone(), Command::PutUserLimit { user, limit, value }));
     }
     Ok(())
 }
 
-fn add_limits(commands: &mut Commands, what: &str, vhost: &str, limits: &Body) -> Outcome<()> {
+fn add_limits(
+    commands: &mut LabeledCommands,
+    label: &str,
+    vhost: &str,
+    limits: &JsonBody,
+) -> ApiResult<()> {
     for name in limits.fields().keys() {
         let value = limits.integer(name)?.unwrap_or(-1);
-        let limit = limits::vhost_limit(name)?;
+        let limit = limits::parse_vhost_limit(name)?;
         let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
-        commands.push((what.to_owned(), command));
+        commands.push((label.to_owned(), command));
     }
     Ok(())
 }
 
-/// Limits and operator policies travel as parameters.
+/// Adds a parameter. Definitions also encode limits and operator policies as parameters.
 fn add_parameter(
-    commands: &mut Commands,
-    entry: &Body,
+    commands: &mut LabeledCommands,
+    entry: &JsonBody,
     vhost: &str,
     skipped: &mut Vec<Value>,
-) -> Outcome<()> {
-    let (component, name) = (entry.text("component")?, entry.text("name")?);
-    let what = format!("parameter '{component}/{name}'");
+) -> ApiResult<()> {
+    let (component, name) = (entry.string("component")?, entry.string("name")?);
+    let label = format!("parameter '{component}/{name}'");
     let value = entry.get("value").cloned().unwrap_or_default();
     match (component.as_str(), &value) {
         ("vhost-limits", Value::Object(values)) => {
-            add_limits(commands, &what, vhost, &Body::from(values.clone()))?;
+            add_limits(commands, &label, vhost, &JsonBody::from(values.clone()))?;
         }
         ("operator_policy", Value::Object(values)) => {
-            let values = Body::from(values.clone());
+            let values = JsonBody::from(values.clone());
             let policy = policies::parse(&values, vhost, &name)?;
-            commands.push((what, Command::PutOperatorPolicy(policy)));
+            commands.push((label, Command::PutOperatorPolicy(policy)));
         }
-        // Of a plugin that is not here: no reason to refuse everything else.
+        // A parameter of an unsupported plugin must not fail the whole import.
         _ => match parameters::parse(&component, vhost, &name, value) {
-            Ok(parameter) => commands.push((what, Command::PutParameter(parameter))),
-            Err(failure) => skipped.push(json!({"object": what, "reason": failure.reason})),
+            Ok(parameter) => commands.push((label, Command::PutParameter(parameter))),
+            Err(error) => skipped.push(json!({"object": label, "reason": error.reason})),
         },
     }
     Ok(())
 }
 
-fn exchange(entry: &Body, vhost: &str, by: &str) -> Outcome<DeclareExchange> {
+fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareExchange> {
     Ok(DeclareExchange {
         vhost: vhost.into(),
-        name: name("exchange", entry.text("name")?)?.into(),
-        kind: entry.text_or("type", Some("direct"))?.into(),
-        durable: entry.flag("durable", true)?,
-        auto_delete: entry.flag("auto_delete", false)?,
-        internal: entry.flag("internal", false)?,
+        name: validate_name("exchange", entry.string("name")?)?.into(),
+        kind: entry.string_or("type", Some("direct"))?.into(),
+        durable: entry.bool_or("durable", true)?,
+        auto_delete: entry.bool_or("auto_delete", false)?,
+        internal: entry.bool_or("internal", false)?,
         arguments: table::from_json(&entry.object("arguments")?)?,
-        user: by.into(),
+        user: user.into(),
     })
 }
 
-fn queue(entry: &Body, vhost: &str, by: &str) -> Outcome<DeclareQueue> {
+fn parse_queue(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareQueue> {
     let mut arguments: Map<String, Value> = entry.object("arguments")?;
     if let Some(kind) = entry.get("type").filter(|_| !arguments.contains_key("x-queue-type"))
         && kind != "classic"
@@ -390,33 +419,37 @@ fn queue(entry: &Body, vhost: &str, by: &str) -> Outcome<DeclareQueue> {
     }
     Ok(DeclareQueue {
         vhost: vhost.into(),
-        name: name("queue", entry.text("name")?)?.into(),
+        name: validate_name("queue", entry.string("name")?)?.into(),
         generated: true,
-        durable: entry.flag("durable", true)?,
-        auto_delete: entry.flag("auto_delete", false)?,
+        durable: entry.bool_or("durable", true)?,
+        auto_delete: entry.bool_or("auto_delete", false)?,
         exclusive_owner: None,
         arguments: table::from_json(&arguments)?,
-        user: by.into(),
-        // The node that takes it says where it shall be.
+        user: user.into(),
+        // Placement is filled in when the command is submitted.
         home: NodeId(0),
         members: Vec::new(),
-        away: Vec::new(),
+        offline_members: Vec::new(),
     })
 }
 
-fn binding(entry: &Body, vhost: &str) -> Outcome<Binding> {
-    let destination = entry.text("destination")?.as_str().into();
+fn parse_binding(entry: &JsonBody, vhost: &str) -> ApiResult<Binding> {
+    let destination = entry.string("destination")?.as_str().into();
     Ok(Binding {
         vhost: vhost.into(),
-        source: entry.text("source")?.into(),
-        destination: match entry.text_or("destination_type", Some("queue"))?.as_str() {
+        source: entry.string("source")?.into(),
+        destination: match entry.string_or("destination_type", Some("queue"))?.as_str() {
             "queue" => Destination::Queue(destination),
             "exchange" => Destination::Exchange(destination),
             other => {
-                return Err(Failure::bad_request(format!("unknown destination_type: {other}")));
+                return Err(ApiError::bad_request(format!("unknown destination_type: {other}")));
             }
         },
-        routing_key: short("routing_key", entry.text_or("routing_key", Some(""))?)?.into(),
+        routing_key: validate_short_string(
+            "routing_key",
+            entry.string_or("routing_key", Some(""))?,
+        )?
+        .into(),
         arguments: table::from_json(&entry.object("arguments")?)?,
     })
 }

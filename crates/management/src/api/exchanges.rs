@@ -5,105 +5,115 @@ use std::collections::BTreeMap;
 use metadata::objects::exchange::Exchange;
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::stats;
-use crate::census;
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
+use crate::admin_request::StatsQuery;
+use crate::cluster_stats;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
-use crate::inquiry::Wanted;
 use crate::node::Node;
-use crate::view::topology::{ExchangeDeclaration, ExchangeDeletion};
+use crate::view::declaration::{ExchangeDeclaration, ExchangeDeletion};
 
 /// `GET /exchanges`, `/exchanges/VHOST`.
-pub(super) async fn list<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Outcome<Answer> {
-    let vhosts = call.vhosts(vhost)?;
-    let exchanges = vhosts.iter().flat_map(|vhost| call.state.exchanges(&vhost.name));
-    let items = show(call, exchanges.map(AsRef::as_ref)).await;
-    list::respond(items, &call.query)
+pub(super) async fn list<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: Option<&str>,
+) -> ApiResult<ApiResponse> {
+    let vhosts = cx.visible_vhosts(vhost)?;
+    let exchanges = vhosts.iter().flat_map(|vhost| cx.state.exchanges(&vhost.name));
+    let items = to_json(cx, exchanges.map(AsRef::as_ref)).await;
+    list::respond(items, &cx.query)
 }
 
 /// `GET /exchanges/VHOST/NAME`.
-pub(super) async fn get<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    let exchange = find(call, vhost, name)?;
-    let mut item = show(call, [exchange]).await.remove(0);
+pub(super) async fn get<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let exchange = find(cx, vhost, name)?;
+    let mut item = to_json(cx, [exchange]).await.remove(0);
     item["incoming"] = json!([]);
     item["outgoing"] = json!([]);
-    Ok(list::one(item, &call.query))
+    Ok(list::respond_one(item, &cx.query))
 }
 
 /// `PUT /exchanges/VHOST/NAME`.
-pub(super) async fn put<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    call.inside(vhost)?;
+pub(super) async fn put<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_access(vhost)?;
     let declaration = ExchangeDeclaration {
         vhost: vhost.to_owned(),
-        exchange: http::name::short("exchange name", name.to_owned())?,
-        kind: call.body.text_or("type", Some("direct"))?,
-        durable: call.body.flag("durable", false)?,
-        auto_delete: call.body.flag("auto_delete", false)?,
-        internal: call.body.flag("internal", false)?,
-        arguments: table::from_json(&call.body.object("arguments")?)?,
-        user: call.by().to_owned(),
+        exchange: http::name::validate_short_string("exchange name", name.to_owned())?,
+        kind: cx.body.string_or("type", Some("direct"))?,
+        durable: cx.body.bool_or("durable", false)?,
+        auto_delete: cx.body.bool_or("auto_delete", false)?,
+        internal: cx.body.bool_or("internal", false)?,
+        arguments: table::from_json(&cx.body.object("arguments")?)?,
+        user: cx.username().to_owned(),
     };
-    Ok(Answer::put(call.node.declare_exchange(declaration).await?))
+    Ok(ApiResponse::for_put(cx.node.declare_exchange(declaration).await?))
 }
 
 /// `DELETE /exchanges/VHOST/NAME`.
 pub(super) async fn delete<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.inside(vhost)?;
-    find(call, vhost, name)?;
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_access(vhost)?;
+    find(cx, vhost, name)?;
     let deletion = ExchangeDeletion {
         vhost: vhost.to_owned(),
         exchange: name.to_owned(),
-        if_unused: call.query.is_true("if-unused"),
-        user: call.by().to_owned(),
+        if_unused: cx.query.is_true("if-unused"),
+        user: cx.username().to_owned(),
     };
-    call.node.delete_exchange(deletion).await?;
-    Ok(Answer::Done)
+    cx.node.delete_exchange(deletion).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// An exchange that may be seen.
+/// Looks up an exchange that the user may view.
 pub(super) fn find<'a, N: Node>(
-    call: &'a Call<'_, N>,
+    cx: &'a RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<&'a Exchange> {
-    call.visible(vhost)?;
-    call.state.exchange(vhost, name).map(AsRef::as_ref).ok_or_else(Failure::not_found)
+) -> ApiResult<&'a Exchange> {
+    cx.require_vhost_visible(vhost)?;
+    cx.state.exchange(vhost, name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
-async fn show<'a, N: Node>(
-    call: &Call<'_, N>,
+async fn to_json<'a, N: Node>(
+    cx: &RequestContext<'_, N>,
     exchanges: impl IntoIterator<Item = &'a Exchange>,
 ) -> Vec<Value> {
-    let rates = &*call.rates;
-    let with_stats = !call.query.is_true("disable_stats");
+    let rates = &*cx.rates;
+    let with_stats = !cx.query.is_true("disable_stats");
     let counters = if with_stats {
-        census::exchanges(&call.node.parts(Wanted::EXCHANGES).await)
+        cluster_stats::sum_exchange_counters(&cx.node.collect_reports(StatsQuery::EXCHANGES).await)
     } else {
         BTreeMap::new()
     };
-    let show = |exchange: &Exchange| {
-        let mut item = definition(exchange);
-        let policy = call.state.exchange_policy(exchange);
+    let to_json = |exchange: &Exchange| {
+        let mut item = definition_to_json(exchange);
+        let policy = cx.state.exchange_policy(exchange);
         item["policy"] = json!(policy.map(|policy| &*policy.name));
         if with_stats {
             let key = (exchange.vhost.to_string(), exchange.name.to_string());
-            let own = counters.get(&key).copied().unwrap_or_default();
+            let exchange_counters = counters.get(&key).copied().unwrap_or_default();
             item["message_stats"] =
-                stats::exchange(&own, rates, |sample| sample.exchanges.get(&key));
+                stats::for_exchange(&exchange_counters, rates, |sample| sample.exchanges.get(&key));
         }
         item
     };
-    exchanges.into_iter().map(show).collect()
+    exchanges.into_iter().map(to_json).collect()
 }
 
-/// What the topology knows of an exchange.
-fn definition(exchange: &Exchange) -> Value {
+fn definition_to_json(exchange: &Exchange) -> Value {
     json!({
         "name": &*exchange.name,
         "vhost": &*exchange.vhost,

@@ -4,22 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use metadata::objects::member::Stage;
+use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::pattern::Matcher;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::resource::Resource;
+use crate::admin_request::StatsQuery;
 use crate::clock::now_ms;
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
-use crate::inquiry::Wanted;
-use crate::journals::{Seat, Service, Sight};
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+use crate::journals::{JournalHealth, JournalInfo, JournalMember};
 use crate::node::Node;
 use crate::version;
-use crate::view::node::{CertificateFile, ListenerCertificates, NodeStats, OtherNode};
+use crate::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use crate::view::raft::RaftRole;
 
 /// How long the runtime that serves clients may take to run a task before probes fail.
@@ -27,27 +27,30 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The failure of a readiness or liveness probe if the runtime that serves clients is stalled. The
 /// API has its own thread, so it would otherwise report success.
-pub(super) async fn stalled(clients: &Handle, resource: &Resource) -> Option<Answer> {
+pub(super) async fn check_runtime_stall(
+    client_runtime: &Handle,
+    resource: &Resource,
+) -> Option<ApiResponse> {
     let is_probe = match resource {
         Resource::Health(path) => *path == ["is-in-service"] || *path == ["ready-to-serve-clients"],
-        other => matches!(other, Resource::Aliveness(_) | Resource::OldHealth),
+        other => matches!(other, Resource::Aliveness(_) | Resource::LegacyHealth),
     };
     if !is_probe {
         return None;
     }
-    match tokio::time::timeout(STALL_TIMEOUT, clients.spawn(async {})).await {
+    match tokio::time::timeout(STALL_TIMEOUT, client_runtime.spawn(async {})).await {
         Ok(Ok(())) => None,
         _ => Some(failed("the threads that serve clients are not responding", json!({}))),
     }
 }
 
-/// Checks for everybody: probes carry no credentials.
-pub(super) fn open<N: Node>(node: &N, resource: &Resource) -> Outcome<Answer> {
+/// Handles the endpoints that need no authentication, because probes carry no credentials.
+pub(super) fn handle_public<N: Node>(node: &N, resource: &Resource) -> ApiResult<ApiResponse> {
     let path = match resource {
-        Resource::Version => return Ok(Answer::Json(Value::from(version::COMPATIBLE))),
-        Resource::Auth => return Ok(Answer::Json(json!({"oauth_enabled": false}))),
+        Resource::Version => return Ok(ApiResponse::Json(Value::from(version::RABBITMQ_VERSION))),
+        Resource::Auth => return Ok(ApiResponse::Json(json!({"oauth_enabled": false}))),
         Resource::Health(path) => path,
-        _ => return Err(Failure::not_found()),
+        _ => return Err(ApiError::not_found()),
     };
     let stats = node.stats();
     match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
@@ -56,38 +59,41 @@ pub(super) fn open<N: Node>(node: &N, resource: &Resource) -> Outcome<Answer> {
         } else {
             failed("this rabbit is not in service", json!({}))
         }),
-        ["ready-to-serve-clients"] => Ok(ready(&stats)),
-        ["below-node-connection-limit"] => Ok(below_limit(&stats)),
-        ["reached-target-cluster-size"] => Ok(cluster_size(node, &stats)),
-        _ => Err(Failure::not_found()),
+        ["ready-to-serve-clients"] => Ok(check_ready(&stats)),
+        ["below-node-connection-limit"] => Ok(check_connection_limit(&stats)),
+        ["reached-target-cluster-size"] => Ok(check_cluster_size(node, &stats)),
+        _ => Err(ApiError::not_found()),
     }
 }
 
 /// `GET /health/checks/...` with credentials.
-pub(super) async fn check<N: Node>(call: &Call<'_, N>, path: &[String]) -> Outcome<Answer> {
-    let stats = call.node.stats();
-    let answer = match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+pub(super) async fn check<N: Node>(
+    cx: &RequestContext<'_, N>,
+    path: &[String],
+) -> ApiResult<ApiResponse> {
+    let stats = cx.node.stats();
+    let response = match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["alarms"] => {
-            let others = call.node.other_nodes();
-            alarms(&stats, &others, "There are alarms in effect in the cluster")
+            let others = cx.node.other_nodes();
+            check_alarms(&stats, &others, "There are alarms in effect in the cluster")
         }
-        ["local-alarms"] => alarms(&stats, &[], "There are alarms in effect on the node"),
-        ["port-listener", port] => port_listener(&stats, port)?,
-        ["protocol-listener", protocols] => protocol_listener(&stats, protocols),
+        ["local-alarms"] => check_alarms(&stats, &[], "There are alarms in effect on the node"),
+        ["port-listener", port] => check_port_listener(&stats, port)?,
+        ["protocol-listener", protocols] => check_protocol_listener(&stats, protocols),
         ["certificate-expiration", within, unit] => {
-            certificates(&stats.name, &call.node.certificates(), within, unit)?
+            check_certificates(&stats.name, &cx.node.certificates(), within, unit)?
         }
         ["virtual-hosts"] => ok(json!({})),
-        ["node-is-quorum-critical"] => quorum_critical(call).await,
-        ["new-quorum-queue-replicas-have-finished-initial-sync"] => initial_sync(call),
-        ["quorum-queues-without-ghost-members"] => ghosts(call).await,
-        ["quorum-queues-without-elected-leaders", rest @ ..] => leaderless(call, rest).await?,
+        ["node-is-quorum-critical"] => check_quorum_critical(cx).await,
+        ["new-quorum-queue-replicas-have-finished-initial-sync"] => check_initial_sync(cx),
+        ["quorum-queues-without-ghost-members"] => check_ghost_members(cx).await,
+        ["quorum-queues-without-elected-leaders", rest @ ..] => check_leaders(cx, rest).await?,
         ["journal-integrity"] => match &stats.journal_loss {
             Some(loss) => failed(loss, json!({})),
             None => ok(json!({})),
         },
-        ["journals-are-served"] => journals(call, false).await,
-        ["journals-are-in-sync"] => journals(call, true).await,
+        ["journals-are-served"] => check_journals(cx, false).await,
+        ["journals-are-in-sync"] => check_journals(cx, true).await,
         ["metadata-store", "initialized"] | ["metadata-store", "initialized", "with-data"] => {
             if stats.serving {
                 ok(json!({}))
@@ -95,36 +101,38 @@ pub(super) async fn check<N: Node>(call: &Call<'_, N>, path: &[String]) -> Outco
                 failed("Metadata store has not yet been initialized", json!({}))
             }
         }
-        _ => return Err(Failure::not_found()),
+        _ => return Err(ApiError::not_found()),
     };
-    Ok(redact(call, answer))
+    Ok(redact(cx, response))
 }
 
 /// Removes the queues and journals that the user may not see from a failed check. The status stays:
 /// a restart script must not be told that a node is safe to stop when it is not.
-fn redact<N: Node>(call: &Call<'_, N>, mut answer: Answer) -> Answer {
-    let Answer::Status(_, details) = &mut answer else { return answer };
+fn redact<N: Node>(cx: &RequestContext<'_, N>, mut response: ApiResponse) -> ApiResponse {
+    let ApiResponse::Status(_, details) = &mut response else { return response };
     if let Some(Value::Array(queues)) = details.get_mut("queues") {
-        queues.retain(|queue| queue["virtual_host"].as_str().is_some_and(|vhost| call.sees(vhost)));
+        queues.retain(|queue| {
+            queue["virtual_host"].as_str().is_some_and(|vhost| cx.can_view_vhost(vhost))
+        });
     }
     if let Some(Value::Array(journals)) = details.get_mut("journals")
-        && !call.user.is_monitor()
+        && !cx.user.is_monitor()
     {
         journals.clear();
     }
-    answer
+    response
 }
 
-/// How many nodes run, this one included, and how many there are.
-fn running<N: Node>(node: &N) -> (usize, usize) {
+/// Returns the number of running nodes and the total, both including this node.
+fn count_nodes<N: Node>(node: &N) -> (usize, usize) {
     let others = node.other_nodes();
     (1 + others.iter().filter(|other| other.running).count(), 1 + others.len())
 }
 
 /// Whether the cluster has formed and this node has joined it. This is a startup probe, so it must
 /// not fail because another node is down.
-fn cluster_size<N: Node>(node: &N, stats: &NodeStats) -> Answer {
-    let (online, target) = running(node);
+fn check_cluster_size<N: Node>(node: &N, stats: &NodeStats) -> ApiResponse {
+    let (online, target) = count_nodes(node);
     let counts = json!({"online": online, "target": target});
     if stats.serving {
         ok(counts)
@@ -133,29 +141,29 @@ fn cluster_size<N: Node>(node: &N, stats: &NodeStats) -> Answer {
     }
 }
 
-/// Whether the others could go on without this node: with the topology, and with each quorum queue
-/// that it has a member of.
-async fn quorum_critical<N: Node>(call: &Call<'_, N>) -> Answer {
-    if call.node.other_nodes().is_empty() {
+/// Fails if stopping this node would leave a quorum queue or the metadata group without a majority,
+/// or a journal pair without an eligible copy.
+async fn check_quorum_critical<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+    if cx.node.other_nodes().is_empty() {
         return ok(json!({"reason": "single node cluster"}));
     }
-    let stats = call.node.stats();
+    let stats = cx.node.stats();
     if stats.draining {
         return ok(json!({"reason": "the node is in maintenance mode"}));
     }
-    let own = stats.name;
-    let census = call.node.census(Wanted::QUEUES).await;
+    let local_name = stats.name;
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
     let critical = |queue: &Queue| {
-        census.queues.get(&queue.id).is_some_and(|sight| {
-            let (voters, voting) = sight.place.votes;
-            sight.place.online.contains(&own) && voting <= voters / 2 + 1
+        cluster_stats.queues.get(&queue.id).is_some_and(|info| {
+            let (voters, online_voters) = info.placement.votes;
+            info.placement.online.contains(&local_name) && online_voters <= voters / 2 + 1
         })
     };
-    let queues: Vec<Value> = call
+    let queues: Vec<Value> = cx
         .state
         .all_queues()
         .filter(|queue| queue.kind == QueueKind::Quorum && critical(queue))
-        .map(|queue| name(queue))
+        .map(|queue| queue_to_json(queue))
         .collect();
     if !queues.is_empty() {
         return failed(
@@ -163,86 +171,93 @@ async fn quorum_critical<N: Node>(call: &Call<'_, N>) -> Answer {
             json!({ "queues": queues }),
         );
     }
-    let journals = critical_journals(call, &own).await;
+    let journals = critical_journals(cx, &local_name).await;
     if !journals.is_empty() {
         return failed(
-            "There are journals that nobody could serve if the target node is shut down",
+            "There are journals that would become unavailable if the target node is shut down",
             json!({ "queues": [], "journals": journals }),
         );
     }
-    let topology = call.node.topology_votes();
-    if !topology.own || topology.running - 1 > topology.voters / 2 {
+    let quorum = cx.node.metadata_quorum();
+    if !quorum.local_is_voter || quorum.running - 1 > quorum.voters / 2 {
         return ok(json!({}));
     }
     failed(
-        "without this node there is no majority for changes of the topology",
+        "The metadata store would lose its quorum if the target node is shut down",
         json!({"queues": []}),
     )
 }
 
-/// Whether all named journals are served, and by two copies that are the same if that is asked; for
-/// each that is not, who may start, and why the others wait. It does not wait for a majority.
-async fn journals<N: Node>(call: &Call<'_, N>, in_sync: bool) -> Answer {
-    let names = call.node.names();
-    let told = call.node.all_journal_copies().await;
-    let mut ailing = Vec::new();
-    for journal in call.state.journals() {
-        let sight = Sight::new(&call.state, &names, &told, journal);
-        let is_well = match sight.service() {
-            Service::Whole => true,
-            Service::Alone => !in_sync,
-            Service::Starting | Service::Down => false,
+/// Checks that every named journal is active and, with `require_in_sync`, that its backup is in
+/// sync.
+///
+/// A failure lists the nodes that may activate each journal and why the others are waiting. Uses
+/// local metadata, so it works without a majority.
+async fn check_journals<N: Node>(cx: &RequestContext<'_, N>, require_in_sync: bool) -> ApiResponse {
+    let names = cx.node.node_names();
+    let reports = cx.node.all_journal_copies().await;
+    let mut unhealthy = Vec::new();
+    for journal in cx.state.journals() {
+        let info = JournalInfo::new(&cx.state, &names, &reports, journal);
+        let is_healthy = match info.health() {
+            JournalHealth::Healthy => true,
+            JournalHealth::Degraded => !require_in_sync,
+            JournalHealth::Starting | JournalHealth::Down => false,
         };
-        if is_well {
+        if is_healthy {
             continue;
         }
-        let may_start = sight.seats.iter().filter(|seat| sight.may_start(seat));
-        let wait = |seat: &Seat| Some(json!({"node": seat.name, "reason": sight.wait(seat)?}));
-        ailing.push(json!({
+        let may_start = info.members.iter().filter(|member| info.can_activate(member));
+        let wait_reason = |member: &JournalMember| {
+            Some(json!({"node": member.name, "reason": info.wait_reason(member)?}))
+        };
+        unhealthy.push(json!({
             "name": &*journal.name,
-            "summary": sight.advice(),
-            "active": sight.serving().map(|seat| &seat.name),
-            "may_start": may_start.map(|seat| &seat.name).collect::<Vec<_>>(),
-            "waiting": sight.seats.iter().filter_map(wait).collect::<Vec<_>>(),
+            "summary": info.summary(),
+            "active": info.active_member().map(|member| &member.name),
+            "may_start": may_start.map(|member| &member.name).collect::<Vec<_>>(),
+            "waiting": info.members.iter().filter_map(wait_reason).collect::<Vec<_>>(),
         }));
     }
-    if ailing.is_empty() {
+    if unhealthy.is_empty() {
         return ok(json!({}));
     }
-    let reason = if in_sync {
-        "There are journals that are not on two nodes in sync"
+    let reason = if require_in_sync {
+        "There are journals that are inactive or whose backup is not in sync"
     } else {
-        "There are journals that nobody serves"
+        "There are journals without an active node"
     };
-    failed(reason, json!({ "journals": ailing }))
+    failed(reason, json!({ "journals": unhealthy }))
 }
 
-/// Journals on two nodes of which this one alone has a copy that may be served.
-async fn critical_journals<N: Node>(call: &Call<'_, N>, own: &str) -> Vec<Value> {
-    let paired = || call.state.journals().filter(|journal| journal.paired && journal.backup.0 != 0);
+/// Returns the journal pairs for which only this node has a copy eligible for activation.
+async fn critical_journals<N: Node>(cx: &RequestContext<'_, N>, local_name: &str) -> Vec<Value> {
+    let paired = || cx.state.journals().filter(|journal| journal.paired && journal.backup.0 != 0);
     if paired().next().is_none() {
         return Vec::new();
     }
-    let names = call.node.names();
-    let told = call.node.all_journal_copies().await;
+    let names = cx.node.node_names();
+    let reports = cx.node.all_journal_copies().await;
     let critical = paired().filter(|journal| {
-        let sight = Sight::new(&call.state, &names, &told, journal);
-        let may = |is_own: bool| {
-            sight.seats.iter().any(|seat| (seat.name == own) == is_own && sight.may_start(seat))
+        let info = JournalInfo::new(&cx.state, &names, &reports, journal);
+        let has_eligible_copy = |is_local: bool| {
+            info.members
+                .iter()
+                .any(|member| (member.name == local_name) == is_local && info.can_activate(member))
         };
-        may(true) && !may(false)
+        has_eligible_copy(true) && !has_eligible_copy(false)
     });
-    let summary = "no other node that runs has a copy that may be served";
+    let summary = "no other running node has a copy eligible for activation";
     critical.map(|journal| json!({"name": &*journal.name, "summary": summary})).collect()
 }
 
-/// Whether members of this node still get the log: they have no vote yet.
-fn initial_sync<N: Node>(call: &Call<'_, N>) -> Answer {
-    let members = call.node.raft_members().into_iter();
-    let learning = members.filter(|member| member.role == RaftRole::Learner);
-    let queues: Vec<Value> = learning
-        .filter_map(|member| call.state.queue_by_id(member.queue))
-        .map(|queue| name(queue))
+/// Fails if any local quorum queue member is still a learner.
+fn check_initial_sync<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+    let members = cx.node.raft_members().into_iter();
+    let learners = members.filter(|member| member.role == RaftRole::Learner);
+    let queues: Vec<Value> = learners
+        .filter_map(|member| cx.state.queue_by_id(member.queue))
+        .map(|queue| queue_to_json(queue))
         .collect();
     if queues.is_empty() {
         return ok(json!({}));
@@ -253,18 +268,18 @@ fn initial_sync<N: Node>(call: &Call<'_, N>) -> Answer {
     )
 }
 
-/// Whether every member of every quorum queue can run: its node is one of the cluster, and does not
-/// say that it has lost the member's data.
-async fn ghosts<N: Node>(call: &Call<'_, N>) -> Answer {
-    let lost = call.node.lost_members().await;
-    let is_gone = |node| call.state.node(node).is_none_or(|node| node.lost);
+/// Fails if a quorum queue has a member whose node has left the cluster or lost the member's data.
+async fn check_ghost_members<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+    let lost = cx.node.lost_members().await;
+    let is_node_gone = |node| cx.state.node(node).is_none_or(|node| node.lost);
     let mut queues = Vec::new();
-    for queue in call.state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum) {
-        // A node on its own is not recorded.
-        let is_haunted = call.state.nodes().next().is_some() && queue.nodes().any(is_gone);
-        let is_lost = queue.members.iter().any(|member| member.stage == Stage::Lost);
-        if is_haunted || is_lost || lost.contains(&queue.id) {
-            queues.push(name(queue));
+    for queue in cx.state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum) {
+        // A standalone node has no node record.
+        let has_dangling_member =
+            cx.state.nodes().next().is_some() && queue.nodes().any(is_node_gone);
+        let is_lost = queue.members.iter().any(|member| member.stage == MemberStage::Lost);
+        if has_dangling_member || is_lost || lost.contains(&queue.id) {
+            queues.push(queue_to_json(queue));
         }
     }
     if queues.is_empty() {
@@ -278,7 +293,10 @@ async fn ghosts<N: Node>(call: &Call<'_, N>) -> Answer {
 
 /// `GET .../quorum-queues-without-elected-leaders/all-vhosts/[pattern/PATTERN]`, or
 /// `.../vhost/VHOST/[pattern/PATTERN]`.
-async fn leaderless<N: Node>(call: &Call<'_, N>, path: &[&str]) -> Outcome<Answer> {
+async fn check_leaders<N: Node>(
+    cx: &RequestContext<'_, N>,
+    path: &[&str],
+) -> ApiResult<ApiResponse> {
     let (vhost, pattern) = match path {
         ["all-vhosts"] => (None, ".*"),
         ["all-vhosts", pattern] | ["all-vhosts", "pattern", pattern] => (None, *pattern),
@@ -286,30 +304,31 @@ async fn leaderless<N: Node>(call: &Call<'_, N>, path: &[&str]) -> Outcome<Answe
         ["vhost", vhost, pattern] | ["vhost", vhost, "pattern", pattern] => {
             (Some(*vhost), *pattern)
         }
-        _ => return Err(Failure::not_found()),
+        _ => return Err(ApiError::not_found()),
     };
     if let Some(vhost) = vhost {
-        call.watchable(vhost)?;
+        cx.require_vhost_monitoring(vhost)?;
     }
     let pattern = Matcher::pattern(pattern)
-        .map_err(|error| Failure::bad_request(format!("invalid pattern: {error}")))?;
-    let wanted = |queue: &&Arc<Queue>| {
+        .map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
+    let is_selected = |queue: &&Arc<Queue>| {
         queue.kind == QueueKind::Quorum
             && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
-            && call.sees(&queue.vhost)
+            && cx.can_view_vhost(&queue.vhost)
             && pattern.matches(&queue.name)
     };
-    if !call.state.all_queues().any(|queue| wanted(&queue)) {
+    if !cx.state.all_queues().any(|queue| is_selected(&queue)) {
         return Ok(ok(json!({})));
     }
-    let census = call.node.census(Wanted::QUEUES).await;
-    let is_led =
-        |queue: &Queue| census.queues.get(&queue.id).is_none_or(|sight| sight.place.is_led);
-    let queues: Vec<Value> = call
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let has_leader = |queue: &Queue| {
+        cluster_stats.queues.get(&queue.id).is_none_or(|info| info.placement.has_leader)
+    };
+    let queues: Vec<Value> = cx
         .state
         .all_queues()
-        .filter(|queue| wanted(queue) && !is_led(queue))
-        .map(|queue| name(queue))
+        .filter(|queue| is_selected(queue) && !has_leader(queue))
+        .map(|queue| queue_to_json(queue))
         .collect();
     Ok(if queues.is_empty() {
         ok(json!({}))
@@ -318,8 +337,7 @@ async fn leaderless<N: Node>(call: &Call<'_, N>, path: &[&str]) -> Outcome<Answe
     })
 }
 
-/// A queue as health checks name it.
-fn name(queue: &Queue) -> Value {
+fn queue_to_json(queue: &Queue) -> Value {
     json!({
         "readable_name": format!("queue '{}' in vhost '{}'", queue.name, queue.vhost),
         "name": &*queue.name,
@@ -328,49 +346,52 @@ fn name(queue: &Queue) -> Value {
     })
 }
 
-/// `GET /aliveness-test/VHOST`: as in RabbitMQ 4, only whether the virtual host is there.
-pub(super) fn aliveness<N: Node>(call: &Call<'_, N>, vhost: &str) -> Outcome<Answer> {
-    call.visible(vhost)?;
+/// `GET /aliveness-test/VHOST`. As in RabbitMQ 4, only checks that the virtual host exists.
+pub(super) fn check_aliveness<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_visible(vhost)?;
     Ok(ok(json!({})))
 }
 
-/// `GET /healthchecks/node`: what older tools ask.
-pub(super) fn old<N: Node>(call: &Call<'_, N>) -> Answer {
-    let stats = call.node.stats();
+/// `GET /healthchecks/node`, used by older tools.
+pub(super) fn check_legacy<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+    let stats = cx.node.stats();
     if stats.memory_alarm || stats.disk_alarm {
-        return Answer::Json(json!({
+        return ApiResponse::Json(json!({
             "status": "failed", "reason": "resource alarm(s) in effect",
         }));
     }
-    Answer::Json(json!({"status": "ok"}))
+    ApiResponse::Json(json!({"status": "ok"}))
 }
 
-fn ok(mut extra: Value) -> Answer {
+fn ok(mut extra: Value) -> ApiResponse {
     extra["status"] = json!("ok");
-    Answer::Json(extra)
+    ApiResponse::Json(extra)
 }
 
-fn failed(reason: &str, mut extra: Value) -> Answer {
+fn failed(reason: &str, mut extra: Value) -> ApiResponse {
     extra["status"] = json!("failed");
     extra["reason"] = json!(reason);
-    Answer::Status(StatusCode::SERVICE_UNAVAILABLE, extra)
+    ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, extra)
 }
 
-fn alarms(stats: &NodeStats, others: &[OtherNode], reason: &str) -> Answer {
-    let own = (&stats.name, stats.memory_alarm, stats.disk_alarm);
+fn check_alarms(stats: &NodeStats, others: &[RemoteNodeStatus], reason: &str) -> ApiResponse {
+    let local = (&stats.name, stats.memory_alarm, stats.disk_alarm);
     let others = others.iter().map(|other| (&other.name, other.memory_alarm, other.disk_alarm));
-    let all = [own].into_iter().chain(others).flat_map(|(node, memory, disk)| {
-        [("memory", memory), ("disk", disk)].map(|(resource, on)| (node, resource, on))
+    let all = [local].into_iter().chain(others).flat_map(|(node, memory, disk)| {
+        [("memory", memory), ("disk", disk)].map(|(resource, active)| (node, resource, active))
     });
     let alarms: Vec<Value> = all
-        .filter(|(.., on)| *on)
+        .filter(|(.., active)| *active)
         .map(|(node, resource, _)| json!({"node": node, "resource": resource}))
         .collect();
     if alarms.is_empty() { ok(json!({})) } else { failed(reason, json!({ "alarms": alarms })) }
 }
 
-fn port_listener(stats: &NodeStats, port: &str) -> Outcome<Answer> {
-    let port: u16 = port.parse().map_err(|_| Failure::bad_request("Invalid port"))?;
+fn check_port_listener(stats: &NodeStats, port: &str) -> ApiResult<ApiResponse> {
+    let port: u16 = port.parse().map_err(|_| ApiError::bad_request("Invalid port"))?;
     let mut ports: Vec<u16> = stats.listeners.iter().map(|listener| listener.port).collect();
     ports.sort_unstable();
     ports.dedup();
@@ -380,15 +401,15 @@ fn port_listener(stats: &NodeStats, port: &str) -> Outcome<Answer> {
     Ok(failed("No active listener", json!({"missing": port, "ports": ports})))
 }
 
-fn protocol_listener(stats: &NodeStats, wanted: &str) -> Answer {
+fn check_protocol_listener(stats: &NodeStats, requested: &str) -> ApiResponse {
     let mut protocols: Vec<&str> =
         stats.listeners.iter().map(|listener| listener.protocol.as_str()).collect();
     protocols.sort_unstable();
     protocols.dedup();
-    let missing: Vec<&str> = wanted
+    let missing: Vec<&str> = requested
         .split(',')
         .map(str::trim)
-        .filter(|name| !protocols.contains(&protocol(name).as_str()))
+        .filter(|name| !protocols.contains(&canonical_protocol(name).as_str()))
         .collect();
     if missing.is_empty() {
         ok(json!({ "protocols": protocols }))
@@ -397,8 +418,8 @@ fn protocol_listener(stats: &NodeStats, wanted: &str) -> Answer {
     }
 }
 
-/// The name of a protocol as listeners have it.
-fn protocol(alias: &str) -> String {
+/// Maps a protocol alias to the name that listeners report.
+fn canonical_protocol(alias: &str) -> String {
     let name = alias.to_ascii_lowercase();
     match name.as_str() {
         "amqp091" | "amqp0.9.1" | "amqp-0-9-1" | "amqp0-9-1" | "amqp09" => "amqp",
@@ -409,45 +430,46 @@ fn protocol(alias: &str) -> String {
     .to_owned()
 }
 
-fn certificates(
+fn check_certificates(
     node: &str,
     listeners: &[ListenerCertificates],
     within: &str,
     unit: &str,
-) -> Outcome<Answer> {
+) -> ApiResult<ApiResponse> {
     let within: u64 = within
         .parse()
-        .map_err(|_| Failure::bad_request(format!("Invalid expiration value: {within}")))?;
+        .map_err(|_| ApiError::bad_request(format!("Invalid expiration value: {within}")))?;
     let days = match unit.to_ascii_lowercase().as_str() {
         "d" | "day" | "days" => 1,
         "w" | "week" | "weeks" => 7,
         "m" | "month" | "months" => 30,
         "y" | "year" | "years" => 365,
         _ => {
-            return Err(Failure::bad_request(
+            return Err(ApiError::bad_request(
                 "Time unit not recognised. Supported units: days, weeks, months, years.",
             ));
         }
     };
-    let until = now_ms().saturating_add(within.saturating_mul(days).saturating_mul(86_400_000));
+    let deadline_ms =
+        now_ms().saturating_add(within.saturating_mul(days).saturating_mul(86_400_000));
     let expiring = |file: &CertificateFile| -> Vec<String> {
-        let dates = file.expires_at_ms.iter().copied().filter(|at| *at <= until);
-        dates.map(super::overview::date).collect()
+        let dates = file.expires_at_ms.iter().copied().filter(|at| *at <= deadline_ms);
+        dates.map(super::overview::format_timestamp).collect()
     };
     let path = |file: &CertificateFile| file.path.as_ref().map(|path| path.display().to_string());
     let mut expired = Vec::new();
     for ListenerCertificates { listener, chain, authorities } in listeners {
-        let (own, trusted) = (expiring(chain), expiring(authorities));
-        if !own.is_empty() || !trusted.is_empty() {
+        let (chain_expiry, ca_expiry) = (expiring(chain), expiring(authorities));
+        if !chain_expiry.is_empty() || !ca_expiry.is_empty() {
             expired.push(json!({
                 "node": node,
                 "protocol": listener.protocol,
                 "interface": listener.address,
                 "port": listener.port,
                 "certfile": path(chain),
-                "certfile_expires_on": own,
+                "certfile_expires_on": chain_expiry,
                 "cacertfile": path(authorities),
-                "cacertfile_expires_on": trusted,
+                "cacertfile_expires_on": ca_expiry,
             }));
         }
     }
@@ -458,8 +480,8 @@ fn certificates(
     })
 }
 
-fn ready(stats: &NodeStats) -> Answer {
-    if stats.foreign {
+fn check_ready(stats: &NodeStats) -> ApiResponse {
+    if stats.cluster_mismatch {
         return failed("the node's peers belong to another cluster", json!({}));
     }
     if !stats.serving || stats.draining {
@@ -474,7 +496,7 @@ fn ready(stats: &NodeStats) -> Answer {
     ok(json!({}))
 }
 
-fn below_limit(stats: &NodeStats) -> Answer {
+fn check_connection_limit(stats: &NodeStats) -> ApiResponse {
     let count = json!({ "connections": stats.sockets_used });
     if is_below_limit(stats) {
         ok(count)

@@ -5,177 +5,197 @@ use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::vhost::Vhost;
 use serde_json::{Map, Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::users;
-use crate::http::answer::Answer;
-use crate::http::body::{Body, missing};
-use crate::http::failure::{Failure, Outcome};
+use crate::http::body::{JsonBody, missing_field};
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
 
-/// `GET /vhost-limits`, `/vhost-limits/VHOST`: virtual hosts without limits are left out.
-pub(super) fn list_vhost<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Outcome<Answer> {
+/// `GET /vhost-limits`, `/vhost-limits/VHOST`. Omits virtual hosts without limits.
+pub(super) fn list_vhost<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: Option<&str>,
+) -> ApiResult<ApiResponse> {
     if let Some(vhost) = vhost {
-        call.watchable(vhost)?;
+        cx.require_vhost_monitoring(vhost)?;
     }
-    let wanted = |one: &&Vhost| vhost.is_none_or(|name| *one.name == *name);
-    let vhosts = call.watched().into_iter().filter(wanted);
+    let is_selected = |candidate: &&Vhost| vhost.is_none_or(|name| *candidate.name == *name);
+    let vhosts = cx.monitored_vhosts().into_iter().filter(is_selected);
     let items = vhosts.filter_map(|vhost| {
-        let value = vhost_limits(call, &vhost.name);
+        let value = vhost_limits(cx, &vhost.name);
         (!value.is_empty()).then(|| json!({"vhost": &*vhost.name, "value": value}))
     });
-    list::respond(items, &call.query)
+    list::respond(items, &cx.query)
 }
 
-/// The limits of a virtual host by name.
-pub(super) fn vhost_limits<N: Node>(call: &Call<'_, N>, vhost: &str) -> Map<String, Value> {
-    let limits = call.state.vhost_limits(vhost);
+pub(super) fn vhost_limits<N: Node>(cx: &RequestContext<'_, N>, vhost: &str) -> Map<String, Value> {
+    let limits = cx.state.vhost_limits(vhost);
     limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
 }
 
 /// `GET /vhost-limits/VHOST/NAME`.
-pub(super) fn get_vhost<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    call.watchable(vhost)?;
-    match vhost_limits(call, vhost).remove(name) {
-        Some(value) => Ok(Answer::Json(json!({"vhost": vhost, "value": {name: value}}))),
-        None => Err(Failure::not_found()),
+pub(super) fn get_vhost<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_monitoring(vhost)?;
+    match vhost_limits(cx, vhost).remove(name) {
+        Some(value) => Ok(ApiResponse::Json(json!({"vhost": vhost, "value": {name: value}}))),
+        None => Err(ApiError::not_found()),
     }
 }
 
 /// `PUT /vhost-limits/VHOST/NAME`.
 pub(super) async fn put_vhost<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.administrator()?;
-    call.exists(vhost)?;
-    let limit = vhost_limit(name)?;
-    let value = call.body.integer("value")?.ok_or_else(|| missing("value"))?;
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    cx.require_vhost_exists(vhost)?;
+    let limit = parse_vhost_limit(name)?;
+    let value = cx.body.integer("value")?.ok_or_else(|| missing_field("value"))?;
     let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
-    call.node.submit(command, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
 /// `DELETE /vhost-limits/VHOST/NAME`.
 pub(super) async fn delete_vhost<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.administrator()?;
-    call.exists(vhost)?;
-    let limit = vhost_limit(name)?;
-    if call.state.vhost_limits(vhost).any(|(own, _)| own == limit) {
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    cx.require_vhost_exists(vhost)?;
+    let limit = parse_vhost_limit(name)?;
+    if cx.state.vhost_limits(vhost).any(|(existing, _)| existing == limit) {
         let command = Command::DeleteVhostLimit { vhost: vhost.into(), limit: Some(limit) };
-        call.node.submit(command, call.by()).await?;
+        cx.node.submit(command, cx.username()).await?;
     }
-    Ok(Answer::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-/// `PUT /parameters/vhost-limits/VHOST/limits`: these limits and no others.
+/// `PUT /parameters/vhost-limits/VHOST/limits`: replaces all limits of the virtual host.
 pub(super) async fn put_all<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     vhost: &str,
-    limits: &Body,
-) -> Outcome<Answer> {
-    call.administrator()?;
-    let mut wanted = Vec::new();
-    for name in limits.names() {
-        let value = limits.integer(name)?.ok_or_else(|| missing(name))?;
-        wanted.push((vhost_limit(name)?, value));
+    limits: &JsonBody,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let mut requested = Vec::new();
+    for name in limits.keys() {
+        let value = limits.integer(name)?.ok_or_else(|| missing_field(name))?;
+        requested.push((parse_vhost_limit(name)?, value));
     }
-    let before: Vec<VhostLimit> = call.state.vhost_limits(vhost).map(|(limit, _)| limit).collect();
-    let is_new = before.is_empty();
-    for limit in before.into_iter().filter(|limit| wanted.iter().all(|(one, _)| one != limit)) {
+    let previous: Vec<VhostLimit> = cx.state.vhost_limits(vhost).map(|(limit, _)| limit).collect();
+    let is_new = previous.is_empty();
+    for limit in previous
+        .into_iter()
+        .filter(|limit| requested.iter().all(|(new_limit, _)| new_limit != limit))
+    {
         let command = Command::DeleteVhostLimit { vhost: vhost.into(), limit: Some(limit) };
-        call.node.submit(command, call.by()).await?;
+        cx.node.submit(command, cx.username()).await?;
     }
-    for (limit, value) in wanted {
+    for (limit, value) in requested {
         let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
-        call.node.submit(command, call.by()).await?;
+        cx.node.submit(command, cx.username()).await?;
     }
-    Ok(Answer::put(is_new))
+    Ok(ApiResponse::for_put(is_new))
 }
 
 /// `DELETE /parameters/vhost-limits/VHOST/limits`.
-pub(super) async fn delete_all<N: Node>(call: &Call<'_, N>, vhost: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    if call.state.vhost_limits(vhost).next().is_none() {
-        return Err(Failure::not_found());
+pub(super) async fn delete_all<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    if cx.state.vhost_limits(vhost).next().is_none() {
+        return Err(ApiError::not_found());
     }
     let command = Command::DeleteVhostLimit { vhost: vhost.into(), limit: None };
-    call.node.submit(command, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// The limit that a path names.
-pub(super) fn vhost_limit(name: &str) -> Outcome<VhostLimit> {
-    VhostLimit::parse(name).ok_or_else(|| unrecognised(name))
+pub(super) fn parse_vhost_limit(name: &str) -> ApiResult<VhostLimit> {
+    VhostLimit::parse(name).ok_or_else(|| unknown_limit_error(name))
 }
 
-/// `GET /user-limits`, `/user-limits/USER`: users without limits are left out. Everybody sees his own.
-pub(super) fn list_user<N: Node>(call: &Call<'_, N>, user: Option<&str>) -> Outcome<Answer> {
+/// `GET /user-limits`, `/user-limits/USER`. Omits users without limits. Users may always view their
+/// own limits.
+pub(super) fn list_user<N: Node>(
+    cx: &RequestContext<'_, N>,
+    user: Option<&str>,
+) -> ApiResult<ApiResponse> {
     match user {
-        None => call.administrator()?,
+        None => cx.require_administrator()?,
         Some(user) => {
-            call.client_visible(user)?;
-            users::find(call, user)?;
+            cx.require_user_visible(user)?;
+            users::find(cx, user)?;
         }
     }
-    let users = call.state.users().filter(|known| user.is_none_or(|name| &*known.name == name));
+    let users =
+        cx.state.users().filter(|candidate| user.is_none_or(|name| &*candidate.name == name));
     let items = users.filter_map(|user| {
-        let value = user_limits(call, &user.name);
+        let value = user_limits(cx, &user.name);
         (!value.is_empty()).then(|| json!({"user": &*user.name, "value": value}))
     });
-    list::respond(items, &call.query)
+    list::respond(items, &cx.query)
 }
 
-fn user_limits<N: Node>(call: &Call<'_, N>, user: &str) -> Map<String, Value> {
-    let limits = call.state.user_limits(user);
+fn user_limits<N: Node>(cx: &RequestContext<'_, N>, user: &str) -> Map<String, Value> {
+    let limits = cx.state.user_limits(user);
     limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
 }
 
 /// `GET /user-limits/USER/NAME`.
-pub(super) fn get_user<N: Node>(call: &Call<'_, N>, user: &str, name: &str) -> Outcome<Answer> {
-    call.client_visible(user)?;
-    match user_limits(call, user).remove(name) {
-        Some(value) => Ok(Answer::Json(json!({"user": user, "value": {name: value}}))),
-        None => Err(Failure::not_found()),
+pub(super) fn get_user<N: Node>(
+    cx: &RequestContext<'_, N>,
+    user: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_user_visible(user)?;
+    match user_limits(cx, user).remove(name) {
+        Some(value) => Ok(ApiResponse::Json(json!({"user": user, "value": {name: value}}))),
+        None => Err(ApiError::not_found()),
     }
 }
 
 /// `PUT /user-limits/USER/NAME`.
 pub(super) async fn put_user<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     user: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.administrator()?;
-    users::find(call, user)?;
-    let limit = UserLimit::parse(name).ok_or_else(|| unrecognised(name))?;
-    let value = call.body.integer("value")?.ok_or_else(|| missing("value"))?;
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    users::find(cx, user)?;
+    let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
+    let value = cx.body.integer("value")?.ok_or_else(|| missing_field("value"))?;
     let command = Command::PutUserLimit { user: user.into(), limit, value };
-    call.node.submit(command, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
 /// `DELETE /user-limits/USER/NAME`.
 pub(super) async fn delete_user<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     user: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.administrator()?;
-    users::find(call, user)?;
-    let limit = UserLimit::parse(name).ok_or_else(|| unrecognised(name))?;
-    if call.state.user_limits(user).any(|(own, _)| own == limit) {
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    users::find(cx, user)?;
+    let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
+    if cx.state.user_limits(user).any(|(existing, _)| existing == limit) {
         let command = Command::DeleteUserLimit { user: user.into(), limit: Some(limit) };
-        call.node.submit(command, call.by()).await?;
+        cx.node.submit(command, cx.username()).await?;
     }
-    Ok(Answer::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-fn unrecognised(name: &str) -> Failure {
-    Failure::bad_request(format!("Unrecognised terms: {name}"))
+fn unknown_limit_error(name: &str) -> ApiError {
+    ApiError::bad_request(format!("Unrecognised terms: {name}"))
 }

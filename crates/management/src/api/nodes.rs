@@ -7,63 +7,63 @@ use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::QueueKind;
 use serde_json::{Map, Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
+use crate::admin_request::StatsQuery;
 use crate::clock::now_ms;
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
-use crate::inquiry::Wanted;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
-use crate::sampler::{Rates, details};
+use crate::sampler::{Rates, rate_details};
 use crate::version;
-use crate::view::node::{Listener, NodeStats, OtherNode};
+use crate::view::node::{Listener, NodeStats, RemoteNodeStatus};
 
 /// `GET /nodes`.
-pub(super) async fn list<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.monitor()?;
-    let answered = sights(call).await;
-    let mut nodes: Vec<Value> = answered.values().map(|node| show(node, &call.rates)).collect();
-    let silent = call.node.other_nodes();
-    let silent = silent.iter().filter(|other| !answered.contains_key(&other.name));
-    nodes.extend(silent.map(show_silent));
-    nodes.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
-    list::respond(nodes, &call.query)
+pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_monitor()?;
+    let reachable = fetch_node_stats(cx).await;
+    let mut nodes: Vec<Value> = reachable.values().map(|node| to_json(node, &cx.rates)).collect();
+    let unreachable = cx.node.other_nodes();
+    let unreachable = unreachable.iter().filter(|other| !reachable.contains_key(&other.name));
+    nodes.extend(unreachable.map(unreachable_to_json));
+    nodes.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
+    list::respond(nodes, &cx.query)
 }
 
 /// `GET /nodes/NODE`.
-pub(super) async fn get<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.monitor()?;
-    let item = match named(call, name).await? {
-        Named::Answers(stats) => show(&stats, &call.rates),
-        Named::Silent(other) => show_silent(&other),
+pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
+    cx.require_monitor()?;
+    let item = match find_node(cx, name).await? {
+        NodeLookup::Reachable(stats) => to_json(&stats, &cx.rates),
+        NodeLookup::Unreachable(other) => unreachable_to_json(&other),
     };
-    Ok(list::one(item, &call.query))
+    Ok(list::respond_one(item, &cx.query))
 }
 
 /// `GET /nodes/NODE/memory`, `.../memory/relative`.
 pub(super) async fn memory<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     name: &str,
     relative: bool,
-) -> Outcome<Answer> {
-    call.monitor()?;
-    let Named::Answers(stats) = named(call, name).await? else {
-        return Ok(list::one(json!({ "memory": "not_available" }), &call.query));
+) -> ApiResult<ApiResponse> {
+    cx.require_monitor()?;
+    let NodeLookup::Reachable(stats) = find_node(cx, name).await? else {
+        return Ok(list::respond_one(json!({ "memory": "not_available" }), &cx.query));
     };
-    let is_own = call.node.stats().name == name;
-    let wanted = if is_own { Wanted::QUEUES.here() } else { Wanted::QUEUES };
-    let queues = call.node.census(wanted).await.queues;
+    let is_local = cx.node.stats().name == name;
+    let wanted = if is_local { StatsQuery::QUEUES.local_only() } else { StatsQuery::QUEUES };
+    let queues = cx.node.cluster_stats(wanted).await.queues;
     let (mut classic, mut quorum, mut bodies) = (0, 0, 0);
-    for (id, queue) in queues.into_iter().filter(|(_, queue)| queue.place.node == name) {
-        match call.state.queue_by_id(id).map(|queue| queue.kind) {
+    for (id, queue) in queues.into_iter().filter(|(_, queue)| queue.placement.node == name) {
+        match cx.state.queue_by_id(id).map(|queue| queue.kind) {
             Some(QueueKind::Quorum) => quorum += queue.stats.memory,
             _ => classic += queue.stats.memory,
         }
         bodies += queue.stats.in_memory_bytes;
     }
     let total = stats.memory_used;
-    let mut parts = Map::new();
-    // Tools require every key; what does not exist here is 0.
+    let mut breakdown = Map::new();
+    // Tools require every key, so categories that do not apply are reported as 0.
     for key in [
         "connection_readers",
         "connection_writers",
@@ -88,23 +88,23 @@ pub(super) async fn memory<N: Node>(
         "allocated_unused",
         "reserved_unallocated",
     ] {
-        parts.insert(key.to_owned(), json!(0));
+        breakdown.insert(key.to_owned(), json!(0));
     }
-    let known = [
+    let measured = [
         ("queue_procs", classic),
         ("quorum_queue_procs", quorum),
         ("binary", bodies),
         ("other_system", total.saturating_sub(classic + quorum + bodies)),
     ];
-    for (key, bytes) in known {
+    for (key, bytes) in measured {
         let value = if relative { percent(bytes, total) } else { bytes };
-        parts.insert(key.to_owned(), json!(value));
+        breakdown.insert(key.to_owned(), json!(value));
     }
     if !relative {
-        parts.insert("strategy".to_owned(), json!("rss"));
+        breakdown.insert("strategy".to_owned(), json!("rss"));
     }
     let total = if relative { 100 } else { total };
-    parts.insert(
+    breakdown.insert(
         "total".to_owned(),
         if relative {
             json!(total)
@@ -112,7 +112,7 @@ pub(super) async fn memory<N: Node>(
             json!({"rss": total, "allocated": total, "erlang": total})
         },
     );
-    Ok(list::one(json!({ "memory": parts }), &call.query))
+    Ok(list::respond_one(json!({ "memory": breakdown }), &cx.query))
 }
 
 fn percent(part: u64, total: u64) -> u64 {
@@ -120,25 +120,28 @@ fn percent(part: u64, total: u64) -> u64 {
 }
 
 /// `GET /cluster-name`.
-pub(super) fn cluster_name<N: Node>(call: &Call<'_, N>) -> Answer {
-    Answer::Json(json!({"name": call.node.stats().cluster_name}))
+pub(super) fn cluster_name<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+    ApiResponse::Json(json!({"name": cx.node.stats().cluster_name}))
 }
 
 /// `PUT /cluster-name`.
-pub(super) async fn rename_cluster<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.administrator()?;
-    let value = Value::from(call.body.text("name")?);
+pub(super) async fn rename_cluster<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let value = Value::from(cx.body.string("name")?);
     let command =
         Command::PutGlobalParameter(GlobalParameter { name: "cluster_name".into(), value });
-    call.node.submit(command, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
 /// `GET /auth/attempts/NODE`.
-pub(super) async fn auth_attempts<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.monitor()?;
-    let Named::Answers(stats) = named(call, name).await? else {
-        return Err(Failure::unavailable(format!("node {name} does not answer")));
+pub(super) async fn auth_attempts<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_monitor()?;
+    let NodeLookup::Reachable(stats) = find_node(cx, name).await? else {
+        return Err(ApiError::unavailable(format!("node {name} did not respond")));
     };
     let rows = [("amqp091", stats.auth), ("http", stats.http_auth)].map(|(protocol, auth)| {
         json!({
@@ -148,37 +151,36 @@ pub(super) async fn auth_attempts<N: Node>(call: &Call<'_, N>, name: &str) -> Ou
             "auth_attempts_succeeded": auth.succeeded,
         })
     });
-    Ok(Answer::Json(json!(rows)))
+    Ok(ApiResponse::Json(json!(rows)))
 }
 
-/// A node that is asked about.
-enum Named {
-    Answers(Box<NodeStats>),
-    Silent(OtherNode),
+/// The result of looking up a cluster node by name.
+enum NodeLookup {
+    Reachable(Box<NodeStats>),
+    Unreachable(RemoteNodeStatus),
 }
 
-async fn named<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Named> {
-    let own = call.node.stats();
-    if own.name == name {
-        return Ok(Named::Answers(Box::new(own)));
+async fn find_node<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<NodeLookup> {
+    let local = cx.node.stats();
+    if local.name == name {
+        return Ok(NodeLookup::Reachable(Box::new(local)));
     }
-    let other = call.node.other_nodes().into_iter().find(|other| other.name == name);
-    let other = other.ok_or_else(Failure::not_found)?;
-    Ok(match sights(call).await.remove(name) {
-        Some(stats) => Named::Answers(Box::new(stats)),
-        None => Named::Silent(other),
+    let other = cx.node.other_nodes().into_iter().find(|other| other.name == name);
+    let other = other.ok_or_else(ApiError::not_found)?;
+    Ok(match fetch_node_stats(cx).await.remove(name) {
+        Some(stats) => NodeLookup::Reachable(Box::new(stats)),
+        None => NodeLookup::Unreachable(other),
     })
 }
 
-/// What the nodes that answer say of themselves, by name.
-async fn sights<N: Node>(call: &Call<'_, N>) -> BTreeMap<String, NodeStats> {
-    let nodes = call.node.census(Wanted::NODES).await.nodes;
-    nodes.into_iter().filter_map(|(name, sight)| Some((name, sight.stats?))).collect()
+/// Returns the statistics of the nodes that respond, by node name.
+async fn fetch_node_stats<N: Node>(cx: &RequestContext<'_, N>) -> BTreeMap<String, NodeStats> {
+    let nodes = cx.node.cluster_stats(StatsQuery::NODES).await.nodes;
+    nodes.into_iter().filter_map(|(name, info)| Some((name, info.stats?))).collect()
 }
 
-/// The listeners of nodes.
-pub(super) fn listeners(nodes: &[&NodeStats]) -> Value {
-    let show = |(stats, listener): (&NodeStats, &Listener)| {
+pub(super) fn listeners_to_json(nodes: &[&NodeStats]) -> Value {
+    let to_json = |(stats, listener): (&NodeStats, &Listener)| {
         json!({
             "node": stats.name,
             "protocol": listener.protocol,
@@ -188,18 +190,18 @@ pub(super) fn listeners(nodes: &[&NodeStats]) -> Value {
             "tls": listener.tls,
         })
     };
-    each_listener(nodes).map(show).collect()
+    all_listeners(nodes).map(to_json).collect()
 }
 
-fn each_listener<'a>(
+fn all_listeners<'a>(
     nodes: &'a [&NodeStats],
 ) -> impl Iterator<Item = (&'a NodeStats, &'a Listener)> {
     nodes.iter().flat_map(|stats| stats.listeners.iter().map(|listener| (*stats, listener)))
 }
 
-/// The HTTP services of nodes.
-pub(super) fn contexts(nodes: &[&NodeStats], with_node: bool) -> Value {
-    let show = |(stats, listener): (&NodeStats, &Listener)| {
+/// The HTTP listeners, in the format of RabbitMQ's `contexts` field.
+pub(super) fn contexts_to_json(nodes: &[&NodeStats], with_node: bool) -> Value {
+    let to_json = |(stats, listener): (&NodeStats, &Listener)| {
         let description = match listener.protocol.as_str() {
             "http" => "RabbitMQ Management",
             "http/prometheus" => "RabbitMQ Prometheus",
@@ -218,20 +220,18 @@ pub(super) fn contexts(nodes: &[&NodeStats], with_node: bool) -> Value {
         }
         Some(context)
     };
-    each_listener(nodes).filter_map(show).collect()
+    all_listeners(nodes).filter_map(to_json).collect()
 }
 
-/// The exchange types of the node.
 pub(super) fn exchange_types(stats: &NodeStats) -> Value {
-    let show = |name: &String| json!({"name": name, "description": format!("AMQP exchange type {name}"), "enabled": true});
-    stats.exchange_types.iter().map(show).collect()
+    let to_json = |name: &String| json!({"name": name, "description": format!("AMQP exchange type {name}"), "enabled": true});
+    stats.exchange_types.iter().map(to_json).collect()
 }
 
-/// A number of the node by name.
-type Number = (&'static str, fn(&NodeStats) -> u64);
+/// A JSON field name and the accessor for its value.
+type StatField = (&'static str, fn(&NodeStats) -> u64);
 
-/// The numbers that have a rate.
-const NUMBERS: [Number; 9] = [
+const FIELDS_WITH_RATES: [StatField; 9] = [
     ("mem_used", |node| node.memory_used),
     ("fd_used", |node| node.fd_used),
     ("sockets_used", |node| node.sockets_used),
@@ -243,9 +243,9 @@ const NUMBERS: [Number; 9] = [
     ("io_sync_count", |node| node.journal.syncs),
 ];
 
-/// A node that does not answer. As in RabbitMQ, its statistics are omitted: zeros would look like
-/// a full disk.
-fn show_silent(other: &OtherNode) -> Value {
+/// Describes a node that did not respond. As in RabbitMQ, statistics are omitted: zeros would look
+/// like a full disk.
+fn unreachable_to_json(other: &RemoteNodeStatus) -> Value {
     let mut item = json!({"name": other.name, "type": "disc", "running": other.running});
     if let Some(error) = &other.error {
         item["link_error"] = json!(error);
@@ -253,7 +253,7 @@ fn show_silent(other: &OtherNode) -> Value {
     item
 }
 
-fn show(stats: &NodeStats, rates: &Rates) -> Value {
+fn to_json(stats: &NodeStats, rates: &Rates) -> Value {
     let data_dir = stats.data_dir.to_string_lossy();
     let config_files: Vec<_> =
         stats.config_files.iter().map(|file| file.to_string_lossy()).collect();
@@ -267,7 +267,7 @@ fn show(stats: &NodeStats, rates: &Rates) -> Value {
         "type": "disc",
         "running": true,
         "being_drained": stats.draining,
-        "os_pid": stats.process.to_string(),
+        "os_pid": stats.pid.to_string(),
         "uptime": now_ms().saturating_sub(stats.started_at_ms),
         "run_queue": 0,
         "processors": stats.processors,
@@ -291,38 +291,38 @@ fn show(stats: &NodeStats, rates: &Rates) -> Value {
         "exchange_types": exchange_types(stats),
         "auth_mechanisms": mechanisms,
         "applications": [{
-            "name": "leveret", "description": version::PRODUCT, "version": version::OWN,
+            "name": "leveret", "description": version::PRODUCT_NAME, "version": version::PRODUCT_VERSION,
         }],
-        "contexts": contexts(&[stats], false),
+        "contexts": contexts_to_json(&[stats], false),
         "ra_open_file_metrics": {},
         "metrics_gc_queue_length": {},
     });
     let journal = &stats.journal;
     let counts = json!({
-        "rabbitmq_version": version::COMPATIBLE,
-        "erlang_version": version::ERLANG,
-        "erlang_full_version": version::ERLANG_FULL,
-        "crypto_lib_version": version::CRYPTO,
-        "product_name": version::PRODUCT,
-        "product_version": version::OWN,
-        "io_sync_avg_time": milliseconds(journal.sync_micros, journal.syncs),
+        "rabbitmq_version": version::RABBITMQ_VERSION,
+        "erlang_version": version::ERLANG_VERSION,
+        "erlang_full_version": version::ERLANG_FULL_VERSION,
+        "crypto_lib_version": version::CRYPTO_LIBRARY,
+        "product_name": version::PRODUCT_NAME,
+        "product_version": version::PRODUCT_VERSION,
+        "io_sync_avg_time": mean_millis(journal.sync_micros, journal.syncs),
         "gc_num": 0,
         "gc_bytes_reclaimed": 0,
         "context_switches": 0,
     });
     if let (Value::Object(item), Value::Object(counts)) = (&mut item, counts) {
         item.extend(counts);
-        for (name, value) in NUMBERS {
-            let rate =
-                rates.change(|sample| Some(value(sample.nodes.get(&stats.name)?.stats.as_ref()?)));
+        for (name, value) in FIELDS_WITH_RATES {
+            let rate = rates
+                .signed_rate(|sample| Some(value(sample.nodes.get(&stats.name)?.stats.as_ref()?)));
             item.insert(name.to_owned(), json!(value(stats)));
-            item.insert(format!("{name}_details"), details(rate));
+            item.insert(format!("{name}_details"), rate_details(rate));
         }
     }
     item
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a mean is shown with a few digits")]
-fn milliseconds(micros: u64, count: u64) -> f64 {
+fn mean_millis(micros: u64, count: u64) -> f64 {
     if count == 0 { 0.0 } else { micros as f64 / count as f64 / 1000.0 }
 }

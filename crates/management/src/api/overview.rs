@@ -2,24 +2,24 @@
 
 use serde_json::{Map, Value, json};
 
-use super::call::Call;
-use super::vhosts::Totals;
+use super::context::RequestContext;
+use super::vhosts::VhostTotals;
 use super::{nodes, stats};
-use crate::http::answer::Answer;
-use crate::http::failure::Outcome;
+use crate::admin_request::StatsQuery;
+use crate::http::error::ApiResult;
 use crate::http::list;
-use crate::inquiry::Wanted;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
-use crate::sampler::{Depth, Pair, Rates, details};
+use crate::sampler::{QueueDepth, Rates, SamplePair, rate_details};
 use crate::version;
 use crate::view::counters::{ChurnCounters, MessageCounters};
 use crate::view::node::NodeStats;
 
-/// A total by name.
-type Churn = (&'static str, fn(&ChurnCounters) -> u64);
+/// A JSON field name and the accessor for its value.
+type ChurnField = (&'static str, fn(&ChurnCounters) -> u64);
 
-/// RabbitMQ's names of comings and goings.
-const CHURN: [Churn; 7] = [
+/// The fields of `churn_rates`, named as in RabbitMQ.
+const CHURN_FIELDS: [ChurnField; 7] = [
     ("connection_created", |churn| churn.connection_created),
     ("connection_closed", |churn| churn.connection_closed),
     ("channel_created", |churn| churn.channel_created),
@@ -29,63 +29,71 @@ const CHURN: [Churn; 7] = [
     ("queue_deleted", |churn| churn.queue_deleted),
 ];
 
-/// `GET /overview`. Who does not see the whole cluster gets the totals of what he sees, and nothing of
-/// the nodes.
-pub(super) async fn get<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    let sees_all = call.user.is_monitor();
-    let node = call.node.stats();
-    let vhosts = call.watched();
-    let census = call.node.census(Wanted::ALL).await;
-    let connections = census.connections.iter().filter(|one| call.sees_client(&one.user)).count();
-    let channels = census.channels.iter().filter(|one| call.sees_client(&one.user)).count();
-    let consumers = census.consumers().count();
-    let queues: usize = vhosts.iter().map(|vhost| call.state.queue_count(&vhost.name)).sum();
-    let exchanges: usize =
-        vhosts.iter().map(|vhost| call.state.exchanges(&vhost.name).count()).sum();
-    let mut churned = ChurnCounters::default();
-    let mut of_nodes = MessageCounters::default();
-    for of_node in census.nodes.values() {
-        of_nodes.add(&of_node.messages);
-        churned.add(&of_node.churn);
+/// `GET /overview`. Users without monitoring access get the totals of their own virtual hosts and
+/// no node details.
+pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    let is_monitor = cx.user.is_monitor();
+    let node = cx.node.stats();
+    let vhosts = cx.monitored_vhosts();
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
+    let connections = cluster_stats
+        .connections
+        .iter()
+        .filter(|connection| cx.can_view_user(&connection.user))
+        .count();
+    let channels =
+        cluster_stats.channels.iter().filter(|channel| cx.can_view_user(&channel.user)).count();
+    let consumers = cluster_stats.consumers().count();
+    let queues: usize = vhosts.iter().map(|vhost| cx.state.queue_count(&vhost.name)).sum();
+    let exchanges: usize = vhosts.iter().map(|vhost| cx.state.exchanges(&vhost.name).count()).sum();
+    let mut churn_totals = ChurnCounters::default();
+    let mut message_totals = MessageCounters::default();
+    for info in cluster_stats.nodes.values() {
+        message_totals.add(&info.messages);
+        churn_totals.add(&info.churn);
     }
-    let mut totals = Totals::default();
-    totals.add_clients(&census.nodes, &vhosts);
-    for (id, queue) in census.queues {
+    let mut totals = VhostTotals::default();
+    totals.add_clients(&cluster_stats.nodes, &vhosts);
+    for (id, queue) in cluster_stats.queues {
         let queue = queue.stats;
-        let Some(entry) = call.state.queue_by_id(id) else { continue };
-        if call.watches(&entry.vhost) {
-            totals.add(&queue.counters, Depth::of(&queue));
+        let Some(entry) = cx.state.queue_by_id(id) else { continue };
+        if cx.can_monitor_vhost(&entry.vhost) {
+            totals.add_queue(&queue.counters, QueueDepth::from_stats(&queue));
         }
     }
-    if sees_all {
-        // Of queues that are gone, too, and what no queue took.
-        totals.messages = of_nodes;
+    if is_monitor {
+        // Node-wide counters also cover deleted queues and unroutable messages.
+        totals.messages = message_totals;
     }
-    let rates = &*call.rates;
+    let rates = &*cx.rates;
     let sampled = rates.map(|sample| {
-        if sees_all { Totals::of_all(sample) } else { Totals::of_sample(call, &vhosts, sample) }
+        if is_monitor {
+            VhostTotals::sampled_for_cluster(sample)
+        } else {
+            VhostTotals::sampled_for_vhosts(cx, &vhosts, sample)
+        }
     });
-    let mut message_stats = stats::sums(&totals.messages, &sampled, |sum| &sum.messages);
-    // What is remembered is of the whole cluster.
+    let mut message_stats = stats::for_totals(&totals.messages, &sampled, |sum| &sum.messages);
+    // The history is cluster-wide, so it requires monitoring access.
     let age = |key: &str| {
-        let age = call.query.get(key).filter(|_| sees_all);
+        let age = cx.query.get(key).filter(|_| is_monitor);
         age.and_then(|age| age.parse::<u64>().ok())
     };
     if let Some(age_s) = age("msg_rates_age") {
         stats::add_history(&mut message_stats, rates, age_s);
     }
     let mut item = json!({
-        "management_version": version::COMPATIBLE,
-        "rabbitmq_version": version::COMPATIBLE,
-        "erlang_version": version::ERLANG,
-        "erlang_full_version": version::ERLANG_FULL,
-        "crypto_lib_version": version::CRYPTO,
-        "product_name": version::PRODUCT,
-        "product_version": version::OWN,
+        "management_version": version::RABBITMQ_VERSION,
+        "rabbitmq_version": version::RABBITMQ_VERSION,
+        "erlang_version": version::ERLANG_VERSION,
+        "erlang_full_version": version::ERLANG_FULL_VERSION,
+        "crypto_lib_version": version::CRYPTO_LIBRARY,
+        "product_name": version::PRODUCT_NAME,
+        "product_version": version::PRODUCT_VERSION,
         "rates_mode": "basic",
         "sample_retention_policies": {"global": [600], "basic": [], "detailed": []},
         "cluster_name": node.cluster_name,
-        "cluster_tags": cluster_tags(call),
+        "cluster_tags": cluster_tags(cx),
         "node_tags": {},
         "release_series_support_status": "supported",
         "statistics_db_event_queue": 0,
@@ -102,29 +110,34 @@ pub(super) async fn get<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
         },
         "queue_totals": queue_totals(totals.depth, &sampled, rates, age("lengths_age")),
         "message_stats": message_stats,
-        "churn_rates": churn(&churned, rates),
+        "churn_rates": churn(&churn_totals, rates),
     });
-    if sees_all {
-        let all: Vec<&NodeStats> =
-            census.nodes.values().filter_map(|of_node| of_node.stats.as_ref()).collect();
+    if is_monitor {
+        let node_stats: Vec<&NodeStats> =
+            cluster_stats.nodes.values().filter_map(|info| info.stats.as_ref()).collect();
         item["node"] = json!(node.name);
-        item["listeners"] = nodes::listeners(&all);
-        item["contexts"] = nodes::contexts(&all, true);
+        item["listeners"] = nodes::listeners_to_json(&node_stats);
+        item["contexts"] = nodes::contexts_to_json(&node_stats, true);
         item["object_totals"]["consumers"] = json!(consumers);
     }
-    Ok(list::one(item, &call.query))
+    Ok(list::respond_one(item, &cx.query))
 }
 
-fn cluster_tags<N: Node>(call: &Call<'_, N>) -> Value {
-    let parameter = call.state.global_parameter("cluster_tags");
+fn cluster_tags<N: Node>(cx: &RequestContext<'_, N>) -> Value {
+    let parameter = cx.state.global_parameter("cluster_tags");
     match parameter.map(|parameter| &parameter.value) {
         Some(tags @ Value::Object(_)) => tags.clone(),
         _ => json!({}),
     }
 }
 
-fn queue_totals(depth: Depth, sampled: &Pair<Totals>, rates: &Rates, age_s: Option<u64>) -> Value {
-    type Field = (&'static str, fn(&Depth) -> u64);
+fn queue_totals(
+    depth: QueueDepth,
+    sampled: &SamplePair<VhostTotals>,
+    rates: &Rates,
+    age_s: Option<u64>,
+) -> Value {
+    type Field = (&'static str, fn(&QueueDepth) -> u64);
     let fields: [Field; 3] = [
         ("messages", |depth| depth.total),
         ("messages_ready", |depth| depth.ready),
@@ -132,7 +145,7 @@ fn queue_totals(depth: Depth, sampled: &Pair<Totals>, rates: &Rates, age_s: Opti
     ];
     let mut totals = Map::new();
     for (name, value) in fields {
-        let mut details = details(sampled.change(|sum| value(&sum.depth)));
+        let mut details = rate_details(sampled.signed_rate(|sum| value(&sum.depth)));
         if let Some(age_s) = age_s {
             stats::add_samples(&mut details, &rates.history(age_s, |_, depth| value(depth)));
         }
@@ -144,21 +157,24 @@ fn queue_totals(depth: Depth, sampled: &Pair<Totals>, rates: &Rates, age_s: Opti
 
 fn churn(churn: &ChurnCounters, rates: &Rates) -> Value {
     let mut object = Map::new();
-    for (name, value) in CHURN {
-        let rate = rates.of(|sample| Some(value(&sample.churn)));
+    for (name, value) in CHURN_FIELDS {
+        let rate = rates.counter_rate(|sample| Some(value(&sample.churn)));
         object.insert(name.to_owned(), json!(value(churn)));
-        object.insert(format!("{name}_details"), details(rate));
+        object.insert(format!("{name}_details"), rate_details(rate));
     }
     Value::Object(object)
 }
 
-/// A time as RabbitMQ writes it: `2026-01-31T12:00:00.000+00:00`, always UTC.
-pub(super) fn date(at_ms: u64) -> String {
+/// Formats milliseconds since the Unix epoch as RabbitMQ does: `2026-01-31T12:00:00.000+00:00`,
+/// always in UTC.
+pub(super) fn format_timestamp(at_ms: u64) -> String {
     let seconds = at_ms / 1000;
     let (days, time) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = civil(days);
+    let (year, month, day) = civil_from_days(days);
     let digits = |number: u64, count: u32| {
-        (0..count).rev().map(move |at| char::from(b'0' + (number / 10_u64.pow(at) % 10) as u8))
+        (0..count)
+            .rev()
+            .map(move |exponent| char::from(b'0' + (number / 10_u64.pow(exponent) % 10) as u8))
     };
     let mut text = String::with_capacity(29);
     let parts = [
@@ -170,16 +186,16 @@ pub(super) fn date(at_ms: u64) -> String {
         (time % 60, 2, "."),
         (at_ms % 1000, 3, "+00:00"),
     ];
-    for (number, count, behind) in parts {
+    for (number, count, suffix) in parts {
         text.extend(digits(number, count));
-        text.push_str(behind);
+        text.push_str(suffix);
     }
     text
 }
 
 /// The Gregorian date of a number of days since 1970-01-01 (Howard Hinnant, "chrono-Compatible
 /// Low-Level Date Algorithms"): years begin in March, so that the leap day comes last.
-fn civil(days: u64) -> (u64, u64, u64) {
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;
     let day_of_era = days % 146_097;
@@ -198,8 +214,8 @@ mod tests {
 
     #[test]
     fn dates_are_gregorian() {
-        assert_eq!(date(0), "1970-01-01T00:00:00.000+00:00");
-        assert_eq!(date(951_782_400_123), "2000-02-29T00:00:00.123+00:00");
-        assert_eq!(date(1_767_225_599_000), "2025-12-31T23:59:59.000+00:00");
+        assert_eq!(format_timestamp(0), "1970-01-01T00:00:00.000+00:00");
+        assert_eq!(format_timestamp(951_782_400_123), "2000-02-29T00:00:00.123+00:00");
+        assert_eq!(format_timestamp(1_767_225_599_000), "2025-12-31T23:59:59.000+00:00");
     }
 }

@@ -4,121 +4,129 @@ use metadata::command::Command;
 use metadata::objects::parameter::{GlobalParameter, Parameter};
 use serde_json::{Value, json};
 
-use super::call::Call;
-use super::resource::PolicyList;
+use super::context::RequestContext;
+use super::resource::PolicyKind;
 use super::{limits, policies};
-use crate::http::answer::Answer;
-use crate::http::body::{Body, missing};
-use crate::http::failure::{Failure, Outcome};
+use crate::http::body::{JsonBody, missing_field};
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
 
-/// Components that parameters may belong to: none. Those of shovels and federation are refused as by
-/// a RabbitMQ without these plugins, since nothing would act on them.
+/// Supported parameter components. Shovel and federation parameters would have no effect, so they
+/// are refused as in RabbitMQ without those plugins.
 const COMPONENTS: [&str; 0] = [];
 
 /// `GET /parameters`, `/parameters/COMPONENT`, `/parameters/COMPONENT/VHOST`.
 pub(super) fn list<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     component: Option<&str>,
     vhost: Option<&str>,
-) -> Outcome<Answer> {
-    call.policymaker()?;
-    let vhosts = call.vhosts(vhost)?;
-    let parameters = vhosts.iter().flat_map(|vhost| of_vhost(call, &vhost.name));
-    let wanted = |item: &Value| component.is_none_or(|component| item["component"] == component);
-    list::respond(parameters.filter(wanted), &call.query)
+) -> ApiResult<ApiResponse> {
+    cx.require_policymaker()?;
+    let vhosts = cx.visible_vhosts(vhost)?;
+    let parameters = vhosts.iter().flat_map(|vhost| vhost_parameters(cx, &vhost.name));
+    let is_selected =
+        |item: &Value| component.is_none_or(|component| item["component"] == component);
+    list::respond(parameters.filter(is_selected), &cx.query)
 }
 
 /// `GET /parameters/COMPONENT/VHOST/NAME`.
 pub(super) fn get<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     component: &str,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.policymaker_in(vhost)?;
-    let mut all = of_vhost(call, vhost).into_iter();
+) -> ApiResult<ApiResponse> {
+    cx.require_policymaker_in(vhost)?;
+    let mut all = vhost_parameters(cx, vhost).into_iter();
     let found = all.find(|item| item["component"] == component && item["name"] == name);
-    Ok(list::one(found.ok_or_else(Failure::not_found)?, &call.query))
+    Ok(list::respond_one(found.ok_or_else(ApiError::not_found)?, &cx.query))
 }
 
-/// The parameters of a virtual host as they are listed and exported. Its limits and operator policies,
-/// which have commands of their own here, are parameters to RabbitMQ.
-pub(super) fn of_vhost<N: Node>(call: &Call<'_, N>, vhost: &str) -> Vec<Value> {
-    let show = |component: &str, name: &str, value: Value| json!({"component": component, "vhost": vhost, "name": name, "value": value});
-    let own = call.state.parameters(vhost);
-    let mut items: Vec<Value> =
-        own.map(|one| show(&one.component, &one.name, one.value.clone())).collect();
-    let limits = limits::vhost_limits(call, vhost);
+/// The parameters of a virtual host, for listings and exports. Includes limits and operator
+/// policies, which RabbitMQ models as parameters.
+pub(super) fn vhost_parameters<N: Node>(cx: &RequestContext<'_, N>, vhost: &str) -> Vec<Value> {
+    let to_json = |component: &str, name: &str, value: Value| json!({"component": component, "vhost": vhost, "name": name, "value": value});
+    let stored = cx.state.parameters(vhost);
+    let mut items: Vec<Value> = stored
+        .map(|parameter| to_json(&parameter.component, &parameter.name, parameter.value.clone()))
+        .collect();
+    let limits = limits::vhost_limits(cx, vhost);
     if !limits.is_empty() {
-        items.push(show("vhost-limits", "limits", Value::Object(limits)));
+        items.push(to_json("vhost-limits", "limits", Value::Object(limits)));
     }
-    items.extend(call.state.operator_policies(vhost).map(|policy| {
-        let mut value = policies::show(policy);
+    items.extend(cx.state.operator_policies(vhost).map(|policy| {
+        let mut value = policies::to_json(policy);
         if let Value::Object(fields) = &mut value {
             fields.retain(|name, _| name != "vhost" && name != "name");
         }
-        show("operator_policy", &policy.name, value)
+        to_json("operator_policy", &policy.name, value)
     }));
     items
 }
 
 /// `PUT /parameters/COMPONENT/VHOST/NAME`.
 pub(super) async fn put<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     component: &str,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.policymaker_in(vhost)?;
-    let value = call.body.get("value").cloned().ok_or_else(|| missing("value"))?;
-    // What has commands of its own here is a parameter to RabbitMQ.
+) -> ApiResult<ApiResponse> {
+    cx.require_policymaker_in(vhost)?;
+    let value = cx.body.get("value").cloned().ok_or_else(|| missing_field("value"))?;
+    // RabbitMQ models limits and operator policies as parameters; here they have dedicated
+    // commands.
     match (component, &value) {
         ("vhost-limits", Value::Object(limits)) => {
-            return limits::put_all(call, vhost, &Body::from(limits.clone())).await;
+            return limits::put_all(cx, vhost, &JsonBody::from(limits.clone())).await;
         }
         ("operator_policy", Value::Object(policy)) => {
-            call.administrator()?;
-            let policy = policies::parse(&Body::from(policy.clone()), vhost, name)?;
+            cx.require_administrator()?;
+            let policy = policies::parse(&JsonBody::from(policy.clone()), vhost, name)?;
             let command = Command::PutOperatorPolicy(policy);
-            return Ok(Answer::put(call.node.submit(command, call.by()).await?));
+            return Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?));
         }
         _ => {}
     }
     let parameter = parse(component, vhost, name, value)?;
-    Ok(Answer::put(call.node.submit(Command::PutParameter(parameter), call.by()).await?))
+    Ok(ApiResponse::for_put(cx.node.submit(Command::PutParameter(parameter), cx.username()).await?))
 }
 
 /// `DELETE /parameters/COMPONENT/VHOST/NAME`.
 pub(super) async fn delete<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     component: &str,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.policymaker_in(vhost)?;
+) -> ApiResult<ApiResponse> {
+    cx.require_policymaker_in(vhost)?;
     match component {
-        "vhost-limits" => return limits::delete_all(call, vhost).await,
+        "vhost-limits" => return limits::delete_all(cx, vhost).await,
         "operator_policy" => {
-            return policies::delete(call, PolicyList::Operators, vhost, name).await;
+            return policies::delete(cx, PolicyKind::Operator, vhost, name).await;
         }
         _ => {}
     }
-    call.state.parameter(component, vhost, name).ok_or_else(Failure::not_found)?;
+    cx.state.parameter(component, vhost, name).ok_or_else(ApiError::not_found)?;
     let command = Command::DeleteParameter {
         component: component.into(),
         vhost: vhost.into(),
         name: name.into(),
     };
-    call.node.submit(command, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// A parameter of a known component.
-pub(super) fn parse(component: &str, vhost: &str, name: &str, value: Value) -> Outcome<Parameter> {
+/// Builds a parameter. Fails with 400 for an unsupported component.
+pub(super) fn parse(
+    component: &str,
+    vhost: &str,
+    name: &str,
+    value: Value,
+) -> ApiResult<Parameter> {
     if !COMPONENTS.contains(&component) {
-        return Err(Failure::bad_request(format!(
+        return Err(ApiError::bad_request(format!(
             "Validation failed\n\ncomponent {component} not found\n"
         )));
     }
@@ -126,37 +134,45 @@ pub(super) fn parse(component: &str, vhost: &str, name: &str, value: Value) -> O
 }
 
 /// `GET /global-parameters`.
-pub(super) fn list_global<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.policymaker()?;
-    let items = call.state.global_parameters().map(|parameter| show_global(parameter));
-    list::respond(items, &call.query)
+pub(super) fn list_global<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_policymaker()?;
+    let items = cx.state.global_parameters().map(|parameter| global_to_json(parameter));
+    list::respond(items, &cx.query)
 }
 
 /// `GET /global-parameters/NAME`.
-pub(super) fn get_global<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.policymaker()?;
-    let found = call.state.global_parameter(name).ok_or_else(Failure::not_found)?;
-    Ok(list::one(show_global(found), &call.query))
+pub(super) fn get_global<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_policymaker()?;
+    let found = cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
+    Ok(list::respond_one(global_to_json(found), &cx.query))
 }
 
 /// `PUT /global-parameters/NAME`.
-pub(super) async fn put_global<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let value = call.body.get("value").cloned().ok_or_else(|| missing("value"))?;
+pub(super) async fn put_global<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let value = cx.body.get("value").cloned().ok_or_else(|| missing_field("value"))?;
     let command = Command::PutGlobalParameter(GlobalParameter { name: name.into(), value });
-    Ok(Answer::put(call.node.submit(command, call.by()).await?))
+    Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
 }
 
 /// `DELETE /global-parameters/NAME`.
-pub(super) async fn delete_global<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    call.state.global_parameter(name).ok_or_else(Failure::not_found)?;
+pub(super) async fn delete_global<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
     let command = Command::DeleteGlobalParameter { name: name.into() };
-    call.node.submit(command, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// A parameter of the cluster as it is listed and exported.
-pub(super) fn show_global(parameter: &GlobalParameter) -> Value {
+pub(super) fn global_to_json(parameter: &GlobalParameter) -> Value {
     json!({"name": &*parameter.name, "value": parameter.value})
 }

@@ -4,106 +4,110 @@ use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
 use serde_json::{Value, json};
 
-use super::call::Call;
-use super::resource::PolicyList;
-use crate::http::answer::Answer;
-use crate::http::body::{Body, missing};
-use crate::http::failure::{Failure, Outcome};
+use super::context::RequestContext;
+use super::resource::PolicyKind;
+use crate::http::body::{JsonBody, missing_field};
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
 
 /// `GET /policies`, `/policies/VHOST`.
 pub(super) fn list<N: Node>(
-    call: &Call<'_, N>,
-    which: PolicyList,
+    cx: &RequestContext<'_, N>,
+    kind: PolicyKind,
     vhost: Option<&str>,
-) -> Outcome<Answer> {
-    let vhosts = call.vhosts(vhost)?;
-    let items = vhosts.iter().flat_map(|vhost| match which {
-        PolicyList::Users => call.state.policies(&vhost.name).map(show).collect::<Vec<_>>(),
-        PolicyList::Operators => call.state.operator_policies(&vhost.name).map(show).collect(),
+) -> ApiResult<ApiResponse> {
+    let vhosts = cx.visible_vhosts(vhost)?;
+    let items = vhosts.iter().flat_map(|vhost| match kind {
+        PolicyKind::Regular => cx.state.policies(&vhost.name).map(to_json).collect::<Vec<_>>(),
+        PolicyKind::Operator => cx.state.operator_policies(&vhost.name).map(to_json).collect(),
     });
-    list::respond(items, &call.query)
+    list::respond(items, &cx.query)
 }
 
 /// `GET /policies/VHOST/NAME`.
 pub(super) fn get<N: Node>(
-    call: &Call<'_, N>,
-    which: PolicyList,
+    cx: &RequestContext<'_, N>,
+    kind: PolicyKind,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.visible(vhost)?;
-    Ok(list::one(show(find(call, which, vhost, name)?), &call.query))
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_visible(vhost)?;
+    Ok(list::respond_one(to_json(find(cx, kind, vhost, name)?), &cx.query))
 }
 
 /// `PUT /policies/VHOST/NAME`.
 pub(super) async fn put<N: Node>(
-    call: &Call<'_, N>,
-    which: PolicyList,
+    cx: &RequestContext<'_, N>,
+    kind: PolicyKind,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    allowed(call, which, vhost)?;
-    let policy = parse(&call.body, vhost, name)?;
-    let command = match which {
-        PolicyList::Users => Command::PutPolicy(policy),
-        PolicyList::Operators => Command::PutOperatorPolicy(policy),
+) -> ApiResult<ApiResponse> {
+    authorize_change(cx, kind, vhost)?;
+    let policy = parse(&cx.body, vhost, name)?;
+    let command = match kind {
+        PolicyKind::Regular => Command::PutPolicy(policy),
+        PolicyKind::Operator => Command::PutOperatorPolicy(policy),
     };
-    Ok(Answer::put(call.node.submit(command, call.by()).await?))
+    Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
 }
 
 /// `DELETE /policies/VHOST/NAME`.
 pub(super) async fn delete<N: Node>(
-    call: &Call<'_, N>,
-    which: PolicyList,
+    cx: &RequestContext<'_, N>,
+    kind: PolicyKind,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    allowed(call, which, vhost)?;
-    find(call, which, vhost, name)?;
+) -> ApiResult<ApiResponse> {
+    authorize_change(cx, kind, vhost)?;
+    find(cx, kind, vhost, name)?;
     let (vhost, name) = (vhost.into(), name.into());
-    let command = match which {
-        PolicyList::Users => Command::DeletePolicy { vhost, name },
-        PolicyList::Operators => Command::DeleteOperatorPolicy { vhost, name },
+    let command = match kind {
+        PolicyKind::Regular => Command::DeletePolicy { vhost, name },
+        PolicyKind::Operator => Command::DeleteOperatorPolicy { vhost, name },
     };
-    call.node.submit(command, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-fn allowed<N: Node>(call: &Call<'_, N>, which: PolicyList, vhost: &str) -> Outcome<()> {
-    match which {
-        PolicyList::Users => call.policymaker_in(vhost),
-        PolicyList::Operators => {
-            call.administrator()?;
-            call.exists(vhost)
+fn authorize_change<N: Node>(
+    cx: &RequestContext<'_, N>,
+    kind: PolicyKind,
+    vhost: &str,
+) -> ApiResult<()> {
+    match kind {
+        PolicyKind::Regular => cx.require_policymaker_in(vhost),
+        PolicyKind::Operator => {
+            cx.require_administrator()?;
+            cx.require_vhost_exists(vhost)
         }
     }
 }
 
 fn find<'a, N: Node>(
-    call: &'a Call<'_, N>,
-    which: PolicyList,
+    cx: &'a RequestContext<'_, N>,
+    kind: PolicyKind,
     vhost: &str,
     name: &str,
-) -> Outcome<&'a Policy> {
-    let found = match which {
-        PolicyList::Users => call.state.policy(vhost, name),
-        PolicyList::Operators => call.state.operator_policy(vhost, name),
+) -> ApiResult<&'a Policy> {
+    let found = match kind {
+        PolicyKind::Regular => cx.state.policy(vhost, name),
+        PolicyKind::Operator => cx.state.operator_policy(vhost, name),
     };
-    found.ok_or_else(Failure::not_found)
+    found.ok_or_else(ApiError::not_found)
 }
 
-/// Reads a policy out of a request or out of definitions.
-pub(super) fn parse(body: &Body, vhost: &str, name: &str) -> Outcome<Policy> {
+/// Parses a policy from a request body or a definitions entry.
+pub(super) fn parse(body: &JsonBody, vhost: &str, name: &str) -> ApiResult<Policy> {
     if body.get("definition").is_none() {
-        return Err(missing("definition"));
+        return Err(missing_field("definition"));
     }
-    let apply_to = match body.text_or("apply-to", Some(""))?.as_str() {
+    let apply_to = match body.string_or("apply-to", Some(""))?.as_str() {
         "" => ApplyTo::All,
-        word => ApplyTo::parse(word).ok_or_else(|| {
-            Failure::bad_request(format!(
-                "Validation failed\n\napply-to '{word}' unrecognised; should be one of: 'queues', \
+        value => ApplyTo::parse(value).ok_or_else(|| {
+            ApiError::bad_request(format!(
+                "Validation failed\n\napply-to '{value}' unrecognised; should be one of: 'queues', \
                  'classic_queues',  'quorum_queues', 'streams', 'exchanges', or 'all'\n"
             ))
         })?,
@@ -111,15 +115,14 @@ pub(super) fn parse(body: &Body, vhost: &str, name: &str) -> Outcome<Policy> {
     Ok(Policy {
         vhost: vhost.into(),
         name: name.into(),
-        pattern: body.text("pattern")?,
+        pattern: body.string("pattern")?,
         apply_to,
         definition: body.object("definition")?,
         priority: body.integer("priority")?.unwrap_or(0),
     })
 }
 
-/// A policy as it is listed.
-pub(super) fn show(policy: &Policy) -> Value {
+pub(super) fn to_json(policy: &Policy) -> Value {
     json!({
         "vhost": &*policy.vhost,
         "name": &*policy.name,

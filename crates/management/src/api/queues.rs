@@ -8,118 +8,142 @@ use amq_protocol_types::AMQPValue;
 use metadata::objects::queue::Queue;
 use serde_json::{Value, json};
 
-use self::row::{Definition, Lister};
-use super::call::Call;
+use self::row::{DefinitionRow, RowBuilder};
 use super::consumers;
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
-use crate::http::object::Item;
+use super::context::RequestContext;
+use crate::admin_request::StatsQuery;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::object::ListItem;
+use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
-use crate::inquiry::Wanted;
 use crate::node::Node;
-use crate::view::topology::{QueueDeclaration, QueueDeletion};
+use crate::view::declaration::{QueueDeclaration, QueueDeletion};
 
 /// `GET /queues`, `/queues/VHOST`.
-pub(super) async fn list<N: Node>(call: &Call<'_, N>, vhost: Option<&str>) -> Outcome<Answer> {
-    let vhosts = call.vhosts(vhost)?;
-    let queues = vhosts.iter().flat_map(|vhost| call.state.queues(&vhost.name));
-    if call.query.is_true("disable_stats") && !call.query.is_true("enable_queue_totals") {
-        // The topology does not know which node leads a queue or which members are online.
-        let census = call.node.census(Wanted { head_timestamps: false, ..Wanted::QUEUES }).await;
+pub(super) async fn list<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: Option<&str>,
+) -> ApiResult<ApiResponse> {
+    let vhosts = cx.visible_vhosts(vhost)?;
+    let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
+    if cx.query.is_true("disable_stats") && !cx.query.is_true("enable_queue_totals") {
+        // The metadata does not record which node leads a queue or which members are online.
+        let cluster_stats = cx
+            .node
+            .cluster_stats(StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES })
+            .await;
         let items = queues.filter_map(|queue| {
-            let place = Arc::clone(&census.queues.get(&queue.id)?.place);
-            Some(Definition::of(&call.state, queue, place))
+            let placement = Arc::clone(&cluster_stats.queues.get(&queue.id)?.placement);
+            Some(DefinitionRow::new(&cx.state, queue, placement))
         });
-        return list::respond(items, &call.query);
+        return list::respond(items, &cx.query);
     }
-    let lister = lister(call, Wanted::QUEUES).await;
-    if list::is_whole(&call.query) {
-        return Ok(list::whole_in_pieces(lister.all(queues.cloned().collect())));
+    let builder = row_builder(cx, StatsQuery::QUEUES).await;
+    if list::is_plain_query(&cx.query) {
+        return Ok(list::respond_streaming(builder.stream_rows(queues.cloned().collect())));
     }
-    list::respond(queues.filter_map(|queue| lister.row(queue)), &call.query)
+    list::respond(queues.filter_map(|queue| builder.row(queue)), &cx.query)
 }
 
-async fn lister<N: Node>(call: &Call<'_, N>, wanted: Wanted) -> Lister {
-    let census = call.node.census(wanted).await;
-    Lister { census, state: Arc::clone(&call.state), rates: Arc::clone(&call.rates) }
+async fn row_builder<N: Node>(cx: &RequestContext<'_, N>, query: StatsQuery) -> RowBuilder {
+    let cluster_stats = cx.node.cluster_stats(query).await;
+    RowBuilder { cluster_stats, state: Arc::clone(&cx.state), rates: Arc::clone(&cx.rates) }
 }
 
 /// `GET /queues/VHOST/NAME`.
-pub(super) async fn get<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    let queue = find(call, vhost, name)?;
-    let lister = lister(call, Wanted::queue(queue.id)).await;
-    let shown: Value = lister.census.consumers().map(consumers::show).collect();
-    let mut item = lister.row(queue).ok_or_else(Failure::not_found)?.value();
-    item["consumer_details"] = shown;
+pub(super) async fn get<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let queue = find(cx, vhost, name)?;
+    let builder = row_builder(cx, StatsQuery::queue(queue.id)).await;
+    let consumer_details: Value =
+        builder.cluster_stats.consumers().map(consumers::to_json).collect();
+    let mut item = builder.row(queue).ok_or_else(ApiError::not_found)?.into_value();
+    item["consumer_details"] = consumer_details;
     item["incoming"] = json!([]);
     item["deliveries"] = json!([]);
-    Ok(list::one(item, &call.query))
+    Ok(list::respond_one(item, &cx.query))
 }
 
 /// `PUT /queues/VHOST/NAME`.
-pub(super) async fn put<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    call.inside(vhost)?;
-    let queue = http::name::name("queue", name.to_owned())?;
-    let mut arguments = table::from_json(&call.body.object("arguments")?)?;
-    // rabbitmqadmin sends the type beside the arguments.
-    if call.body.get("queue_type").is_some() && !arguments.contains_key("x-queue-type") {
-        let kind = AMQPValue::LongString(call.body.text("queue_type")?.into());
+pub(super) async fn put<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_access(vhost)?;
+    let queue = http::name::validate_name("queue", name.to_owned())?;
+    let mut arguments = table::from_json(&cx.body.object("arguments")?)?;
+    // rabbitmqadmin sends the type as a top-level field instead of an argument.
+    if cx.body.get("queue_type").is_some() && !arguments.contains_key("x-queue-type") {
+        let kind = AMQPValue::LongString(cx.body.string("queue_type")?.into());
         arguments.insert("x-queue-type".into(), kind);
     }
     let declaration = QueueDeclaration {
         vhost: vhost.to_owned(),
         queue,
-        durable: call.body.flag("durable", false)?,
-        auto_delete: call.body.flag("auto_delete", false)?,
+        durable: cx.body.bool_or("durable", false)?,
+        auto_delete: cx.body.bool_or("auto_delete", false)?,
         arguments,
-        user: call.by().to_owned(),
+        user: cx.username().to_owned(),
     };
-    Ok(Answer::put(call.node.declare_queue(declaration).await?))
+    Ok(ApiResponse::for_put(cx.node.declare_queue(declaration).await?))
 }
 
 /// `DELETE /queues/VHOST/NAME`.
 pub(super) async fn delete<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    call.inside(vhost)?;
-    find(call, vhost, name)?;
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_access(vhost)?;
+    find(cx, vhost, name)?;
     let deletion = QueueDeletion {
         vhost: vhost.to_owned(),
         queue: name.to_owned(),
-        if_unused: call.query.is_true("if-unused"),
-        if_empty: call.query.is_true("if-empty"),
-        user: call.by().to_owned(),
+        if_unused: cx.query.is_true("if-unused"),
+        if_empty: cx.query.is_true("if-empty"),
+        user: cx.username().to_owned(),
     };
-    call.node.delete_queue(deletion).await?;
-    Ok(Answer::Done)
+    cx.node.delete_queue(deletion).await?;
+    Ok(ApiResponse::NoContent)
 }
 
 /// `DELETE /queues/VHOST/NAME/contents`.
-pub(super) async fn purge<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    call.inside(vhost)?;
-    find(call, vhost, name)?;
-    call.node.purge_queue(vhost, name, call.by()).await?;
-    Ok(Answer::Done)
+pub(super) async fn purge<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_access(vhost)?;
+    find(cx, vhost, name)?;
+    cx.node.purge_queue(vhost, name, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// `POST /queues/VHOST/NAME/actions`: those of mirrored queues, which are no more.
-pub(super) fn act<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    call.inside(vhost)?;
-    find(call, vhost, name)?;
-    match call.body.text("action")?.as_str() {
-        "sync" | "cancel_sync" => Ok(Answer::Done),
-        other => Err(Failure::bad_request(format!("not_an_action: {other}"))),
+/// `POST /queues/VHOST/NAME/actions`. The actions applied to mirrored queues; they are accepted and
+/// ignored.
+pub(super) fn run_action<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_vhost_access(vhost)?;
+    find(cx, vhost, name)?;
+    match cx.body.string("action")?.as_str() {
+        "sync" | "cancel_sync" => Ok(ApiResponse::NoContent),
+        other => Err(ApiError::bad_request(format!("not_an_action: {other}"))),
     }
 }
 
-/// A queue that may be seen.
+/// Looks up a queue that the user may view.
 pub(super) fn find<'a, N: Node>(
-    call: &'a Call<'_, N>,
+    cx: &'a RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<&'a Queue> {
-    call.visible(vhost)?;
-    call.state.queue(vhost, name).map(AsRef::as_ref).ok_or_else(Failure::not_found)
+) -> ApiResult<&'a Queue> {
+    cx.require_vhost_visible(vhost)?;
+    cx.state.queue(vhost, name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }

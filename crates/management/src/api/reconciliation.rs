@@ -1,37 +1,41 @@
-//! `/reconciliation` and `/queues/quorum/VHOST/NAME/plan`: how the members of quorum queues are kept
-//! as many as wanted.
+//! `/reconciliation` and `/queues/quorum/VHOST/NAME/plan`: membership reconciliation of quorum
+//! queues.
 
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::quorum;
-use crate::http::answer::Answer;
-use crate::http::failure::Outcome;
+use crate::http::error::ApiResult;
 use crate::http::list;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
 
-/// `GET /reconciliation`: one object for each node that answers.
-pub(super) async fn status<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.monitor()?;
-    let reports = call.node.reconciliation().await;
+/// `GET /reconciliation`: returns one report per responding node.
+pub(super) async fn status<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_monitor()?;
+    let reports = cx.node.reconciliation_reports().await;
     let reports = reports.iter().map(|report| json!(report));
-    list::respond(reports, &call.query)
+    list::respond(reports, &cx.query)
 }
 
-/// `POST /reconciliation/now`: all nodes that can be reached look at their queues at once.
-pub(super) async fn now<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.administrator()?;
-    let told = call.node.reconcile_now().await;
-    let rows = told.into_iter().map(|(node, done)| match done {
+/// `POST /reconciliation/now`: starts a pass on every reachable node.
+pub(super) async fn trigger<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let results = cx.node.reconcile_now().await;
+    let rows = results.into_iter().map(|(node, result)| match result {
         Ok(()) => json!({"node": node, "result": "ok"}),
         Err(reason) => json!({"node": node, "result": "error", "reason": reason}),
     });
-    Ok(Answer::Json(Value::Array(rows.collect())))
+    Ok(ApiResponse::Json(Value::Array(rows.collect())))
 }
 
 /// `GET /queues/quorum/VHOST/NAME/plan`.
-pub(super) async fn plan<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    let queue = quorum::find(call, vhost, name)?;
-    let plan = call.node.reconciliation_plan(queue.id).await?;
-    Ok(Answer::Json(json!(plan)))
+pub(super) async fn plan<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    let queue = quorum::find(cx, vhost, name)?;
+    let plan = cx.node.reconciliation_plan(queue.id).await?;
+    Ok(ApiResponse::Json(json!(plan)))
 }

@@ -1,235 +1,252 @@
-//! `/queues/quorum/.../replicas/...`: members of quorum queues that come and go.
+//! `/queues/quorum/.../replicas/...`: adds and removes members of quorum queues.
 
 use std::pin::Pin;
 
 use axum::http::StatusCode;
-use futures_util::StreamExt as _;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::pattern::Matcher;
 use model::id::NodeId;
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::quorum;
-use crate::http::answer::Answer;
-use crate::http::failure::{Failure, Outcome};
-use crate::inquiry::Change;
+use crate::admin_request::MemberChangeResult;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
 use crate::members::MemberError;
 use crate::node::Node;
 use crate::view::raft::RaftRole;
 
-/// Queues that are changed at the same time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_CHANGES: usize = 16;
 
 /// `POST /queues/quorum/VHOST/NAME/replicas/add` with `{"node": NODE}`.
-pub(super) async fn add<N: Node>(call: &Call<'_, N>, vhost: &str, name: &str) -> Outcome<Answer> {
-    allowed(call)?;
-    let queue = quorum::find(call, vhost, name)?;
-    membership(call)?;
-    let node = node(call, &call.body.text("node")?)?;
-    call.node.add_member(queue.id, node).await.map_err(failure)?;
-    Ok(Answer::Done)
-}
-
-/// `DELETE /queues/quorum/VHOST/NAME/replicas/delete` with `{"node": NODE}` and perhaps
-/// `"force": true`.
-pub(super) async fn delete<N: Node>(
-    call: &Call<'_, N>,
+pub(super) async fn add<N: Node>(
+    cx: &RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    allowed(call)?;
-    let queue = quorum::find(call, vhost, name)?;
-    let force = call.body.flag("force", false)?;
-    let nodes = incarnations(call, &call.body.text("node")?)?;
-    let node = member_of(queue, &nodes).unwrap_or(nodes[0]);
-    call.node.delete_member(queue.id, node, force).await.map_err(failure)?;
-    Ok(Answer::Accepted)
+) -> ApiResult<ApiResponse> {
+    authorize(cx)?;
+    let queue = quorum::find(cx, vhost, name)?;
+    validate_membership(cx)?;
+    let node = resolve_node(cx, &cx.body.string("node")?)?;
+    cx.node.add_member(queue.id, node).await.map_err(to_api_error)?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// `DELETE /queues/quorum/VHOST/NAME/replicas/delete` with `{"node": NODE}` and optionally
+/// `"force": true`.
+pub(super) async fn delete<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    authorize(cx)?;
+    let queue = quorum::find(cx, vhost, name)?;
+    let force = cx.body.bool_or("force", false)?;
+    let nodes = resolve_incarnations(cx, &cx.body.string("node")?)?;
+    let node = find_member_node(queue, &nodes).unwrap_or(nodes[0]);
+    cx.node.delete_member(queue.id, node, force).await.map_err(to_api_error)?;
+    Ok(ApiResponse::Accepted)
 }
 
 /// `POST /queues/quorum/replicas/on/NODE/grow` with `strategy`, `vhost_pattern` and
-/// `queue_pattern`: all queues that match, or those of an even size, get a member there.
-pub(super) async fn grow<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    allowed(call)?;
-    membership(call)?;
-    let node = node(call, name)?;
-    let even = is_even(call)?;
-    let queues = matching(call)?;
-    let mut work: Vec<Work<'_>> = Vec::new();
+/// `queue_pattern`: adds a member on the node to each matching queue. Strategy `even` selects only
+/// queues with an even member count.
+pub(super) async fn grow<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    authorize(cx)?;
+    validate_membership(cx)?;
+    let node = resolve_node(cx, name)?;
+    let even_only = is_even_strategy(cx)?;
+    let queues = matching_queues(cx)?;
+    let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in queues {
         let size = queue.members.len();
-        if queue.member(node).is_none() && (!even || size.is_multiple_of(2)) {
-            work.push(Box::pin(grow_by(call, queue, vec![node])));
+        if queue.member(node).is_none() && (!even_only || size.is_multiple_of(2)) {
+            tasks.push(Box::pin(add_members(cx, queue, vec![node])));
         }
     }
-    Ok(Answer::Json(perform(work).await.into()))
+    Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
 }
 
-/// A queue gets members one after the other.
-async fn grow_by<N: Node>(call: &Call<'_, N>, queue: &Queue, nodes: Vec<NodeId>) -> Value {
-    let mut last: Change = Err(MemberError::NotStable);
+/// Adds members one at a time, stopping at the first error.
+async fn add_members<N: Node>(
+    cx: &RequestContext<'_, N>,
+    queue: &Queue,
+    nodes: Vec<NodeId>,
+) -> Value {
+    let mut result: MemberChangeResult = Err(MemberError::NotStable);
     for node in nodes {
-        last = if is_stable(call, queue).await {
-            call.node.add_member(queue.id, node).await
+        result = if is_stable(cx, queue).await {
+            cx.node.add_member(queue.id, node).await
         } else {
             Err(MemberError::NotStable)
         };
-        if last.is_err() {
+        if result.is_err() {
             break;
         }
     }
-    row(queue, &last)
+    result_row(queue, &result)
 }
 
-/// A queue loses members one after the other.
-async fn shrink_by<N: Node>(
-    call: &Call<'_, N>,
+/// Removes members one at a time, stopping at the first error.
+async fn remove_members<N: Node>(
+    cx: &RequestContext<'_, N>,
     queue: &Queue,
     nodes: Vec<NodeId>,
     force: bool,
 ) -> Value {
-    let mut last: Change = Err(MemberError::NotFound);
+    let mut result: MemberChangeResult = Err(MemberError::NotFound);
     for node in nodes {
-        last = call.node.delete_member(queue.id, node, force).await;
-        if last.is_err() {
+        result = cx.node.delete_member(queue.id, node, force).await;
+        if result.is_err() {
             break;
         }
     }
-    row(queue, &last)
+    result_row(queue, &result)
 }
 
-/// `POST /queues/quorum/replicas/grow` with `count` and the fields of [`grow`]: all queues that match
-/// and have fewer members get one after the other, on nodes that have the fewest.
-pub(super) async fn grow_to_count<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    allowed(call)?;
-    membership(call)?;
-    let count = call.body.integer("count")?.and_then(|count| usize::try_from(count).ok());
+/// `POST /queues/quorum/replicas/grow` with `count` and the fields of [`grow`]: grows each matching
+/// queue to `count` members, preferring the nodes with the fewest members.
+pub(super) async fn grow_to_count<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    authorize(cx)?;
+    validate_membership(cx)?;
+    let count = cx.body.integer("count")?.and_then(|count| usize::try_from(count).ok());
     let count = count.filter(|count| *count > 0);
-    let count = count.ok_or_else(|| Failure::bad_request("count must be a positive number"))?;
-    let even = is_even(call)?;
-    let running = call.node.running_nodes();
+    let count = count.ok_or_else(|| ApiError::bad_request("count must be a positive number"))?;
+    let even_only = is_even_strategy(cx)?;
+    let running = cx.node.running_nodes();
     let count = count.min(running.len());
-    let state = call.node.state();
+    let state = cx.node.state();
     let mut load: Vec<(usize, NodeId)> = running
         .iter()
-        .map(|node| (state.all_queues().filter(|it| it.member(*node).is_some()).count(), *node))
+        .map(|node| {
+            (state.all_queues().filter(|queue| queue.member(*node).is_some()).count(), *node)
+        })
         .collect();
-    let mut work: Vec<Work<'_>> = Vec::new();
-    for queue in matching(call)? {
+    let mut tasks: Vec<QueueTask<'_>> = Vec::new();
+    for queue in matching_queues(cx)? {
         let size = queue.members.len();
-        if size >= count || (even && !size.is_multiple_of(2)) {
+        if size >= count || (even_only && !size.is_multiple_of(2)) {
             continue;
         }
-        // The choice is made beforehand, so that it does not depend on what is quicker.
+        // Choose the nodes up front, so that placement does not depend on which changes finish
+        // first.
         load.sort_unstable();
-        let free = load.iter_mut().filter(|(_, node)| queue.member(*node).is_none());
-        let chosen: Vec<NodeId> = free
+        let candidates = load.iter_mut().filter(|(_, node)| queue.member(*node).is_none());
+        let chosen: Vec<NodeId> = candidates
             .take(count - size)
             .map(|(load, node)| {
                 *load += 1;
                 *node
             })
             .collect();
-        work.push(Box::pin(grow_by(call, queue, chosen)));
+        tasks.push(Box::pin(add_members(cx, queue, chosen)));
     }
-    Ok(Answer::Json(perform(work).await.into()))
+    Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
 }
 
-/// `DELETE /queues/quorum/replicas/on/NODE/shrink`: no queue has a member there any more. The node
-/// need not run.
-pub(super) async fn shrink<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    allowed(call)?;
-    let nodes = incarnations(call, name)?;
-    let force = call.body.flag("force", false)?;
-    let rows = shrink_all(call, &nodes, force, |_| true).await;
-    Ok(Answer::Status(StatusCode::ACCEPTED, rows.into()))
+/// `DELETE /queues/quorum/replicas/on/NODE/shrink`: removes the node's member from every queue. The
+/// node may be down.
+pub(super) async fn shrink<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    authorize(cx)?;
+    let nodes = resolve_incarnations(cx, name)?;
+    let force = cx.body.bool_or("force", false)?;
+    let rows = shrink_all(cx, &nodes, force, |_| true).await;
+    Ok(ApiResponse::Status(StatusCode::ACCEPTED, rows.into()))
 }
 
-/// Takes the members on these nodes from all queues that are meant; one row for each queue that has
-/// one there.
+/// Removes the members on `nodes` from the selected queues. Returns one row per affected queue.
 pub(super) async fn shrink_all<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     nodes: &[NodeId],
     force: bool,
-    is_meant: impl Fn(&Queue) -> bool,
+    is_selected: impl Fn(&Queue) -> bool,
 ) -> Vec<Value> {
-    let mut work: Vec<Work<'_>> = Vec::new();
-    for queue in quorum_queues(call).filter(|queue| is_meant(queue)) {
-        let here: Vec<NodeId> = queue.nodes().filter(|node| nodes.contains(node)).collect();
-        if !here.is_empty() {
-            work.push(Box::pin(shrink_by(call, queue, here, force)));
+    let mut tasks: Vec<QueueTask<'_>> = Vec::new();
+    for queue in quorum_queues(cx).filter(|queue| is_selected(queue)) {
+        let members: Vec<NodeId> = queue.nodes().filter(|node| nodes.contains(node)).collect();
+        if !members.is_empty() {
+            tasks.push(Box::pin(remove_members(cx, queue, members, force)));
         }
     }
-    perform(work).await
+    run_tasks(tasks).await
 }
 
-/// `POST /queues/quorum/VHOST/NAME/replicas/force-shrink` with `{"node": NODE, "force": true}`: the
-/// queue, whose majority is gone for good, goes on with the member there alone.
+/// `POST /queues/quorum/VHOST/NAME/replicas/force-shrink` with `{"node": NODE, "force": true}`:
+/// reduces a queue that has permanently lost its majority to the member on that node.
 pub(super) async fn force_shrink<N: Node>(
-    call: &Call<'_, N>,
+    cx: &RequestContext<'_, N>,
     vhost: &str,
     name: &str,
-) -> Outcome<Answer> {
-    allowed(call)?;
-    let queue = quorum::find(call, vhost, name)?;
-    let node = node(call, &call.body.text("node")?)?;
-    confirmed(call)?;
-    call.node.force_shrink(queue.id, node).await.map_err(failure)?;
-    Ok(Answer::Done)
+) -> ApiResult<ApiResponse> {
+    authorize(cx)?;
+    let queue = quorum::find(cx, vhost, name)?;
+    let node = resolve_node(cx, &cx.body.string("node")?)?;
+    require_force(cx)?;
+    cx.node.force_shrink(queue.id, node).await.map_err(to_api_error)?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// `POST /queues/quorum/replicas/on/NODE/force-shrink` with `"force": true` and perhaps
-/// `vhost_pattern` and `queue_pattern`: the same for all queues that match and have a member there;
-/// one row for each.
-pub(super) async fn force_shrink_all<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    allowed(call)?;
-    let node = node(call, name)?;
-    let queues = matching(call)?;
-    confirmed(call)?;
-    let mut work: Vec<Work<'_>> = Vec::new();
+/// `POST /queues/quorum/replicas/on/NODE/force-shrink` with `"force": true` and optionally
+/// `vhost_pattern` and `queue_pattern`: force-shrinks each matching queue that has a member on the
+/// node. Returns one row per queue.
+pub(super) async fn force_shrink_all<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    authorize(cx)?;
+    let node = resolve_node(cx, name)?;
+    let queues = matching_queues(cx)?;
+    require_force(cx)?;
+    let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in queues.into_iter().filter(|queue| queue.member(node).is_some()) {
-        work.push(Box::pin(
-            async move { row(queue, &call.node.force_shrink(queue.id, node).await) },
-        ));
+        tasks.push(Box::pin(async move {
+            result_row(queue, &cx.node.force_shrink(queue.id, node).await)
+        }));
     }
-    Ok(Answer::Json(perform(work).await.into()))
+    Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
 }
 
-/// What may lose messages has to be asked for twice.
-fn confirmed<N: Node>(call: &Call<'_, N>) -> Outcome<()> {
-    if call.body.flag("force", false)? {
+/// Force-shrinking can lose messages, so it needs explicit confirmation.
+fn require_force<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<()> {
+    if cx.body.bool_or("force", false)? {
         return Ok(());
     }
-    Err(Failure::bad_request(
-        "messages that only the other members have are lost: force must be true",
+    Err(ApiError::bad_request(
+        "messages stored only on the other members will be lost: force must be true",
     ))
 }
 
-/// What is done with one queue; gives its row.
-type Work<'a> = Pin<Box<dyn Future<Output = Value> + Send + 'a>>;
+/// A membership change of one queue. Resolves to its result row.
+type QueueTask<'a> = Pin<Box<dyn Future<Output = Value> + Send + 'a>>;
 
-async fn perform(work: Vec<Work<'_>>) -> Vec<Value> {
-    stream::iter(work).buffered(AT_ONCE).collect().await
+async fn run_tasks(tasks: Vec<QueueTask<'_>>) -> Vec<Value> {
+    stream::iter(tasks).buffered(MAX_CONCURRENT_CHANGES).collect().await
 }
 
-/// Whether who asks may change members at all.
-fn allowed<N: Node>(call: &Call<'_, N>) -> Outcome<()> {
-    if !call.node.allows_replica_operations() {
+/// Checks that replica operations are enabled and that the user is an administrator.
+fn authorize<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<()> {
+    if !cx.node.allows_replica_operations() {
         let reason = "Broker settings disallow quorum queue replica operations.";
-        return Err(Failure::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason));
+        return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason));
     }
-    call.administrator()
+    cx.require_administrator()
 }
 
-/// What became of one queue.
-fn row(queue: &Queue, changed: &Change) -> Value {
-    let size = match changed {
-        Ok(changed) => json!(changed.size),
-        Err(error) if error.is_unknown() => json!("?"),
+fn result_row(queue: &Queue, outcome: &MemberChangeResult) -> Value {
+    let size = match outcome {
+        Ok(outcome) => json!(outcome.size),
+        Err(error) if error.is_indeterminate() => json!("?"),
         Err(_) => json!(queue.members.len()),
     };
-    let result = match changed {
+    let result = match outcome {
         Ok(_) => "ok".to_owned(),
         Err(MemberError::LastMember) => "error: the last node cannot be removed".to_owned(),
         Err(MemberError::TimedOut) => {
@@ -240,70 +257,75 @@ fn row(queue: &Queue, changed: &Change) -> Value {
     json!({"vhost": &*queue.vhost, "name": &*queue.name, "size": size, "result": result})
 }
 
-/// What a change of one queue's members that failed is answered by.
-fn failure(error: MemberError) -> Failure {
+fn to_api_error(error: MemberError) -> ApiError {
     match error {
-        MemberError::NotFound | MemberError::UnknownNode => Failure::not_found(),
-        MemberError::Classic => Failure::bad_request("not a quorum queue"),
-        error => Failure::unavailable(error.to_string()),
+        MemberError::NotFound | MemberError::UnknownNode => ApiError::not_found(),
+        MemberError::NotQuorumQueue => ApiError::bad_request("not a quorum queue"),
+        error => ApiError::unavailable(error.to_string()),
     }
 }
 
-/// Whether every member runs and has a vote.
-async fn is_stable<N: Node>(call: &Call<'_, N>, queue: &Queue) -> bool {
-    let reports = call.node.quorum_status(queue.id).await;
+/// Whether every member is a running voter.
+async fn is_stable<N: Node>(cx: &RequestContext<'_, N>, queue: &Queue) -> bool {
+    let reports = cx.node.quorum_status(queue.id).await;
     let is_stable = |role| matches!(role, RaftRole::Leader | RaftRole::Follower);
-    reports.iter().all(|report| report.member.as_ref().is_ok_and(|it| is_stable(it.role)))
+    reports.iter().all(|report| report.member.as_ref().is_ok_and(|member| is_stable(member.role)))
 }
 
-fn quorum_queues<'a, N: Node>(call: &'a Call<'_, N>) -> impl Iterator<Item = &'a Queue> {
-    let queues = call.state.vhosts().flat_map(|vhost| call.state.queues(&vhost.name));
+fn quorum_queues<'a, N: Node>(cx: &'a RequestContext<'_, N>) -> impl Iterator<Item = &'a Queue> {
+    let queues = cx.state.vhosts().flat_map(|vhost| cx.state.queues(&vhost.name));
     queues.map(|queue| &**queue).filter(|queue| queue.kind == QueueKind::Quorum)
 }
 
-pub(super) fn matching<'a, N: Node>(call: &'a Call<'_, N>) -> Outcome<Vec<&'a Queue>> {
+pub(super) fn matching_queues<'a, N: Node>(
+    cx: &'a RequestContext<'_, N>,
+) -> ApiResult<Vec<&'a Queue>> {
     let pattern = |key: &str| {
-        let text = call.body.text_or(key, Some(".*"))?;
-        Matcher::pattern(&text).map_err(|error| Failure::bad_request(format!("{key}: {error}")))
+        let text = cx.body.string_or(key, Some(".*"))?;
+        Matcher::pattern(&text).map_err(|error| ApiError::bad_request(format!("{key}: {error}")))
     };
     let (vhosts, queues) = (pattern("vhost_pattern")?, pattern("queue_pattern")?);
-    let is_meant = |queue: &&Queue| vhosts.matches(&queue.vhost) && queues.matches(&queue.name);
-    Ok(quorum_queues(call).filter(is_meant).collect())
+    let is_selected = |queue: &&Queue| vhosts.matches(&queue.vhost) && queues.matches(&queue.name);
+    Ok(quorum_queues(cx).filter(is_selected).collect())
 }
 
-fn is_even<N: Node>(call: &Call<'_, N>) -> Outcome<bool> {
-    match call.body.text_or("strategy", Some("all"))?.as_str() {
+fn is_even_strategy<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<bool> {
+    match cx.body.string_or("strategy", Some("all"))?.as_str() {
         "all" => Ok(false),
         "even" => Ok(true),
-        other => Err(Failure::bad_request(format!("strategy '{other}' is not recognised."))),
+        other => Err(ApiError::bad_request(format!("strategy '{other}' is not recognised."))),
     }
 }
 
-/// Members are added without a vote and get it when they have caught up, before the answer.
-fn membership<N: Node>(call: &Call<'_, N>) -> Outcome<()> {
-    match call.body.text_or("membership", Some("promotable"))?.as_str() {
+/// Validates the `membership` field. `promotable` and `voter` are equivalent: a member always joins
+/// as a learner and is promoted before the response is sent.
+fn validate_membership<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<()> {
+    match cx.body.string_or("membership", Some("promotable"))?.as_str() {
         "promotable" | "voter" => Ok(()),
-        "non_voter" => Err(Failure::bad_request("members without a vote are not supported")),
-        other => Err(Failure::bad_request(format!("voter status '{other}' is not recognised."))),
+        "non_voter" => Err(ApiError::bad_request("permanent non-voters are not supported")),
+        other => Err(ApiError::bad_request(format!("voter status '{other}' is not recognised."))),
     }
 }
 
-/// A node that is one of the cluster now.
-fn node<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<NodeId> {
-    call.node.names().find(name).ok_or_else(Failure::not_found)
+/// Looks up a current cluster node by name.
+fn resolve_node<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<NodeId> {
+    cx.node.node_names().find(name).ok_or_else(ApiError::not_found)
 }
 
-/// A node by its name, with what it was before it was wiped; or by its number, which is all that is
-/// known of one that was forgotten.
-pub(super) fn incarnations<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Vec<NodeId>> {
-    let mut nodes = call.node.names().incarnations(name);
+/// Resolves a name to the node's current and previous incarnations. Also accepts a node ID (16
+/// hexadecimal digits), since a forgotten node has no name.
+pub(super) fn resolve_incarnations<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<Vec<NodeId>> {
+    let mut nodes = cx.node.node_names().incarnations(name);
     if let (16, Ok(number)) = (name.len(), u64::from_str_radix(name, 16)) {
         nodes.push(NodeId(number));
     }
-    if nodes.is_empty() { Err(Failure::not_found()) } else { Ok(nodes) }
+    if nodes.is_empty() { Err(ApiError::not_found()) } else { Ok(nodes) }
 }
 
-/// The one of these nodes that has a member of a queue, one that is lost before others.
-fn member_of(queue: &Queue, nodes: &[NodeId]) -> Option<NodeId> {
+/// Finds the incarnation in `nodes` that is a member of `queue`, preferring previous incarnations.
+fn find_member_node(queue: &Queue, nodes: &[NodeId]) -> Option<NodeId> {
     nodes.iter().rev().find(|node| queue.member(**node).is_some()).copied()
 }

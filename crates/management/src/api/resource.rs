@@ -1,8 +1,8 @@
-//! What a path names.
+//! Parsing of request paths into resources.
 
 use crate::http::uri::Segment;
 
-/// A thing below `/api`.
+/// An endpoint under `/api`, with its path parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Resource {
     /// `/overview`
@@ -15,7 +15,7 @@ pub enum Resource {
     Node(String),
     /// `/nodes/NODE/memory`, `/nodes/NODE/memory/relative`
     NodeMemory(String, bool),
-    /// `/extensions`, and lists of plugins that are not here
+    /// `/extensions`, and the listings of unsupported plugins
     EmptyList,
     /// `/definitions`, `/definitions/VHOST`
     Definitions(Option<String>),
@@ -28,9 +28,9 @@ pub enum Resource {
     /// `/global-parameters/NAME`
     GlobalParameter(String),
     /// `/policies`, `/policies/VHOST`
-    Policies(PolicyList, Option<String>),
+    Policies(PolicyKind, Option<String>),
     /// `/policies/VHOST/NAME`
-    Policy(PolicyList, String, String),
+    Policy(PolicyKind, String, String),
     /// `/vhost-limits`, `/vhost-limits/VHOST`
     VhostLimits(Option<String>),
     /// `/vhost-limits/VHOST/NAME`
@@ -76,9 +76,9 @@ pub enum Resource {
     /// `/bindings`, `/bindings/VHOST`
     Bindings(Option<String>),
     /// `/bindings/VHOST/e/SOURCE/q/DESTINATION`, `.../e/DESTINATION`
-    BindingsBetween(Ends),
+    BindingsBetween(BindingEndpoints),
     /// `/bindings/VHOST/e/SOURCE/q/DESTINATION/KEY`
-    Binding(Ends, Key),
+    Binding(BindingEndpoints, PropertiesKey),
     /// `/vhosts`
     Vhosts,
     /// `/vhosts/VHOST`
@@ -110,7 +110,7 @@ pub enum Resource {
     /// `/topic-permissions`
     TopicPermissions,
     /// `/topic-permissions/VHOST/USER`
-    TopicPermissionsOf(String, String),
+    VhostUserTopicPermissions(String, String),
     /// `/topic-permissions/VHOST/USER/EXCHANGE`
     TopicPermission(String, String, String),
     /// `/whoami`
@@ -140,7 +140,7 @@ pub enum Resource {
     /// `/aliveness-test/VHOST`
     Aliveness(String),
     /// `/healthchecks/node`
-    OldHealth,
+    LegacyHealth,
     /// `/health/checks/...`
     Health(Vec<String>),
     /// `/queues/quorum/VHOST/NAME/status`
@@ -158,9 +158,9 @@ pub enum Resource {
     /// `/queues/quorum/replicas/grow`
     QuorumGrowToCount,
     /// `/queues/quorum/replicas/checkpoint`.
-    QuorumCheckpoints,
+    QuorumSnapshotAll,
     /// `/queues/quorum/VHOST/NAME/checkpoint`.
-    QuorumCheckpoint(String, String),
+    QuorumSnapshot(String, String),
     /// `/queues/quorum/replicas/on/NODE/shrink`
     QuorumShrink(String),
     /// `/queues/quorum/VHOST/NAME/replicas/force-shrink`
@@ -201,55 +201,51 @@ pub enum Resource {
     ActivationLocal(String),
 }
 
-/// The two lists of policies.
+/// Distinguishes regular policies from operator policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PolicyList {
+pub enum PolicyKind {
     /// `/policies`
-    Users,
+    Regular,
     /// `/operator-policies`
-    Operators,
+    Operator,
 }
 
 /// An end of a binding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BindingEnd {
-    /// Where messages come from.
     Source,
-    /// Where they go to.
     Destination,
 }
 
-/// Both ends of bindings.
+/// The source and destination of a binding.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ends {
-    /// The virtual host.
+pub struct BindingEndpoints {
     pub vhost: String,
-    /// The exchange that messages come from; the default exchange is the empty name.
+    /// The source exchange; empty for the default exchange.
     pub source: String,
-    /// The queue or exchange that they go to.
+    /// The destination queue or exchange.
     pub destination: String,
-    /// Whether the destination is a queue.
     pub to_queue: bool,
 }
 
-/// The key of a binding in a path: clients differ in how often they encode it.
+/// The properties key of a binding in a path. Clients differ in how many times they percent-encode
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Key {
-    /// As it stands in the path.
+pub struct PropertiesKey {
+    /// The path segment as received.
     pub raw: String,
-    /// Decoded once, which is right.
-    pub text: String,
+    /// The segment decoded once, which is correct for conforming clients.
+    pub decoded: String,
 }
 
 impl Resource {
-    /// Reads the segments behind `/api`. `vhost` gives the name of the virtual host that a segment
-    /// means.
+    /// Parses the path segments after `/api`. `vhost` resolves a segment to a virtual host name.
     pub fn parse(segments: &[Segment], vhost: &dyn Fn(&Segment) -> String) -> Option<Self> {
-        let texts: Vec<&str> = segments.iter().map(|segment| segment.text.as_str()).collect();
-        let text = |at: usize| texts[at].to_owned();
-        let vhost = |at: usize| vhost(&segments[at]);
-        let exchange = |at: usize| exchange_name(texts[at]);
-        let ends = |to_queue: bool| Ends {
+        let texts: Vec<&str> = segments.iter().map(|segment| segment.decoded.as_str()).collect();
+        let text = |index: usize| texts[index].to_owned();
+        let vhost = |index: usize| vhost(&segments[index]);
+        let exchange = |index: usize| exchange_name(texts[index]);
+        let endpoints = |to_queue: bool| BindingEndpoints {
             vhost: vhost(1),
             source: exchange(3),
             destination: if to_queue { text(5) } else { exchange(5) },
@@ -277,12 +273,12 @@ impl Resource {
             ["parameters", _, _, _] => Self::Parameter(text(1), vhost(2), text(3)),
             ["global-parameters"] => Self::GlobalParameters,
             ["global-parameters", _] => Self::GlobalParameter(text(1)),
-            ["policies"] => Self::Policies(PolicyList::Users, None),
-            ["policies", _] => Self::Policies(PolicyList::Users, Some(vhost(1))),
-            ["policies", _, _] => Self::Policy(PolicyList::Users, vhost(1), text(2)),
-            ["operator-policies"] => Self::Policies(PolicyList::Operators, None),
-            ["operator-policies", _] => Self::Policies(PolicyList::Operators, Some(vhost(1))),
-            ["operator-policies", _, _] => Self::Policy(PolicyList::Operators, vhost(1), text(2)),
+            ["policies"] => Self::Policies(PolicyKind::Regular, None),
+            ["policies", _] => Self::Policies(PolicyKind::Regular, Some(vhost(1))),
+            ["policies", _, _] => Self::Policy(PolicyKind::Regular, vhost(1), text(2)),
+            ["operator-policies"] => Self::Policies(PolicyKind::Operator, None),
+            ["operator-policies", _] => Self::Policies(PolicyKind::Operator, Some(vhost(1))),
+            ["operator-policies", _, _] => Self::Policy(PolicyKind::Operator, vhost(1), text(2)),
             ["vhost-limits"] => Self::VhostLimits(None),
             ["vhost-limits", _] => Self::VhostLimits(Some(vhost(1))),
             ["vhost-limits", _, _] => Self::VhostLimit(vhost(1), text(2)),
@@ -310,8 +306,8 @@ impl Resource {
             ["queues"] | ["queues", "detailed"] => Self::Queues(None),
             ["queues", "quorum", _, _, "status"] => Self::QuorumStatus(vhost(2), text(3)),
             ["queues", "quorum", "replicas", "grow"] => Self::QuorumGrowToCount,
-            ["queues", "quorum", "replicas", "checkpoint"] => Self::QuorumCheckpoints,
-            ["queues", "quorum", _, _, "checkpoint"] => Self::QuorumCheckpoint(vhost(2), text(3)),
+            ["queues", "quorum", "replicas", "checkpoint"] => Self::QuorumSnapshotAll,
+            ["queues", "quorum", _, _, "checkpoint"] => Self::QuorumSnapshot(vhost(2), text(3)),
             ["queues", "quorum", "replicas", "on", _, "grow"] => Self::QuorumGrow(text(4)),
             ["queues", "quorum", "replicas", "on", _, "shrink"] => Self::QuorumShrink(text(4)),
             ["queues", "quorum", "replicas", "on", _, "force-shrink"] => {
@@ -338,11 +334,11 @@ impl Resource {
             ["queues", _, _, "actions"] => Self::QueueActions(vhost(1), text(2)),
             ["bindings"] => Self::Bindings(None),
             ["bindings", _] => Self::Bindings(Some(vhost(1))),
-            ["bindings", _, "e", _, "q", _] => Self::BindingsBetween(ends(true)),
-            ["bindings", _, "e", _, "e", _] => Self::BindingsBetween(ends(false)),
+            ["bindings", _, "e", _, "q", _] => Self::BindingsBetween(endpoints(true)),
+            ["bindings", _, "e", _, "e", _] => Self::BindingsBetween(endpoints(false)),
             ["bindings", _, "e", _, kind @ ("q" | "e"), _, _] => Self::Binding(
-                ends(*kind == "q"),
-                Key { raw: segments[6].raw.clone(), text: text(6) },
+                endpoints(*kind == "q"),
+                PropertiesKey { raw: segments[6].raw.clone(), decoded: text(6) },
             ),
             ["vhosts"] => Self::Vhosts,
             ["vhosts", _] => Self::Vhost(vhost(1)),
@@ -361,7 +357,7 @@ impl Resource {
             ["permissions"] => Self::Permissions,
             ["permissions", _, _] => Self::Permission(vhost(1), text(2)),
             ["topic-permissions"] => Self::TopicPermissions,
-            ["topic-permissions", _, _] => Self::TopicPermissionsOf(vhost(1), text(2)),
+            ["topic-permissions", _, _] => Self::VhostUserTopicPermissions(vhost(1), text(2)),
             ["topic-permissions", _, _, _] => Self::TopicPermission(vhost(1), text(2), exchange(3)),
             ["whoami"] => Self::Whoami,
             ["login"] => Self::Login,
@@ -391,7 +387,7 @@ impl Resource {
             ["activation", _, "local"] => Self::ActivationLocal(text(1)),
             ["version"] => Self::Version,
             ["aliveness-test", _] => Self::Aliveness(vhost(1)),
-            ["healthchecks", "node"] | ["healthchecks", "node", _] => Self::OldHealth,
+            ["healthchecks", "node"] | ["healthchecks", "node", _] => Self::LegacyHealth,
             ["health", "checks", rest @ ..] if !rest.is_empty() => {
                 Self::Health(rest.iter().map(|part| (*part).to_owned()).collect())
             }
@@ -399,8 +395,8 @@ impl Resource {
         })
     }
 
-    /// The methods that it takes, `OPTIONS` left out.
-    pub fn methods(&self) -> &'static [&'static str] {
+    /// The methods that the resource supports, excluding `OPTIONS`.
+    pub fn allowed_methods(&self) -> &'static [&'static str] {
         match self {
             Self::ClusterName
             | Self::Parameter(..)
@@ -412,7 +408,7 @@ impl Resource {
             | Self::User(_)
             | Self::Journal(_)
             | Self::Permission(..) => &["HEAD", "GET", "PUT", "DELETE"],
-            Self::TopicPermissionsOf(..) => &["HEAD", "GET", "PUT", "DELETE"],
+            Self::VhostUserTopicPermissions(..) => &["HEAD", "GET", "PUT", "DELETE"],
             Self::TopicPermission(..) | Self::AuthAttempts(_) => &["HEAD", "GET", "DELETE"],
             Self::VhostLimit(..) | Self::UserLimit(..) => &["HEAD", "GET", "PUT", "DELETE"],
             Self::Definitions(_) => &["HEAD", "GET", "POST"],
@@ -428,8 +424,8 @@ impl Resource {
             | Self::QuorumAddMember(..)
             | Self::QuorumGrow(_)
             | Self::QuorumGrowToCount
-            | Self::QuorumCheckpoints
-            | Self::QuorumCheckpoint(..)
+            | Self::QuorumSnapshotAll
+            | Self::QuorumSnapshot(..)
             | Self::QuorumForceShrink(..)
             | Self::QuorumForceShrinkAll(_)
             | Self::NodeDrain(_)
@@ -455,8 +451,8 @@ impl Resource {
         }
     }
 
-    /// Whether it answers without credentials: probes and the version.
-    pub fn is_open(&self) -> bool {
+    /// Whether the resource is served without authentication.
+    pub fn is_public(&self) -> bool {
         match self {
             Self::Version | Self::Login | Self::Auth => true,
             Self::Health(path) => matches!(
@@ -481,43 +477,46 @@ fn exchange_name(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::uri::segments;
+    use crate::http::uri::split_path;
 
-    fn check(path: &str) -> Option<Resource> {
-        let segments = segments(path).unwrap();
-        Resource::parse(&segments[1..], &|segment| segment.text.clone())
+    fn parse_path(path: &str) -> Option<Resource> {
+        let segments = split_path(path).unwrap();
+        Resource::parse(&segments[1..], &|segment| segment.decoded.clone())
     }
 
     #[test]
-    fn binding_paths_name_the_default_exchange_in_two_ways() {
-        let ends = Ends {
+    fn binding_paths_accept_both_default_exchange_names() {
+        let endpoints = BindingEndpoints {
             vhost: "/".into(),
             source: String::new(),
             destination: "q".into(),
             to_queue: true,
         };
         assert_eq!(
-            check("/api/bindings/%2F/e//q/q"),
-            Some(Resource::BindingsBetween(ends.clone()))
+            parse_path("/api/bindings/%2F/e//q/q"),
+            Some(Resource::BindingsBetween(endpoints.clone()))
         );
         assert_eq!(
-            check("/api/bindings/%2F/e/amq.default/q/q"),
-            Some(Resource::BindingsBetween(ends.clone()))
+            parse_path("/api/bindings/%2F/e/amq.default/q/q"),
+            Some(Resource::BindingsBetween(endpoints.clone()))
         );
         assert_eq!(
-            check("/api/bindings/%2F/e/amq.default/q/q/a.%2523"),
-            Some(Resource::Binding(ends, Key { raw: "a.%2523".into(), text: "a.%23".into() }))
+            parse_path("/api/bindings/%2F/e/amq.default/q/q/a.%2523"),
+            Some(Resource::Binding(
+                endpoints,
+                PropertiesKey { raw: "a.%2523".into(), decoded: "a.%23".into() }
+            ))
         );
     }
 
     #[test]
-    fn names_may_hold_slashes() {
+    fn names_may_contain_slashes() {
         assert_eq!(
-            check("/api/queues/a%2Fb/c%2Fd/get"),
+            parse_path("/api/queues/a%2Fb/c%2Fd/get"),
             Some(Resource::QueueGet("a/b".into(), "c/d".into()))
         );
-        assert_eq!(check("/api/vhosts/%2F/"), Some(Resource::Vhost("/".into())));
-        assert_eq!(check("/api/nothing"), None);
-        assert_eq!(check("/api"), None);
+        assert_eq!(parse_path("/api/vhosts/%2F/"), Some(Resource::Vhost("/".into())));
+        assert_eq!(parse_path("/api/nothing"), None);
+        assert_eq!(parse_path("/api"), None);
     }
 }

@@ -3,14 +3,14 @@
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::sampler::{Pair, Rates, Sample, details};
+use crate::sampler::{Rates, Sample, SamplePair, rate_details};
 use crate::view::counters::{ExchangeCounters, MessageCounters};
 
-/// A total by name, the name of its rate, and where it is found.
+/// The JSON key of a counter, the key of its rate, and its accessor.
 pub(super) type Field<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-/// The totals of messages, with RabbitMQ's names.
-pub(super) const MESSAGES: [Field<MessageCounters>; 14] = [
+/// Message counters, named as in RabbitMQ.
+pub(super) const MESSAGE_FIELDS: [Field<MessageCounters>; 14] = [
     ("publish", "publish_details", |counters| counters.publish),
     ("confirm", "confirm_details", |counters| counters.confirm),
     ("return_unroutable", "return_unroutable_details", |counters| counters.return_unroutable),
@@ -27,16 +27,16 @@ pub(super) const MESSAGES: [Field<MessageCounters>; 14] = [
     ("disk_writes", "disk_writes_details", |counters| counters.disk_writes),
 ];
 
-/// Those of a queue, in the groups in which RabbitMQ shows them: each once something of it has happened.
-pub(super) const QUEUE: [&[Field<MessageCounters>]; 3] = {
-    let (_, rest) = MESSAGES.split_at(4);
-    let (left, disk) = rest.split_at(8);
-    let (publish, _) = MESSAGES.split_at(1);
-    [publish, left, disk]
+/// Queue counters, grouped as in RabbitMQ, which omits a group while all its counters are zero.
+pub(super) const QUEUE_FIELD_GROUPS: [&[Field<MessageCounters>]; 3] = {
+    let (_, rest) = MESSAGE_FIELDS.split_at(4);
+    let (delivery, disk) = rest.split_at(8);
+    let (publish, _) = MESSAGE_FIELDS.split_at(1);
+    [publish, delivery, disk]
 };
 
-/// The totals of an exchange, with RabbitMQ's names.
-const EXCHANGE: [Field<ExchangeCounters>; 5] = [
+/// Exchange counters, named as in RabbitMQ.
+const EXCHANGE_FIELDS: [Field<ExchangeCounters>; 5] = [
     ("publish_in", "publish_in_details", |counters| counters.publish_in),
     ("publish_out", "publish_out_details", |counters| counters.publish_out),
     ("confirm", "confirm_details", |counters| counters.confirm),
@@ -44,10 +44,9 @@ const EXCHANGE: [Field<ExchangeCounters>; 5] = [
     ("drop_unroutable", "drop_unroutable_details", |counters| counters.drop_unroutable),
 ];
 
-/// `garbage_collection`: there is none, but tools require the numbers and compare them with those
-/// that Erlang begins with.
+/// The Erlang-specific `garbage_collection` object, which tools require.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct NoGarbage {
+pub(super) struct GcStats {
     fullsweep_after: u32,
     max_heap_size: u32,
     min_bin_vheap_size: u32,
@@ -55,8 +54,8 @@ pub(super) struct NoGarbage {
     minor_gcs: u32,
 }
 
-/// See [`NoGarbage`].
-pub(super) const NO_GARBAGE: NoGarbage = NoGarbage {
+/// Erlang's default values, which some tools compare against.
+pub(super) const PLACEHOLDER_GC_STATS: GcStats = GcStats {
     fullsweep_after: 65_535,
     max_heap_size: 0,
     min_bin_vheap_size: 46_422,
@@ -65,34 +64,34 @@ pub(super) const NO_GARBAGE: NoGarbage = NoGarbage {
 };
 
 /// `message_stats` of a channel: all totals except the last two, which concern the disk.
-pub(super) fn messages(
+pub(super) fn for_channel(
     counters: &MessageCounters,
     rates: &Rates,
     sampled: impl Fn(&Sample) -> Option<&MessageCounters>,
 ) -> Value {
-    fields(&MESSAGES[..MESSAGES.len() - 2], counters, rates, sampled)
+    fields(&MESSAGE_FIELDS[..MESSAGE_FIELDS.len() - 2], counters, rates, sampled)
 }
 
 /// `message_stats` of an exchange.
-pub(super) fn exchange(
+pub(super) fn for_exchange(
     counters: &ExchangeCounters,
     rates: &Rates,
     sampled: impl Fn(&Sample) -> Option<&ExchangeCounters>,
 ) -> Value {
-    fields(&EXCHANGE, counters, rates, sampled)
+    fields(&EXCHANGE_FIELDS, counters, rates, sampled)
 }
 
-/// `message_stats` of sums over several objects.
-pub(super) fn sums<T>(
+/// `message_stats` summed over several objects.
+pub(super) fn for_totals<T>(
     counters: &MessageCounters,
-    pair: &Pair<T>,
+    samples: &SamplePair<T>,
     summed: impl Fn(&T) -> &MessageCounters,
 ) -> Value {
     let mut object = Map::new();
-    for (name, rated, value) in MESSAGES {
-        let rate = pair.change(|sum| value(summed(sum))).max(0.0);
+    for (name, details_key, value) in MESSAGE_FIELDS {
+        let rate = samples.signed_rate(|sum| value(summed(sum))).max(0.0);
         object.insert(name.to_owned(), Value::from(value(counters)));
-        object.insert(rated.to_owned(), details(rate));
+        object.insert(details_key.to_owned(), rate_details(rate));
     }
     Value::Object(object)
 }
@@ -104,23 +103,24 @@ fn fields<T>(
     sampled: impl Fn(&Sample) -> Option<&T>,
 ) -> Value {
     let mut object = Map::new();
-    for (name, rated, value) in fields {
-        let rate = rates.of(|sample| sampled(sample).map(value));
+    for (name, details_key, value) in fields {
+        let rate = rates.counter_rate(|sample| sampled(sample).map(value));
         object.insert((*name).to_owned(), Value::from(value(counters)));
-        object.insert((*rated).to_owned(), details(rate));
+        object.insert((*details_key).to_owned(), rate_details(rate));
     }
     Value::Object(object)
 }
 
-/// Adds samples for charts to the `message_stats` of the node, as the query asks for them.
+/// Adds the samples of the last `age_s` seconds to the overview's `message_stats`.
 pub(super) fn add_history(stats: &mut Value, rates: &Rates, age_s: u64) {
-    for (_, rated, value) in MESSAGES {
+    for (_, details_key, value) in MESSAGE_FIELDS {
         let samples = rates.history(age_s, |counters, _| value(counters));
-        add_samples(&mut stats[rated], &samples);
+        add_samples(&mut stats[details_key], &samples);
     }
 }
 
-/// Adds `samples`, `avg` and `avg_rate` to a `*_details` object. Newest first.
+/// Adds `samples` (newest first), `avg` and `avg_rate` to a `*_details` object. The input is
+/// `(timestamp_ms, value)`, oldest first.
 #[expect(clippy::cast_precision_loss, reason = "rates are shown with a few digits")]
 pub(super) fn add_samples(details: &mut Value, samples: &[(u64, u64)]) {
     let sum: u64 = samples.iter().map(|(_, value)| value).sum();

@@ -8,112 +8,120 @@ use metadata::objects::limit::UserLimit;
 use metadata::objects::user::{HashingAlgorithm, User};
 use serde_json::{Map, Value, json};
 
-use super::call::Call;
-use crate::http::answer::Answer;
-use crate::http::body::{Body, missing};
-use crate::http::failure::{Failure, Outcome};
+use super::context::RequestContext;
+use crate::http::body::{JsonBody, missing_field};
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
 
 /// `GET /users`.
-pub(super) fn list<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.administrator()?;
-    list::respond(call.state.users().map(|user| show(call, user)), &call.query)
+pub(super) fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    list::respond(cx.state.users().map(|user| to_json(cx, user)), &cx.query)
 }
 
 /// `GET /users/without-permissions`.
-pub(super) fn without_permissions<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.administrator()?;
-    let has_some = |user: &User| {
-        call.state.vhosts().any(|vhost| call.state.permission(&vhost.name, &user.name).is_some())
+pub(super) fn list_without_permissions<N: Node>(
+    cx: &RequestContext<'_, N>,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let has_permissions = |user: &User| {
+        cx.state.vhosts().any(|vhost| cx.state.permission(&vhost.name, &user.name).is_some())
     };
-    let users = call.state.users().filter(|user| !has_some(user));
-    list::respond(users.map(|user| show(call, user)), &call.query)
+    let users = cx.state.users().filter(|user| !has_permissions(user));
+    list::respond(users.map(|user| to_json(cx, user)), &cx.query)
 }
 
 /// `GET /users/USER`.
-pub(super) fn get<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    Ok(list::one(show(call, find(call, name)?), &call.query))
+pub(super) fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    Ok(list::respond_one(to_json(cx, find(cx, name)?), &cx.query))
 }
 
-/// `PUT /users/USER`. Without a password, a new user has none, and an existing one loses his.
-pub(super) async fn put<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let user = parse(&call.body, name)?;
-    let limits = limits(&call.body)?;
-    let is_new = call.node.submit(Command::PutUser(user), call.by()).await?;
+/// `PUT /users/USER`. Omitting the password clears any existing password.
+pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let user = parse(&cx.body, name)?;
+    let limits = parse_limits(&cx.body)?;
+    let is_new = cx.node.submit(Command::PutUser(user), cx.username()).await?;
     for (limit, value) in limits {
         let command = Command::PutUserLimit { user: name.into(), limit, value };
-        call.node.submit(command, call.by()).await?;
+        cx.node.submit(command, cx.username()).await?;
     }
-    Ok(Answer::put(is_new))
+    Ok(ApiResponse::for_put(is_new))
 }
 
 /// `DELETE /users/USER`.
-pub(super) async fn delete<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    find(call, name)?;
-    call.node.submit(Command::DeleteUser { name: name.into() }, call.by()).await?;
-    Ok(Answer::Done)
+pub(super) async fn delete<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    find(cx, name)?;
+    cx.node.submit(Command::DeleteUser { name: name.into() }, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// `POST /users/bulk-delete`. Users that are not there are passed over.
-pub(super) async fn bulk_delete<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    call.administrator()?;
-    let names = call.body.words("users")?.ok_or_else(|| missing("users"))?;
+/// `POST /users/bulk-delete`. Skips unknown users.
+pub(super) async fn bulk_delete<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let names = cx.body.string_list("users")?.ok_or_else(|| missing_field("users"))?;
     for name in names {
-        if call.state.user(&name).is_some() {
-            call.node.submit(Command::DeleteUser { name: name.into() }, call.by()).await?;
+        if cx.state.user(&name).is_some() {
+            cx.node.submit(Command::DeleteUser { name: name.into() }, cx.username()).await?;
         }
     }
-    Ok(Answer::Done)
+    Ok(ApiResponse::NoContent)
 }
 
 /// `GET /whoami`.
-pub(super) fn whoami<N: Node>(call: &Call<'_, N>) -> Answer {
-    Answer::Json(json!({
-        "name": call.by(), "tags": call.user.tags, "is_internal_user": true,
+pub(super) fn whoami<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+    ApiResponse::Json(json!({
+        "name": cx.username(), "tags": cx.user.tags, "is_internal_user": true,
     }))
 }
 
 /// `GET /auth/hash_password/PASSWORD`.
-pub(super) fn hash_password<N: Node>(call: &Call<'_, N>, text: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    Ok(Answer::Json(json!({ "ok": salted(text) })))
+pub(super) fn hash_password<N: Node>(
+    cx: &RequestContext<'_, N>,
+    text: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    Ok(ApiResponse::Json(json!({ "ok": salted_hash(text) })))
 }
 
-/// Reads a user out of a request or out of definitions.
-pub(super) fn parse(body: &Body, name: &str) -> Outcome<User> {
+/// Parses a user from a request body or a definitions entry.
+pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<User> {
     if name.is_empty() {
-        return Err(Failure::bad_request("a user's name must not be empty"));
+        return Err(ApiError::bad_request("a user's name must not be empty"));
     }
-    let Some(tags) = body.words("tags")? else {
-        return Err(Failure::bad_request("tags_not_present"));
+    let Some(tags) = body.string_list("tags")? else {
+        return Err(ApiError::bad_request("tags_not_present"));
     };
     let mut algorithm = match body.get("hashing_algorithm") {
         None => HashingAlgorithm::default(),
-        Some(word) => word
+        Some(value) => value
             .as_str()
             .and_then(HashingAlgorithm::parse)
-            .ok_or_else(|| Failure::bad_request(format!("unknown hashing_algorithm: {word}")))?,
+            .ok_or_else(|| ApiError::bad_request(format!("unknown hashing_algorithm: {value}")))?,
     };
     let password_hash = match (body.get("password"), body.get("password_hash")) {
         (Some(_), Some(_)) => {
-            return Err(Failure::bad_request("both_password_and_password_hash_are_provided"));
+            return Err(ApiError::bad_request("both_password_and_password_hash_are_provided"));
         }
         (Some(_), None) => {
             algorithm = HashingAlgorithm::default();
-            match body.text("password")? {
-                // The empty password is right for nobody.
+            match body.string("password")? {
+                // An empty hash matches no password.
                 empty if empty.is_empty() => empty,
-                password => salted(&password),
+                password => salted_hash(&password),
             }
         }
         (None, Some(_)) => {
-            let hash = body.text("password_hash")?;
+            let hash = body.string("password_hash")?;
             if STANDARD.decode(&hash).is_err() {
-                return Err(Failure::bad_request(format!("not_base64: {hash}")));
+                return Err(ApiError::bad_request(format!("not_base64: {hash}")));
             }
             hash
         }
@@ -128,30 +136,27 @@ pub(super) fn parse(body: &Body, name: &str) -> Outcome<User> {
     })
 }
 
-/// The limits in a user's definition.
-pub(super) fn limits(body: &Body) -> Outcome<Vec<(UserLimit, i64)>> {
-    let fields = Body::from(body.object("limits")?);
+pub(super) fn parse_limits(body: &JsonBody) -> ApiResult<Vec<(UserLimit, i64)>> {
+    let fields = JsonBody::from(body.object("limits")?);
     let mut limits = Vec::new();
     for name in fields.fields().keys() {
         let limit = UserLimit::parse(name)
-            .ok_or_else(|| Failure::bad_request(format!("unknown user limit: {name}")))?;
-        limits.push((limit, fields.integer(name)?.ok_or_else(|| missing(name))?));
+            .ok_or_else(|| ApiError::bad_request(format!("unknown user limit: {name}")))?;
+        limits.push((limit, fields.integer(name)?.ok_or_else(|| missing_field(name))?));
     }
     Ok(limits)
 }
 
-fn salted(text: &str) -> String {
+fn salted_hash(text: &str) -> String {
     password::hash(HashingAlgorithm::default(), rand::random(), text.as_bytes())
 }
 
-/// A user who exists.
-pub(super) fn find<'a, N: Node>(call: &'a Call<'_, N>, name: &str) -> Outcome<&'a User> {
-    call.state.user(name).map(AsRef::as_ref).ok_or_else(Failure::not_found)
+pub(super) fn find<'a, N: Node>(cx: &'a RequestContext<'_, N>, name: &str) -> ApiResult<&'a User> {
+    cx.state.user(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
-/// A user as he is listed and exported.
-pub(super) fn show<N: Node>(call: &Call<'_, N>, user: &User) -> Value {
-    let limits: Map<String, Value> = call
+pub(super) fn to_json<N: Node>(cx: &RequestContext<'_, N>, user: &User) -> Value {
+    let limits: Map<String, Value> = cx
         .state
         .user_limits(&user.name)
         .map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value)))

@@ -7,137 +7,146 @@ use metadata::objects::permission::Permission;
 use metadata::objects::vhost::Vhost;
 use serde_json::{Value, json};
 
-use super::call::Call;
+use super::context::RequestContext;
 use super::stats;
-use crate::census::NodeSight;
-use crate::http::answer::Answer;
-use crate::http::body::Body;
-use crate::http::failure::{Failure, Outcome};
+use crate::admin_request::StatsQuery;
+use crate::cluster_stats::NodeInfo;
+use crate::http::body::JsonBody;
+use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
-use crate::inquiry::Wanted;
+use crate::http::response::ApiResponse;
 use crate::node::Node;
-use crate::sampler::{Depth, Sample, details};
+use crate::sampler::{QueueDepth, Sample, rate_details};
 use crate::view::counters::MessageCounters;
 
-/// RabbitMQ's names of a queue type that is not here.
-const STREAM: [&str; 2] = ["stream", "rabbit_stream_queue"];
+/// RabbitMQ's names for the stream queue type, which is not supported.
+const STREAM_TYPE_NAMES: [&str; 2] = ["stream", "rabbit_stream_queue"];
 
-/// `GET /vhosts`: those that may be seen.
-pub(super) async fn list<N: Node>(call: &Call<'_, N>) -> Outcome<Answer> {
-    let totals = Totals::by_vhost(call).await;
-    let items = call.watched().into_iter().map(|vhost| show(call, vhost, &totals));
-    list::respond(items, &call.query)
+/// `GET /vhosts`: lists the virtual hosts that the user may monitor.
+pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+    let totals = VhostTotals::by_vhost(cx).await;
+    let items = cx.monitored_vhosts().into_iter().map(|vhost| to_json(cx, vhost, &totals));
+    list::respond(items, &cx.query)
 }
 
 /// `GET /vhosts/VHOST`.
-pub(super) async fn get<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let vhost = find(call, name)?;
-    let totals = Totals::by_vhost(call).await;
-    Ok(list::one(show(call, vhost, &totals), &call.query))
+pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let vhost = find(cx, name)?;
+    let totals = VhostTotals::by_vhost(cx).await;
+    Ok(list::respond_one(to_json(cx, vhost, &totals), &cx.query))
 }
 
-/// `PUT /vhosts/VHOST`: what is not given stays as it is. Who makes a virtual host may do everything
-/// in it.
-pub(super) async fn put<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let vhost = parse(&call.body, call.state.vhost(name).map(AsRef::as_ref), name)?;
-    let is_new = call.node.submit(Command::PutVhost(vhost), call.by()).await?;
+/// `PUT /vhosts/VHOST`. Omitted fields keep their values. The user who creates a virtual host gets
+/// full permissions in it.
+pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let vhost = parse(&cx.body, cx.state.vhost(name).map(AsRef::as_ref), name)?;
+    let is_new = cx.node.submit(Command::PutVhost(vhost), cx.username()).await?;
     if is_new {
-        let everything = || ".*".to_owned();
+        let match_all = || ".*".to_owned();
         let permission = Permission {
             vhost: name.into(),
-            user: call.by().into(),
-            configure: everything(),
-            write: everything(),
-            read: everything(),
+            user: cx.username().into(),
+            configure: match_all(),
+            write: match_all(),
+            read: match_all(),
         };
-        call.node.submit(Command::PutPermission(permission), call.by()).await?;
+        cx.node.submit(Command::PutPermission(permission), cx.username()).await?;
     }
-    Ok(Answer::put(is_new))
+    Ok(ApiResponse::for_put(is_new))
 }
 
 /// `DELETE /vhosts/VHOST`.
-pub(super) async fn delete<N: Node>(call: &Call<'_, N>, name: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    let vhost = find(call, name)?;
+pub(super) async fn delete<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let vhost = find(cx, name)?;
     if vhost.protected {
-        return Err(Failure::precondition_failed(format!(
+        return Err(ApiError::precondition_failed(format!(
             "Refusing to delete virtual host '{name}' because it is protected from deletion"
         )));
     }
-    call.node.submit(Command::DeleteVhost { name: name.into() }, call.by()).await?;
-    Ok(Answer::Done)
+    cx.node.submit(Command::DeleteVhost { name: name.into() }, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
 /// `POST` and `DELETE /vhosts/VHOST/deletion/protection`.
-pub(super) async fn protect<N: Node>(
-    call: &Call<'_, N>,
+pub(super) async fn set_protection<N: Node>(
+    cx: &RequestContext<'_, N>,
     name: &str,
     protected: bool,
-) -> Outcome<Answer> {
-    call.administrator()?;
-    let vhost = Vhost { protected, ..find(call, name)?.clone() };
-    call.node.submit(Command::PutVhost(vhost), call.by()).await?;
-    Ok(Answer::Done)
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    let vhost = Vhost { protected, ..find(cx, name)?.clone() };
+    cx.node.submit(Command::PutVhost(vhost), cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
-/// `POST /vhosts/VHOST/start/NODE`: virtual hosts are always up.
-pub(super) fn start<N: Node>(call: &Call<'_, N>, name: &str, node: &str) -> Outcome<Answer> {
-    call.administrator()?;
-    find(call, name)?;
-    if node != call.node.stats().name {
-        return Err(Failure::not_found());
+/// `POST /vhosts/VHOST/start/NODE`. A no-op, since virtual hosts are always running.
+pub(super) fn start<N: Node>(
+    cx: &RequestContext<'_, N>,
+    name: &str,
+    node: &str,
+) -> ApiResult<ApiResponse> {
+    cx.require_administrator()?;
+    find(cx, name)?;
+    if node != cx.node.stats().name {
+        return Err(ApiError::not_found());
     }
-    Ok(Answer::Done)
+    Ok(ApiResponse::NoContent)
 }
 
-/// Reads a virtual host out of a request or out of definitions; `old` says what stays.
-pub(super) fn parse(body: &Body, old: Option<&Vhost>, name: &str) -> Outcome<Vhost> {
+/// Parses a virtual host from a request body or a definitions entry. Omitted fields are taken from
+/// `existing`.
+pub(super) fn parse(body: &JsonBody, existing: Option<&Vhost>, name: &str) -> ApiResult<Vhost> {
     if name.is_empty() {
-        return Err(Failure::bad_request("a virtual host's name must not be empty"));
+        return Err(ApiError::bad_request("a virtual host's name must not be empty"));
     }
-    let mut vhost = old.cloned().unwrap_or_else(|| Vhost::named(name));
-    let metadata = Body::from(body.object("metadata")?);
+    let mut vhost = existing.cloned().unwrap_or_else(|| Vhost::named(name));
+    let metadata = JsonBody::from(body.object("metadata")?);
     for fields in [&metadata, body] {
         if fields.get("description").is_some() {
-            vhost.description = fields.text("description")?;
+            vhost.description = fields.string("description")?;
         }
-        if let Some(tags) = fields.words("tags")? {
+        if let Some(tags) = fields.string_list("tags")? {
             vhost.tags = tags;
         }
         if fields.get("default_queue_type").is_some() {
-            vhost.default_queue_type = match fields.text("default_queue_type")?.as_str() {
-                // What RabbitMQ and its tools write for "none".
+            vhost.default_queue_type = match fields.string("default_queue_type")?.as_str() {
+                // RabbitMQ and its tools use these values for "not set".
                 "" | "undefined" => None,
                 "classic" | "rabbit_classic_queue" => Some("classic".to_owned()),
                 "quorum" | "rabbit_quorum_queue" => Some("quorum".to_owned()),
-                other if STREAM.contains(&other) => {
-                    return Err(Failure::bad_request(
+                other if STREAM_TYPE_NAMES.contains(&other) => {
+                    return Err(ApiError::bad_request(
                         "default_queue_type 'stream' is not supported: there are no streams, only \
                          classic and quorum queues",
                     ));
                 }
                 other => {
-                    return Err(Failure::bad_request(format!(
+                    return Err(ApiError::bad_request(format!(
                         "Unsupported default queue type: {other}"
                     )));
                 }
             };
         }
-        vhost.protected = fields.flag("protected_from_deletion", vhost.protected)?;
-        vhost.tracing = fields.flag("tracing", vhost.tracing)?;
+        vhost.protected = fields.bool_or("protected_from_deletion", vhost.protected)?;
+        vhost.tracing = fields.bool_or("tracing", vhost.tracing)?;
     }
     Ok(vhost)
 }
 
-/// A virtual host of definitions without a default queue type that only other brokers have; `None` if
-/// there is none.
-pub(super) fn without_streams(entry: &Body) -> Outcome<Option<Body>> {
+/// Removes a `stream` default queue type from a definitions entry. Returns `None` if the entry has
+/// no such default.
+pub(super) fn strip_stream_default(entry: &JsonBody) -> ApiResult<Option<JsonBody>> {
     const KEY: &str = "default_queue_type";
     let mut metadata = entry.object("metadata")?;
     let mut fields = entry.fields().clone();
-    let is_stream = |value: &Value| value.as_str().is_some_and(|kind| STREAM.contains(&kind));
+    let is_stream =
+        |value: &Value| value.as_str().is_some_and(|kind| STREAM_TYPE_NAMES.contains(&kind));
     let mut found = false;
     for object in [&mut metadata, &mut fields] {
         if object.get(KEY).is_some_and(is_stream) {
@@ -146,73 +155,72 @@ pub(super) fn without_streams(entry: &Body) -> Outcome<Option<Body>> {
         }
     }
     fields.insert("metadata".to_owned(), Value::Object(metadata));
-    Ok(found.then(|| Body::from(fields)))
+    Ok(found.then(|| JsonBody::from(fields)))
 }
 
-fn find<'a, N: Node>(call: &'a Call<'_, N>, name: &str) -> Outcome<&'a Vhost> {
-    call.state.vhost(name).map(AsRef::as_ref).ok_or_else(Failure::not_found)
+fn find<'a, N: Node>(cx: &'a RequestContext<'_, N>, name: &str) -> ApiResult<&'a Vhost> {
+    cx.state.vhost(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
-/// What a virtual host's queues and connections do, as far as it is summed.
+/// Statistics summed over the queues and connections of one or more virtual hosts.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Totals {
-    pub(super) depth: Depth,
-    received: u64,
-    sent: u64,
+pub(super) struct VhostTotals {
+    pub(super) depth: QueueDepth,
+    received_bytes: u64,
+    sent_bytes: u64,
     pub(super) messages: MessageCounters,
 }
 
-impl Totals {
-    async fn by_vhost<N: Node>(call: &Call<'_, N>) -> BTreeMap<String, Self> {
+impl VhostTotals {
+    async fn by_vhost<N: Node>(cx: &RequestContext<'_, N>) -> BTreeMap<String, Self> {
         let mut totals: BTreeMap<String, Self> = BTreeMap::new();
-        let census = call.node.census(Wanted::ALL).await;
-        for (id, queue) in census.queues {
-            let Some(entry) = call.state.queue_by_id(id) else { continue };
+        let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
+        for (id, queue) in cluster_stats.queues {
+            let Some(entry) = cx.state.queue_by_id(id) else { continue };
             let queue = queue.stats;
             let total = totals.entry(entry.vhost.to_string()).or_default();
-            total.add(&queue.counters, Depth::of(&queue));
+            total.add_queue(&queue.counters, QueueDepth::from_stats(&queue));
         }
-        for (vhost, counters) in census.nodes.into_values().flat_map(|node| node.vhosts) {
+        for (vhost, counters) in cluster_stats.nodes.into_values().flat_map(|node| node.vhosts) {
             totals.entry(vhost).or_default().messages.add(&counters);
         }
-        for connection in census.connections {
+        for connection in cluster_stats.connections {
             let total = totals.entry(connection.vhost).or_default();
-            total.received += connection.received_bytes;
-            total.sent += connection.sent_bytes;
+            total.received_bytes += connection.received_bytes;
+            total.sent_bytes += connection.sent_bytes;
         }
         totals
     }
 
-    /// What was sampled of everything together.
-    pub(super) fn of_all(sample: &Sample) -> Self {
+    pub(super) fn sampled_for_cluster(sample: &Sample) -> Self {
         Self { depth: sample.depth, messages: sample.messages, ..Self::default() }
     }
 
     /// The sums over the clients and queues of these virtual hosts in a sample.
-    pub(super) fn of_sample<N: Node>(
-        call: &Call<'_, N>,
+    pub(super) fn sampled_for_vhosts<N: Node>(
+        cx: &RequestContext<'_, N>,
         vhosts: &[&Vhost],
         sample: &Sample,
     ) -> Self {
         let mut total = Self::default();
         total.add_clients(&sample.nodes, vhosts);
-        for queue in vhosts.iter().flat_map(|vhost| call.state.queues(&vhost.name)) {
+        for queue in vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name)) {
             if let Some((counters, depth)) = sample.queues.get(&queue.id) {
-                total.add(counters, *depth);
+                total.add_queue(counters, *depth);
             }
         }
         total
     }
 
     /// Adds the depth and the disk activity of a queue.
-    pub(super) fn add(&mut self, own: &MessageCounters, depth: Depth) {
+    pub(super) fn add_queue(&mut self, counters: &MessageCounters, depth: QueueDepth) {
         self.depth.add(depth);
-        self.messages.disk_reads += own.disk_reads;
-        self.messages.disk_writes += own.disk_writes;
+        self.messages.disk_reads += counters.disk_reads;
+        self.messages.disk_writes += counters.disk_writes;
     }
 
-    /// Adds what the clients of these virtual hosts did.
-    pub(super) fn add_clients(&mut self, nodes: &BTreeMap<String, NodeSight>, vhosts: &[&Vhost]) {
+    /// Adds the client message counters of `vhosts`.
+    pub(super) fn add_clients(&mut self, nodes: &BTreeMap<String, NodeInfo>, vhosts: &[&Vhost]) {
         for node in nodes.values() {
             for counters in vhosts.iter().filter_map(|vhost| node.vhosts.get(&*vhost.name)) {
                 self.messages.add(counters);
@@ -221,25 +229,29 @@ impl Totals {
     }
 }
 
-/// On which nodes vhosts are served: on all that run.
-fn cluster_state<N: Node>(call: &Call<'_, N>) -> Value {
-    let others = call.node.other_nodes().into_iter().filter(|other| other.running);
-    let names = std::iter::once(call.node.stats().name).chain(others.map(|other| other.name));
+/// The `cluster_state` field. Every running node serves all virtual hosts.
+fn cluster_state<N: Node>(cx: &RequestContext<'_, N>) -> Value {
+    let others = cx.node.other_nodes().into_iter().filter(|other| other.running);
+    let names = std::iter::once(cx.node.stats().name).chain(others.map(|other| other.name));
     names.map(|name| (name, json!("running"))).collect()
 }
 
-fn show<N: Node>(call: &Call<'_, N>, vhost: &Vhost, totals: &BTreeMap<String, Totals>) -> Value {
-    type Field = (&'static str, fn(&Depth) -> u64);
+fn to_json<N: Node>(
+    cx: &RequestContext<'_, N>,
+    vhost: &Vhost,
+    totals: &BTreeMap<String, VhostTotals>,
+) -> Value {
+    type Field = (&'static str, fn(&QueueDepth) -> u64);
     let total = totals.get(&*vhost.name).copied().unwrap_or_default();
-    let rates = &*call.rates;
-    let sums = rates.map(|sample| Totals::of_sample(call, &[vhost], sample));
-    let mut item = definition(vhost);
+    let rates = &*cx.rates;
+    let sums = rates.map(|sample| VhostTotals::sampled_for_vhosts(cx, &[vhost], sample));
+    let mut item = definition_to_json(vhost);
     let Value::Object(object) = &mut item else { return item };
     let Value::Object(added) = json!({
-        "cluster_state": cluster_state(call),
-        "recv_oct": total.received,
-        "send_oct": total.sent,
-        "message_stats": stats::sums(&total.messages, &sums, |sum| &sum.messages),
+        "cluster_state": cluster_state(cx),
+        "recv_oct": total.received_bytes,
+        "send_oct": total.sent_bytes,
+        "message_stats": stats::for_totals(&total.messages, &sums, |sum| &sum.messages),
     }) else {
         return item;
     };
@@ -251,14 +263,13 @@ fn show<N: Node>(call: &Call<'_, N>, vhost: &Vhost, totals: &BTreeMap<String, To
     ];
     for (name, value) in depths {
         object.insert(name.to_owned(), json!(value(&total.depth)));
-        let rate = sums.change(|sum| value(&sum.depth));
-        object.insert(format!("{name}_details"), details(rate));
+        let rate = sums.signed_rate(|sum| value(&sum.depth));
+        object.insert(format!("{name}_details"), rate_details(rate));
     }
     item
 }
 
-/// A virtual host as it is exported.
-pub(super) fn definition(vhost: &Vhost) -> Value {
+pub(super) fn definition_to_json(vhost: &Vhost) -> Value {
     let kind = vhost.default_queue_type.as_deref().unwrap_or("classic");
     json!({
         "name": &*vhost.name,

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::failure::Failure;
+use super::error::ApiError;
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; \
     style-src 'unsafe-inline'; connect-src 'self'; base-uri 'none'; frame-ancestors 'none'";
@@ -17,7 +17,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; \
 pub(crate) async fn protect(request: Request, next: Next) -> Response {
     let mut response = if !request.method().is_safe() && is_cross_origin(request.headers()) {
         let reason = "cross-origin requests may not make changes";
-        Failure::new(StatusCode::FORBIDDEN, "forbidden", reason).into_response()
+        ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason).into_response()
     } else {
         next.run(request).await
     };

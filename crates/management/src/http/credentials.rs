@@ -4,25 +4,24 @@ use axum::http::{HeaderMap, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// A name and a password.
+/// A user name and password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The login.
     pub user: String,
-    /// The password.
     pub password: Vec<u8>,
 }
 
 impl std::fmt::Debug for Credentials {
-    /// Leaves out the password.
+    /// Omits the password.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
 impl Credentials {
-    /// Reads the `Authorization` header; `None` if it is missing or not of the scheme `Basic`.
-    pub fn of(headers: &HeaderMap) -> Option<Self> {
+    /// Parses the `Authorization` header. Returns `None` if it is missing, malformed or not
+    /// `Basic`.
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
         let (scheme, encoded) = value.trim().split_once(' ')?;
         if !scheme.eq_ignore_ascii_case("basic") {
@@ -37,26 +36,27 @@ impl Credentials {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use axum::http::HeaderValue;
 
-    fn check(value: &str) -> Option<(String, Vec<u8>)> {
+    use super::*;
+
+    fn parse_header(value: &str) -> Option<(String, Vec<u8>)> {
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, HeaderValue::from_str(value).unwrap());
-        Credentials::of(&headers).map(|found| (found.user, found.password))
+        Credentials::from_headers(&headers).map(|found| (found.user, found.password))
     }
 
     #[test]
-    fn passwords_may_hold_colons() {
-        assert_eq!(check("Basic YTpiOmM="), Some(("a".into(), b"b:c".to_vec())));
-        assert_eq!(check("basic YTo="), Some(("a".into(), vec![])));
+    fn passwords_may_contain_colons() {
+        assert_eq!(parse_header("Basic YTpiOmM="), Some(("a".into(), b"b:c".to_vec())));
+        assert_eq!(parse_header("basic YTo="), Some(("a".into(), vec![])));
     }
 
     #[test]
-    fn anything_else_is_no_credentials() {
+    fn malformed_header_yields_no_credentials() {
         for value in ["Bearer abc", "Basic", "Basic !!!", "Basic YWJj", ""] {
-            assert_eq!(check(value), None, "{value}");
+            assert_eq!(parse_header(value), None, "{value}");
         }
-        assert_eq!(Credentials::of(&HeaderMap::new()), None);
+        assert_eq!(Credentials::from_headers(&HeaderMap::new()), None);
     }
 }

@@ -1,28 +1,29 @@
-//! Names and keys that AMQP carries in short strings.
+//! Validation of names and keys that AMQP encodes as short strings.
 
-use super::failure::{Failure, Outcome};
+use super::error::{ApiError, ApiResult};
 
-/// The longest short string.
-const BYTES_MAX: usize = 255;
+const MAX_SHORT_STRING_BYTES: usize = 255;
 
-/// A routing key, or any other short string.
+/// Validates a short string such as a routing key. `label` names the value in the error.
 ///
 /// # Errors
-/// 400 if it is longer than AMQP can carry: no client could be given a message with it.
-pub fn short(what: &str, text: String) -> Outcome<String> {
-    if text.len() > BYTES_MAX {
-        return Err(Failure::bad_request(format!("{what} is longer than {BYTES_MAX} bytes")));
+/// Returns 400 if `text` exceeds 255 bytes, since it could not be sent to an AMQP client.
+pub fn validate_short_string(label: &str, text: String) -> ApiResult<String> {
+    if text.len() > MAX_SHORT_STRING_BYTES {
+        return Err(ApiError::bad_request(format!(
+            "{label} is longer than {MAX_SHORT_STRING_BYTES} bytes"
+        )));
     }
     Ok(text)
 }
 
-/// The name of a queue or an exchange that is to be made.
+/// Validates the name of a new queue or exchange.
 ///
 /// # Errors
-/// 400 as for [`short`], and if it is empty.
-pub fn name(what: &str, text: String) -> Outcome<String> {
+/// Returns 400 if the name is empty or exceeds 255 bytes.
+pub fn validate_name(label: &str, text: String) -> ApiResult<String> {
     if text.is_empty() {
-        return Err(Failure::bad_request(format!("{what} name must not be empty")));
+        return Err(ApiError::bad_request(format!("{label} name must not be empty")));
     }
-    short(&format!("{what} name"), text)
+    validate_short_string(&format!("{label} name"), text)
 }

@@ -1,101 +1,103 @@
-//! Objects as text, for lists that are long: their keys are known and need no escaping, and nothing is
-//! made of them but the text.
+//! A JSON object writer for long listings. Keys are static and need no escaping, and no
+//! intermediate `Value` is built.
 
 use std::ops::Range;
 
 use serde::Serialize;
 use serde_json::Value;
 
-/// Why everything becomes text.
-const KEYS: &str = "all keys are texts";
+/// The reason that serialization cannot fail.
+const STRING_KEYS_INVARIANT: &str = "all map keys are strings";
 
-/// An item of a list.
-pub trait Item {
-    /// Adds its text.
-    fn write(self, out: &mut Vec<u8>);
+/// An element of a listing.
+pub trait ListItem {
+    /// Appends the item to `out` as JSON.
+    fn write_json(self, out: &mut Vec<u8>);
 
-    /// The same as a value, for those who look into it.
-    fn value(self) -> Value;
+    /// Converts the item for filtering, sorting or column selection.
+    fn into_value(self) -> Value;
 }
 
-impl<T: Serialize> Item for T {
-    fn write(self, out: &mut Vec<u8>) {
-        serde_json::to_writer(out, &self).expect(KEYS);
+impl<T: Serialize> ListItem for T {
+    fn write_json(self, out: &mut Vec<u8>) {
+        serde_json::to_writer(out, &self).expect(STRING_KEYS_INVARIANT);
     }
 
-    fn value(self) -> Value {
-        serde_json::to_value(self).expect(KEYS)
+    fn into_value(self) -> Value {
+        serde_json::to_value(self).expect(STRING_KEYS_INVARIANT)
     }
 }
 
-/// What fields were last made of, and where they are in the text. Most of ten thousand queues are alike.
-pub type Refrain<T> = Option<(T, Range<usize>)>;
+/// The value that was serialized last and the range of its fields in the output. Most queues in a
+/// long listing have identical fields.
+pub type CachedFields<T> = Option<(T, Range<usize>)>;
 
-/// Writes an object, key by key; no key twice.
+/// Writes a JSON object field by field. The caller must not repeat a key.
 #[derive(Debug)]
-pub struct Object<'o> {
+pub struct ObjectWriter<'o> {
     out: &'o mut Vec<u8>,
     is_empty: bool,
 }
 
-impl<'o> Object<'o> {
-    /// Begins one.
+impl<'o> ObjectWriter<'o> {
     pub fn begin(out: &'o mut Vec<u8>) -> Self {
         out.push(b'{');
         Self { out, is_empty: true }
     }
 
-    /// Begins one within this one.
-    pub fn object(&mut self, key: &'static str) -> Object<'_> {
+    pub fn begin_nested(&mut self, key: &'static str) -> ObjectWriter<'_> {
         self.key(key);
-        Object::begin(self.out)
+        ObjectWriter::begin(self.out)
     }
 
-    /// Ends it.
     pub fn end(self) {
         self.out.push(b'}');
     }
 
-    /// Anything that has a text.
-    pub fn put(&mut self, key: &'static str, value: &(impl Serialize + ?Sized)) {
+    pub fn field(&mut self, key: &'static str, value: &(impl Serialize + ?Sized)) {
         self.key(key);
-        serde_json::to_writer(&mut *self.out, value).expect(KEYS);
+        serde_json::to_writer(&mut *self.out, value).expect(STRING_KEYS_INVARIANT);
     }
 
-    /// Nothing, if there is nothing.
-    pub fn put_some(&mut self, key: &'static str, value: Option<&(impl Serialize + ?Sized)>) {
+    /// Writes the field unless `value` is `None`.
+    pub fn optional_field(&mut self, key: &'static str, value: Option<&(impl Serialize + ?Sized)>) {
         if let Some(value) = value {
-            self.put(key, value);
+            self.field(key, value);
         }
     }
 
-    /// A `*_details` object with a rate. Most are 0.
+    /// Writes a `*_details` object, with a fast path for the common rate of 0.
     pub fn rate(&mut self, key: &'static str, rate: f64) {
         if rate == 0.0 {
             self.key(key);
             self.out.extend_from_slice(b"{\"rate\":0.0}");
         } else {
-            let mut details = self.object(key);
-            details.put("rate", &rate);
+            let mut details = self.begin_nested(key);
+            details.field("rate", &rate);
             details.end();
         }
     }
 
-    /// The fields that `write` makes of `of`. If the last ones in the same text were made of an equal
-    /// one, they are copied. They cannot be the first ones of the object.
-    pub fn put_alike<T: PartialEq>(
+    /// Writes the fields of `source` with `write`, or copies their text if `cache` holds an equal
+    /// value.
+    ///
+    /// `cache` must refer to the same output buffer. The object must already have a field, because
+    /// the cached text starts with a comma.
+    pub fn cached_fields<T: PartialEq>(
         &mut self,
-        last: &mut Refrain<T>,
-        of: T,
+        cache: &mut CachedFields<T>,
+        source: T,
         write: impl FnOnce(&T, &mut Self),
     ) {
         debug_assert!(!self.is_empty);
-        match last {
-            Some((same, text)) if *same == of => self.out.extend_from_within(text.clone()),
+        match cache {
+            Some((cached, range)) if *cached == source => {
+                self.out.extend_from_within(range.clone())
+            }
             _ => {
                 let start = self.out.len();
-                write(&of, self);
-                *last = Some((of, start..self.out.len()));
+                write(&source, self);
+                *cache = Some((source, start..self.out.len()));
             }
         }
     }
@@ -114,15 +116,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_of_what_is_alike_are_copied() {
-        let (mut out, mut last, mut made) = (vec![b'['], None, 0);
+    fn equal_fields_are_copied_from_cache() {
+        let (mut out, mut cache, mut writes) = (vec![b'['], None, 0);
         for (id, kind) in [(1, "a"), (2, "a"), (3, "b"), (4, "a")] {
-            let mut object = Object::begin(&mut out);
-            object.put("id", &id);
-            object.put_alike(&mut last, kind, |kind, object| {
-                made += 1;
-                object.put("kind", kind);
-                object.put("two", &2);
+            let mut object = ObjectWriter::begin(&mut out);
+            object.field("id", &id);
+            object.cached_fields(&mut cache, kind, |kind, object| {
+                writes += 1;
+                object.field("kind", kind);
+                object.field("two", &2);
             });
             object.end();
             out.push(if id == 4 { b']' } else { b',' });
@@ -132,21 +134,21 @@ mod tests {
             {"id": 3, "kind": "b", "two": 2}, {"id": 4, "kind": "a", "two": 2}
         ]);
         assert_eq!(serde_json::from_slice::<Value>(&out).unwrap(), expected);
-        assert_eq!(made, 3);
+        assert_eq!(writes, 3);
     }
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn output_is_valid_json() {
         let mut out = Vec::new();
-        let mut object = Object::begin(&mut out);
-        object.put("number", &1);
-        object.put("text", "a\"b\n");
-        object.put("nothing", &None::<u8>);
-        object.put_some("absent", None::<&str>);
-        object.put_some("some", Some("x"));
+        let mut object = ObjectWriter::begin(&mut out);
+        object.field("number", &1);
+        object.field("text", "a\"b\n");
+        object.field("nothing", &None::<u8>);
+        object.optional_field("absent", None::<&str>);
+        object.optional_field("some", Some("x"));
         object.rate("still", 0.0);
         object.rate("falls", -1.5);
-        object.object("empty").end();
+        object.begin_nested("empty").end();
         object.end();
         let expected = serde_json::json!({
             "number": 1, "text": "a\"b\n", "nothing": null, "some": "x", "still": {"rate": 0.0},

@@ -1,4 +1,4 @@
-//! Message properties as JSON and back: the encoding of an AMQP content header between.
+//! Conversion of message properties between JSON and the AMQP content header encoding.
 
 use amq_protocol::frame::WriteContext;
 use amq_protocol::protocol::BasicProperties;
@@ -7,14 +7,14 @@ use amq_protocol::types::ShortString;
 use serde_json::{Map, Value};
 use wire::properties::Properties;
 
-use super::body::Body;
-use super::failure::{Failure, Outcome};
+use super::body::JsonBody;
+use super::error::{ApiError, ApiResult};
 use super::table;
 
 /// The properties that are present, under their AMQP names with underscores.
 pub fn to_json(encoded: &[u8]) -> Value {
     let mut object = Map::new();
-    let Ok(properties) = Properties::scan(encoded) else { return Value::Object(object) };
+    let Ok(properties) = Properties::parse(encoded) else { return Value::Object(object) };
     let texts = [
         ("content_type", properties.content_type),
         ("content_encoding", properties.content_encoding),
@@ -51,22 +51,22 @@ pub fn to_json(encoded: &[u8]) -> Value {
 ///
 /// # Errors
 /// 400 for a value of the wrong type or out of range.
-pub fn from_json(body: &Body) -> Outcome<Vec<u8>> {
-    let fields = Body::from(body.object("properties")?);
+pub fn from_json(body: &JsonBody) -> ApiResult<Vec<u8>> {
+    let fields = JsonBody::from(body.object("properties")?);
     let mut properties = BasicProperties::default();
-    let text = |key: &str| -> Outcome<Option<ShortString>> {
+    let text = |key: &str| -> ApiResult<Option<ShortString>> {
         if fields.get(key).is_none() {
             return Ok(None);
         }
-        ShortString::try_new(fields.text(key)?)
+        ShortString::try_new(fields.string(key)?)
             .map(Some)
-            .map_err(|_| Failure::bad_request(format!("{key} is longer than 255 bytes")))
+            .map_err(|_| ApiError::bad_request(format!("{key} is longer than 255 bytes")))
     };
-    let byte = |key: &str| -> Outcome<Option<u8>> {
+    let byte = |key: &str| -> ApiResult<Option<u8>> {
         let Some(number) = fields.integer(key)? else { return Ok(None) };
         u8::try_from(number)
             .map(Some)
-            .map_err(|_| Failure::bad_request(format!("{key} must be 0 to 255")))
+            .map_err(|_| ApiError::bad_request(format!("{key} must be 0 to 255")))
     };
     if let Some(text) = text("content_type")? {
         properties = properties.with_content_type(text);
@@ -97,7 +97,7 @@ pub fn from_json(body: &Body) -> Outcome<Vec<u8>> {
     }
     if let Some(timestamp) = fields.integer("timestamp")? {
         let timestamp = u64::try_from(timestamp)
-            .map_err(|_| Failure::bad_request("timestamp must not be negative"))?;
+            .map_err(|_| ApiError::bad_request("timestamp must not be negative"))?;
         properties = properties.with_timestamp(timestamp);
     }
     if let Some(text) = text("type")? {
@@ -113,14 +113,15 @@ pub fn from_json(body: &Body) -> Outcome<Vec<u8>> {
         properties = properties.with_cluster_id(text);
     }
     let written = gen_properties(&properties)(WriteContext::from(Vec::new()))
-        .map_err(|_| Failure::bad_request("properties cannot be encoded"))?;
+        .map_err(|_| ApiError::bad_request("properties cannot be encoded"))?;
     Ok(written.into_inner().0)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn properties_round_trip() {
@@ -129,15 +130,15 @@ mod tests {
             "priority": 3, "timestamp": 5, "type": "t", "message_id": "m", "expiration": "1000",
         });
         let request = json!({ "properties": properties }).to_string();
-        let encoded = from_json(&Body::parse(request.as_bytes()).unwrap()).unwrap();
+        let encoded = from_json(&JsonBody::parse(request.as_bytes()).unwrap()).unwrap();
         assert_eq!(to_json(&encoded), properties);
     }
 
     #[test]
-    fn strings_are_coerced_and_nonsense_is_refused() {
+    fn strings_are_coerced_and_invalid_values_are_rejected() {
         let encode = |properties: Value| {
             let request = json!({ "properties": properties }).to_string();
-            from_json(&Body::parse(request.as_bytes()).unwrap())
+            from_json(&JsonBody::parse(request.as_bytes()).unwrap())
         };
         let encoded = encode(json!({"delivery_mode": "2"})).unwrap();
         assert_eq!(to_json(&encoded), json!({"delivery_mode": 2}));

@@ -1,21 +1,20 @@
-//! AMQP field tables as JSON and back.
+//! Conversion between AMQP field tables and JSON.
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
 use serde_json::{Map, Number, Value};
 
-use super::failure::{Failure, Outcome};
+use super::error::{ApiError, ApiResult};
 
-/// How deep a table from a client may be nested.
-const DEPTH_MAX: usize = 32;
+/// Maximum nesting depth of a table from a client.
+const MAX_DEPTH: usize = 32;
 
-/// A table as JSON. Numbers stay numbers; bytes that are not UTF-8 are replaced.
+/// Converts a table to JSON. Invalid UTF-8 is replaced.
 pub fn to_json(table: &FieldTable) -> Value {
     Value::Object(
         table.into_iter().map(|(key, value)| (key.to_string(), value_to_json(value))).collect(),
     )
 }
 
-/// A field as JSON.
 pub fn value_to_json(value: &AMQPValue) -> Value {
     let float = |number: f64| Number::from_f64(number).map_or(Value::Null, Value::Number);
     match value {
@@ -44,48 +43,53 @@ pub fn value_to_json(value: &AMQPValue) -> Value {
     }
 }
 
-/// JSON as a table: texts become long strings, whole numbers 64-bit integers, others doubles.
+/// Converts JSON to a table. Strings become long strings, integers become 64-bit integers, and
+/// other numbers become doubles.
 ///
 /// # Errors
-/// 400 for null, for names of more than 255 bytes, and for too deep nesting.
-pub fn from_json(object: &Map<String, Value>) -> Outcome<FieldTable> {
-    table(object, 0)
+/// Returns 400 for null values, keys longer than 255 bytes, or excessive nesting.
+pub fn from_json(object: &Map<String, Value>) -> ApiResult<FieldTable> {
+    table_from_json(object, 0)
 }
 
-fn table(object: &Map<String, Value>, depth: usize) -> Outcome<FieldTable> {
+fn table_from_json(object: &Map<String, Value>, depth: usize) -> ApiResult<FieldTable> {
     let mut table = FieldTable::default();
     for (key, field) in object {
         let key = ShortString::try_new(key.as_str())
-            .map_err(|_| Failure::bad_request("argument names have at most 255 bytes"))?;
-        table.insert(key, value(field, depth + 1)?);
+            .map_err(|_| ApiError::bad_request("argument names must be at most 255 bytes"))?;
+        table.insert(key, value_from_json(field, depth + 1)?);
     }
     Ok(table)
 }
 
-fn value(json: &Value, depth: usize) -> Outcome<AMQPValue> {
-    if depth > DEPTH_MAX {
-        return Err(Failure::bad_request("arguments are nested too deeply"));
+fn value_from_json(json: &Value, depth: usize) -> ApiResult<AMQPValue> {
+    if depth > MAX_DEPTH {
+        return Err(ApiError::bad_request("arguments are nested too deeply"));
     }
     Ok(match json {
-        Value::Null => return Err(Failure::bad_request("null_not_allowed")),
+        Value::Null => return Err(ApiError::bad_request("null_not_allowed")),
         Value::Bool(flag) => AMQPValue::Boolean(*flag),
         Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(whole), _) => AMQPValue::LongLongInt(whole),
+            (Some(integer), _) => AMQPValue::LongLongInt(integer),
             (None, Some(number)) => AMQPValue::Double(number),
-            (None, None) => return Err(Failure::bad_request("number out of range")),
+            (None, None) => return Err(ApiError::bad_request("number out of range")),
         },
         Value::String(text) => AMQPValue::LongString(LongString::from(text.as_str())),
         Value::Array(items) => AMQPValue::FieldArray(FieldArray::from(
-            items.iter().map(|item| value(item, depth + 1)).collect::<Outcome<Vec<_>>>()?,
+            items
+                .iter()
+                .map(|item| value_from_json(item, depth + 1))
+                .collect::<ApiResult<Vec<_>>>()?,
         )),
-        Value::Object(object) => AMQPValue::FieldTable(table(object, depth)?),
+        Value::Object(object) => AMQPValue::FieldTable(table_from_json(object, depth)?),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn json_round_trips() {

@@ -11,17 +11,17 @@ use metadata::limits::{MAP_BYTES, VALUE_BYTES};
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use tokio::time::timeout;
 
-use super::body::{Body, json_text};
-use super::failure::{Failure, Outcome};
+use super::body::{JsonBody, json_text};
+use super::error::{ApiError, ApiResult};
 
 /// Maximum size of any request body, in bytes.
-pub(crate) const BODY_MAX: usize = 20_000_000;
+pub(crate) const MAX_BODY_BYTES: usize = 20_000_000;
 /// Maximum parsed size of JSON without its text, in bytes. Only definitions may take more.
-pub(crate) const STRUCTURE_MAX: usize = 2 << 20;
+pub(crate) const MAX_STRUCTURE_BYTES: usize = 2 << 20;
 /// Bodies up to this size bypass the pool, so that ordinary requests never wait for uploads.
-const UNCOUNTED_MAX: usize = 16 << 10;
+const MAX_UNCOUNTED_BYTES: usize = 16 << 10;
 /// Copies of a body that exist while it is handled: raw, parsed, extracted and stored.
-const COPIES: u64 = 4;
+const BODY_COPIES: u64 = 4;
 /// Time for receiving a body, and for waiting for memory.
 const TIMEOUT: Duration = Duration::from_mins(2);
 
@@ -33,34 +33,36 @@ pub(crate) struct Upload {
 }
 
 impl Upload {
-    /// Reads at most `max` bytes. A large body waits until `pool` has room.
+    /// Reads at most `max` bytes. A large body waits until `pool` has capacity.
     pub(crate) async fn read(
         body: axum::body::Body,
         max: usize,
         pool: Option<&Pool>,
-    ) -> Outcome<Self> {
+    ) -> ApiResult<Self> {
         let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64);
         let read = async {
             let (mut chunks, mut bytes, mut memory) = (body.into_data_stream(), Vec::new(), None);
             while let Some(chunk) = chunks.next().await {
                 let chunk =
-                    chunk.map_err(|_| Failure::bad_request("the request body is incomplete"))?;
+                    chunk.map_err(|_| ApiError::bad_request("the request body is incomplete"))?;
                 let length = bytes.len() + chunk.len();
                 if length > max {
                     drop((bytes, memory));
                     discard(axum::body::Body::from_stream(chunks)).await;
-                    return Err(Failure::bad_request("Exceeded HTTP request body size limit"));
+                    return Err(ApiError::bad_request("Exceeded HTTP request body size limit"));
                 }
-                if let Some(pool) = pool.filter(|_| length > UNCOUNTED_MAX && memory.is_none()) {
-                    memory = Some(pool.reserve(COPIES * expected).await);
+                if let Some(pool) =
+                    pool.filter(|_| length > MAX_UNCOUNTED_BYTES && memory.is_none())
+                {
+                    memory = Some(pool.reserve(BODY_COPIES * expected).await);
                 }
                 bytes.extend_from_slice(&chunk);
             }
             Ok(Self { bytes, memory })
         };
         timeout(TIMEOUT, read).await.unwrap_or_else(|_| {
-            let reason = "the request's body did not come in time";
-            Err(Failure::new(StatusCode::REQUEST_TIMEOUT, "request_timeout", reason))
+            let reason = "timed out reading the request body";
+            Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "request_timeout", reason))
         })
     }
 
@@ -70,11 +72,11 @@ impl Upload {
         self,
         max: usize,
         pool: &Pool,
-    ) -> Outcome<(Body, Option<Reservation>)> {
+    ) -> ApiResult<(JsonBody, Option<Reservation>)> {
         let Self { bytes, mut memory } = self;
         let structure = measure(&bytes, max)?;
-        if structure > UNCOUNTED_MAX {
-            let needed = COPIES * (bytes.len() + structure) as u64;
+        if structure > MAX_UNCOUNTED_BYTES {
+            let needed = BODY_COPIES * (bytes.len() + structure) as u64;
             // A large body must not wait here: it would be in memory without being counted.
             let is_large = memory.take().is_some();
             memory = if is_large {
@@ -83,10 +85,12 @@ impl Upload {
                 timeout(TIMEOUT, pool.reserve(needed)).await.ok()
             };
             if memory.is_none() {
-                return Err(Failure::unavailable("too many large requests are in progress; retry"));
+                return Err(ApiError::unavailable(
+                    "too many large requests are in progress; retry",
+                ));
             }
         }
-        Ok((Body::parse(&bytes)?, memory))
+        Ok((JsonBody::parse(&bytes)?, memory))
     }
 }
 
@@ -95,7 +99,7 @@ impl Upload {
 pub(crate) async fn discard(body: axum::body::Body) {
     let (mut chunks, mut length) = (body.into_data_stream(), 0);
     let read = async {
-        while length <= BODY_MAX
+        while length <= MAX_BODY_BYTES
             && let Some(Ok(chunk)) = chunks.next().await
         {
             length += chunk.len();
@@ -105,26 +109,26 @@ pub(crate) async fn discard(body: axum::body::Body) {
 }
 
 /// Estimates the bytes that parsing `json` would allocate besides its text; 400 if more than `max`.
-pub(super) fn measure(json: &[u8], max: usize) -> Outcome<usize> {
+pub(super) fn measure(json: &[u8], max: usize) -> ApiResult<usize> {
     match serde_json::from_slice(json_text(json)) {
-        Ok(Structure(bytes)) if bytes <= max => Ok(bytes),
-        Ok(Structure(bytes)) => Err(Failure::bad_request(format!(
+        Ok(StructureSize(bytes)) if bytes <= max => Ok(bytes),
+        Ok(StructureSize(bytes)) => Err(ApiError::bad_request(format!(
             "the request body takes {bytes} bytes when parsed, at most {max} are allowed"
         ))),
-        Err(_) => Err(Failure::bad_request("not_json")),
+        Err(_) => Err(ApiError::bad_request("not_json")),
     }
 }
 
 /// The estimated size of a JSON value, and the visitor that computes it.
-struct Structure(usize);
+struct StructureSize(usize);
 
-impl<'de> Deserialize<'de> for Structure {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_any(Self(VALUE_BYTES))
+impl<'de> Deserialize<'de> for StructureSize {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self(VALUE_BYTES))
     }
 }
 
-impl<'de> Visitor<'de> for Structure {
+impl<'de> Visitor<'de> for StructureSize {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

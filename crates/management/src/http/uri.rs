@@ -1,51 +1,50 @@
-//! Paths and query strings: percent-encoding both ways.
+//! Parsing and percent-encoding of paths and query strings.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::failure::{Failure, Outcome};
+use super::error::{ApiError, ApiResult};
 
-/// One segment of a path, as sent and as meant.
+/// A path segment in raw and decoded form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
-    /// As it stands in the path.
     pub raw: String,
-    /// Percent-decoded; a plus sign stays.
-    pub text: String,
+    /// Percent-decoded, with `+` preserved.
+    pub decoded: String,
 }
 
 impl Segment {
-    /// The text with plus signs read as spaces, which is what older tools send.
-    pub fn text_with_spaces(&self) -> String {
-        decode(&self.raw, true).unwrap_or_else(|| self.text.clone())
+    /// Decodes the segment with `+` as a space, as older tools encode it.
+    pub fn decoded_with_spaces(&self) -> String {
+        decode(&self.raw, true).unwrap_or_else(|| self.decoded.clone())
     }
 }
 
-/// Cuts a path at its slashes. The leading slash and one trailing slash make no segments; an empty
-/// segment in the middle does, since the default exchange is named by one.
+/// Splits a path into segments, ignoring the leading slash and one trailing slash. Empty inner
+/// segments are kept, because they name the default exchange.
 ///
 /// # Errors
-/// 400 if a segment is not UTF-8 when decoded.
-pub fn segments(path: &str) -> Outcome<Vec<Segment>> {
+/// Returns 400 if a decoded segment is not valid UTF-8.
+pub fn split_path(path: &str) -> ApiResult<Vec<Segment>> {
     let path = path.strip_prefix('/').unwrap_or(path);
     let path = path.strip_suffix('/').unwrap_or(path);
     path.split('/')
         .map(|raw| {
-            let text = decode(raw, false)
-                .ok_or_else(|| Failure::bad_request("the path is not valid UTF-8"))?;
-            Ok(Segment { raw: raw.to_owned(), text })
+            let decoded = decode(raw, false)
+                .ok_or_else(|| ApiError::bad_request("the path is not valid UTF-8"))?;
+            Ok(Segment { raw: raw.to_owned(), decoded })
         })
         .collect()
 }
 
-/// The fields of a query string; of fields that come twice, all values in order.
+/// A parsed query string. Repeated parameters keep all their values, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Query {
     fields: BTreeMap<String, Vec<String>>,
 }
 
 impl Query {
-    /// Reads `a=b&c=d`. What cannot be decoded is left out.
+    /// Parses `a=b&c=d`, skipping pairs that cannot be decoded.
     pub fn parse(query: &str) -> Self {
         let mut fields: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -63,35 +62,36 @@ impl Query {
     }
 
     /// All values of a field.
-    pub fn all(&self, key: &str) -> &[String] {
+    pub fn get_all(&self, key: &str) -> &[String] {
         self.fields.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether a switch is on.
+    /// Whether the parameter has the value `true`.
     pub fn is_true(&self, key: &str) -> bool {
         self.get(key) == Some("true")
     }
 }
 
-/// Percent-decodes; `None` if the result is not UTF-8. A percent sign without two digits stays.
+/// Percent-decodes `text`, or returns `None` if the result is not UTF-8. A `%` without two
+/// hexadecimal digits is kept.
 pub fn decode(text: &str, plus_is_space: bool) -> Option<String> {
     let bytes = text.as_bytes();
     let mut decoded = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
+    let mut index = 0;
+    while index < bytes.len() {
         let hex = |offset: usize| {
-            bytes.get(at + offset).and_then(|digit| char::from(*digit).to_digit(16))
+            bytes.get(index + offset).and_then(|digit| char::from(*digit).to_digit(16))
         };
-        match (bytes[at], hex(1), hex(2)) {
+        match (bytes[index], hex(1), hex(2)) {
             (b'%', Some(high), Some(low)) => {
                 decoded.push(u8::try_from(high * 16 + low).expect("two hexadecimal digits"));
-                at += 3;
+                index += 3;
                 continue;
             }
             (b'+', _, _) if plus_is_space => decoded.push(b' '),
             (byte, _, _) => decoded.push(byte),
         }
-        at += 1;
+        index += 1;
     }
     String::from_utf8(decoded).ok()
 }
@@ -105,7 +105,7 @@ pub fn encode(text: &str) -> String {
                 encoded.push(char::from(byte));
             }
             b' ' => encoded.push('+'),
-            _ => write!(encoded, "%{byte:02X}").expect("a string takes everything"),
+            _ => write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
     encoded
@@ -117,31 +117,31 @@ mod tests {
 
     #[test]
     fn segments_are_decoded_one_by_one() {
-        let segments = segments("/api/bindings/%2F/e//q/a%2520+b/").unwrap();
-        let texts: Vec<_> = segments.iter().map(|segment| segment.text.as_str()).collect();
+        let segments = split_path("/api/bindings/%2F/e//q/a%2520+b/").unwrap();
+        let texts: Vec<_> = segments.iter().map(|segment| segment.decoded.as_str()).collect();
         assert_eq!(texts, ["api", "bindings", "/", "e", "", "q", "a%20+b"]);
-        assert_eq!(segments[6].text_with_spaces(), "a%20 b");
+        assert_eq!(segments[6].decoded_with_spaces(), "a%20 b");
         assert_eq!(segments[6].raw, "a%2520+b");
     }
 
     #[test]
     fn invalid_utf8_is_refused() {
-        assert_eq!(segments("/api/%FF").unwrap_err().status, 400);
+        assert_eq!(split_path("/api/%FF").unwrap_err().status, 400);
         assert_eq!(decode("100%", false).as_deref(), Some("100%"));
         assert_eq!(decode("%zz", false).as_deref(), Some("%zz"));
     }
 
     #[test]
-    fn queries_are_forms() {
+    fn query_is_parsed_as_urlencoded_form() {
         let query = Query::parse("name=a+b%2B&family=x&family=y&flag");
         assert_eq!(query.get("name"), Some("a b+"));
-        assert_eq!(query.all("family"), ["x", "y"]);
+        assert_eq!(query.get_all("family"), ["x", "y"]);
         assert_eq!(query.get("flag"), Some(""));
         assert!(!query.is_true("flag"));
     }
 
     #[test]
-    fn encoding_is_undone_by_decoding() {
+    fn encoding_round_trips() {
         for text in ["", "a b", "a+b", "/", "ü~#?", "100%"] {
             assert_eq!(decode(&encode(text), true).as_deref(), Some(text));
         }

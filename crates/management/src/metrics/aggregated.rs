@@ -1,7 +1,7 @@
-//! `/metrics`: one line per family and node, whatever the number of queues.
+//! `/metrics`: node-wide series, whose number does not depend on the number of queues.
 
-use super::detailed::{DELIVERY, age};
-use super::family::{Families, float};
+use super::detailed::{DELIVERY_COUNTERS, age_seconds};
+use super::family::{MetricFamilies, to_f64};
 use crate::view::counters::{GlobalCounters, MessageCounters};
 use crate::view::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 use crate::view::node::NodeStats;
@@ -10,34 +10,28 @@ use crate::view::queue::QueueStats;
 /// The label of the only protocol.
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
 
-/// How many objects there are.
+/// Object counts reported by a node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ObjectCounts {
-    /// Client connections.
     pub connections: u64,
-    /// Channels.
     pub channels: u64,
-    /// Consumers.
     pub consumers: u64,
-    /// Queues.
     pub queues: u64,
-    /// Exchanges.
     pub exchanges: u64,
 }
 
-/// All queues of one type together.
+/// Statistics aggregated over the queues of a node.
 #[derive(Debug, Clone, Default)]
 pub struct QueueSums {
-    /// Their sum; times, states and counters mean nothing here.
+    /// Summed gauges. Timestamps, state and counters are not set.
     pub sum: QueueStats,
-    /// When the oldest ready message of all came.
+    /// Enqueue time of the oldest ready message in any queue.
     pub oldest_ready_ms: Option<u64>,
-    /// When the oldest unsettled message of all was delivered.
+    /// Delivery time of the oldest unsettled message in any queue.
     pub oldest_unsettled_ms: Option<u64>,
 }
 
 impl QueueSums {
-    /// Adds a queue.
     pub fn add(&mut self, queue: &QueueStats) {
         let sum = &mut self.sum;
         sum.ready += queue.ready;
@@ -46,8 +40,8 @@ impl QueueSums {
         sum.unsettled_bytes += queue.unsettled_bytes;
         sum.delayed += queue.delayed;
         sum.delayed_bytes += queue.delayed_bytes;
-        sum.dead += queue.dead;
-        sum.dead_bytes += queue.dead_bytes;
+        sum.dead_letters += queue.dead_letters;
+        sum.dead_letter_bytes += queue.dead_letter_bytes;
         sum.persistent += queue.persistent;
         sum.persistent_bytes += queue.persistent_bytes;
         sum.in_memory += queue.in_memory;
@@ -60,51 +54,58 @@ impl QueueSums {
     }
 }
 
-/// Numbers of objects.
-pub fn objects(families: &mut Families, counts: &ObjectCounts) {
-    families.gauge("rabbitmq_connections", "Connections currently open", float(counts.connections));
-    families.gauge("rabbitmq_channels", "Channels currently open", float(counts.channels));
-    families.gauge("rabbitmq_consumers", "Consumers currently connected", float(counts.consumers));
-    families.gauge("rabbitmq_queues", "Queues available", float(counts.queues));
-    families.gauge("rabbitmq_exchanges", "Exchanges available", float(counts.exchanges));
+pub fn write_object_counts(families: &mut MetricFamilies, counts: &ObjectCounts) {
+    families.gauge(
+        "rabbitmq_connections",
+        "Connections currently open",
+        to_f64(counts.connections),
+    );
+    families.gauge("rabbitmq_channels", "Channels currently open", to_f64(counts.channels));
+    families.gauge("rabbitmq_consumers", "Consumers currently connected", to_f64(counts.consumers));
+    families.gauge("rabbitmq_queues", "Queues available", to_f64(counts.queues));
+    families.gauge("rabbitmq_exchanges", "Exchanges available", to_f64(counts.exchanges));
 }
 
-/// The node: memory, disk, descriptors, alarms, time.
-pub fn node(families: &mut Families, node: &NodeStats, now_ms: u64) {
+/// Writes uptime, memory, disk, file descriptor and alarm metrics.
+pub fn node(families: &mut MetricFamilies, node: &NodeStats, now_ms: u64) {
     let flag = |on: bool| if on { 1.0 } else { 0.0 };
     let uptime_ms = now_ms.saturating_sub(node.started_at_ms);
-    families.gauge("rabbitmq_erlang_uptime_seconds", "Node uptime", float(uptime_ms) / 1000.0);
+    families.gauge("rabbitmq_erlang_uptime_seconds", "Node uptime", to_f64(uptime_ms) / 1000.0);
     families.gauge(
         "process_start_time_seconds",
         "Start time of the process since unix epoch in seconds",
-        float(node.started_at_ms) / 1000.0,
+        to_f64(node.started_at_ms) / 1000.0,
     );
     families.gauge(
         "rabbitmq_process_resident_memory_bytes",
         "Memory used in bytes",
-        float(node.memory_used),
+        to_f64(node.memory_used),
     );
     families.gauge(
         "rabbitmq_resident_memory_limit_bytes",
         "Memory high watermark in bytes",
-        float(node.memory_limit),
+        to_f64(node.memory_limit),
     );
     families.gauge(
         "rabbitmq_disk_space_available_bytes",
         "Disk space available in bytes",
-        float(node.disk_free),
+        to_f64(node.disk_free),
     );
     families.gauge(
         "rabbitmq_disk_space_available_limit_bytes",
         "Free disk space low watermark in bytes",
-        float(node.disk_free_limit),
+        to_f64(node.disk_free_limit),
     );
-    families.gauge("rabbitmq_process_open_fds", "Open file descriptors", float(node.fd_used));
-    families.gauge("rabbitmq_process_max_fds", "Open file descriptors limit", float(node.fd_total));
+    families.gauge("rabbitmq_process_open_fds", "Open file descriptors", to_f64(node.fd_used));
+    families.gauge(
+        "rabbitmq_process_max_fds",
+        "Open file descriptors limit",
+        to_f64(node.fd_total),
+    );
     families.gauge(
         "rabbitmq_process_open_tcp_sockets",
         "Open TCP sockets",
-        float(node.sockets_used),
+        to_f64(node.sockets_used),
     );
     families.gauge(
         "rabbitmq_alarms_memory_used_watermark",
@@ -123,8 +124,7 @@ pub fn node(families: &mut Families, node: &NodeStats, now_ms: u64) {
     );
 }
 
-/// The journal.
-pub fn journal(families: &mut Families, node: &NodeStats) {
+pub fn write_journal(families: &mut MetricFamilies, node: &NodeStats) {
     let journal = &node.journal;
     families.counter(
         "rabbitmq_io_write_bytes_total",
@@ -151,35 +151,40 @@ pub fn journal(families: &mut Families, node: &NodeStats) {
         "Total number of I/O sync operations",
         journal.syncs,
     );
-    families.counter_of(
+    families.float_counter(
         "rabbitmq_io_sync_time_seconds_total",
         "Total I/O sync time",
-        float(journal.sync_micros) / 1e6,
+        to_f64(journal.sync_micros) / 1e6,
     );
     families.gauge(
         "leveret_journal_live_records",
-        "Records still needed",
-        float(journal.live_records),
+        "Journal records that have not been released",
+        to_f64(journal.live_records),
     );
     families.gauge(
         "leveret_journal_segments",
         "Segment files of the journal",
-        float(journal.segments),
+        to_f64(journal.segments),
     );
     families.gauge(
         "leveret_journal_disk_bytes",
         "Bytes of the journal on disk",
-        float(journal.disk_bytes),
+        to_f64(journal.disk_bytes),
     );
     families.gauge(
         "leveret_journal_live_bytes",
-        "Bytes of records still needed",
-        float(journal.live_bytes),
+        "Bytes of journal records that have not been released",
+        to_f64(journal.live_bytes),
     );
 }
 
-/// Sums over queues. `counters` include queues that were deleted or have moved, so they never fall.
-pub fn queues(families: &mut Families, sums: &QueueSums, counters: &MessageCounters, now_ms: u64) {
+/// Writes sums over queues. `counters` includes deleted and moved queues, so it never decreases.
+pub fn write_queues(
+    families: &mut MetricFamilies,
+    sums: &QueueSums,
+    counters: &MessageCounters,
+    now_ms: u64,
+) {
     let sum = &QueueStats { counters: *counters, ..sums.sum.clone() };
     let gauges = [
         ("messages", "Sum of ready and unacknowledged messages", sum.messages()),
@@ -212,9 +217,9 @@ pub fn queues(families: &mut Families, sums: &QueueSums, counters: &MessageCount
         ("process_memory_bytes", "Memory used by queues in bytes", sum.memory),
     ];
     for (name, help, value) in gauges {
-        families.gauge(&format!("rabbitmq_queue_{name}"), help, float(value));
+        families.gauge(&format!("rabbitmq_queue_{name}"), help, to_f64(value));
     }
-    for (name, help, value) in DELIVERY {
+    for (name, help, value) in DELIVERY_COUNTERS {
         families.counter(&format!("rabbitmq_queue_{name}"), help, value(sum));
     }
     families.counter(
@@ -229,18 +234,18 @@ pub fn queues(families: &mut Families, sums: &QueueSums, counters: &MessageCount
     );
     families.gauge(
         "leveret_queue_oldest_ready_age_seconds",
-        "Age of the oldest message that waits in any queue",
-        age(sums.oldest_ready_ms, now_ms),
+        "Age of the oldest ready message in any queue",
+        age_seconds(sums.oldest_ready_ms, now_ms),
     );
     families.gauge(
         "leveret_queue_oldest_unacked_age_seconds",
         "Time since the delivery of the oldest message that is not acknowledged",
-        age(sums.oldest_unsettled_ms, now_ms),
+        age_seconds(sums.oldest_unsettled_ms, now_ms),
     );
 }
 
-/// Totals of the node.
-pub fn globals(families: &mut Families, counters: &GlobalCounters, consumers: u64) {
+/// Writes the `rabbitmq_global_*` families, discard counters and message sizes.
+pub fn write_globals(families: &mut MetricFamilies, counters: &GlobalCounters, consumers: u64) {
     let messages = &counters.clients.publishes;
     let by_protocol = [
         (
@@ -280,12 +285,12 @@ pub fn globals(families: &mut Families, counters: &GlobalCounters, consumers: u6
     families.gauges(
         "rabbitmq_global_publishers",
         "Publishers currently connected",
-        [(vec![PROTOCOL], float(counters.publishers))],
+        [(vec![PROTOCOL], to_f64(counters.publishers))],
     );
     families.gauges(
         "rabbitmq_global_consumers",
         "Consumers currently connected",
-        [(vec![PROTOCOL], float(consumers))],
+        [(vec![PROTOCOL], to_f64(consumers))],
     );
     let by_queue_type = |messages: &MessageCounters| {
         [
@@ -334,15 +339,15 @@ pub fn globals(families: &mut Families, counters: &GlobalCounters, consumers: u6
     let classic = by_queue_type(&counters.clients.classic);
     let quorum = by_queue_type(&counters.clients.quorum);
     for ((name, help, classic), (.., quorum)) in classic.into_iter().zip(quorum) {
-        let lines = [("rabbit_classic_queue", classic), ("rabbit_quorum_queue", quorum)];
-        let lines = lines.map(|(kind, value)| (vec![PROTOCOL, ("queue_type", kind)], value));
-        families.counters(&format!("rabbitmq_global_{name}"), help, lines);
+        let series = [("rabbit_classic_queue", classic), ("rabbit_quorum_queue", quorum)];
+        let series = series.map(|(kind, value)| (vec![PROTOCOL, ("queue_type", kind)], value));
+        families.counters(&format!("rabbitmq_global_{name}"), help, series);
     }
-    discards(families, &counters.discards);
+    write_discards(families, &counters.discards);
     families.message_sizes(&[PROTOCOL], &counters.sizes);
 }
 
-fn discards(families: &mut Families, counters: &DiscardCounters) {
+fn write_discards(families: &mut MetricFamilies, counters: &DiscardCounters) {
     families.counters(
         "leveret_messages_discarded_total",
         "Total number of messages discarded by the broker",
@@ -368,8 +373,7 @@ fn discards(families: &mut Families, counters: &DiscardCounters) {
     );
 }
 
-/// Comings and goings.
-pub fn churn(families: &mut Families, counters: &GlobalCounters) {
+pub fn write_churn(families: &mut MetricFamilies, counters: &GlobalCounters) {
     let churn = &counters.churn;
     let churn = [
         ("connections_opened", "connections opened", churn.connection_created),
@@ -380,17 +384,16 @@ pub fn churn(families: &mut Families, counters: &GlobalCounters) {
         ("queues_created", "queues created", churn.queue_created),
         ("queues_deleted", "queues deleted", churn.queue_deleted),
     ];
-    for (name, what, value) in churn {
+    for (name, description, value) in churn {
         families.counter(
             &format!("rabbitmq_{name}_total"),
-            &format!("Total number of {what}"),
+            &format!("Total number of {description}"),
             value,
         );
     }
 }
 
-/// Logins.
-pub fn auth(families: &mut Families, counters: &GlobalCounters) {
+pub fn write_auth(families: &mut MetricFamilies, counters: &GlobalCounters) {
     let auth = [counters.auth, counters.http_auth];
     let totals = [
         ("", "Total number of authorization attempts", auth.map(|a| a.succeeded + a.failed)),

@@ -1,4 +1,4 @@
-//! `/metrics/per-object` and `/metrics/detailed`: one line per queue.
+//! `/metrics/per-object` and `/metrics/detailed`: one series per queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,18 +6,18 @@ use metadata::pattern::Matcher;
 use metadata::state::State;
 use model::id::QueueId;
 
-use super::family::{Families, float};
+use super::family::{MetricFamilies, to_f64};
 use super::raft;
 use crate::clock::now_ms;
 use crate::view::queue::QueueStats;
 
-/// A number of a queue by the rest of its metric's name.
-pub(super) type QueueGauge = (&'static str, &'static str, fn(&QueueStats) -> u64);
+/// A metric's name suffix, help text and accessor.
+pub(super) type QueueMetric = (&'static str, &'static str, fn(&QueueStats) -> u64);
 
-/// What is asked of `/metrics/detailed`.
+/// The query parameters of `/metrics/detailed`.
 #[derive(Debug, Default)]
 pub struct Selection {
-    /// The families.
+    /// The requested metric groups, such as `queue_coarse_metrics`.
     pub families: BTreeSet<String>,
     /// Only queues of these virtual hosts; all if empty.
     pub vhosts: Vec<String>,
@@ -26,14 +26,13 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Whether a queue is chosen.
-    pub fn has(&self, vhost: &str, queue: &str) -> bool {
-        (self.vhosts.is_empty() || self.vhosts.iter().any(|one| one == vhost))
+    pub fn includes_queue(&self, vhost: &str, queue: &str) -> bool {
+        (self.vhosts.is_empty() || self.vhosts.iter().any(|name| name == vhost))
             && self.queue.as_ref().is_none_or(|pattern| pattern.matches(queue))
     }
 }
 
-const COARSE: [QueueGauge; 3] = [
+const COARSE_GAUGES: [QueueMetric; 3] = [
     ("messages_ready", "Messages ready to be delivered to consumers", |queue| queue.ready),
     ("messages_unacked", "Messages delivered to consumers but not yet acknowledged", |queue| {
         queue.unsettled
@@ -43,9 +42,10 @@ const COARSE: [QueueGauge; 3] = [
     }),
 ];
 
-const CONSUMERS: [QueueGauge; 1] = [("consumers", "Consumers on a queue", |queue| queue.consumers)];
+const CONSUMER_GAUGES: [QueueMetric; 1] =
+    [("consumers", "Consumers on a queue", |queue| queue.consumers)];
 
-const FINE: [QueueGauge; 8] = [
+const DETAILED_GAUGES: [QueueMetric; 8] = [
     ("process_memory_bytes", "Memory in bytes used by the queue", |queue| queue.memory),
     ("messages_ram", "Ready and unacknowledged messages stored in memory", |queue| queue.in_memory),
     ("messages_ram_bytes", "Size of ready and unacknowledged messages stored in memory", |queue| {
@@ -67,11 +67,11 @@ const FINE: [QueueGauge; 8] = [
 /// A gauge by its full name. Queues for which it is undefined have no series.
 type OptionalGauge = (&'static str, &'static str, fn(&QueueStats) -> Option<f64>);
 
-const OPTIONAL: [OptionalGauge; 5] = [
+const OPTIONAL_GAUGES: [OptionalGauge; 5] = [
     (
         "rabbitmq_queue_head_message_timestamp",
         "Timestamp property of the oldest message",
-        |queue| queue.head_message_timestamp.map(float),
+        |queue| queue.head_message_timestamp.map(to_f64),
     ),
     (
         "rabbitmq_queue_consumer_capacity",
@@ -82,21 +82,21 @@ const OPTIONAL: [OptionalGauge; 5] = [
         Some(queue.consumer_capacity)
     }),
     ("leveret_queue_oldest_ready_age_seconds", "Age of the oldest ready message", |queue| {
-        Some(age(queue.oldest_ready_ms, now_ms()))
+        Some(age_seconds(queue.oldest_ready_ms, now_ms()))
     }),
     (
         "leveret_queue_oldest_unacked_age_seconds",
         "Time since the earliest delivery that is not acknowledged",
-        |queue| Some(age(queue.oldest_unsettled_ms, now_ms())),
+        |queue| Some(age_seconds(queue.oldest_unsettled_ms, now_ms())),
     ),
 ];
 
-/// Seconds since a moment; 0 if there is none.
-pub(super) fn age(since_ms: Option<u64>, now_ms: u64) -> f64 {
-    since_ms.map_or(0.0, |since| float(now_ms.saturating_sub(since)) / 1000.0)
+/// Seconds elapsed since `since_ms`, or 0 for `None`.
+pub(super) fn age_seconds(since_ms: Option<u64>, now_ms: u64) -> f64 {
+    since_ms.map_or(0.0, |since| to_f64(now_ms.saturating_sub(since)) / 1000.0)
 }
 
-const TOTALS: [QueueGauge; 2] = [
+const DISK_COUNTERS: [QueueMetric; 2] = [
     ("disk_reads_total", "Total number of times queue read messages from disk", |queue| {
         queue.counters.disk_reads
     }),
@@ -105,7 +105,7 @@ const TOTALS: [QueueGauge; 2] = [
     }),
 ];
 
-pub(super) const DELIVERY: [QueueGauge; 8] = [
+pub(super) const DELIVERY_COUNTERS: [QueueMetric; 8] = [
     (
         "get_ack_total",
         "Total number of messages fetched from a queue with basic.get in manual acknowledgement mode",
@@ -146,64 +146,65 @@ pub(super) const DELIVERY: [QueueGauge; 8] = [
     }),
 ];
 
-/// The queues that a scrape shows, with their labels.
-struct Shown<'a> {
+/// A queue selected for a scrape, with its labels.
+struct LabeledQueue<'a> {
     labels: Vec<(&'a str, &'a str)>,
     stats: &'a QueueStats,
 }
 
-/// Writes the families of queues.
-pub fn queues(
-    families: &mut Families,
+/// Writes the requested families for the selected queues.
+pub fn write_queues(
+    families: &mut MetricFamilies,
     state: &State,
     stats: &BTreeMap<QueueId, QueueStats>,
     selection: &Selection,
 ) {
-    let shown: Vec<Shown<'_>> = state
+    let selected: Vec<LabeledQueue<'_>> = state
         .all_queues()
-        .filter(|queue| selection.has(&queue.vhost, &queue.name))
+        .filter(|queue| selection.includes_queue(&queue.vhost, &queue.name))
         .filter_map(|queue| {
             let labels = vec![("vhost", &*queue.vhost), ("queue", &*queue.name)];
-            Some(Shown { labels, stats: stats.get(&queue.id)? })
+            Some(LabeledQueue { labels, stats: stats.get(&queue.id)? })
         })
         .collect();
-    let mut gauges = |list: &[QueueGauge]| {
+    let mut gauges = |list: &[QueueMetric]| {
         for (name, help, value) in list {
-            let lines = shown.iter().map(|one| (one.labels.clone(), float(value(one.stats))));
-            families.gauges(&format!("rabbitmq_queue_{name}"), help, lines);
+            let series =
+                selected.iter().map(|queue| (queue.labels.clone(), to_f64(value(queue.stats))));
+            families.gauges(&format!("rabbitmq_queue_{name}"), help, series);
         }
     };
-    let wants = |family: &str| selection.families.contains(family);
-    if wants("queue_coarse_metrics") {
-        gauges(&COARSE);
+    let is_requested = |family: &str| selection.families.contains(family);
+    if is_requested("queue_coarse_metrics") {
+        gauges(&COARSE_GAUGES);
     }
-    if wants("queue_consumer_count") || wants("queue_metrics") {
-        gauges(&CONSUMERS);
+    if is_requested("queue_consumer_count") || is_requested("queue_metrics") {
+        gauges(&CONSUMER_GAUGES);
     }
-    if wants("queue_metrics") {
-        gauges(&FINE);
+    if is_requested("queue_metrics") {
+        gauges(&DETAILED_GAUGES);
     }
     let defined = |value: fn(&QueueStats) -> Option<f64>| {
-        shown.iter().filter_map(move |one| Some((one.labels.clone(), value(one.stats)?)))
+        selected.iter().filter_map(move |queue| Some((queue.labels.clone(), value(queue.stats)?)))
     };
-    if wants("queue_metrics") {
-        for (name, help, value) in OPTIONAL {
+    if is_requested("queue_metrics") {
+        for (name, help, value) in OPTIONAL_GAUGES {
             families.gauges(name, help, defined(value));
         }
     }
-    if wants("ra_metrics") {
-        raft::commit_latency(families, defined(|queue| queue.commit_latency));
+    if is_requested("ra_metrics") {
+        raft::write_commit_latency(families, defined(|queue| queue.commit_latency));
     }
-    let mut counters = |list: &[QueueGauge]| {
+    let mut counters = |list: &[QueueMetric]| {
         for (name, help, value) in list {
-            let lines = shown.iter().map(|one| (one.labels.clone(), value(one.stats)));
-            families.counters(&format!("rabbitmq_queue_{name}"), help, lines);
+            let series = selected.iter().map(|queue| (queue.labels.clone(), value(queue.stats)));
+            families.counters(&format!("rabbitmq_queue_{name}"), help, series);
         }
     };
-    if wants("queue_metrics") {
-        counters(&TOTALS);
+    if is_requested("queue_metrics") {
+        counters(&DISK_COUNTERS);
     }
-    if wants("queue_delivery_metrics") {
-        counters(&DELIVERY);
+    if is_requested("queue_delivery_metrics") {
+        counters(&DELIVERY_COUNTERS);
     }
 }

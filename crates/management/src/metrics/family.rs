@@ -1,4 +1,4 @@
-//! Metric families as they are written: name, help, type, then one line per object.
+//! Collects metric families and encodes them in the Prometheus text format.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricT
 
 use crate::view::counters::{MESSAGE_SIZE_BOUNDS, MessageSizes};
 
-/// How the bounds of message sizes are spelled in the label `le`, which dashboards match literally.
+/// The `le` labels of the message size histogram. Dashboards match their spelling literally.
 const SIZE_LABELS: [&str; 9] =
     ["100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf"];
 
@@ -16,17 +16,16 @@ const _: () = assert!(MESSAGE_SIZE_BOUNDS.len() + 1 == SIZE_LABELS.len());
 /// Names and values of labels.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// A scrape in the making. Each family is named once.
+/// The metric families of one scrape. Each family must be added only once.
 #[derive(Debug, Default)]
-pub struct Families {
-    written: Vec<MetricFamily>,
+pub struct MetricFamilies {
+    families: Vec<MetricFamily>,
     text: String,
-    /// What stands for `rabbitmq_` before the names of families to come.
     prefix: Option<&'static str>,
 }
 
-impl Families {
-    /// Lets the names of families to come begin with this instead of `rabbitmq_`.
+impl MetricFamilies {
+    /// Replaces `rabbitmq_` with `prefix` in the names of families added after this call.
     pub fn set_prefix(&mut self, prefix: &'static str) {
         self.prefix = Some(prefix);
     }
@@ -41,8 +40,8 @@ impl Families {
         self.counters(name, help, [(vec![], value)]);
     }
 
-    /// Adds a counter without labels that counts in parts.
-    pub fn counter_of(&mut self, name: &str, help: &str, value: f64) {
+    /// Adds a fractional counter without labels.
+    pub fn float_counter(&mut self, name: &str, help: &str, value: f64) {
         let mut counter = Counter::default();
         counter.set_value(value);
         let mut metric = Metric::default();
@@ -50,34 +49,34 @@ impl Families {
         self.push(name, help, MetricType::COUNTER, vec![metric]);
     }
 
-    /// Adds a gauge with one line per item.
+    /// Adds a gauge with one series per item.
     pub fn gauges<'a>(
         &mut self,
         name: &str,
         help: &str,
-        lines: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, f64)>,
+        series: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, f64)>,
     ) {
-        let metrics = lines.into_iter().map(|(labels, value)| {
+        let metrics = series.into_iter().map(|(labels, value)| {
             let mut gauge = Gauge::default();
             gauge.set_value(value);
-            let mut metric = Metric::from_label(pairs(&labels));
+            let mut metric = Metric::from_label(label_pairs(&labels));
             metric.set_gauge(gauge);
             metric
         });
         self.push(name, help, MetricType::GAUGE, metrics.collect());
     }
 
-    /// Adds a counter with one line per item.
+    /// Adds a counter with one series per item.
     pub fn counters<'a>(
         &mut self,
         name: &str,
         help: &str,
-        lines: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, u64)>,
+        series: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, u64)>,
     ) {
-        let metrics = lines.into_iter().map(|(labels, value)| {
+        let metrics = series.into_iter().map(|(labels, value)| {
             let mut counter = Counter::default();
-            counter.set_value(float(value));
-            let mut metric = Metric::from_label(pairs(&labels));
+            counter.set_value(to_f64(value));
+            let mut metric = Metric::from_label(label_pairs(&labels));
             metric.set_counter(counter);
             metric
         });
@@ -88,11 +87,11 @@ impl Families {
     /// RabbitMQ does.
     pub fn message_sizes(&mut self, labels: Labels<'_>, sizes: &MessageSizes) {
         const NAME: &str = "rabbitmq_message_size_bytes";
-        let mut own = String::new();
+        let mut formatted = String::new();
         for (name, value) in labels {
-            let _ = write!(own, "{name}=\"{value}\",");
+            let _ = write!(formatted, "{name}=\"{value}\",");
         }
-        let labels = own;
+        let labels = formatted;
         let mut text = format!(
             "# HELP {NAME} Size of messages received from publishers\n# TYPE {NAME} histogram\n"
         );
@@ -107,12 +106,12 @@ impl Families {
         self.text.push_str(&text);
     }
 
-    /// The text format, version 0.0.4.
+    /// Encodes the families in text format 0.0.4.
     pub fn encode(self) -> String {
         let mut text = String::new();
         TextEncoder::new()
-            .encode_utf8(&self.written, &mut text)
-            .expect("families have names and lines");
+            .encode_utf8(&self.families, &mut text)
+            .expect("every family has a name and at least one series");
         text + &self.text
     }
 
@@ -128,11 +127,11 @@ impl Families {
         family.set_help(help.to_owned());
         family.set_field_type(kind);
         family.set_metric(metrics);
-        self.written.push(family);
+        self.families.push(family);
     }
 }
 
-fn pairs(labels: Labels<'_>) -> Vec<LabelPair> {
+fn label_pairs(labels: Labels<'_>) -> Vec<LabelPair> {
     let pair = |(name, value): &(&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name((*name).to_owned());
@@ -142,9 +141,9 @@ fn pairs(labels: Labels<'_>) -> Vec<LabelPair> {
     labels.iter().map(pair).collect()
 }
 
-/// A total as Prometheus has it.
-#[expect(clippy::cast_precision_loss, reason = "totals above 2^53 are not met")]
-pub fn float(value: u64) -> f64 {
+/// Converts an integer to a Prometheus sample value.
+#[expect(clippy::cast_precision_loss, reason = "values stay below 2^53 in practice")]
+pub fn to_f64(value: u64) -> f64 {
     value as f64
 }
 
@@ -153,8 +152,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_are_written_once() {
-        let mut families = Families::default();
+    fn encodes_families_and_omits_empty_ones() {
+        let mut families = MetricFamilies::default();
         families.gauge("rabbitmq_queues", "Queues available", 3.0);
         families.counters("a_total", "A", [(vec![("protocol", "amqp091")], 7)]);
         families.gauges("none", "Nothing to say", []);
@@ -168,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_cumulative() {
-        let mut families = Families::default();
+    fn size_buckets_are_cumulative() {
+        let mut families = MetricFamilies::default();
         let sizes = MessageSizes { buckets: [1, 2, 0, 0, 0, 0, 0, 0, 4], sum: 900 };
         families.message_sizes(&[("protocol", "amqp091")], &sizes);
         let text = families.encode();

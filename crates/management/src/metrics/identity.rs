@@ -1,23 +1,21 @@
-//! Which node and version this is.
+//! Identity and build information metrics.
 
-use super::family::Families;
+use super::family::MetricFamilies;
 use crate::version;
 
-/// Who answers a scrape.
+/// The identity of the scraped node.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// The node's name.
     pub node: String,
-    /// The cluster's name.
     pub cluster: String,
-    /// The cluster's id, which does not change with its name.
+    /// Stays the same when the cluster is renamed.
     pub cluster_id: String,
 }
 
 impl Identity {
-    /// `rabbitmq_identity_info`, exactly one line, and `rabbitmq_build_info`. `endpoint` is
-    /// `aggregated`, `per-object` or `detailed`.
-    pub fn write(&self, families: &mut Families, endpoint: &str) {
+    /// Writes `rabbitmq_identity_info` (exactly one series) and `rabbitmq_build_info`. `endpoint`
+    /// is `aggregated`, `per-object` or `detailed`.
+    pub fn write(&self, families: &mut MetricFamilies, endpoint: &str) {
         families.gauges(
             "rabbitmq_identity_info",
             "RabbitMQ node & cluster identity info",
@@ -36,12 +34,12 @@ impl Identity {
             "RabbitMQ & Erlang/OTP version info",
             [(
                 vec![
-                    ("rabbitmq_version", version::COMPATIBLE),
-                    ("prometheus_plugin_version", version::COMPATIBLE),
-                    ("prometheus_client_version", version::OWN),
-                    ("erlang_version", version::ERLANG),
-                    ("product_name", version::PRODUCT),
-                    ("product_version", version::OWN),
+                    ("rabbitmq_version", version::RABBITMQ_VERSION),
+                    ("prometheus_plugin_version", version::RABBITMQ_VERSION),
+                    ("prometheus_client_version", version::PRODUCT_VERSION),
+                    ("erlang_version", version::ERLANG_VERSION),
+                    ("product_name", version::PRODUCT_NAME),
+                    ("product_version", version::PRODUCT_VERSION),
                 ],
                 1.0,
             )],

@@ -1,90 +1,92 @@
-//! Members of quorum queues, under the metric names of RabbitMQ 4.3.
+//! Raft metrics of quorum queues, named as in RabbitMQ 4.3.
 
 use metadata::state::State;
 
 use super::detailed::Selection;
-use super::family::{Families, float};
+use super::family::{MetricFamilies, to_f64};
 use crate::view::raft::{RaftMember, RaftRole};
 
-/// A number of a member by the rest of its metric's name.
-type Number = (&'static str, &'static str, fn(&RaftMember) -> u64);
+/// A metric's name suffix, help text and accessor.
+type MemberGauge = (&'static str, &'static str, fn(&RaftMember) -> u64);
 
-const NUMBERS: [Number; 5] = [
-    ("term", "Current Raft term number", |one| one.term),
-    ("commit_index", "The current commit index", |one| one.committed),
-    ("last_written_index", "The index of the last entry appended to the log", |one| one.last),
-    ("last_applied", "The last applied index", |one| one.applied),
-    ("snapshot_index", "The current snapshot index", |one| one.snapshot),
+const MEMBER_GAUGES: [MemberGauge; 5] = [
+    ("term", "Current Raft term number", |member| member.term),
+    ("commit_index", "The current commit index", |member| member.commit_index),
+    ("last_written_index", "The index of the last entry appended to the log", |member| {
+        member.last_index
+    }),
+    ("last_applied", "The last applied index", |member| member.applied_index),
+    ("snapshot_index", "The current snapshot index", |member| member.snapshot_index),
 ];
 
-/// How many queues this node leads, has a member of, and lets hibernate; and how many have nobody who
-/// leads, as far as it knows.
-pub fn node(families: &mut Families, members: &[RaftMember], hibernations: u64) {
-    let leaders = members.iter().filter(|one| one.role == RaftRole::Leader).count();
-    let without = members.iter().filter(|one| !one.has_leader).count();
+/// Writes node-wide counts of leaders, members, hibernating and leaderless members, and log bytes.
+pub fn write_node(families: &mut MetricFamilies, members: &[RaftMember], hibernations: u64) {
+    let leaders = members.iter().filter(|member| member.role == RaftRole::Leader).count();
+    let leaderless = members.iter().filter(|member| !member.has_leader).count();
     families.gauge(
         "leveret_raft_leaders",
-        "Quorum queues that are led here",
-        float(leaders as u64),
+        "Quorum queues led by this node",
+        to_f64(leaders as u64),
     );
     families.gauge(
         "leveret_raft_members",
-        "Quorum queues that have a member here",
-        float(members.len() as u64),
+        "Quorum queue members on this node",
+        to_f64(members.len() as u64),
     );
     families.gauge(
         "leveret_raft_members_hibernated",
-        "Quorum queues whose member here hibernates",
-        float(members.iter().filter(|one| one.hibernated).count() as u64),
+        "Hibernating quorum queue members on this node",
+        to_f64(members.iter().filter(|member| member.hibernated).count() as u64),
     );
     families.counter(
         "leveret_raft_hibernations_total",
-        "How often the member of a quorum queue here has begun to hibernate",
+        "Total number of times a quorum queue member on this node entered hibernation",
         hibernations,
     );
     families.gauge(
         "leveret_quorum_queues_without_leader",
-        "Quorum queues with a member here that knows of no leader",
-        float(without as u64),
+        "Quorum queue members on this node with no known leader",
+        to_f64(leaderless as u64),
     );
     families.gauge(
         "leveret_raft_log_bytes",
-        "Bytes of the logs of quorum queues",
-        float(members.iter().map(|one| one.log_bytes).sum()),
+        "Size in bytes of the quorum queue logs on this node",
+        to_f64(members.iter().map(|member| member.log_bytes).sum()),
     );
 }
 
-/// Sums over all members.
-pub fn sums(families: &mut Families, members: &[RaftMember]) {
-    for (name, help, value) in NUMBERS {
+/// Writes sums over all local members.
+pub fn write_sums(families: &mut MetricFamilies, members: &[RaftMember]) {
+    for (name, help, value) in MEMBER_GAUGES {
         let sum = members.iter().map(value).sum();
-        families.gauge(&format!("rabbitmq_raft_{name}"), help, float(sum));
+        families.gauge(&format!("rabbitmq_raft_{name}"), help, to_f64(sum));
     }
 }
 
 /// The commit latency of queues that this node leads, in seconds.
-pub fn commit_latency<'a>(
-    families: &mut Families,
-    lines: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, f64)>,
+pub fn write_commit_latency<'a>(
+    families: &mut MetricFamilies,
+    series: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, f64)>,
 ) {
     let help = "Time from proposal to commit of the last log entry";
-    families.gauges("rabbitmq_raft_commit_latency_seconds", help, lines);
+    families.gauges("rabbitmq_raft_commit_latency_seconds", help, series);
 }
 
-/// A line per member.
-pub fn members(
-    families: &mut Families,
+/// Writes one series per selected local member.
+pub fn write_members(
+    families: &mut MetricFamilies,
     state: &State,
     members: &[RaftMember],
     selection: &Selection,
 ) {
-    let shown = members.iter().filter_map(|one| Some((one, state.queue_by_id(one.queue)?)));
-    let shown: Vec<_> =
-        shown.filter(|(_, queue)| selection.has(&queue.vhost, &queue.name)).collect();
-    for (name, help, value) in NUMBERS {
-        let lines = shown.iter().map(|(one, queue)| {
-            (vec![("vhost", &*queue.vhost), ("queue", &*queue.name)], float(value(one)))
+    let selected =
+        members.iter().filter_map(|member| Some((member, state.queue_by_id(member.queue)?)));
+    let selected: Vec<_> =
+        selected.filter(|(_, queue)| selection.includes_queue(&queue.vhost, &queue.name)).collect();
+    for (name, help, value) in MEMBER_GAUGES {
+        let series = selected.iter().map(|(member, queue)| {
+            (vec![("vhost", &*queue.vhost), ("queue", &*queue.name)], to_f64(value(member)))
         });
-        families.gauges(&format!("rabbitmq_raft_{name}"), help, lines);
+        families.gauges(&format!("rabbitmq_raft_{name}"), help, series);
     }
 }

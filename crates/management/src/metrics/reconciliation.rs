@@ -1,50 +1,53 @@
-//! How this node keeps the groups of quorum queues whole.
+//! Metrics of quorum queue membership reconciliation.
 
-use super::family::{Families, float};
+use super::family::{MetricFamilies, to_f64};
 use crate::view::reconciliation::ReconciliationReport;
 
-/// The families of one node.
-pub fn node(families: &mut Families, report: &ReconciliationReport) {
+pub fn write(families: &mut MetricFamilies, report: &ReconciliationReport) {
     families.gauge(
         "leveret_reconciliation_queues",
-        "Quorum queues whose members this node looks after",
-        float(report.queues),
+        "Quorum queues reconciled by this node",
+        to_f64(report.queues),
     );
     families.gauge(
         "leveret_reconciliation_queues_below_target",
-        "Of these, with fewer voters than wanted",
-        float(report.below_target),
+        "Quorum queues with fewer voters than their target size",
+        to_f64(report.below_target),
     );
     let blocked = report.blocked.iter();
     families.gauges(
         "leveret_reconciliation_queues_blocked",
-        "Of these, with something in the way, by what it is",
-        blocked.map(|(reason, count)| (vec![("reason", &**reason)], float(*count))),
+        "Quorum queues whose reconciliation is blocked, by reason",
+        blocked.map(|(reason, count)| (vec![("reason", &**reason)], to_f64(*count))),
     );
     for (name, help, steps) in [
-        ("leveret_reconciliation_steps_total", "Steps that were done", &report.done),
-        ("leveret_reconciliation_failures_total", "Steps that failed", &report.failed),
+        ("leveret_reconciliation_steps_total", "Completed reconciliation steps", &report.done),
+        ("leveret_reconciliation_failures_total", "Failed reconciliation steps", &report.failed),
     ] {
-        let lines = steps.iter();
-        let lines = lines.map(|(kind, count)| (vec![("kind", &**kind)], *count));
-        families.counters(name, help, lines);
+        let series = steps.iter();
+        let series = series.map(|(kind, count)| (vec![("kind", &**kind)], *count));
+        families.counters(name, help, series);
     }
-    families.gauge("leveret_reconciliation_steps_running", "Steps that run", float(report.running));
+    families.gauge(
+        "leveret_reconciliation_steps_running",
+        "Reconciliation steps in progress",
+        to_f64(report.running),
+    );
     families.counter(
         "leveret_reconciliation_passes_total",
-        "Passes over all queues",
+        "Reconciliation passes over all queues",
         report.passes,
     );
-    if let (Some(ended), Some(took)) = (report.last_pass, report.last_duration) {
+    if let (Some(ended_at_ms), Some(duration_ms)) = (report.last_pass, report.last_duration) {
         families.gauge(
             "leveret_reconciliation_last_pass_timestamp_seconds",
-            "When the last pass ended",
-            float(ended) / 1000.0,
+            "Unix time at which the last reconciliation pass ended",
+            to_f64(ended_at_ms) / 1000.0,
         );
         families.gauge(
             "leveret_reconciliation_last_pass_seconds",
-            "How long the last pass took",
-            float(took) / 1000.0,
+            "Duration of the last reconciliation pass",
+            to_f64(duration_ms) / 1000.0,
         );
     }
 }

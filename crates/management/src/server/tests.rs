@@ -1,4 +1,4 @@
-//! Connections that do not behave, with a clock that jumps ahead whenever everybody waits.
+//! Tests of the listener against misbehaving clients. Timeout tests use tokio's paused clock.
 
 use std::net::SocketAddr;
 
@@ -8,85 +8,84 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// Runs a listener with room for this many connections.
-async fn listening(connections_max: u64) -> SocketAddr {
+async fn spawn_server(max_connections: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new().route("/", get(async || "hello"));
-    let sockets = SocketBudget::new(8 * connections_max, budget::Pool::new(1 << 30));
-    tokio::spawn(answer(listener, router, sockets, Protocol::Http, std::future::pending()));
+    let sockets = SocketBudget::new(8 * max_connections, budget::Pool::new(1 << 30));
+    tokio::spawn(accept_loop(listener, router, sockets, Protocol::Http, std::future::pending()));
     address
 }
 
-async fn ended(mut stream: TcpStream) -> (String, Duration) {
-    let begin = Instant::now();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    (answer, begin.elapsed())
+async fn read_until_closed(mut stream: TcpStream) -> (String, Duration) {
+    let started = Instant::now();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    (response, started.elapsed())
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_sends_no_request_is_disconnected() {
-    let address = listening(10).await;
+async fn idle_connection_is_closed() {
+    let address = spawn_server(10).await;
     for sent in ["", "GET / HTTP/1.1\r\nhost:", "GET / HTTP/1.1\r\nhost: x\r\n\r\n"] {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent.as_bytes()).await.unwrap();
-        let (answer, waited) = ended(stream).await;
-        assert_eq!(answer.ends_with("hello"), sent.ends_with("\r\n\r\n"), "{sent:?}: {answer}");
-        assert!((HEAD_PATIENCE..2 * HEAD_PATIENCE).contains(&waited), "{sent:?}: {waited:?}");
+        let (response, elapsed) = read_until_closed(stream).await;
+        assert_eq!(response.ends_with("hello"), sent.ends_with("\r\n\r\n"), "{sent:?}: {response}");
+        assert!((READ_TIMEOUT..2 * READ_TIMEOUT).contains(&elapsed), "{sent:?}: {elapsed:?}");
     }
 }
 
 #[tokio::test]
-async fn a_silent_connection_is_evicted_for_a_new_one() {
-    let address = listening(1).await;
-    let holder = TcpStream::connect(address).await.unwrap();
+async fn idle_connection_is_evicted_for_new_connection() {
+    let address = spawn_server(1).await;
+    let idle = TcpStream::connect(address).await.unwrap();
     let mut next = TcpStream::connect(address).await.unwrap();
     next.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
-    let (answer, waited) = ended(next).await;
-    assert!(answer.ends_with("hello"), "{answer}");
-    assert!(waited + ended(holder).await.1 < HEAD_PATIENCE / 2);
+    let (response, elapsed) = read_until_closed(next).await;
+    assert!(response.ends_with("hello"), "{response}");
+    assert!(elapsed + read_until_closed(idle).await.1 < READ_TIMEOUT / 2);
 }
 
 #[tokio::test]
-async fn oversized_targets_and_heads_are_rejected() {
-    let address = listening(10).await;
+async fn oversized_uri_and_headers_are_rejected() {
+    let address = spawn_server(10).await;
     for (request, status) in [
-        (format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(URI_MAX)), b"HTTP/1.1 414"),
-        (format!("{:a<HEAD_MAX$}", "GET / HTTP/1.1\r\nx: "), b"HTTP/1.1 431"),
+        (format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(MAX_URI_BYTES)), b"HTTP/1.1 414"),
+        (format!("{:a<1$}", "GET / HTTP/1.1\r\nx: ", MAX_HEADER_BYTES), b"HTTP/1.1 431"),
     ] {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = [0; 12];
-        stream.read_exact(&mut answer).await.unwrap();
-        assert_eq!(&answer, status);
+        let mut response = [0; 12];
+        stream.read_exact(&mut response).await.unwrap();
+        assert_eq!(&response, status);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_outlives_an_answer_that_needs_no_body() {
-    let address = listening(1).await;
+async fn connection_stays_open_when_handler_ignores_body() {
+    let address = spawn_server(1).await;
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let head = b"POST /nothing HTTP/1.1\r\nhost: x\r\ncontent-length: 4\r\n\r\n";
-    stream.write_all(head).await.unwrap();
-    // The body comes when a server that answers heads alone has answered.
+    let headers = b"POST /nothing HTTP/1.1\r\nhost: x\r\ncontent-length: 4\r\n\r\n";
+    stream.write_all(headers).await.unwrap();
+    // Delay the body until a server that reads only the headers would have responded.
     tokio::time::sleep(Duration::from_secs(1)).await;
     stream.write_all(b"body").await.unwrap();
-    let mut answer = [0; 12];
-    stream.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 404");
+    let mut response = [0; 12];
+    stream.read_exact(&mut response).await.unwrap();
+    assert_eq!(&response, b"HTTP/1.1 404");
     stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
-    let (answer, _) = ended(stream).await;
-    assert!(answer.ends_with("hello"), "{answer}");
+    let (response, _) = read_until_closed(stream).await;
+    assert!(response.ends_with("hello"), "{response}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_does_not_come_ends_the_request() {
-    let address = listening(1).await;
+async fn missing_body_times_out() {
+    let address = spawn_server(1).await;
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let head = b"POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 4\r\n\r\n";
-    stream.write_all(head).await.unwrap();
-    let (answer, waited) = ended(stream).await;
-    assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
-    assert!(waited >= HEAD_PATIENCE, "{waited:?}");
+    let headers = b"POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 4\r\n\r\n";
+    stream.write_all(headers).await.unwrap();
+    let (response, elapsed) = read_until_closed(stream).await;
+    assert!(response.starts_with("HTTP/1.1 408"), "{response}");
+    assert!(elapsed >= READ_TIMEOUT, "{elapsed:?}");
 }

@@ -6,76 +6,67 @@ use serde::{Deserialize, Serialize};
 
 use super::counters::MessageCounters;
 
-/// One client connection that has passed `connection.open`.
+/// A client connection that has completed `connection.open`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConnectionInfo {
-    /// Names it in the cluster.
-    #[serde(with = "super::part::connection_id")]
+    /// Unique in the cluster.
+    #[serde(with = "super::report::connection_id")]
     pub id: ConnectionId,
-    /// The node that it is connected to.
+    /// The node that the client is connected to.
     pub node: String,
     /// `PEER_HOST:PEER_PORT -> HOST:PORT`.
     pub name: String,
-    /// Its virtual host.
     pub vhost: String,
-    /// Who logged in.
     pub user: String,
-    /// Address of our end.
+    /// Local address of the socket.
     pub host: String,
-    /// Port of our end.
+    /// Local port of the socket.
     pub port: u16,
-    /// Address of the client.
     pub peer_host: String,
-    /// Port of the client.
     pub peer_port: u16,
     /// Present if the connection is encrypted.
     pub tls: Option<TlsInfo>,
     /// SASL mechanism, such as `PLAIN`.
     pub auth_mechanism: String,
-    /// What it does.
     pub state: ConnectionState,
     /// Open channels.
     pub channels: u32,
-    /// Negotiated.
+    /// Negotiated channel limit.
     pub channel_max: u16,
-    /// Negotiated, bytes.
+    /// Negotiated frame size limit, in bytes.
     pub frame_max: u32,
-    /// Negotiated heartbeat, seconds; 0 is none.
+    /// Negotiated heartbeat timeout in seconds; 0 if disabled.
     pub heartbeat_s: u16,
-    /// When it was opened.
     pub connected_at_ms: u64,
-    /// What the client said of itself.
+    /// The properties from `connection.start-ok`.
     #[serde(with = "metadata::arguments::text")]
     pub client_properties: FieldTable,
-    /// Bytes received.
     pub received_bytes: u64,
     /// Frames received.
     pub received_count: u64,
-    /// Bytes sent.
     pub sent_bytes: u64,
     /// Frames sent.
     pub sent_count: u64,
-    /// Bytes that wait to be sent.
+    /// Bytes waiting to be sent.
     pub send_pending: u64,
 }
 
-/// What a connection does.
+/// The `state` field of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionState {
-    /// Normal.
     Running,
-    /// It has published while an alarm is on and is not read.
+    /// Reading is paused because the client published during a resource alarm.
     Blocked,
-    /// An alarm is on; it has not published since.
+    /// A resource alarm is in effect, but the client has not published since it began.
     Blocking,
-    /// Not read for a moment, since a queue is slower than it.
+    /// Reading is paused by backpressure from a queue.
     Flow,
-    /// Saying goodbye.
+    /// The close handshake is in progress.
     Closing,
 }
 
 impl ConnectionState {
-    /// RabbitMQ's word.
+    /// The name used by RabbitMQ.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",
@@ -87,7 +78,7 @@ impl ConnectionState {
     }
 }
 
-/// The encryption of a connection.
+/// The TLS parameters of a connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TlsInfo {
@@ -97,7 +88,7 @@ pub struct TlsInfo {
     pub cipher: String,
     /// The key exchange group, such as `X25519`.
     pub key_exchange: Option<String>,
-    /// Subject of the client's certificate, if it gave one.
+    /// Subject of the client's certificate, if the client presented one.
     pub peer_subject: Option<String>,
     /// Issuer of the client's certificate.
     pub peer_issuer: Option<String>,
@@ -105,53 +96,43 @@ pub struct TlsInfo {
     pub peer_validity: Option<String>,
 }
 
-/// One channel.
+/// An open channel.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChannelInfo {
-    /// The node that its connection is connected to.
+    /// The node that the client is connected to.
     pub node: String,
-    /// Its connection.
-    #[serde(with = "super::part::connection_id")]
+    #[serde(with = "super::report::connection_id")]
     pub connection: ConnectionId,
-    /// The connection's name.
     pub connection_name: String,
-    /// Address of the client.
     pub peer_host: String,
-    /// Port of the client.
     pub peer_port: u16,
-    /// Its number.
     pub number: u16,
-    /// Who logged in.
     pub user: String,
-    /// Its virtual host.
     pub vhost: String,
-    /// Whether publishes are confirmed.
+    /// Whether publisher confirms are enabled.
     pub confirm: bool,
-    /// Whether it is transactional.
     pub transactional: bool,
-    /// Held back by flow control.
+    /// Whether the channel is throttled by flow control.
     pub in_flow: bool,
-    /// Consumers on it.
     pub consumers: u32,
-    /// Limit for each new consumer; 0 is none.
+    /// Prefetch limit for each new consumer; 0 means unlimited.
     pub prefetch_count: u32,
-    /// Limit for the channel; 0 is none.
+    /// Prefetch limit for the whole channel; 0 means unlimited.
     pub global_prefetch_count: u32,
-    /// Deliveries that it has not settled.
+    /// Unsettled deliveries.
     pub unacknowledged: u64,
     /// Publishes that are not confirmed yet.
     pub unconfirmed: u64,
-    /// Publishes of a transaction that is not committed.
+    /// Publishes in the open transaction.
     pub uncommitted: u64,
-    /// Settlements of a transaction that is not committed.
+    /// Settlements in the open transaction.
     pub acks_uncommitted: u64,
-    /// Totals.
-    #[serde(default, skip_serializing_if = "MessageCounters::is_nothing")]
+    #[serde(default, skip_serializing_if = "MessageCounters::is_zero")]
     pub counters: MessageCounters,
 }
 
 impl ChannelInfo {
-    /// The channel's name: the connection's with the number behind it.
+    /// The channel's name, formatted as `CONNECTION (NUMBER)`.
     pub fn name(&self) -> String {
         format!("{} ({})", self.connection_name, self.number)
     }

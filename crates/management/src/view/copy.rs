@@ -1,168 +1,153 @@
-//! A journal on one node.
+//! Status of the copies of named journals on a node.
 
-use activation::age::Age;
+use activation::copy_state::{CopyMark, CopyState, LocalState, StateRecord};
 use activation::register::Incarnation;
-use activation::standing::{Mark, Own, Record, Standing};
+use activation::sequence::ActivationSequence;
 use serde::{Deserialize, Serialize};
 
-/// How a node stands to a named journal of which it may have a copy.
+/// A node's status for a named journal. The field names are part of the HTTP API.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalCopy {
     /// The journal's uid.
     pub uid: String,
-    /// What the node does with it, such as `active, replicated`.
+    /// The driver's state, such as `active, replicated`.
     pub state: String,
-    /// Why it waits, if it does.
+    /// The reason that the node is waiting, if any.
     pub reason: Option<String>,
-    /// The local sequence, if the copy is whole.
+    /// The local activation sequence, if the copy is valid.
     pub sequence: Option<u64>,
-    /// The state file in words.
+    /// A human-readable summary of the state file.
     pub standing: String,
-    /// Operations that wait for their confirm; 0 unless it is active.
+    /// Operations waiting to be confirmed; 0 unless the node is active.
     pub held: u64,
-    /// Bytes that the replica has not answered; 0 unless it is active.
+    /// Bytes not yet acknowledged by the backup; 0 unless the node is active.
     pub unanswered_bytes: usize,
-    /// For how long the oldest of them has not been answered, in milliseconds.
+    /// Age of the oldest unacknowledged request, in milliseconds.
     #[serde(default)]
     pub unanswered_ms: u64,
-    /// What the state file says.
     #[serde(default)]
-    pub file: CopyFile,
-    /// The life of the coordinated sequence that the local one is from, 16 hexadecimal digits.
+    pub file: StateFileStatus,
+    /// The register incarnation that the local sequence belongs to, as 16 hexadecimal digits.
     #[serde(default)]
     pub incarnation: Option<String>,
-    /// There is nothing in it.
+    /// Whether the copy contains no data.
     #[serde(default)]
     pub vacant: bool,
-    /// The node may serve the journal first.
+    /// Whether this node may perform the journal's first activation.
     #[serde(default)]
     pub founder: bool,
-    /// How long the lease of the lock lasts, in milliseconds, if this node has it.
+    /// Lease time in milliseconds, if this node holds the lock.
     #[serde(default)]
     pub lease_ms: Option<u64>,
-    /// What has happened since the node's start.
     #[serde(default)]
-    pub counts: CopyCounts,
-    /// Copies that were put aside, the oldest first.
+    pub counts: CopyCounters,
+    /// Saved copies, oldest first.
     #[serde(default)]
     pub saved: Vec<SavedCopy>,
 }
 
-/// A copy that was put aside when another one took its place.
+/// A copy that was kept on disk when another copy replaced it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedCopy {
-    /// The name of its folder: its sequence and a number that rises.
+    /// The directory name, made of the sequence and an increasing number.
     pub name: String,
-    /// Its sequence; none: it was not whole.
+    /// The activation sequence, if the copy was valid.
     pub sequence: Option<u64>,
-    /// What its state file says, in words.
+    /// A human-readable summary of the state file.
     pub standing: String,
-    /// The life of the coordinated sequence that it is from.
+    /// The register incarnation that the sequence belongs to.
     pub incarnation: Option<String>,
-    /// Bytes on the disk.
+    /// Size on disk.
     pub bytes: u64,
 }
 
-/// A journal that a node has on its disk and the topology knows nothing of.
+/// A journal that exists on a node's disk but not in the metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeftJournal {
-    /// Its name.
+pub struct AbandonedJournalInfo {
     pub name: String,
-    /// Its uid.
     pub uid: String,
-    /// Its sequence, if the copy is whole.
+    /// The activation sequence, if the copy is valid.
     pub sequence: Option<u64>,
-    /// The state file in words.
+    /// A human-readable summary of the state file.
     pub standing: String,
-    /// Queues that were declared in it; `None`: what was declared cannot be read.
+    /// The number of declared queues; `None` if the declarations cannot be read.
     pub queues: Option<usize>,
-    /// Why it cannot be.
+    /// The error from reading the declarations, if any.
     pub reason: Option<String>,
 }
 
-/// The same with the node's name.
+/// The abandoned journals on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeLeft {
-    /// The node, as tools name it.
+pub struct NodeAbandonedJournals {
     pub node: String,
-    /// What it has.
-    pub journals: Vec<LeftJournal>,
+    pub journals: Vec<AbandonedJournalInfo>,
 }
 
-/// What a state file says, without the numbers.
+/// The status recorded in a copy's state file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CopyFile {
-    /// There is none.
+pub enum StateFileStatus {
+    /// There is no state file.
     #[default]
     None,
-    /// The copy is whole.
+    /// The copy is complete.
     Valid,
-    /// The copy is being overwritten.
+    /// An initial sync is overwriting the copy.
     Copying,
     /// Segments of the copy are missing or truncated.
     Incomplete,
     /// The copy is set aside.
     SetAside,
-    /// It cannot be read.
+    /// The state file cannot be read.
     Damaged,
 }
 
-/// What has happened to a journal on a node since the node's start.
+/// Event counters of a journal on one node, since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyCounts {
-    /// It began to serve it.
+pub struct CopyCounters {
     pub activations: u64,
-    /// It repaired a claim of its own before that.
+    /// Repairs of this node's own uncommitted claim before an activation.
     pub self_repairs: u64,
-    /// It repaired a claim of another node before that.
+    /// Repairs of another node's uncommitted claim before an activation.
     pub auto_repairs: u64,
-    /// It raised the sequence since its replica was lost.
+    /// Sequence increments caused by the loss of the backup.
     pub detachments: u64,
-    /// It lost the active node that it was in sync with, or was handed the journal.
+    /// Takeover attempts, after losing the active node while in sync or after a switchover.
     pub takeovers: u64,
-    /// It handed the journal to its replica.
+    /// Switchovers to the backup.
     pub hand_overs: u64,
-    /// Of these, those of its own accord, to the node that is preferred.
+    /// Automatic switchovers to the preferred node. Included in `hand_overs`.
     pub failbacks: u64,
-    /// It stopped serving since the lease of its lock had ended.
+    /// Deactivations caused by lease expiry.
     pub leases_lost: u64,
-    /// It became in sync with the active node.
+    /// Completed initial syncs.
     pub copies: u64,
 }
 
-/// What a node has of journals.
+/// The journal copies on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCopies {
-    /// The node, as tools name it.
     pub node: String,
-    /// What it has.
     pub copies: Vec<JournalCopy>,
 }
 
-/// A change of a copy that an operator orders; only while the copy is not in use.
+/// An operator's change to a copy. Only allowed while the copy is not in use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Amendment {
-    /// Sets its sequence.
-    Sequence {
-        /// The sequence.
+pub enum CopyAmendment {
+    /// Sets the local activation sequence.
+    SetSequence {
         to: u64,
-        /// Whether what may be lost was confirmed.
+        /// Whether the operator accepted the risk of losing messages.
         forced: bool,
     },
-    /// It is the one to go on with, whatever its state file says: it gets this sequence, of a life of
-    /// the coordinated one that is about to begin.
-    Adopt {
-        /// The sequence.
-        sequence: u64,
-        /// The life.
-        incarnation: u64,
-    },
-    /// It is put aside, so that another one can take its place.
+    /// Marks the copy as valid regardless of its state file, with the sequence and incarnation that
+    /// the register is about to adopt.
+    Adopt { sequence: u64, incarnation: u64 },
+    /// Sets the copy aside, so that an initial sync can replace it.
     Discard,
-    /// A copy that was put aside takes its place.
+    /// Replaces the copy with a saved copy.
     Restore {
-        /// The name of its folder.
+        /// The directory name of the saved copy.
         name: String,
     },
 }
@@ -173,21 +158,25 @@ impl JournalCopy {
         self.state.starts_with("active") || self.state == "single" || self.state == "pairing"
     }
 
-    /// What the activation needs to know of it; `None` if the state file cannot be read.
-    pub fn own(&self) -> Option<Own> {
-        let age = self.sequence.and_then(Age::new);
-        let standing = match (self.file, age) {
-            (CopyFile::None, _) => Standing::Empty,
-            (CopyFile::Valid, Some(age)) => Standing::Valid(age),
-            (CopyFile::Copying, _) => Standing::Syncing,
-            (CopyFile::Incomplete, age) => Standing::Marked(Mark::Damaged, age),
-            // Which other mark makes no difference here.
-            (CopyFile::SetAside, age) => Standing::Marked(Mark::Operator, age),
-            (CopyFile::Valid, None) | (CopyFile::Damaged, _) => return None,
+    /// The copy's state for the activation protocol; `None` if the state file is unreadable.
+    pub fn local_state(&self) -> Option<LocalState> {
+        let sequence = self.sequence.and_then(ActivationSequence::new);
+        let copy_state = match (self.file, sequence) {
+            (StateFileStatus::None, _) => CopyState::Empty,
+            (StateFileStatus::Valid, Some(sequence)) => CopyState::Valid(sequence),
+            (StateFileStatus::Copying, _) => CopyState::Syncing,
+            (StateFileStatus::Incomplete, sequence) => {
+                CopyState::Marked(CopyMark::Damaged, sequence)
+            }
+            // The remaining marks are equivalent here.
+            (StateFileStatus::SetAside, sequence) => {
+                CopyState::Marked(CopyMark::Operator, sequence)
+            }
+            (StateFileStatus::Valid, None) | (StateFileStatus::Damaged, _) => return None,
         };
-        let life = |text: &String| u64::from_str_radix(text, 16).ok().map(Incarnation);
-        let incarnation = self.incarnation.as_ref().and_then(life);
-        let record = Record { standing, incarnation };
-        Some(Own { record, vacant: self.vacant, founder: self.founder })
+        let parse_incarnation = |text: &String| u64::from_str_radix(text, 16).ok().map(Incarnation);
+        let incarnation = self.incarnation.as_ref().and_then(parse_incarnation);
+        let record = StateRecord { state: copy_state, incarnation };
+        Some(LocalState { record, is_empty: self.vacant, is_initial_member: self.founder })
     }
 }

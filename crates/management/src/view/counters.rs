@@ -1,48 +1,48 @@
-//! Totals, in RabbitMQ's families.
+//! Counters, grouped and named as in RabbitMQ.
 
 use serde::{Deserialize, Serialize};
 
 use super::discards::DiscardCounters;
-use super::part::is_zero;
+use super::report::is_zero;
 
-/// What happened to messages on a channel, in a queue, in a virtual host or on the whole node.
+/// Message counters of a channel, queue, virtual host or node.
 ///
-/// A queue has no `confirm`, `return_unroutable` and `drop_unroutable`: they stay 0. What is nothing is
-/// not sent between nodes.
+/// For a queue, `confirm`, `return_unroutable` and `drop_unroutable` are always 0. Zero values are
+/// not serialized.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MessageCounters {
-    /// Published by clients (a queue: routed into it).
+    /// Messages published by clients or, for a queue, routed to it.
     #[serde(skip_serializing_if = "is_zero")]
     pub publish: u64,
-    /// Of these, confirmed to their publishers.
+    /// Publishes confirmed to the publisher.
     #[serde(skip_serializing_if = "is_zero")]
     pub confirm: u64,
-    /// Of these, returned since no queue took them (`mandatory`).
+    /// Unroutable `mandatory` publishes, which were returned.
     #[serde(skip_serializing_if = "is_zero")]
     pub return_unroutable: u64,
-    /// Of these, dropped since no queue took them.
+    /// Unroutable publishes that were dropped.
     #[serde(skip_serializing_if = "is_zero")]
     pub drop_unroutable: u64,
-    /// Delivered to consumers that settle.
+    /// Deliveries with manual acknowledgement.
     #[serde(skip_serializing_if = "is_zero")]
     pub deliver: u64,
-    /// Delivered to consumers that do not settle.
+    /// Deliveries with automatic acknowledgement.
     #[serde(skip_serializing_if = "is_zero")]
     pub deliver_no_ack: u64,
-    /// Taken by `basic.get` and to be settled.
+    /// Messages fetched by `basic.get` with manual acknowledgement.
     #[serde(skip_serializing_if = "is_zero")]
     pub get: u64,
-    /// Taken by `basic.get` without settlement.
+    /// Messages fetched by `basic.get` with automatic acknowledgement.
     #[serde(skip_serializing_if = "is_zero")]
     pub get_no_ack: u64,
-    /// `basic.get` that found nothing.
+    /// `basic.get` calls on an empty queue.
     #[serde(skip_serializing_if = "is_zero")]
     pub get_empty: u64,
-    /// Of the deliveries, those with the `redelivered` flag.
+    /// Deliveries with the `redelivered` flag.
     #[serde(skip_serializing_if = "is_zero")]
     pub redeliver: u64,
-    /// Settled by consumers as accepted.
+    /// Messages acknowledged by consumers.
     #[serde(skip_serializing_if = "is_zero")]
     pub ack: u64,
     /// Bodies read back from disk.
@@ -54,12 +54,10 @@ pub struct MessageCounters {
 }
 
 impl MessageCounters {
-    /// Whether nothing has happened.
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_zero(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Adds those of another channel, queue or node.
     pub fn add(&mut self, other: &Self) {
         self.publish += other.publish;
         self.confirm += other.confirm;
@@ -76,13 +74,13 @@ impl MessageCounters {
         self.disk_writes += other.disk_writes;
     }
 
-    /// Everything that left a queue for a client.
+    /// All messages delivered to consumers or fetched by `basic.get`.
     pub fn deliver_get(&self) -> u64 {
         self.deliver + self.deliver_no_ack + self.get + self.get_no_ack
     }
 }
 
-/// What clients did, by queue type where that applies.
+/// Message counters of clients, split by queue type where applicable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClientCounters {
     /// Publishes, confirms and unroutable messages.
@@ -94,14 +92,12 @@ pub struct ClientCounters {
 }
 
 impl ClientCounters {
-    /// Adds those of another client.
     pub fn add(&mut self, other: &Self) {
         self.publishes.add(&other.publishes);
         self.classic.add(&other.classic);
         self.quorum.add(&other.quorum);
     }
 
-    /// The sum of the three.
     pub fn total(&self) -> MessageCounters {
         let mut total = self.publishes;
         total.add(&self.classic);
@@ -110,24 +106,23 @@ impl ClientCounters {
     }
 }
 
-/// Messages through one exchange.
+/// Message counters of an exchange.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExchangeCounters {
-    /// Published to it, directly or through another exchange.
+    /// Messages received, directly or from another exchange.
     pub publish_in: u64,
-    /// Routed by it to queues, counted once per queue.
+    /// Messages routed to queues, counted once per queue.
     pub publish_out: u64,
-    /// Published to it and confirmed.
+    /// Publishes confirmed to the publisher.
     pub confirm: u64,
-    /// Published to it and returned.
+    /// Unroutable publishes that were returned.
     pub return_unroutable: u64,
-    /// Published to it and dropped since no queue took them.
+    /// Unroutable publishes that were dropped.
     pub drop_unroutable: u64,
 }
 
 impl ExchangeCounters {
-    /// Adds those of another node.
     pub fn add(&mut self, other: &Self) {
         self.publish_in += other.publish_in;
         self.publish_out += other.publish_out;
@@ -137,28 +132,24 @@ impl ExchangeCounters {
     }
 }
 
-/// Comings and goings on this node.
+/// Connection, channel and queue churn on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChurnCounters {
     /// Connections opened (after `connection.open`).
     pub connection_created: u64,
-    /// Connections closed.
     pub connection_closed: u64,
-    /// Channels opened.
     pub channel_created: u64,
-    /// Channels closed.
     pub channel_closed: u64,
-    /// `queue.declare` that succeeded, passive ones left out.
+    /// Successful non-passive `queue.declare` calls.
     pub queue_declared: u64,
-    /// Of these, those that made a queue.
+    /// Declarations that created a queue.
     pub queue_created: u64,
-    /// Queues that are gone, for whatever reason.
+    /// Queues deleted for any reason.
     pub queue_deleted: u64,
 }
 
 impl ChurnCounters {
-    /// Adds those of another node.
     pub fn add(&mut self, other: &Self) {
         self.connection_created += other.connection_created;
         self.connection_closed += other.connection_closed;
@@ -170,20 +161,18 @@ impl ChurnCounters {
     }
 }
 
-/// Attempts to log in, over one protocol.
+/// Authentication attempts for one protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthCounters {
-    /// Right credentials.
     pub succeeded: u64,
-    /// Anything else.
     pub failed: u64,
 }
 
-/// Upper bounds of [`MessageSizes::buckets`], the last bucket has none.
+/// Upper bounds of [`MessageSizes::buckets`], in bytes. The last bucket is unbounded.
 pub const MESSAGE_SIZE_BOUNDS: [u64; 8] =
     [100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 50_000_000, 100_000_000];
 
-/// How large published bodies are.
+/// A histogram of published body sizes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MessageSizes {
     /// Messages per size class (not cumulative): up to each bound of [`MESSAGE_SIZE_BOUNDS`], then
@@ -193,20 +182,19 @@ pub struct MessageSizes {
     pub sum: u64,
 }
 
-/// The totals of the node.
+/// Node-wide counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GlobalCounters {
-    /// What the clients of this node did, wherever their queues are.
+    /// Activity of this node's clients, regardless of where their queues are hosted.
     pub clients: ClientCounters,
-    /// What happened in queues while this node hosted or led them, deleted queues included.
+    /// Activity of queues while this node hosted or led them, including deleted queues.
     pub queues: MessageCounters,
     /// Published messages on channels in confirm mode.
     pub received_confirm: u64,
-    /// Published messages that at least one queue took.
+    /// Published messages routed to at least one queue.
     pub routed: u64,
     /// Discarded and dead-lettered messages.
     pub discards: DiscardCounters,
-    /// Comings and goings.
     pub churn: ChurnCounters,
     /// AMQP logins.
     pub auth: AuthCounters,
@@ -214,7 +202,7 @@ pub struct GlobalCounters {
     pub http_auth: AuthCounters,
     /// Sizes of published bodies.
     pub sizes: MessageSizes,
-    /// Channels that have published, now.
+    /// Open channels that have published.
     pub publishers: u64,
 }
 

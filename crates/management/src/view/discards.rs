@@ -15,7 +15,7 @@ pub enum DiscardReason {
     Unroutable,
     /// Refused by a full queue (`reject-publish`); nacked in confirm mode.
     PublishRefused,
-    /// Published to a queue that did not answer and may not have it; nacked in confirm mode.
+    /// Published to a queue that did not respond, so possibly not enqueued; nacked in confirm mode.
     QueueUnavailable,
     /// Removed by a purge.
     Purged,
@@ -36,7 +36,6 @@ pub enum DiscardReason {
 }
 
 impl DiscardReason {
-    /// Every reason.
     pub const ALL: [Self; 15] = [
         Self::Rejected,
         Self::Expired,
@@ -97,7 +96,6 @@ pub enum DeadLetterSource {
 }
 
 impl DeadLetterSource {
-    /// Every combination.
     pub const ALL: [Self; 5] = [
         Self::ClassicDisabled,
         Self::ClassicAtMostOnce,
@@ -106,7 +104,7 @@ impl DeadLetterSource {
         Self::QuorumAtLeastOnce,
     ];
 
-    /// RabbitMQ's labels for it.
+    /// The metric labels used by RabbitMQ.
     pub fn labels(self) -> Vec<(&'static str, &'static str)> {
         let (queue_type, strategy) = match self {
             Self::ClassicDisabled => ("rabbit_classic_queue", "disabled"),

@@ -1,109 +1,99 @@
-//! Publishing and getting over HTTP.
+//! Requests and results for publishing, fetching and peeking over HTTP.
 
 use model::message::Message;
 use serde::{Deserialize, Serialize};
 
-/// `POST /exchanges/VHOST/NAME/publish`. It is to be treated as mandatory and to be confirmed.
+/// `POST /exchanges/VHOST/NAME/publish`: a mandatory publish in confirm mode.
 #[derive(Debug)]
 pub struct PublishRequest {
-    /// The virtual host.
     pub vhost: String,
-    /// Exchange, routing key, properties (the encoding of a content header) and body. The default
-    /// exchange is the empty name.
+    /// An empty exchange name means the default exchange.
     pub message: Message,
-    /// Who publishes: permissions are checked as for AMQP.
+    /// The user whose AMQP permissions apply.
     pub user: String,
 }
 
-/// What became of a published message.
+/// The result of a publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PublishOutcome {
-    /// At least one queue took it, durably if it is persistent.
+    /// At least one queue accepted the message, durably if it is persistent.
     Routed,
-    /// No queue took it.
+    /// The message was not routed to any queue.
     Unroutable,
-    /// A queue refused it (`basic.nack`): full, with `reject-publish`.
+    /// A full queue with `reject-publish` refused the message (`basic.nack`).
     Rejected,
-    /// The confirm did not come in time.
+    /// The confirm did not arrive in time.
     TimedOut,
-    /// An alarm is on: publishers are blocked.
+    /// Publishers are blocked by a resource alarm.
     Blocked,
 }
 
-/// `POST /queues/VHOST/NAME/get`: take up to `count` messages, then settle every one.
+/// `POST /queues/VHOST/NAME/get`: fetches up to `count` messages, then settles them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetRequest {
-    /// The virtual host.
     pub vhost: String,
-    /// The queue.
     pub queue: String,
-    /// At most so many.
     pub count: u32,
-    /// No more once properties and bodies of those taken have so many bytes.
-    pub bytes_max: usize,
-    /// What becomes of them.
+    /// Fetching stops once the properties and bodies reach this total size.
+    pub max_bytes: usize,
     pub mode: GetMode,
-    /// Who reads: permissions are checked as for AMQP.
+    /// The user whose AMQP permissions apply.
     pub user: String,
 }
 
-/// What becomes of messages that were got.
+/// How fetched messages are settled (`ackmode`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GetMode {
-    /// `ack_requeue_true`: back to the queue, `basic.nack` with requeue.
+    /// `ack_requeue_true`: requeued with `basic.nack`.
     NackRequeue,
-    /// `ack_requeue_false`: gone, `no_ack`.
+    /// `ack_requeue_false`: removed, as with `no_ack`.
     Ack,
-    /// `reject_requeue_true`: back to the queue, `basic.reject`.
+    /// `reject_requeue_true`: requeued with `basic.reject`.
     RejectRequeue,
     /// `reject_requeue_false`: dead-lettered or dropped.
     Reject,
 }
 
-/// A message that was got.
+/// A message returned for a [`GetRequest`].
 #[derive(Debug, Clone)]
-pub struct GotMessage {
-    /// Route, properties, body.
+pub struct FetchedMessage {
     pub message: Message,
-    /// It was handed out before.
     pub redelivered: bool,
-    /// Ready messages that remained behind it.
+    /// The number of ready messages remaining in the queue.
     pub message_count: u64,
 }
 
-/// A message that waits in a quorum queue and was looked at.
+/// A ready message of a quorum queue, read without dequeuing it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PeekedMessage {
-    /// Route, properties with `x-delivery-count`, and as much of the body as was asked for.
+    /// The message, with `x-delivery-count` set and the body truncated as requested.
     #[serde(with = "encoded")]
     pub message: Message,
-    /// The whole length of its body.
+    /// The body size before truncation.
     pub payload_bytes: u64,
-    /// It was handed out before.
     pub redelivered: bool,
 }
 
-/// Why a message cannot be looked at.
+/// A failed peek.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PeekError {
-    /// Fewer messages wait.
+    /// The position is past the last ready message.
     #[error("Target queue does not have a message at that position")]
     NoMessage,
-    /// Nobody leads the queue, or nobody who can be reached.
+    /// The queue has no reachable leader.
     #[error("the queue has no leader")]
     NoLeader,
-    /// The node that was asked does not lead the queue.
+    /// The node that received the request is not the leader.
     #[error("the leader has changed")]
     NotLeader,
-    /// The leader's node is silent.
-    #[error("the leader's node does not answer")]
-    Silent,
-    /// Its body is not on the leader's disk, or not yet.
-    #[error("the leader cannot read the message back now")]
+    #[error("the leader's node did not respond")]
+    LeaderUnreachable,
+    /// The body is missing from the leader's disk, or has not been written yet.
+    #[error("the leader cannot currently read the message from disk")]
     Unreadable,
 }
 
-/// Messages as texts.
+/// Serializes a message as a base64 string.
 mod encoded {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -125,23 +115,23 @@ mod encoded {
     ) -> Result<Message, D::Error> {
         let text = String::deserialize(deserializer)?;
         let bytes = STANDARD.decode(text).map_err(D::Error::custom)?;
-        Message::decode(bytes.into()).map_err(|_| D::Error::custom("not a message"))
+        Message::decode(bytes.into()).map_err(|_| D::Error::custom("invalid message encoding"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::inquiry::{decode, encode};
+    use crate::admin_request::{decode, encode};
 
     #[test]
-    fn what_was_looked_at_travels_whole() {
+    fn peeked_message_round_trips() {
         let message = Message::from_parts("x", "k", &[0, 0], &[0, 0xff, b'a']);
         let peeked = PeekedMessage { message, payload_bytes: 70, redelivered: true };
-        let back: PeekedMessage = decode(&encode(&peeked)).unwrap();
-        assert_eq!((back.payload_bytes, back.redelivered), (70, true));
-        assert_eq!((back.message.exchange(), back.message.routing_key()), ("x", "k"));
-        assert_eq!(back.message.body(), [0, 0xff, b'a']);
+        let decoded: PeekedMessage = decode(&encode(&peeked)).unwrap();
+        assert_eq!((decoded.payload_bytes, decoded.redelivered), (70, true));
+        assert_eq!((decoded.message.exchange(), decoded.message.routing_key()), ("x", "k"));
+        assert_eq!(decoded.message.body(), [0, 0xff, b'a']);
         assert!(decode::<PeekedMessage>(br#"{"message":"AA"}"#).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! The node itself.
+//! Node status and resource usage.
 
 use std::path::PathBuf;
 
@@ -6,50 +6,44 @@ use serde::{Deserialize, Serialize};
 
 use super::counters::AuthCounters;
 
-/// The node, its limits and its listeners, now.
+/// The current resource usage, limits and listeners of a node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct NodeStats {
     /// Such as `leveret@host`.
     pub name: String,
-    /// The name of its cluster.
     pub cluster_name: String,
-    /// Its process.
-    pub process: u32,
-    /// Processors that it may use.
+    pub pid: u32,
+    /// The number of CPUs available to the process.
     pub processors: usize,
-    /// When it started.
     pub started_at_ms: u64,
-    /// Since when it serves; `None` while it recovers.
+    /// False until recovery is complete.
     pub serving: bool,
-    /// Being emptied for maintenance.
+    /// Whether the node is in maintenance mode.
     pub draining: bool,
     /// Resident memory.
     pub memory_used: u64,
-    /// The memory budget; the alarm begins here.
+    /// The memory budget, which is also the threshold of the memory alarm.
     pub memory_limit: u64,
-    /// Whether the memory alarm is on.
     pub memory_alarm: bool,
     /// Free bytes of the file system of `data_dir`.
     pub disk_free: u64,
-    /// The disk alarm begins below this.
+    /// The threshold of the disk alarm.
     pub disk_free_limit: u64,
-    /// Whether the disk alarm is on.
     pub disk_alarm: bool,
     /// Open file descriptors, sockets included.
     pub fd_used: u64,
-    /// The limit of file descriptors.
+    /// The file descriptor limit.
     pub fd_total: u64,
     /// Client sockets.
     pub sockets_used: u64,
-    /// The limit of connections; `None` is no limit.
+    /// `None` means unlimited.
     pub connection_limit: Option<u64>,
-    /// Where its data lies.
     pub data_dir: PathBuf,
     /// The configuration files that were read.
     pub config_files: Vec<PathBuf>,
-    /// Where logs go, such as `<stderr>`.
+    /// Log destinations, such as `<stderr>`.
     pub log_files: Vec<String>,
     /// Open listeners.
     pub listeners: Vec<Listener>,
@@ -62,62 +56,55 @@ pub struct NodeStats {
     /// Describes a loss of journal data that no operator has acknowledged yet.
     pub journal_loss: Option<String>,
     /// The node has no peer, and a node that it dialled belongs to another cluster.
-    pub foreign: bool,
+    pub cluster_mismatch: bool,
     /// AMQP logins.
     pub auth: AuthCounters,
     /// HTTP logins.
     pub http_auth: AuthCounters,
-    /// The journal.
     pub journal: JournalStats,
 }
 
-/// Another node of the cluster.
+/// Another cluster node, as seen from the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OtherNode {
+pub struct RemoteNodeStatus {
     /// Such as `leveret@host`.
     pub name: String,
-    /// Whether it is connected.
+    /// Whether the node is connected.
     pub running: bool,
-    /// Why it is not connected, as far as it is known.
+    /// The reason for the disconnection, if known.
     pub error: Option<String>,
-    /// Whether its memory alarm is on, as far as it has told.
+    /// As last reported by the node.
     pub memory_alarm: bool,
-    /// Whether its disk alarm is on, as far as it has told.
+    /// As last reported by the node.
     pub disk_alarm: bool,
 }
 
-/// Who decides on the topology, as far as a node knows.
+/// The voters of the metadata Raft group, as seen from the local node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TopologyVotes {
-    /// How many nodes have a vote.
+pub struct MetadataQuorum {
     pub voters: usize,
-    /// How many of these run.
+    /// The number of running voters.
     pub running: usize,
-    /// Whether the node itself has one.
-    pub own: bool,
+    pub local_is_voter: bool,
 }
 
 /// An open listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
-    /// RabbitMQ's word: `amqp`, `amqp/ssl`, `http`, `http/prometheus`, `clustering`.
+    /// The name used by RabbitMQ: `amqp`, `amqp/ssl`, `http`, `http/prometheus` or `clustering`.
     pub protocol: String,
-    /// The address that it is bound to.
     pub address: String,
-    /// The port that it is bound to.
     pub port: u16,
-    /// Whether it uses TLS.
     pub tls: bool,
 }
 
 /// The certificates that a TLS listener uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenerCertificates {
-    /// The listener.
     pub listener: Listener,
-    /// Its own certificate and the intermediates.
+    /// The server certificate and its intermediates.
     pub chain: CertificateFile,
-    /// The authorities that it trusts.
+    /// The trusted CA certificates.
     pub authorities: CertificateFile,
 }
 
@@ -136,22 +123,17 @@ pub struct CertificateFile {
 pub struct JournalStats {
     /// Segment files on disk, the reserve included.
     pub segments: u64,
-    /// Bytes of these files.
+    /// Total size of the segment files.
     pub disk_bytes: u64,
-    /// Bytes of records that are still needed.
+    /// Bytes of records that have not been released.
     pub live_bytes: u64,
-    /// Bytes written since the start.
     pub written_bytes: u64,
-    /// Writes since the start.
     pub writes: u64,
-    /// Records that are still needed.
+    /// Records that have not been released.
     pub live_records: u64,
-    /// Syncs since the start.
     pub syncs: u64,
-    /// Time spent in these syncs, microseconds.
+    /// Total time spent in syncs, in microseconds.
     pub sync_micros: u64,
-    /// Reads since the start.
     pub reads: u64,
-    /// Bytes read since the start.
     pub read_bytes: u64,
 }

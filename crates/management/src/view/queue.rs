@@ -1,20 +1,20 @@
-//! What a queue holds and does, now.
+//! Queue statistics.
 
 use serde::{Deserialize, Serialize};
 
 use super::counters::MessageCounters;
-use super::part::is_zero;
+use super::report::is_zero;
 
-/// What a queue's owner reports of it. Everything that the topology knows (name, arguments,
-/// policy) is not repeated here, and what is nothing is not sent: most of ten thousand queues are
-/// empty.
+/// The runtime statistics of a queue, without metadata such as its name, arguments and policy.
+///
+/// Zero values are not serialized, because most queues in a large deployment are empty.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueueStats {
-    /// Messages that wait.
+    /// Messages ready for delivery.
     #[serde(skip_serializing_if = "is_zero")]
     pub ready: u64,
-    /// Messages that clients hold.
+    /// Messages delivered but not yet settled.
     #[serde(skip_serializing_if = "is_zero")]
     pub unsettled: u64,
     /// Body bytes of `ready`.
@@ -23,7 +23,7 @@ pub struct QueueStats {
     /// Body bytes of `unsettled`.
     #[serde(skip_serializing_if = "is_zero")]
     pub unsettled_bytes: u64,
-    /// Messages that came back and wait before they are delivered again.
+    /// Requeued messages waiting for their redelivery delay.
     #[serde(skip_serializing_if = "is_zero")]
     pub delayed: u64,
     /// Body bytes of `delayed`.
@@ -31,11 +31,11 @@ pub struct QueueStats {
     pub delayed_bytes: u64,
     /// Pending dead letters: they stay until their target queues have confirmed them.
     #[serde(skip_serializing_if = "is_zero")]
-    pub dead: u64,
-    /// Body bytes of `dead`.
+    pub dead_letters: u64,
+    /// Body bytes of `dead_letters`.
     #[serde(skip_serializing_if = "is_zero")]
-    pub dead_bytes: u64,
-    /// Of all these, messages that a restart keeps.
+    pub dead_letter_bytes: u64,
+    /// Messages in any state that survive a restart.
     #[serde(skip_serializing_if = "is_zero")]
     pub persistent: u64,
     /// Body bytes of `persistent`.
@@ -47,21 +47,20 @@ pub struct QueueStats {
     /// Body bytes of `in_memory`.
     #[serde(skip_serializing_if = "is_zero")]
     pub in_memory_bytes: u64,
-    /// Consumers.
     #[serde(skip_serializing_if = "is_zero")]
     pub consumers: u64,
-    /// The share of time, 0 to 1, in which a message could be handed out at once.
+    /// The fraction of time, from 0 to 1, in which the queue could deliver immediately.
     pub consumer_capacity: f64,
-    /// Memory of the queue without bodies.
+    /// Memory usage in bytes, excluding message bodies.
     #[serde(skip_serializing_if = "is_zero")]
     pub memory: u64,
-    /// Since when nothing happens, if nothing happens now.
+    /// When the queue became idle; `None` while it is active.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_since_ms: Option<u64>,
     /// The `timestamp` property of the oldest message of a classic queue, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub head_message_timestamp: Option<u64>,
-    /// When the oldest ready message came.
+    /// When the oldest ready message was enqueued.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_ready_ms: Option<u64>,
     /// When the oldest unsettled message was delivered.
@@ -70,47 +69,44 @@ pub struct QueueStats {
     /// Seconds from proposal to commit of the last entry of a quorum queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit_latency: Option<f64>,
-    /// Whether it works.
     #[serde(skip_serializing_if = "QueueState::is_running")]
     pub state: QueueState,
-    /// Totals.
-    #[serde(skip_serializing_if = "MessageCounters::is_nothing")]
+    #[serde(skip_serializing_if = "MessageCounters::is_zero")]
     pub counters: MessageCounters,
 }
 
-/// Whether a queue works.
+/// The availability of a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueState {
-    /// It does.
     #[default]
     Running,
     /// A quorum queue without a majority.
     Minority,
-    /// Its owner stopped on an error; it is read-only.
+    /// The queue stopped after an error and is read-only.
     Crashed,
-    /// Its node is not there.
+    /// The home node or leader is unavailable.
     Down,
 }
 
 impl QueueStats {
-    /// All messages.
+    /// The number of messages in any state.
     pub fn messages(&self) -> u64 {
-        self.ready + self.unsettled + self.delayed + self.dead
+        self.ready + self.unsettled + self.delayed + self.dead_letters
     }
 
     /// Body bytes of all messages.
     pub fn message_bytes(&self) -> u64 {
-        self.ready_bytes + self.unsettled_bytes + self.delayed_bytes + self.dead_bytes
+        self.ready_bytes + self.unsettled_bytes + self.delayed_bytes + self.dead_letter_bytes
     }
 }
 
 impl QueueState {
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
     fn is_running(&self) -> bool {
         *self == Self::Running
     }
 
-    /// RabbitMQ's word.
+    /// The name used by RabbitMQ.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",

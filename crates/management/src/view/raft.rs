@@ -1,55 +1,45 @@
-//! Members of quorum queues as Raft sees them.
+//! Raft status of quorum queue members.
 
 use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 
-use super::part::queue_id;
+use super::report::queue_id;
 
-/// A node's member of a quorum queue. Indexes are 0 where there is nothing yet.
+/// The Raft status of one member of a quorum queue. An index of 0 means none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMember {
-    /// The queue.
     #[serde(with = "queue_id")]
     pub queue: QueueId,
-    /// What it does.
     pub role: RaftRole,
-    /// Whether it knows who leads.
+    /// Whether the member knows the current leader.
     pub has_leader: bool,
-    /// The newest term that it knows.
     pub term: u64,
-    /// The index of its last entry.
-    pub last: u64,
-    /// The index up to which it knows entries to be committed.
-    pub committed: u64,
-    /// The index up to which they are in its state.
-    pub applied: u64,
-    /// The index of its last checkpoint.
-    pub snapshot: u64,
-    /// Bytes of its log.
+    pub last_index: u64,
+    pub commit_index: u64,
+    pub applied_index: u64,
+    pub snapshot_index: u64,
     pub log_bytes: u64,
-    /// Whether it hibernates: it was not used for a while, and wakes when it is.
+    /// Whether the member is hibernating after a period without use.
     pub hibernated: bool,
     /// The state machine version in force. Only set in the status of a single queue.
     pub machine_version: Option<u8>,
 }
 
-/// What a member does.
+/// The role or failure state of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftRole {
-    /// It leads.
     Leader,
-    /// It has a vote.
     Follower,
-    /// It gets the log, without a vote yet.
+    /// Replicates the log but does not vote yet.
     Learner,
-    /// Its data is gone: it does nothing until it is replaced.
+    /// Has lost its data and is inactive until it is replaced.
     Lost,
-    /// It cannot go on with what it has, and does nothing until its node is started again.
+    /// Stopped after an unrecoverable error and is inactive until its node restarts.
     Failed,
 }
 
 impl RaftRole {
-    /// RabbitMQ's word for what it does.
+    /// The value of RabbitMQ's `Raft State` column.
     pub fn state(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -59,7 +49,7 @@ impl RaftRole {
         }
     }
 
-    /// RabbitMQ's word for whether it votes.
+    /// The value of RabbitMQ's `Membership` column.
     pub fn membership(self) -> &'static str {
         match self {
             Self::Leader | Self::Follower => "voter",
@@ -69,12 +59,10 @@ impl RaftRole {
     }
 }
 
-/// What there is to say of one member of a queue.
+/// One row of a quorum queue's status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
-    /// Its node.
     pub node: String,
-    /// The member, or why nothing is known of it: `noproc` if its node has none, `nodedown` if the
-    /// node does not answer.
+    /// The status, or `noproc` if the node has no such member, or `nodedown` if it did not respond.
     pub member: Result<RaftMember, &'static str>,
 }

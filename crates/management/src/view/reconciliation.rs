@@ -1,98 +1,96 @@
-//! How nodes keep the groups of quorum queues whole, and what they are about to do.
+//! Status and dry-run reports of membership reconciliation. The field names are part of the HTTP
+//! API.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// How reconciliation is getting on, on one node.
+/// The status of one node's reconciler.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconciliationReport {
-    /// The node's name.
     pub node: String,
-    /// The node's clock, in milliseconds since the epoch: the times below are its own.
+    /// The node's clock, in milliseconds since the Unix epoch. The other timestamps use the same
+    /// clock.
     pub now: u64,
-    /// Whether it is switched on there.
     pub enabled: bool,
-    /// Whether members are removed whose node was forgotten.
+    /// Whether members on forgotten nodes are removed.
     pub auto_remove: bool,
-    /// The size that the node's configuration asks for; 0: none.
+    /// The configured target size; 0 if not set.
     pub target_group_size: u64,
     /// Quorum queues that the node leads.
     pub queues: u64,
-    /// Of these, with fewer voters than wanted when they were last looked at.
+    /// Queues that had fewer voters than their target when last examined.
     pub below_target: u64,
-    /// Of these, with something in the way, by what it is.
+    /// Blocked queues, by reason.
     pub blocked: BTreeMap<String, u64>,
-    /// Steps that were done since the node started, by kind.
+    /// Steps completed since the node started, by kind.
     pub done: BTreeMap<String, u64>,
     /// Steps that failed since the node started, by kind.
     pub failed: BTreeMap<String, u64>,
-    /// Steps that run.
+    /// Steps in progress.
     pub running: u64,
-    /// Queues that are still to be looked at in this pass.
+    /// Queues not yet examined in the current pass.
     pub waiting: u64,
-    /// How often a queue was looked at since the node started.
+    /// Queue examinations since the node started.
     pub examined: u64,
     /// Passes over all queues since the node started.
     pub passes: u64,
-    /// When the last one ended, in milliseconds since the epoch.
+    /// When the last pass ended.
     pub last_pass: Option<u64>,
-    /// How long it took, in milliseconds.
+    /// Duration of the last pass, in milliseconds.
     pub last_duration: Option<u64>,
-    /// When the next one begins, in milliseconds since the epoch.
+    /// When the next pass starts.
     pub next_pass: Option<u64>,
 }
 
-/// What the leader of a quorum queue would do about its members.
+/// The result of a reconciliation dry run for one quorum queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanReport {
     /// The node that leads the queue.
     pub leader: String,
-    /// How many members there should be at least; 0: no matter.
+    /// The minimum member count; 0 if there is no target.
     pub target: u64,
-    /// Members now.
+    /// The current members.
     pub members: Vec<PlannedMember>,
-    /// What is done next, and what would follow if each step succeeded.
+    /// The planned steps in order, assuming that each succeeds.
     pub steps: Vec<PlannedStep>,
-    /// Why there is nothing more to be done now; empty if nothing is wanted.
-    pub refusals: Vec<PlannedRefusal>,
-    /// The same once all steps are done.
-    pub afterwards: Vec<PlannedRefusal>,
-    /// Members once all steps are done.
+    /// The reasons that block further changes now; empty if no change is needed.
+    pub refusals: Vec<PlanBlocker>,
+    /// The reasons that would remain after all steps.
+    pub afterwards: Vec<PlanBlocker>,
+    /// The member count after all steps.
     pub size_afterwards: u64,
-    /// The last step and why it failed, if it did.
+    /// The last step and its error, if it failed.
     pub last_failure: Option<String>,
 }
 
-/// A member of a queue.
+/// A current member of the queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedMember {
-    /// Its node.
     pub node: String,
     /// `voter`, `learner`, `lost`, `dangling` or `unstarted`.
     pub state: String,
-    /// Whether its node is connected.
+    /// Whether the member's node is connected.
     pub running: bool,
-    /// Entries that it is behind; unknown of some.
+    /// Replication lag in log entries, if known.
     pub behind: Option<u64>,
 }
 
-/// A step.
+/// A planned membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedStep {
     /// `add`, `promote`, `remove` or `replace`.
     pub kind: String,
-    /// In words.
+    /// Human-readable description.
     pub step: String,
-    /// Why.
     pub reason: String,
 }
 
-/// What stands in the way.
+/// A reason that prevents a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlannedRefusal {
-    /// A word for machines.
+pub struct PlanBlocker {
+    /// Machine-readable code.
     pub kind: String,
-    /// In words.
+    /// Human-readable explanation.
     pub reason: String,
 }

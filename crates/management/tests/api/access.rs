@@ -1,24 +1,27 @@
-//! Who may do what.
+//! Authentication and authorisation.
 
 use serde_json::json;
 
-use crate::check::asker;
+use crate::support::test_api;
 
 #[tokio::test]
-async fn credentials_are_asked_for() {
-    let asker = asker();
-    let got = asker.anonymous().get("overview").await;
-    assert_eq!(got.status, 401);
-    assert_eq!(got.json["error"], "not_authorized");
-    assert_eq!(got.headers["www-authenticate"], "Basic realm=\"RabbitMQ Management\"");
-    let got = asker.by("guest", "wrong").get("overview").await;
-    assert_eq!(got.refusal(), (401, "Not_Authorized"));
-    assert_eq!(asker.by("nobody", "x").get("whoami").await.refusal(), (401, "Not_Authorized"));
+async fn requests_require_valid_credentials() {
+    let api = test_api();
+    let response = api.anonymous().get("overview").await;
+    assert_eq!(response.status, 401);
+    assert_eq!(response.json["error"], "not_authorized");
+    assert_eq!(response.headers["www-authenticate"], "Basic realm=\"RabbitMQ Management\"");
+    let response = api.with_credentials("guest", "wrong").get("overview").await;
+    assert_eq!(response.refusal(), (401, "Not_Authorized"));
+    assert_eq!(
+        api.with_credentials("nobody", "x").get("whoami").await.refusal(),
+        (401, "Not_Authorized")
+    );
 }
 
 #[tokio::test]
 async fn probes_and_the_version_need_no_credentials() {
-    let anonymous = asker().anonymous();
+    let anonymous = test_api().anonymous();
     for path in [
         "version",
         "auth",
@@ -35,16 +38,16 @@ async fn probes_and_the_version_need_no_credentials() {
 
 #[tokio::test]
 async fn users_without_a_tag_are_refused() {
-    let asker = asker();
-    let plain = asker.user("plain", "", true).await;
-    let got = plain.get("queues").await;
-    assert_eq!(got.refusal(), (401, "Not management user"));
-    assert_eq!(got.json["error"], "not_authorised");
+    let api = test_api();
+    let untagged = api.create_user("plain", "", true).await;
+    let response = untagged.get("queues").await;
+    assert_eq!(response.refusal(), (401, "Not management user"));
+    assert_eq!(response.json["error"], "not_authorised");
 }
 
 #[tokio::test]
 async fn journals_and_reconciliation_need_the_monitoring_tag() {
-    let user = asker().user("management", "management", true).await;
+    let user = test_api().create_user("management", "management", true).await;
     for path in ["journals", "journals/any", "reconciliation"] {
         assert_eq!(user.get(path).await.refusal(), (401, "Not monitor user"), "{path}");
     }
@@ -52,7 +55,7 @@ async fn journals_and_reconciliation_need_the_monitoring_tag() {
 
 #[tokio::test]
 async fn cross_origin_changes_are_refused() {
-    let asker = asker();
+    let api = test_api();
     for (header, status) in [
         (("origin", "http://other.example"), 403),
         (("origin", "http://broker:8080"), 403),
@@ -65,35 +68,35 @@ async fn cross_origin_changes_are_refused() {
         (("content-type", "application/json; charset=utf-8"), 204),
     ] {
         let headers = [("host", "broker:15672"), header];
-        let got = asker.send("POST", "definitions", &headers, "{}".into()).await;
-        assert_eq!(got.status, status, "{header:?}");
-        assert_eq!(got.headers["x-content-type-options"], "nosniff");
-        let policy = got.headers["content-security-policy"].to_str().unwrap();
+        let response = api.send("POST", "definitions", &headers, "{}".into()).await;
+        assert_eq!(response.status, status, "{header:?}");
+        assert_eq!(response.headers["x-content-type-options"], "nosniff");
+        let policy = response.headers["content-security-policy"].to_str().unwrap();
         assert!(policy.contains("frame-ancestors 'none'"));
     }
     let curl = [("content-type", "application/x-www-form-urlencoded")];
-    assert_eq!(asker.send("PUT", "vhosts/v", &curl, "{}".into()).await.status, 201);
+    assert_eq!(api.send("PUT", "vhosts/v", &curl, "{}".into()).await.status, 201);
 }
 
 #[tokio::test]
 async fn a_user_deleted_while_sending_a_body_is_refused() {
-    let asker = asker();
-    let doomed = asker.user("doomed", "administrator", false).await;
+    let api = test_api();
+    let user = api.create_user("doomed", "administrator", false).await;
     let body = axum::body::Body::from_stream(futures_util::stream::once(async move {
-        assert_eq!(asker.delete("users/doomed").await.status, 204);
+        assert_eq!(api.delete("users/doomed").await.status, 204);
         Ok::<_, std::io::Error>("{}")
     }));
-    assert_eq!(doomed.send_body("PUT", "vhosts/v", &[], body).await.status, 401);
+    assert_eq!(user.send_body("PUT", "vhosts/v", &[], body).await.status, 401);
 }
 
 #[tokio::test]
-async fn tags_decide_what_is_seen() {
-    let asker = asker();
-    asker.put("vhosts/other", json!({})).await;
-    asker.put("queues/%2F/seen", json!({})).await;
-    let management = asker.user("management", "management", true).await;
-    let monitoring = asker.user("monitoring", "monitoring", false).await;
-    let policymaker = asker.user("policymaker", "policymaker", true).await;
+async fn tags_determine_access() {
+    let api = test_api();
+    api.put("vhosts/other", json!({})).await;
+    api.put("queues/%2F/seen", json!({})).await;
+    let management = api.create_user("management", "management", true).await;
+    let monitoring = api.create_user("monitoring", "monitoring", false).await;
+    let policymaker = api.create_user("policymaker", "policymaker", true).await;
 
     assert_eq!(management.get("vhosts").await.names(), ["/"]);
     assert_eq!(monitoring.get("vhosts").await.names(), ["/", "other"]);
@@ -116,7 +119,7 @@ async fn tags_decide_what_is_seen() {
     let policy = json!({"pattern": ".*", "definition": {"max-length": 5}});
     assert_eq!(policymaker.put("policies/%2F/p", policy.clone()).await.status, 201);
     assert_eq!(policymaker.put("operator-policies/%2F/p", policy.clone()).await.status, 401);
-    // Policies are for everybody to see, since they say what a queue does.
+    // Management users may read policies, because policies determine queue behaviour.
     assert_eq!(management.get("policies").await.names(), ["p"]);
     assert_eq!(management.get("policies/%2F/p").await.status, 200);
     assert_eq!(management.put("policies/%2F/p", policy).await.status, 401);
@@ -125,20 +128,21 @@ async fn tags_decide_what_is_seen() {
     assert_eq!(policymaker.get("definitions/%2F").await.status, 401);
 }
 
-/// Who monitors sees what a virtual host does; what is in it he sees with a permission there.
+/// The `monitoring` tag grants access to the clients and totals of every virtual host. Its queues
+/// and exchanges additionally require a permission entry.
 #[tokio::test]
-async fn who_monitors_sees_clients_and_totals_everywhere_and_objects_in_his_own_virtual_hosts() {
-    let asker = asker();
-    asker.put("queues/%2F/hidden", json!({})).await;
-    asker.put("vhosts/own", json!({})).await;
-    asker.put("queues/own/seen", json!({})).await;
-    asker.put("vhost-limits/%2F/max-queues", json!({"value": 9})).await;
-    let monitoring = asker.user("monitoring", "monitoring", false).await;
+async fn monitoring_user_sees_objects_only_in_permitted_vhosts() {
+    let api = test_api();
+    api.put("queues/%2F/hidden", json!({})).await;
+    api.put("vhosts/own", json!({})).await;
+    api.put("queues/own/seen", json!({})).await;
+    api.put("vhost-limits/%2F/max-queues", json!({"value": 9})).await;
+    let monitoring = api.create_user("monitoring", "monitoring", false).await;
     assert_eq!(monitoring.get("queues").await.names(), [""; 0]);
-    let none = json!({"configure": "", "write": "", "read": ""});
-    asker.put("permissions/own/monitoring", none).await;
+    let empty_permissions = json!({"configure": "", "write": "", "read": ""});
+    api.put("permissions/own/monitoring", empty_permissions).await;
     assert_eq!(monitoring.get("queues").await.names(), ["seen"]);
-    assert_eq!(asker.get("queues").await.names(), ["hidden", "seen"]);
+    assert_eq!(api.get("queues").await.names(), ["hidden", "seen"]);
     for path in ["queues/%2F", "queues/%2F/hidden", "exchanges/%2F", "vhosts/%2F/connections"] {
         assert_eq!(monitoring.get(path).await.refusal(), (404, "Not Found"), "{path}");
     }
@@ -148,50 +152,50 @@ async fn who_monitors_sees_clients_and_totals_everywhere_and_objects_in_his_own_
 }
 
 #[tokio::test]
-async fn the_overview_is_of_what_one_sees() {
-    let asker = asker();
-    asker.put("queues/%2F/q", json!({})).await;
-    asker.put("vhosts/other", json!({})).await;
-    asker.put("queues/other/q", json!({})).await;
-    asker.node.connect(5000);
-    let management = asker.user("management", "management", true).await;
-    let monitoring = asker.user("monitoring", "monitoring", false).await;
-    let own = management.get("overview?lengths_age=60").await.json;
+async fn overview_counts_only_visible_objects() {
+    let api = test_api();
+    api.put("queues/%2F/q", json!({})).await;
+    api.put("vhosts/other", json!({})).await;
+    api.put("queues/other/q", json!({})).await;
+    api.node.add_connection(5000);
+    let management = api.create_user("management", "management", true).await;
+    let monitoring = api.create_user("monitoring", "monitoring", false).await;
+    let restricted = management.get("overview?lengths_age=60").await.json;
     let all = monitoring.get("overview").await.json;
     assert_eq!(
-        (&own["object_totals"]["queues"], &all["object_totals"]["queues"]),
+        (&restricted["object_totals"]["queues"], &all["object_totals"]["queues"]),
         (&json!(1), &json!(2))
     );
-    assert_eq!(own["object_totals"]["connections"], 0);
+    assert_eq!(restricted["object_totals"]["connections"], 0);
     assert_eq!(all["object_totals"]["connections"], 1);
     for key in ["node", "listeners", "contexts"] {
-        assert!(own.get(key).is_none() && all.get(key).is_some(), "{key}");
+        assert!(restricted.get(key).is_none() && all.get(key).is_some(), "{key}");
     }
-    assert!(own["object_totals"].get("consumers").is_none());
-    assert!(own["message_stats"]["publish"].is_number());
+    assert!(restricted["object_totals"].get("consumers").is_none());
+    assert!(restricted["message_stats"]["publish"].is_number());
 }
 
 #[tokio::test]
-async fn policies_are_changed_where_one_has_permissions() {
-    let asker = asker();
+async fn policy_changes_require_vhost_access() {
+    let api = test_api();
     let policy = json!({"pattern": ".*", "definition": {"max-length": 5}});
-    // Who monitors sees that there is a virtual host, which is not enough for its policies.
-    let both = asker.user("both", "monitoring,policymaker", false).await;
-    let got = both.put("policies/%2F/p", policy.clone()).await;
-    assert_eq!(got.refusal(), (404, "Not Found"));
-    assert_eq!(asker.delete("permissions/%2F/guest").await.status, 204);
-    assert_eq!(asker.put("policies/%2F/p", policy).await.status, 201);
+    // The `monitoring` tag makes the virtual host visible, but not its policies.
+    let both = api.create_user("both", "monitoring,policymaker", false).await;
+    let response = both.put("policies/%2F/p", policy.clone()).await;
+    assert_eq!(response.refusal(), (404, "Not Found"));
+    assert_eq!(api.delete("permissions/%2F/guest").await.status, 204);
+    assert_eq!(api.put("policies/%2F/p", policy).await.status, 201);
     assert_eq!(both.delete("policies/%2F/p").await.status, 404);
     assert_eq!(both.get("policies").await.names(), [""; 0]);
-    assert_eq!(asker.delete("policies/%2F/p").await.status, 204);
+    assert_eq!(api.delete("policies/%2F/p").await.status, 204);
 }
 
 #[tokio::test]
-async fn own_connections_are_seen_and_closed() {
-    let asker = asker();
-    asker.node.connect(5000);
-    let management = asker.user("management", "management", true).await;
-    let monitoring = asker.user("monitoring", "monitoring", false).await;
+async fn connection_access_depends_on_owner_and_tags() {
+    let api = test_api();
+    api.node.add_connection(5000);
+    let management = api.create_user("management", "management", true).await;
+    let monitoring = api.create_user("monitoring", "monitoring", false).await;
     assert_eq!(management.get("connections").await.json, json!([]));
     assert_eq!(management.get("connections/username/guest").await.status, 401);
     assert_eq!(management.get("connections/username/management").await.status, 200);
@@ -200,36 +204,36 @@ async fn own_connections_are_seen_and_closed() {
     assert_eq!(monitoring.get(path).await.json["user_provided_name"], "my-app");
     assert_eq!(management.get(path).await.status, 401);
     assert_eq!(monitoring.delete(path).await.status, 401);
-    let got = asker.send("DELETE", path, &[("x-reason", "go away")], String::new()).await;
-    assert_eq!(got.status, 204);
+    let response = api.send("DELETE", path, &[("x-reason", "go away")], String::new()).await;
+    assert_eq!(response.status, 204);
     let name = "127.0.0.1:5000 -> 127.0.0.1:5672".to_owned();
-    assert_eq!(asker.node.closed(), [(name, "go away".to_owned())]);
-    assert_eq!(asker.delete(path).await.status, 404);
+    assert_eq!(api.node.closed_connections(), [(name, "go away".to_owned())]);
+    assert_eq!(api.delete(path).await.status, 404);
 }
 
 #[tokio::test]
 async fn writing_needs_permissions_in_the_virtual_host() {
-    let asker = asker();
-    let other = asker.user("other", "management", false).await;
+    let api = test_api();
+    let other = api.create_user("other", "management", false).await;
     assert_eq!(other.put("queues/%2F/q", json!({})).await.status, 404);
-    let none = json!({"configure": "", "write": "", "read": ""});
-    asker.put("permissions/%2F/other", none).await;
-    let got = other.put("queues/%2F/q", json!({})).await;
+    let empty_permissions = json!({"configure": "", "write": "", "read": ""});
+    api.put("permissions/%2F/other", empty_permissions).await;
+    let response = other.put("queues/%2F/q", json!({})).await;
     assert_eq!(
-        got.refusal(),
+        response.refusal(),
         (401, "configure access to queue 'q' in vhost '/' refused for user 'other'")
     );
-    assert_eq!(got.json["error"], "not_authorised");
+    assert_eq!(response.json["error"], "not_authorised");
 }
 
 #[tokio::test]
-async fn login_takes_a_form() {
-    let asker = asker().anonymous();
+async fn login_accepts_form_data() {
+    let api = test_api().anonymous();
     let form = |user: &str| format!("username={user}&password=guest");
-    assert_eq!(asker.send("POST", "login", &[], form("guest")).await.status, 200);
-    assert_eq!(asker.send("POST", "login", &[], form("other")).await.status, 401);
-    assert_eq!(asker.send("POST", "login", &[], String::new()).await.status, 400);
-    // Anybody may send it, so it may not be large.
-    let got = asker.send("POST", "login", &[], "x".repeat(20_000)).await;
-    assert_eq!(got.refusal(), (400, "Exceeded HTTP request body size limit"));
+    assert_eq!(api.send("POST", "login", &[], form("guest")).await.status, 200);
+    assert_eq!(api.send("POST", "login", &[], form("other")).await.status, 401);
+    assert_eq!(api.send("POST", "login", &[], String::new()).await.status, 400);
+    // The endpoint is unauthenticated, so its body limit is small.
+    let response = api.send("POST", "login", &[], "x".repeat(20_000)).await;
+    assert_eq!(response.refusal(), (400, "Exceeded HTTP request body size limit"));
 }

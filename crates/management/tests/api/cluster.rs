@@ -1,15 +1,15 @@
-//! Three nodes as one of them shows them.
+//! Cluster-wide listings and checks, as served by one of three nodes.
 
 use management::view::counters::ExchangeCounters;
 use management::view::node::{Listener, NodeStats};
-use management::view::part::{ExchangePart, MemberPart, Part, QueuePart};
 use management::view::queue::QueueStats;
 use management::view::raft::{RaftMember, RaftRole};
+use management::view::report::{ExchangeReport, NodeReport, QueueReport, ReplicaReport};
 use model::id::{NodeId, QueueId};
 use serde_json::json;
 
-use crate::check::{Asker, asker};
-use crate::fake::{NODE, OWN, connection, consumer};
+use crate::fake::{LOCAL_ID, LOCAL_NAME, connection, consumer};
+use crate::support::{TestApi, test_api};
 
 const SECOND: NodeId = NodeId(200);
 const THIRD: NodeId = NodeId(300);
@@ -20,177 +20,177 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         role,
         has_leader: role == RaftRole::Leader,
         term,
-        last: 40,
-        committed: 39,
-        applied: 38,
-        snapshot: 30,
+        last_index: 40,
+        commit_index: 39,
+        applied_index: 38,
+        snapshot_index: 30,
         log_bytes: 1000,
         hibernated: role == RaftRole::Follower,
         machine_version: Some(1),
     }
 }
 
-fn led(id: QueueId, term: u64, ready: u64) -> QueuePart {
-    QueuePart {
+fn leader_report(id: QueueId, term: u64, ready: u64) -> QueueReport {
+    QueueReport {
         id,
         term,
         stats: QueueStats { ready, ..QueueStats::default() },
-        voters: vec![OWN, SECOND, THIRD],
+        voters: vec![LOCAL_ID, SECOND, THIRD],
         learners: Vec::new(),
         consumers: Vec::new(),
     }
 }
 
-fn seat(queue: QueueId, term: u64, leader: NodeId) -> MemberPart {
-    MemberPart { queue, term, leader }
+fn member_report(queue: QueueId, term: u64, leader: NodeId) -> ReplicaReport {
+    ReplicaReport { queue, term, leader }
 }
 
-/// A queue that is led by the second node, with a consumer of a client of the second node.
-fn second(queue: QueueId) -> Part {
+/// Returns the report of the second node, which leads `queue` and has a client consuming from it.
+fn second_node_report(queue: QueueId) -> NodeReport {
     let client = connection("leveret@second", 6000);
-    let mut led = led(queue, 7, 5);
-    led.consumers.push(consumer(&client));
-    led.stats.consumers = 1;
-    let mut part = Part::empty(SECOND);
-    part.messages.publish = 30;
-    part.queues.push(led);
-    part.members.push(seat(queue, 7, SECOND));
-    part.connections.push(client);
-    part
+    let mut queue_report = leader_report(queue, 7, 5);
+    queue_report.consumers.push(consumer(&client));
+    queue_report.stats.consumers = 1;
+    let mut report = NodeReport::empty(SECOND);
+    report.messages.publish = 30;
+    report.queues.push(queue_report);
+    report.members.push(member_report(queue, 7, SECOND));
+    report.connections.push(client);
+    report
 }
 
-fn cluster() -> (Asker, QueueId) {
-    let asker = asker();
-    let queue = asker.node.quorum_queue("q", &[OWN, SECOND, THIRD]);
-    asker.node.add_member(member(queue, RaftRole::Follower, 7));
-    asker.node.add_node("leveret@second", second(queue));
-    (asker, queue)
+fn setup_cluster() -> (TestApi, QueueId) {
+    let api = test_api();
+    let queue = api.node.declare_quorum_queue("q", &[LOCAL_ID, SECOND, THIRD]);
+    api.node.add_member(member(queue, RaftRole::Follower, 7));
+    api.node.add_node("leveret@second", second_node_report(queue));
+    (api, queue)
 }
 
 #[tokio::test]
-async fn what_went_through_an_exchange_is_the_sum_of_all_nodes() {
-    let asker = asker();
+async fn exchange_counters_are_summed_over_nodes() {
+    let api = test_api();
     for (id, name, publish_in) in [(SECOND, "second", 30), (THIRD, "third", 12)] {
-        let mut part = Part::empty(id);
-        part.exchanges.push(ExchangePart {
+        let mut report = NodeReport::empty(id);
+        report.exchanges.push(ExchangeReport {
             vhost: "/".into(),
             name: "amq.topic".into(),
             counters: ExchangeCounters { publish_in, ..ExchangeCounters::default() },
         });
-        asker.node.add_node(name, part);
+        api.node.add_node(name, report);
     }
-    let one = asker.get("exchanges/%2F/amq.topic").await.json;
-    assert_eq!(one["message_stats"]["publish_in"], 42);
-    let all = asker.get("exchanges").await.json;
+    let item = api.get("exchanges/%2F/amq.topic").await.json;
+    assert_eq!(item["message_stats"]["publish_in"], 42);
+    let all = api.get("exchanges").await.json;
     let sum = |name| {
-        let found = all.as_array().unwrap().iter().find(|one| one["name"] == name).unwrap();
+        let found = all.as_array().unwrap().iter().find(|item| item["name"] == name).unwrap();
         found["message_stats"]["publish_in"].clone()
     };
     assert_eq!((sum("amq.topic"), sum("amq.direct")), (json!(42), json!(0)));
 }
 
 #[tokio::test]
-async fn a_quorum_queue_is_what_its_leader_says() {
-    let (asker, queue) = cluster();
-    asker.node.add_silent(THIRD, "leveret@third");
-    for item in [asker.get("queues/%2F/q").await.json, asker.get("queues").await.json[0].clone()] {
+async fn quorum_queue_stats_come_from_current_leader() {
+    let (api, queue) = setup_cluster();
+    api.node.add_unreachable(THIRD, "leveret@third");
+    for item in [api.get("queues/%2F/q").await.json, api.get("queues").await.json[0].clone()] {
         assert_eq!(item["type"], "quorum");
         assert_eq!(item["state"], "running");
         assert_eq!(item["node"], "leveret@second");
         assert_eq!(item["leader"], "leveret@second");
-        assert_eq!(item["members"], json!(["leveret@second", NODE, "leveret@third"]));
-        assert_eq!(item["online"], json!(["leveret@second", NODE]));
+        assert_eq!(item["members"], json!(["leveret@second", LOCAL_NAME, "leveret@third"]));
+        assert_eq!(item["online"], json!(["leveret@second", LOCAL_NAME]));
         assert_eq!((&item["messages_ready"], &item["consumers"]), (&json!(5), &json!(1)));
     }
-    // Somebody who still believes that he leads is not believed.
-    let mut stale = Part::empty(THIRD);
-    stale.queues.push(led(queue, 6, 99));
-    stale.members.push(seat(queue, 6, THIRD));
-    asker.node.add_node("leveret@third", stale);
-    let item = asker.get("queues/%2F/q").await.json;
+    // A stale leader from an earlier term is ignored.
+    let mut stale = NodeReport::empty(THIRD);
+    stale.queues.push(leader_report(queue, 6, 99));
+    stale.members.push(member_report(queue, 6, THIRD));
+    api.node.add_node("leveret@third", stale);
+    let item = api.get("queues/%2F/q").await.json;
     assert_eq!((&item["leader"], &item["messages"]), (&json!("leveret@second"), &json!(5)));
 }
 
 #[tokio::test]
-async fn without_a_majority_or_a_leader_a_queue_says_so() {
-    let asker = asker();
-    let queue = asker.node.quorum_queue("q", &[OWN, SECOND, THIRD]);
-    asker.node.add_silent(SECOND, "leveret@second");
-    asker.node.add_silent(THIRD, "leveret@third");
-    let state = async |asker: &Asker| asker.get("queues/%2F/q").await.json["state"].clone();
-    assert_eq!(state(&asker).await, "down");
-    asker.node.add_member(member(queue, RaftRole::Follower, 7));
-    assert_eq!(state(&asker).await, "minority");
-    let mut second = Part::empty(SECOND);
-    second.members.push(seat(queue, 7, THIRD));
-    asker.node.add_node("leveret@second", second);
-    // Its leader is known, but does not answer.
-    let item = asker.get("queues/%2F/q").await.json;
+async fn queue_state_reflects_missing_majority_or_leader() {
+    let api = test_api();
+    let queue = api.node.declare_quorum_queue("q", &[LOCAL_ID, SECOND, THIRD]);
+    api.node.add_unreachable(SECOND, "leveret@second");
+    api.node.add_unreachable(THIRD, "leveret@third");
+    let state = async |api: &TestApi| api.get("queues/%2F/q").await.json["state"].clone();
+    assert_eq!(state(&api).await, "down");
+    api.node.add_member(member(queue, RaftRole::Follower, 7));
+    assert_eq!(state(&api).await, "minority");
+    let mut second = NodeReport::empty(SECOND);
+    second.members.push(member_report(queue, 7, THIRD));
+    api.node.add_node("leveret@second", second);
+    // The leader is known but unreachable.
+    let item = api.get("queues/%2F/q").await.json;
     assert_eq!((&item["state"], &item["leader"]), (&json!("down"), &json!("leveret@third")));
 }
 
 #[tokio::test]
 async fn clients_of_all_nodes_are_listed() {
-    let (asker, _) = cluster();
-    asker.node.connect(5001);
-    let connections = asker.get("connections?sort=name").await.json;
-    assert_eq!(connections[0]["node"], NODE);
+    let (api, _) = setup_cluster();
+    api.node.add_connection(5001);
+    let connections = api.get("connections?sort=name").await.json;
+    assert_eq!(connections[0]["node"], LOCAL_NAME);
     assert_eq!(connections[1]["node"], "leveret@second");
-    let consumers = asker.get("consumers").await.json;
+    let consumers = api.get("consumers").await.json;
     assert_eq!(consumers[0]["queue"]["name"], "q");
     assert_eq!(consumers[0]["channel_details"]["node"], "leveret@second");
     assert_eq!(consumers[0]["channel_details"]["peer_port"], 6000);
-    let overview = asker.get("overview").await.json;
+    let overview = api.get("overview").await.json;
     assert_eq!(overview["object_totals"]["connections"], 2);
     assert_eq!(overview["object_totals"]["consumers"], 1);
     assert_eq!(overview["queue_totals"]["messages"], 5);
     assert_eq!(overview["message_stats"]["publish"], 30);
-    // What other nodes do is theirs to tell a scraper.
-    let text = asker.scrape("/metrics").await.text;
+    // Metrics cover only the local node.
+    let text = api.scrape("/metrics").await.text;
     assert!(text.contains("\nrabbitmq_connections 1\n"));
     assert!(text.contains("\nrabbitmq_queue_messages 0\n"));
 }
 
 #[tokio::test]
 async fn members_of_a_quorum_queue_are_reported() {
-    let (asker, _) = cluster();
-    asker.put("queues/%2F/classic", json!({})).await;
-    let members = asker.get("queues/quorum/%2F/q/status").await.json;
+    let (api, _) = setup_cluster();
+    api.put("queues/%2F/classic", json!({})).await;
+    let members = api.get("queues/quorum/%2F/q/status").await.json;
     assert_eq!(
         members[0],
         json!({
-            "Node Name": NODE, "Raft State": "follower", "Membership": "voter",
+            "Node Name": LOCAL_NAME, "Raft State": "follower", "Membership": "voter",
             "Last Log Index": 40, "Last Written": 40, "Last Applied": 38, "Commit Index": 39,
             "Snapshot Index": 30, "Term": 7, "Machine Version": 1,
             "Hibernated": true,
         })
     );
     assert_eq!(members[1]["Raft State"], "nodedown");
-    assert_eq!(asker.get("queues/quorum/%2F/classic/status").await.status, 400);
-    assert_eq!(asker.get("queues/quorum/%2F/absent/status").await.status, 404);
+    assert_eq!(api.get("queues/quorum/%2F/classic/status").await.status, 400);
+    assert_eq!(api.get("queues/quorum/%2F/absent/status").await.status, 404);
 }
 
 #[tokio::test]
-async fn the_leadership_can_be_given_away() {
-    let (asker, _) = cluster();
+async fn leadership_can_be_transferred() {
+    let (api, _) = setup_cluster();
     let path = "queues/quorum/%2F/q/leader";
-    assert_eq!(asker.put(path, json!({"node": NODE})).await.status, 204);
-    assert_eq!(asker.put(path, json!({"node": "leveret@second"})).await.status, 503);
-    assert_eq!(asker.put(path, json!({"node": "leveret@nobody"})).await.status, 404);
-    assert_eq!(asker.put(path, json!({})).await.status, 400);
-    let other = asker.user("mona", "monitoring", true).await;
-    assert_eq!(other.put(path, json!({"node": NODE})).await.status, 401);
+    assert_eq!(api.put(path, json!({"node": LOCAL_NAME})).await.status, 204);
+    assert_eq!(api.put(path, json!({"node": "leveret@second"})).await.status, 503);
+    assert_eq!(api.put(path, json!({"node": "leveret@nobody"})).await.status, 404);
+    assert_eq!(api.put(path, json!({})).await.status, 400);
+    let other = api.create_user("mona", "monitoring", true).await;
+    assert_eq!(other.put(path, json!({"node": LOCAL_NAME})).await.status, 401);
 }
 
 #[tokio::test]
-async fn how_groups_are_kept_whole_is_shown() {
-    let (asker, _) = cluster();
-    asker.put("queues/%2F/classic", json!({})).await;
-    let other = asker.user("mona", "monitoring", true).await;
-    let got = other.get("reconciliation").await.json;
-    assert_eq!(got[0]["node"], NODE);
+async fn reconciliation_status_and_plan_are_reported() {
+    let (api, _) = setup_cluster();
+    api.put("queues/%2F/classic", json!({})).await;
+    let other = api.create_user("mona", "monitoring", true).await;
+    let response = other.get("reconciliation").await.json;
+    assert_eq!(response[0]["node"], LOCAL_NAME);
     assert_eq!(
-        (&got[0]["below_target"], &got[0]["blocked"]["member_down"]),
+        (&response[0]["below_target"], &response[0]["blocked"]["member_down"]),
         (&json!(2), &json!(2))
     );
     let plan = other.get("queues/quorum/%2F/q/plan").await.json;
@@ -198,16 +198,16 @@ async fn how_groups_are_kept_whole_is_shown() {
     assert_eq!(other.get("queues/quorum/%2F/classic/plan").await.status, 400);
     assert_eq!(other.get("queues/quorum/%2F/absent/plan").await.status, 404);
     assert_eq!(other.post("reconciliation/now", json!({})).await.status, 401);
-    let told = asker.post("reconciliation/now", json!({})).await.json;
+    let results = api.post("reconciliation/now", json!({})).await.json;
     assert_eq!(
-        told,
+        results,
         json!([
-            {"node": NODE, "result": "ok"},
-            {"node": "b", "result": "error", "reason": "it does not answer"},
+            {"node": LOCAL_NAME, "result": "ok"},
+            {"node": "b", "result": "error", "reason": "node is unreachable"},
         ])
     );
-    assert_eq!(asker.get("reconciliation/now").await.status, 405);
-    let text = asker.scrape("/metrics").await.text;
+    assert_eq!(api.get("reconciliation/now").await.status, 405);
+    let text = api.scrape("/metrics").await.text;
     for line in [
         "leveret_reconciliation_queues_below_target 2",
         "leveret_reconciliation_queues_blocked{reason=\"member_down\"} 2",
@@ -219,74 +219,77 @@ async fn how_groups_are_kept_whole_is_shown() {
 }
 
 #[tokio::test]
-async fn health_checks_look_at_quorum_queues() {
-    let (asker, queue) = cluster();
+async fn health_checks_cover_quorum_queues() {
+    let (api, queue) = setup_cluster();
     let checks = "health/checks/quorum-queues-without-elected-leaders";
     let critical = "health/checks/node-is-quorum-critical";
-    asker.node.add_silent(THIRD, "leveret@third");
-    // Two of three: without this node there is no majority.
-    let got = asker.get(critical).await;
-    assert_eq!(got.status, 503);
+    api.node.add_unreachable(THIRD, "leveret@third");
+    // Two of three members are up, so the majority depends on this node.
+    let response = api.get(critical).await;
+    assert_eq!(response.status, 503);
     assert_eq!(
-        got.json["queues"][0],
+        response.json["queues"][0],
         json!({
             "name": "q", "readable_name": "queue 'q' in vhost '/'", "virtual_host": "/",
             "type": "quorum",
         })
     );
-    assert_eq!(asker.get(&format!("{checks}/all-vhosts/")).await.status, 200);
-    let orphan = asker.node.quorum_queue("orphan", &[OWN, SECOND, THIRD]);
-    asker.node.add_member(member(orphan, RaftRole::Follower, 1));
+    assert_eq!(api.get(&format!("{checks}/all-vhosts/")).await.status, 200);
+    let leaderless = api.node.declare_quorum_queue("orphan", &[LOCAL_ID, SECOND, THIRD]);
+    api.node.add_member(member(leaderless, RaftRole::Follower, 1));
     for path in ["all-vhosts", "vhost/%2F", "vhost/%2F/pattern/^or", "all-vhosts/pattern/.*"] {
-        let got = asker.get(&format!("{checks}/{path}")).await;
-        assert_eq!(got.status, 503, "{path}");
-        assert_eq!(got.json["queues"].as_array().unwrap().len(), 1, "{path}");
-        assert_eq!(got.json["queues"][0]["name"], "orphan");
+        let response = api.get(&format!("{checks}/{path}")).await;
+        assert_eq!(response.status, 503, "{path}");
+        assert_eq!(response.json["queues"].as_array().unwrap().len(), 1, "{path}");
+        assert_eq!(response.json["queues"][0]["name"], "orphan");
     }
-    assert_eq!(asker.get(&format!("{checks}/vhost/%2F/pattern/^q")).await.status, 200);
-    assert_eq!(asker.get(&format!("{checks}/vhost/%2F/pattern/(")).await.status, 400);
-    assert_eq!(asker.get(&format!("{checks}/vhost/absent/pattern/a")).await.status, 404);
-    let mut third = Part::empty(THIRD);
-    third.members = vec![seat(queue, 7, SECOND), seat(orphan, 7, SECOND)];
-    asker.node.add_node("leveret@third", third);
-    let got = asker.get(critical).await;
-    assert_eq!(got.json["queues"][0]["name"], "orphan", "the second has no member of it");
+    assert_eq!(api.get(&format!("{checks}/vhost/%2F/pattern/^q")).await.status, 200);
+    assert_eq!(api.get(&format!("{checks}/vhost/%2F/pattern/(")).await.status, 400);
+    assert_eq!(api.get(&format!("{checks}/vhost/absent/pattern/a")).await.status, 404);
+    let mut third = NodeReport::empty(THIRD);
+    third.members = vec![member_report(queue, 7, SECOND), member_report(leaderless, 7, SECOND)];
+    api.node.add_node("leveret@third", third);
+    let response = api.get(critical).await;
+    assert_eq!(
+        response.json["queues"][0]["name"], "orphan",
+        "the second node has no member of this queue"
+    );
 }
 
 #[tokio::test]
 async fn failed_health_checks_name_only_visible_queues() {
-    let (asker, _) = cluster();
-    asker.node.add_silent(THIRD, "leveret@third");
+    let (api, _) = setup_cluster();
+    api.node.add_unreachable(THIRD, "leveret@third");
     for (name, in_vhost) in [("member", true), ("stranger", false)] {
-        let user = asker.user(name, "management", in_vhost).await;
-        let got = user.get("health/checks/node-is-quorum-critical").await;
-        assert_eq!((got.status, got.text.contains("queue 'q'")), (503, in_vhost));
+        let user = api.create_user(name, "management", in_vhost).await;
+        let response = user.get("health/checks/node-is-quorum-critical").await;
+        assert_eq!((response.status, response.text.contains("queue 'q'")), (503, in_vhost));
     }
 }
 
 #[tokio::test]
-async fn a_node_without_a_vote_does_not_count_for_the_topology() {
-    let asker = asker();
+async fn learners_do_not_count_towards_metadata_quorum() {
+    let api = test_api();
     let critical = "health/checks/node-is-quorum-critical";
     for (id, name) in [(SECOND, "leveret@second"), (THIRD, "leveret@third")] {
-        asker.node.add_node(name, Part::empty(id));
+        api.node.add_node(name, NodeReport::empty(id));
     }
-    assert_eq!(asker.get(critical).await.status, 200);
-    // Three run; two of them vote, this one included.
-    asker.node.set_voteless(1);
-    let got = asker.get(critical).await;
-    assert_eq!(got.status, 503);
-    assert!(got.text.contains("no majority for changes of the topology"), "{}", got.text);
+    assert_eq!(api.get(critical).await.status, 200);
+    // Three nodes are running, but only this node and one other are voters.
+    api.node.set_metadata_learners(1);
+    let response = api.get(critical).await;
+    assert_eq!(response.status, 503);
+    assert!(response.text.contains("metadata store would lose its quorum"), "{}", response.text);
 }
 
 #[tokio::test]
-async fn raft_has_metrics() {
-    let (asker, _) = cluster();
-    let text = asker.scrape("/metrics").await.text;
+async fn raft_metrics_are_exported() {
+    let (api, _) = setup_cluster();
+    let text = api.scrape("/metrics").await.text;
     assert!(text.contains("\nrabbitmq_raft_commit_index 39\n"));
     assert!(text.contains("\nleveret_raft_leaders 0\n"));
     assert!(text.contains("\nleveret_quorum_queues_without_leader 1\n"));
-    let text = asker.scrape("/metrics/per-object").await.text;
+    let text = api.scrape("/metrics/per-object").await.text;
     for (name, value) in [
         ("term", 7),
         ("commit_index", 39),
@@ -298,52 +301,52 @@ async fn raft_has_metrics() {
         let other = format!("\nrabbitmq_raft_{name}{{vhost=\"/\",queue=\"q\"}} {value}\n");
         assert!(text.contains(&line) || text.contains(&other), "{name}");
     }
-    let text = asker.scrape("/metrics/detailed?family=ra_metrics&queue=^x").await.text;
+    let text = api.scrape("/metrics/detailed?family=ra_metrics&queue=^x").await.text;
     assert!(!text.contains("raft_term{"));
 }
 
 #[tokio::test]
 async fn limits_and_operator_policies_are_parameters_too() {
-    let asker = asker();
+    let api = test_api();
     let limits = "parameters/vhost-limits/%2F/limits";
     let value = |limits| json!({ "value": limits });
-    assert_eq!(asker.put(limits, value(json!({"max-queues": 3}))).await.status, 201);
+    assert_eq!(api.put(limits, value(json!({"max-queues": 3}))).await.status, 201);
     let other = value(json!({"max-connections": 5}));
-    assert_eq!(asker.put(limits, other).await.status, 204);
-    let shown = asker.get("vhost-limits/%2F").await.json;
-    assert_eq!(shown[0]["value"], json!({"max-connections": 5}));
-    assert_eq!(asker.put(limits, value(json!({"max-hares": 5}))).await.status, 400);
-    assert_eq!(asker.send("DELETE", limits, &[], String::new()).await.status, 204);
-    assert_eq!(asker.get("vhost-limits/%2F").await.json, json!([]));
+    assert_eq!(api.put(limits, other).await.status, 204);
+    let entry = api.get("vhost-limits/%2F").await.json;
+    assert_eq!(entry[0]["value"], json!({"max-connections": 5}));
+    assert_eq!(api.put(limits, value(json!({"max-hares": 5}))).await.status, 400);
+    assert_eq!(api.send("DELETE", limits, &[], String::new()).await.status, 204);
+    assert_eq!(api.get("vhost-limits/%2F").await.json, json!([]));
 
     let policy = "parameters/operator_policy/%2F/p";
     let definition = json!({"pattern": "^a", "definition": {"max-length": 10}, "priority": 1});
-    assert_eq!(asker.put(policy, value(definition)).await.status, 201);
-    assert_eq!(asker.get("operator-policies/%2F/p").await.json["pattern"], "^a");
-    assert_eq!(asker.send("DELETE", policy, &[], String::new()).await.status, 204);
-    assert_eq!(asker.get("operator-policies/%2F/p").await.status, 404);
+    assert_eq!(api.put(policy, value(definition)).await.status, 201);
+    assert_eq!(api.get("operator-policies/%2F/p").await.json["pattern"], "^a");
+    assert_eq!(api.send("DELETE", policy, &[], String::new()).await.status, 204);
+    assert_eq!(api.get("operator-policies/%2F/p").await.status, 404);
 }
 
 #[tokio::test]
-async fn alarms_of_other_nodes_are_the_cluster_s_and_not_this_node_s() {
-    let asker = asker();
-    asker.node.add_node("leveret@second", Part::empty(SECOND));
-    assert_eq!(asker.get("health/checks/alarms").await.status, 200);
-    asker.node.add_alarm_elsewhere("leveret@second");
-    let got = asker.get("health/checks/alarms").await;
-    let theirs = json!([{"node": "leveret@second", "resource": "disk"}]);
-    assert_eq!((got.status, &got.json["alarms"]), (503, &theirs));
-    assert_eq!(asker.get("health/checks/local-alarms").await.status, 200);
+async fn remote_alarm_fails_only_cluster_wide_check() {
+    let api = test_api();
+    api.node.add_node("leveret@second", NodeReport::empty(SECOND));
+    assert_eq!(api.get("health/checks/alarms").await.status, 200);
+    api.node.add_remote_alarm("leveret@second");
+    let response = api.get("health/checks/alarms").await;
+    let remote = json!([{"node": "leveret@second", "resource": "disk"}]);
+    assert_eq!((response.status, &response.json["alarms"]), (503, &remote));
+    assert_eq!(api.get("health/checks/local-alarms").await.status, 200);
 }
 
 #[tokio::test]
-async fn nodes_that_answer_are_shown_as_they_are() {
-    let asker = asker();
+async fn node_listing_includes_stats_of_reachable_nodes() {
+    let api = test_api();
     let listener =
         Listener { protocol: "amqp".into(), address: "::".into(), port: 5673, tls: false };
     let stats = NodeStats {
         name: "leveret@second".into(),
-        process: 77,
+        pid: 77,
         processors: 16,
         memory_used: 70_000_000,
         disk_free: 9_000_000,
@@ -352,36 +355,36 @@ async fn nodes_that_answer_are_shown_as_they_are() {
         listeners: vec![listener],
         ..NodeStats::default()
     };
-    let quorum = asker.node.quorum_queue("q", &[OWN, SECOND, THIRD]);
-    let mut part = second(quorum);
-    part.queues[0].stats.memory = 1_000;
-    part.node = Some(stats);
-    asker.node.add_node("leveret@second", part);
-    asker.node.add_silent(THIRD, "leveret@third");
-    let list = asker.get("nodes").await;
-    assert_eq!(list.names(), ["leveret@second", NODE, "leveret@third"]);
-    let second = asker.get("nodes/leveret@second").await.json;
-    for shown in [&list.json[0], &second] {
-        assert_eq!((&shown["running"], &shown["os_pid"]), (&json!(true), &json!("77")));
-        assert_eq!((&shown["mem_used"], &shown["processors"]), (&json!(70_000_000), &json!(16)));
-        assert_eq!(shown["disk_free"], json!(9_000_000));
+    let quorum = api.node.declare_quorum_queue("q", &[LOCAL_ID, SECOND, THIRD]);
+    let mut report = second_node_report(quorum);
+    report.queues[0].stats.memory = 1_000;
+    report.node = Some(stats);
+    api.node.add_node("leveret@second", report);
+    api.node.add_unreachable(THIRD, "leveret@third");
+    let list = api.get("nodes").await;
+    assert_eq!(list.names(), ["leveret@second", LOCAL_NAME, "leveret@third"]);
+    let second = api.get("nodes/leveret@second").await.json;
+    for entry in [&list.json[0], &second] {
+        assert_eq!((&entry["running"], &entry["os_pid"]), (&json!(true), &json!("77")));
+        assert_eq!((&entry["mem_used"], &entry["processors"]), (&json!(70_000_000), &json!(16)));
+        assert_eq!(entry["disk_free"], json!(9_000_000));
         assert_eq!(
-            (&shown["disk_free_alarm"], &shown["being_drained"]),
+            (&entry["disk_free_alarm"], &entry["being_drained"]),
             (&json!(true), &json!(true))
         );
     }
     assert_eq!(list.json[2]["running"], json!(false));
-    assert_eq!(asker.get("nodes/leveret@third").await.json["mem_used"], json!(null));
-    let memory = asker.get("nodes/leveret@second/memory").await.json;
+    assert_eq!(api.get("nodes/leveret@third").await.json["mem_used"], json!(null));
+    let memory = api.get("nodes/leveret@second/memory").await.json;
     assert_eq!(memory["memory"]["total"]["rss"], json!(70_000_000));
     assert_eq!(memory["memory"]["quorum_queue_procs"], json!(1_000));
-    let memory = asker.get("nodes/leveret@third/memory").await.json;
+    let memory = api.get("nodes/leveret@third/memory").await.json;
     assert_eq!(memory["memory"], "not_available");
-    assert_eq!(asker.get("nodes/leveret@fourth/memory").await.status, 404);
-    let overview = asker.get("overview").await.json;
+    assert_eq!(api.get("nodes/leveret@fourth/memory").await.status, 404);
+    let overview = api.get("overview").await.json;
     let listeners = overview["listeners"].as_array().unwrap();
-    let of_second = |one: &&serde_json::Value| one["node"] == "leveret@second";
-    let theirs: Vec<_> = listeners.iter().filter(of_second).collect();
-    assert_eq!((theirs.len(), &theirs[0]["port"]), (1, &json!(5673)));
-    assert!(listeners.len() > 1, "its own are there too");
+    let is_on_second = |item: &&serde_json::Value| item["node"] == "leveret@second";
+    let remote: Vec<_> = listeners.iter().filter(is_on_second).collect();
+    assert_eq!((remote.len(), &remote[0]["port"]), (1, &json!(5673)));
+    assert!(listeners.len() > 1, "local listeners must be included");
 }

@@ -1,4 +1,4 @@
-//! A node in memory: the real metadata machine, queues that only hold messages.
+//! An in-memory node with the real metadata state machine and queues that only store messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -6,31 +6,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use management::census::Names;
-use management::inquiry::{Change, Wanted};
-use management::members::{Changed, Drained, MemberError};
+use management::admin_request::{MemberChangeResult, StatsQuery};
+use management::cluster_stats::NodeNames;
+use management::members::{DrainReport, MemberChangeOutcome, MemberError};
 use management::node::Node;
 use management::view::connection::ConnectionInfo;
-use management::view::copy::{Amendment, JournalCopy, NodeCopies, NodeLeft};
+use management::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use management::view::counters::GlobalCounters;
+use management::view::declaration::{
+    BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
+};
 use management::view::message::{
-    GetMode, GetRequest, GotMessage, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
+    FetchedMessage, GetMode, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
 };
 use management::view::node::{
-    JournalStats, Listener, ListenerCertificates, NodeStats, OtherNode, TopologyVotes,
+    JournalStats, Listener, ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus,
 };
-use management::view::part::{MemberPart, Part, QueuePart};
 use management::view::queue::QueueStats;
 use management::view::raft::{MemberReport, RaftMember, RaftRole};
 use management::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
-use management::view::topology::{
-    BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
-};
+use management::view::report::{NodeReport, QueueReport, ReplicaReport};
 use metadata::access::{LoginRefusal, Right};
 use metadata::boot::{self, DefaultUser};
-use metadata::command::{
-    Command, DeclareExchange, DeclareQueue, MemberName, PutNode, SerialQueueId,
-};
+use metadata::command::{Command, DeclareExchange, DeclareQueue, MemberRef, PutNode, SerdeQueueId};
 use metadata::declarations::Declarations;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::node::NodeRole;
@@ -47,21 +45,19 @@ use self::clients::channel;
 pub(crate) use self::clients::{connection, consumer};
 
 mod clients;
-mod mishaps;
+mod faults;
 
-/// The name of the node.
-pub(crate) const NODE: &str = "leveret@test";
-/// The node itself.
-pub(crate) const OWN: NodeId = NodeId(100);
+pub(crate) const LOCAL_NAME: &str = "leveret@test";
+pub(crate) const LOCAL_ID: NodeId = NodeId(100);
 
-/// See the module head.
+/// An implementation of `Node` whose peers, journal copies and failures are set by the test.
 #[derive(Default)]
-pub(crate) struct Fake {
+pub(crate) struct FakeNode {
     inner: Mutex<Inner>,
     memory: budget::MemoryBudget,
-    restricted: AtomicBool,
+    replica_operations_disabled: AtomicBool,
     no_majority: AtomicBool,
-    rebalanced: AtomicBool,
+    rebalancing: AtomicBool,
 }
 
 #[derive(Default)]
@@ -69,41 +65,41 @@ struct Inner {
     state: State,
     queues: BTreeMap<QueueId, VecDeque<(Message, bool)>>,
     connections: Vec<ConnectionInfo>,
-    others: Vec<(String, Part)>,
-    silent: BTreeMap<NodeId, String>,
+    peers: Vec<(String, NodeReport)>,
+    unreachable: BTreeMap<NodeId, String>,
     stopped: Vec<NodeId>,
-    lost: BTreeSet<QueueId>,
-    /// Why nodes may not be forgotten.
-    keeps_nodes: Option<String>,
+    lost_members: BTreeSet<QueueId>,
+    /// If set, forgetting a node is refused with this reason.
+    forget_refusal: Option<String>,
     members: Vec<RaftMember>,
-    closed: Vec<(String, String)>,
+    closed_connections: Vec<(String, String)>,
     copies: Vec<NodeCopies>,
-    amended: Vec<(NodeId, Amendment)>,
-    /// What others do while copies are looked at, once.
-    meanwhile: Vec<Command>,
-    /// After so many commands the next one finds no majority.
-    cut_off: Option<usize>,
-    left: Vec<NodeLeft>,
+    amendments: Vec<(NodeId, CopyAmendment)>,
+    /// Applied once, right after the journal copies are next read.
+    concurrent_commands: Vec<Command>,
+    /// Number of submitted commands that succeed before one fails for lack of a majority.
+    fail_after: Option<usize>,
+    abandoned: Vec<NodeAbandonedJournals>,
     declarations: Vec<Declarations>,
     counters: GlobalCounters,
     alarm: bool,
-    /// The others whose disk alarm is on.
-    alarms_elsewhere: Vec<String>,
-    /// How many of the others have no vote on the topology yet.
-    voteless: usize,
+    /// Names of the peers with an active disk alarm.
+    remote_alarms: Vec<String>,
+    /// Number of peers that are not yet voters in the metadata group.
+    metadata_learners: usize,
     not_serving: bool,
     reject: bool,
 }
 
-impl Fake {
-    /// With vhost `/` and the administrator `guest`.
+impl FakeNode {
+    /// Creates a node with the virtual host `/` and the administrator `guest`.
     pub(crate) fn new() -> Self {
         let fake = Self {
             inner: Mutex::new(Inner { state: State::new(), ..Inner::default() }),
             memory: budget::MemoryBudget::default(),
-            restricted: AtomicBool::new(false),
+            replica_operations_disabled: AtomicBool::new(false),
             no_majority: AtomicBool::new(false),
-            rebalanced: AtomicBool::new(false),
+            rebalancing: AtomicBool::new(false),
         };
         let user = DefaultUser {
             name: "guest".into(),
@@ -120,23 +116,24 @@ impl Fake {
         fake
     }
 
-    /// A client of `guest` in vhost `/`, with a channel, and a consumer on `queue` if that is there.
-    pub(crate) fn connect(&self, port: u16) {
-        self.inner.lock().connections.push(connection(NODE, port));
+    /// Adds a `guest` connection to `/` with one channel. It consumes from the queue named `queue`,
+    /// if that exists.
+    pub(crate) fn add_connection(&self, port: u16) {
+        self.inner.lock().connections.push(connection(LOCAL_NAME, port));
     }
 
-    /// Another node, and what it says.
-    pub(crate) fn add_node(&self, name: &str, part: Part) {
-        self.inner.lock().others.push((name.to_owned(), part));
+    /// Adds a reachable peer that returns `report`.
+    pub(crate) fn add_node(&self, name: &str, report: NodeReport) {
+        self.inner.lock().peers.push((name.to_owned(), report));
     }
 
-    /// Another node that does not answer.
-    pub(crate) fn add_silent(&self, id: NodeId, name: &str) {
-        self.inner.lock().silent.insert(id, name.to_owned());
+    /// Adds a peer that does not respond.
+    pub(crate) fn add_unreachable(&self, id: NodeId, name: &str) {
+        self.inner.lock().unreachable.insert(id, name.to_owned());
     }
 
-    /// A node that may have copies of journals.
-    pub(crate) fn keeper(&self, id: NodeId, name: &str) {
+    /// Registers a node in the metadata so that it can host journal copies.
+    pub(crate) fn register_node(&self, id: NodeId, name: &str) {
         let short = name.rsplit_once('@').map_or(name, |(_, short)| short);
         let put = PutNode {
             id: id.0,
@@ -145,50 +142,54 @@ impl Fake {
             role: NodeRole::Full,
             boot: 1,
             zone: None,
-            starts: Vec::new(),
+            boot_nonces: Vec::new(),
         };
         self.apply(Command::PutNode(put)).unwrap();
-        if id != OWN {
-            self.inner.lock().silent.insert(id, name.to_owned());
+        if id != LOCAL_ID {
+            self.inner.lock().unreachable.insert(id, name.to_owned());
         }
     }
 
-    /// What a node has of journals, in the place of what it had.
-    pub(crate) fn tell_copies(&self, node: &str, copies: Vec<JournalCopy>) {
+    /// Replaces the journal copies that `node` reports.
+    pub(crate) fn set_copies(&self, node: &str, copies: Vec<JournalCopy>) {
         let mut inner = self.inner.lock();
-        inner.copies.retain(|told| told.node != node);
+        inner.copies.retain(|entry| entry.node != node);
         inner.copies.push(NodeCopies { node: node.to_owned(), copies });
     }
 
-    /// Others do this while copies are looked at the next time.
-    pub(crate) fn meanwhile(&self, commands: Vec<Command>) {
-        self.inner.lock().meanwhile = commands;
+    /// Simulates a race: applies `commands` right after the journal copies are next read.
+    pub(crate) fn set_concurrent_commands(&self, commands: Vec<Command>) {
+        self.inner.lock().concurrent_commands = commands;
     }
 
-    /// Of the commands of requests, the one after so many is not carried out.
-    pub(crate) fn cut_off_after(&self, commands: usize) {
-        self.inner.lock().cut_off = Some(commands);
+    /// Lets the given number of submitted commands succeed, then fails one.
+    pub(crate) fn fail_submit_after(&self, commands: usize) {
+        self.inner.lock().fail_after = Some(commands);
     }
 
-    /// What was changed of copies.
-    pub(crate) fn amended(&self) -> Vec<(NodeId, Amendment)> {
-        self.inner.lock().amended.clone()
+    /// Returns the amendments requested for journal copies so far.
+    pub(crate) fn amendments(&self) -> Vec<(NodeId, CopyAmendment)> {
+        self.inner.lock().amendments.clone()
     }
 
-    /// What nodes have on their disks that the topology does not know.
-    pub(crate) fn leave_journals(&self, left: Vec<NodeLeft>, declarations: Declarations) {
+    /// Sets the journals that exist on disk but not in the metadata.
+    pub(crate) fn set_abandoned_journals(
+        &self,
+        abandoned: Vec<NodeAbandonedJournals>,
+        declarations: Declarations,
+    ) {
         let mut inner = self.inner.lock();
-        inner.left = left;
+        inner.abandoned = abandoned;
         inner.declarations = vec![declarations];
     }
 
-    /// From now on no majority answers.
+    /// Makes catching up with the metadata group fail from now on.
     pub(crate) fn lose_majority(&self) {
         self.no_majority.store(true, Ordering::Relaxed);
     }
 
-    /// A quorum queue in vhost `/`.
-    pub(crate) fn quorum_queue(&self, name: &str, members: &[NodeId]) -> QueueId {
+    /// Declares a quorum queue in the virtual host `/`.
+    pub(crate) fn declare_quorum_queue(&self, name: &str, members: &[NodeId]) -> QueueId {
         let mut arguments = FieldTable::default();
         arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
         self.apply(Command::DeclareQueue(DeclareQueue {
@@ -200,61 +201,61 @@ impl Fake {
             exclusive_owner: None,
             home: NodeId(0),
             members: members.to_vec(),
-            away: Vec::new(),
+            offline_members: Vec::new(),
             arguments,
             user: "guest".into(),
         }))
         .unwrap();
-        self.id("/", name).unwrap()
+        self.queue_id("/", name).unwrap()
     }
 
-    /// A member of a quorum queue on this node.
+    /// Adds a local quorum queue member.
     pub(crate) fn add_member(&self, member: RaftMember) {
         self.inner.lock().members.push(member);
     }
 
-    /// This node's member of a queue.
+    /// Returns the local member of `queue`.
     pub(crate) fn member(&self, queue: QueueId) -> RaftMember {
-        *self.inner.lock().members.iter().find(|one| one.queue == queue).unwrap()
+        *self.inner.lock().members.iter().find(|replica| replica.queue == queue).unwrap()
     }
 
-    /// What this node says.
-    fn part(&self) -> Part {
+    fn local_report(&self) -> NodeReport {
         let inner = self.inner.lock();
-        let of = |id: QueueId| inner.state.queue_by_id(id);
-        let kept = inner
-            .queues
-            .iter()
-            .filter(|(id, _)| of(**id).is_some_and(|queue| queue.kind == QueueKind::Classic));
-        let queue = |(id, messages): (&QueueId, &VecDeque<_>)| QueuePart {
+        let find_queue = |id: QueueId| inner.state.queue_by_id(id);
+        let classic = inner.queues.iter().filter(|(id, _)| {
+            find_queue(**id).is_some_and(|queue| queue.kind == QueueKind::Classic)
+        });
+        let queue = |(id, messages): (&QueueId, &VecDeque<_>)| QueueReport {
             id: *id,
             term: 0,
-            stats: stats(messages),
+            stats: queue_stats(messages),
             voters: Vec::new(),
             learners: Vec::new(),
-            consumers: match of(*id).map(|queue| &*queue.name) {
+            consumers: match find_queue(*id).map(|queue| &*queue.name) {
                 Some("queue") => inner.connections.iter().map(consumer).collect(),
                 _ => Vec::new(),
             },
         };
-        let member = |one: &RaftMember| MemberPart {
-            queue: one.queue,
-            term: one.term,
-            leader: if one.role == RaftRole::Leader { OWN } else { NodeId(0) },
+        let member = |replica: &RaftMember| ReplicaReport {
+            queue: replica.queue,
+            term: replica.term,
+            leader: if replica.role == RaftRole::Leader { LOCAL_ID } else { NodeId(0) },
         };
-        let led = inner.members.iter().filter(|one| one.role == RaftRole::Leader);
-        let led = led.map(|one| QueuePart {
-            id: one.queue,
-            term: one.term,
-            stats: QueueStats { ready: one.last, ..QueueStats::default() },
-            voters: of(one.queue).map(|queue| queue.nodes().collect()).unwrap_or_default(),
+        let leaders = inner.members.iter().filter(|replica| replica.role == RaftRole::Leader);
+        let leaders = leaders.map(|replica| QueueReport {
+            id: replica.queue,
+            term: replica.term,
+            stats: QueueStats { ready: replica.last_index, ..QueueStats::default() },
+            voters: find_queue(replica.queue)
+                .map(|queue| queue.nodes().collect())
+                .unwrap_or_default(),
             learners: Vec::new(),
             consumers: Vec::new(),
         });
-        let mut queues: Vec<QueuePart> = kept.map(queue).chain(led).collect();
+        let mut queues: Vec<QueueReport> = classic.map(queue).chain(leaders).collect();
         queues.sort_by_key(|queue| queue.id);
-        Part {
-            id: OWN,
+        NodeReport {
+            id: LOCAL_ID,
             queues,
             members: inner.members.iter().map(member).collect(),
             channels: inner.connections.iter().map(channel).collect(),
@@ -269,34 +270,34 @@ impl Fake {
         }
     }
 
-    /// What closed connections were told.
-    pub(crate) fn closed(&self) -> Vec<(String, String)> {
-        self.inner.lock().closed.clone()
+    /// Returns the name and close reason of each closed connection.
+    pub(crate) fn closed_connections(&self) -> Vec<(String, String)> {
+        self.inner.lock().closed_connections.clone()
     }
 
-    /// Turns both alarms on or off.
-    pub(crate) fn set_alarm(&self, on: bool) {
-        self.inner.lock().alarm = on;
+    /// Sets or clears the memory and disk alarms.
+    pub(crate) fn set_alarm(&self, enabled: bool) {
+        self.inner.lock().alarm = enabled;
     }
 
-    /// Turns the disk alarm of another node on.
-    pub(crate) fn add_alarm_elsewhere(&self, name: &str) {
-        self.inner.lock().alarms_elsewhere.push(name.to_owned());
+    /// Sets the disk alarm of a peer.
+    pub(crate) fn add_remote_alarm(&self, name: &str) {
+        self.inner.lock().remote_alarms.push(name.to_owned());
     }
 
-    /// So many of the nodes that run have no vote on the topology yet.
-    pub(crate) fn set_voteless(&self, count: usize) {
-        self.inner.lock().voteless = count;
+    /// Sets how many running peers are not yet metadata voters.
+    pub(crate) fn set_metadata_learners(&self, count: usize) {
+        self.inner.lock().metadata_learners = count;
     }
 
-    /// As while recovering.
-    pub(crate) fn set_serving(&self, on: bool) {
-        self.inner.lock().not_serving = !on;
+    /// Pass `false` to simulate a node that is still recovering.
+    pub(crate) fn set_serving(&self, enabled: bool) {
+        self.inner.lock().not_serving = !enabled;
     }
 
-    /// Every queue refuses publishes.
-    pub(crate) fn set_reject(&self, on: bool) {
-        self.inner.lock().reject = on;
+    /// Sets whether all queues reject publishes.
+    pub(crate) fn set_reject(&self, enabled: bool) {
+        self.inner.lock().reject = enabled;
     }
 
     pub(crate) fn apply(&self, command: Command) -> Result<Outcome, Refusal> {
@@ -311,7 +312,7 @@ impl Fake {
         Ok(outcome)
     }
 
-    fn id(&self, vhost: &str, queue: &str) -> Result<QueueId, Refusal> {
+    fn queue_id(&self, vhost: &str, queue: &str) -> Result<QueueId, Refusal> {
         let state = self.state();
         let found = state.queue(vhost, queue);
         found
@@ -320,7 +321,7 @@ impl Fake {
     }
 }
 
-fn stats(messages: &VecDeque<(Message, bool)>) -> QueueStats {
+fn queue_stats(messages: &VecDeque<(Message, bool)>) -> QueueStats {
     QueueStats {
         ready: messages.len() as u64,
         ready_bytes: messages.iter().map(|(message, _)| message.body().len() as u64).sum(),
@@ -329,7 +330,7 @@ fn stats(messages: &VecDeque<(Message, bool)>) -> QueueStats {
     }
 }
 
-impl Node for Fake {
+impl Node for FakeNode {
     fn state(&self) -> Arc<State> {
         Arc::new(self.inner.lock().state.clone())
     }
@@ -338,12 +339,12 @@ impl Node for Fake {
         &self.memory
     }
 
-    async fn submit(&self, command: Command, _by: &str) -> Result<bool, Refusal> {
-        let cut_off = self.inner.lock().cut_off.take();
-        if cut_off == Some(0) {
+    async fn submit(&self, command: Command, _user: &str) -> Result<bool, Refusal> {
+        let fail_after = self.inner.lock().fail_after.take();
+        if fail_after == Some(0) {
             return Err(Refusal::unavailable("no majority of the cluster answers"));
         }
-        self.inner.lock().cut_off = cut_off.map(|commands| commands - 1);
+        self.inner.lock().fail_after = fail_after.map(|commands| commands - 1);
         Ok(self.apply(command)?.created)
     }
 
@@ -369,7 +370,7 @@ impl Node for Fake {
             exclusive_owner: None,
             home: NodeId(0),
             members: Vec::new(),
-            away: Vec::new(),
+            offline_members: Vec::new(),
             arguments: declaration.arguments,
             user: declaration.user.into(),
         }))?;
@@ -377,7 +378,7 @@ impl Node for Fake {
     }
 
     async fn delete_queue(&self, deletion: QueueDeletion) -> Result<(), Refusal> {
-        let id = self.id(&deletion.vhost, &deletion.queue)?;
+        let id = self.queue_id(&deletion.vhost, &deletion.queue)?;
         if deletion.if_empty && !self.inner.lock().queues[&id].is_empty() {
             return Err(Refusal::in_use(format!(
                 "queue '{}' in vhost '{}' is not empty",
@@ -389,7 +390,7 @@ impl Node for Fake {
     }
 
     async fn purge_queue(&self, vhost: &str, queue: &str, _user: &str) -> Result<u64, Refusal> {
-        let id = self.id(vhost, queue)?;
+        let id = self.queue_id(vhost, queue)?;
         let mut inner = self.inner.lock();
         let messages = inner.queues.get_mut(&id).unwrap();
         let count = messages.len() as u64;
@@ -423,11 +424,11 @@ impl Node for Fake {
     }
 
     async fn bind(&self, binding: BindingRequest) -> Result<(), Refusal> {
-        self.apply(Command::Bind(stored(binding))).map(drop)
+        self.apply(Command::Bind(to_binding(binding))).map(drop)
     }
 
     async fn unbind(&self, binding: BindingRequest) -> Result<(), Refusal> {
-        self.apply(Command::Unbind(stored(binding))).map(drop)
+        self.apply(Command::Unbind(to_binding(binding))).map(drop)
     }
 
     async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
@@ -461,50 +462,51 @@ impl Node for Fake {
         &self,
         request: GetRequest,
         _memory: &mut budget::Reservation,
-    ) -> Result<Vec<GotMessage>, Refusal> {
-        let id = self.id(&request.vhost, &request.queue)?;
+    ) -> Result<Vec<FetchedMessage>, Refusal> {
+        let id = self.queue_id(&request.vhost, &request.queue)?;
         let mut inner = self.inner.lock();
         let messages = inner.queues.get_mut(&id).unwrap();
         let mut bytes = 0;
         let fitting = messages.iter().take_while(|(message, _)| {
-            let fits = bytes < request.bytes_max;
+            let fits = bytes < request.max_bytes;
             bytes += message.body().len();
             fits
         });
         let count = fitting.count().min(request.count as usize);
         let taken: Vec<_> = messages.drain(..count).collect();
-        let rest = messages.len();
-        let got = taken.iter().enumerate().map(|(at, (message, redelivered))| GotMessage {
-            message: message.clone(),
-            redelivered: *redelivered,
-            message_count: (rest + count - 1 - at) as u64,
-        });
-        let got = got.collect();
+        let remaining = messages.len();
+        let fetched =
+            taken.iter().enumerate().map(|(index, (message, redelivered))| FetchedMessage {
+                message: message.clone(),
+                redelivered: *redelivered,
+                message_count: (remaining + count - 1 - index) as u64,
+            });
+        let fetched = fetched.collect();
         if matches!(request.mode, GetMode::NackRequeue | GetMode::RejectRequeue) {
             for (message, _) in taken.into_iter().rev() {
                 messages.push_front((message, true));
             }
         }
-        Ok(got)
+        Ok(fetched)
     }
 
-    async fn parts(&self, wanted: Wanted) -> Vec<Part> {
-        let node = wanted.nodes.then(|| self.stats());
-        let mut parts = vec![Part { node, ..self.part() }];
-        if wanted.everywhere {
-            parts.extend(self.inner.lock().others.iter().map(|(_, part)| part.clone()));
+    async fn collect_reports(&self, request: StatsQuery) -> Vec<NodeReport> {
+        let node = request.nodes.then(|| self.stats());
+        let mut parts = vec![NodeReport { node, ..self.local_report() }];
+        if request.cluster_wide {
+            parts.extend(self.inner.lock().peers.iter().map(|(_, report)| report.clone()));
         }
-        // As it comes over the wire.
-        let wire = |part: Part| Part::decode(&part.encode()).unwrap();
-        parts.into_iter().map(wire).collect()
+        // Round-trip through the wire encoding, as reports from peers do.
+        let round_trip = |report: NodeReport| NodeReport::decode(&report.encode()).unwrap();
+        parts.into_iter().map(round_trip).collect()
     }
 
-    fn names(&self) -> Names {
+    fn node_names(&self) -> NodeNames {
         let inner = self.inner.lock();
-        let others = inner.others.iter().map(|(name, part)| (part.id, name.clone()));
-        let silent = inner.silent.iter().map(|(id, name)| (*id, name.clone()));
-        let own = (OWN, NODE.to_owned());
-        Names::new(NODE.into(), others.chain(silent).chain([own]).collect())
+        let peers = inner.peers.iter().map(|(name, report)| (report.id, name.clone()));
+        let unreachable = inner.unreachable.iter().map(|(id, name)| (*id, name.clone()));
+        let local = (LOCAL_ID, LOCAL_NAME.to_owned());
+        NodeNames::new(LOCAL_NAME.into(), peers.chain(unreachable).chain([local]).collect())
     }
 
     fn hibernations(&self) -> u64 {
@@ -512,7 +514,7 @@ impl Node for Fake {
     }
 
     async fn lost_members(&self) -> BTreeSet<QueueId> {
-        self.inner.lock().lost.clone()
+        self.inner.lock().lost_members.clone()
     }
 
     fn raft_members(&self) -> Vec<RaftMember> {
@@ -520,19 +522,20 @@ impl Node for Fake {
     }
 
     async fn quorum_status(&self, queue: QueueId) -> Vec<MemberReport> {
-        let member = self.inner.lock().members.iter().find(|one| one.queue == queue).copied();
-        let (state, names) = (self.state(), self.names());
+        let member =
+            self.inner.lock().members.iter().find(|replica| replica.queue == queue).copied();
+        let (state, names) = (self.state(), self.node_names());
         let nodes = state.queue_by_id(queue).into_iter().flat_map(|queue| queue.nodes());
         let report = |node: NodeId| MemberReport {
-            node: names.of(node).to_owned(),
-            member: if node == OWN { member.ok_or("noproc") } else { Err("nodedown") },
+            node: names.name_of(node).to_owned(),
+            member: if node == LOCAL_ID { member.ok_or("noproc") } else { Err("nodedown") },
         };
         nodes.map(report).collect()
     }
 
-    fn reconciliation_here(&self) -> ReconciliationReport {
+    fn local_reconciliation_report(&self) -> ReconciliationReport {
         ReconciliationReport {
-            node: NODE.to_owned(),
+            node: LOCAL_NAME.to_owned(),
             enabled: true,
             queues: 7,
             below_target: 2,
@@ -544,12 +547,15 @@ impl Node for Fake {
         }
     }
 
-    async fn reconciliation(&self) -> Vec<ReconciliationReport> {
-        vec![self.reconciliation_here()]
+    async fn reconciliation_reports(&self) -> Vec<ReconciliationReport> {
+        vec![self.local_reconciliation_report()]
     }
 
     async fn reconcile_now(&self) -> Vec<(String, Result<(), String>)> {
-        vec![(NODE.to_owned(), Ok(())), ("b".to_owned(), Err("it does not answer".to_owned()))]
+        vec![
+            (LOCAL_NAME.to_owned(), Ok(())),
+            ("b".to_owned(), Err("node is unreachable".to_owned())),
+        ]
     }
 
     async fn reconciliation_plan(&self, _queue: QueueId) -> Result<PlanReport, Refusal> {
@@ -559,7 +565,7 @@ impl Node for Fake {
             reason: "the queue has 2 of 3 members".to_owned(),
         };
         Ok(PlanReport {
-            leader: NODE.to_owned(),
+            leader: LOCAL_NAME.to_owned(),
             target: 3,
             steps: vec![step],
             ..PlanReport::default()
@@ -567,115 +573,126 @@ impl Node for Fake {
     }
 
     async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal> {
-        if to == OWN {
+        if to == LOCAL_ID {
             return Ok(());
         }
-        Err(Refusal::unavailable(format!("{queue} cannot be led there")))
+        Err(Refusal::unavailable(format!("failed to transfer leadership of {queue}")))
     }
 
-    async fn add_member(&self, queue: QueueId, node: NodeId) -> Change {
-        let queue = SerialQueueId(queue);
+    async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        let queue = SerdeQueueId(queue);
         let added = self.apply(Command::AddMember { queue, node: node.0 });
         let added = added.map_err(|refusal| MemberError::Failed(refusal.text))?;
         let size = added.queue.map_or(0, |queue| queue.members.len());
-        Ok(Changed { changed: added.created, size })
+        Ok(MemberChangeOutcome { changed: added.created, size })
     }
 
-    async fn checkpoint(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String> {
+    async fn snapshot_queues(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String> {
         let state = self.state();
-        let ill = queues
+        let failing = queues
             .into_iter()
             .filter(|id| state.queue_by_id(*id).is_some_and(|queue| queue.name.starts_with("ill")));
-        ill.map(|id| (id, "on leveret@n2: the disk is full".to_owned())).collect()
+        failing.map(|id| (id, "on leveret@n2: the disk is full".to_owned())).collect()
     }
 
     async fn begin_rebalance(&self) -> Result<u64, Refusal> {
-        if self.rebalanced.swap(true, Ordering::Relaxed) {
+        if self.rebalancing.swap(true, Ordering::Relaxed) {
             return Err(Refusal::unavailable("another rebalance is in progress"));
         }
         Ok(1)
     }
 
-    async fn keep_rebalance(&self, _grant: u64) -> Result<(), Refusal> {
+    async fn renew_rebalance(&self, _grant: u64) -> Result<(), Refusal> {
         Ok(())
     }
 
     async fn end_rebalance(&self, _grant: u64) {
-        assert!(self.rebalanced.swap(false, Ordering::Relaxed), "it is given back once");
+        assert!(self.rebalancing.swap(false, Ordering::Relaxed), "rebalance lock released twice");
     }
 
     async fn peek(
         &self,
         _queue: QueueId,
-        before: u64,
-        most: usize,
+        offset: u64,
+        max_bytes: usize,
     ) -> Result<PeekedMessage, PeekError> {
         let texts = ["first, and rather long", "second"];
-        match usize::try_from(before).ok().and_then(|before| texts.get(before)) {
+        match usize::try_from(offset).ok().and_then(|offset| texts.get(offset)) {
             Some(text) => Ok(PeekedMessage {
-                message: Message::from_parts("x", "k", &[0, 0], &text.as_bytes()[..most.min(6)]),
+                message: Message::from_parts(
+                    "x",
+                    "k",
+                    &[0, 0],
+                    &text.as_bytes()[..max_bytes.min(6)],
+                ),
                 payload_bytes: text.len() as u64,
-                redelivered: before == 0,
+                redelivered: offset == 0,
             }),
-            None if before < 9 => Err(PeekError::NoMessage),
+            None if offset < 9 => Err(PeekError::NoMessage),
             None => Err(PeekError::NoLeader),
         }
     }
 
-    async fn force_shrink(&self, queue: QueueId, node: NodeId) -> Change {
+    async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
         let found = self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
         let Some(member) = found.member(node) else { return Err(MemberError::NoLocalMember) };
         let stream = member.stream.0;
-        let name = MemberName { queue: SerialQueueId(queue), node: node.0, stream };
-        self.apply(Command::MembersStarted(vec![name])).expect("it is one");
-        self.apply(Command::Reform(name)).expect("it has started");
-        Ok(Changed { changed: true, size: 1 })
+        let name = MemberRef { queue: SerdeQueueId(queue), node: node.0, stream };
+        self.apply(Command::MembersStarted(vec![name])).expect("member exists");
+        self.apply(Command::ForceShrink(name)).expect("member has started");
+        Ok(MemberChangeOutcome { changed: true, size: 1 })
     }
 
-    async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> Change {
+    async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
         let found = self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
         let Some(member) = found.member(node) else {
-            return Ok(Changed { changed: false, size: found.members.len() });
+            return Ok(MemberChangeOutcome { changed: false, size: found.members.len() });
         };
         let stopped = self.inner.lock().stopped.clone();
         let running = found.nodes().filter(|node| !stopped.contains(node)).count();
         match found.members.len() {
-            // As of a real one: nobody leads who could be asked.
+            // As on a real node, there is no leader without a majority.
             voters if running * 2 <= voters => return Err(MemberError::NoLeader),
             1 => return Err(MemberError::LastMember),
             2 if !force => return Err(MemberError::WouldLoseQuorum { running: 0, voters: 1 }),
             _ => {}
         }
         let stream = member.stream.0;
-        let name = MemberName { queue: SerialQueueId(queue), node: node.0, stream };
-        self.apply(Command::RemoveMember(name)).expect("it is one");
-        Ok(Changed { changed: true, size: found.members.len() - 1 })
+        let name = MemberRef { queue: SerdeQueueId(queue), node: node.0, stream };
+        self.apply(Command::RemoveMember(name)).expect("member exists");
+        Ok(MemberChangeOutcome { changed: true, size: found.members.len() - 1 })
     }
 
-    async fn drain(&self, node: NodeId) -> Result<Drained, Refusal> {
-        if node != OWN {
-            return Err(Refusal::unavailable("the node does not answer"));
+    async fn drain(&self, node: NodeId) -> Result<DrainReport, Refusal> {
+        if node != LOCAL_ID {
+            return Err(Refusal::unavailable("node is unreachable"));
         }
-        let stayed = vec![("/".into(), "q".into(), "non_stable_members".into())];
-        let journals_stayed = vec![("orders".to_owned(), "it has no backup".to_owned())];
-        Ok(Drained { connections: 2, moved: 3, stayed, journals_moved: 1, journals_stayed })
+        let leaders_remaining = vec![("/".into(), "q".into(), "non_stable_members".into())];
+        let journals_remaining = vec![("orders".to_owned(), "journal has no backup".to_owned())];
+        Ok(DrainReport {
+            connections: 2,
+            leaders_moved: 3,
+            leaders_remaining,
+            journals_moved: 1,
+            journals_remaining,
+        })
     }
 
     async fn revive(&self, _: NodeId) -> Result<(), Refusal> {
         Ok(())
     }
 
-    async fn may_forget(&self, _: NodeId) -> Result<(), Refusal> {
-        match &self.inner.lock().keeps_nodes {
-            Some(why) => Err(Refusal::unavailable(why.clone())),
+    async fn check_forget(&self, _: NodeId) -> Result<(), Refusal> {
+        match &self.inner.lock().forget_refusal {
+            Some(reason) => Err(Refusal::unavailable(reason.clone())),
             None => Ok(()),
         }
     }
 
-    async fn give_up(&self, queue: QueueId) -> Result<(), Refusal> {
-        let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("it is there");
+    async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
+        let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("queue exists");
         let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
-        let id = Some(SerialQueueId(queue.id));
+        let id = Some(SerdeQueueId(queue.id));
         self.apply(Command::DeleteQueue { vhost, name, id }).map(drop)
     }
 
@@ -684,7 +701,7 @@ impl Node for Fake {
     }
 
     fn allows_replica_operations(&self) -> bool {
-        !self.restricted.load(Ordering::Relaxed)
+        !self.replica_operations_disabled.load(Ordering::Relaxed)
     }
 
     fn running_nodes(&self) -> Vec<NodeId> {
@@ -695,14 +712,14 @@ impl Node for Fake {
 
     fn journal_copies(&self) -> Vec<JournalCopy> {
         let inner = self.inner.lock();
-        let own = inner.copies.iter().find(|told| told.node == NODE);
-        own.map(|told| told.copies.clone()).unwrap_or_default()
+        let local = inner.copies.iter().find(|entry| entry.node == LOCAL_NAME);
+        local.map(|entry| entry.copies.clone()).unwrap_or_default()
     }
 
     async fn all_journal_copies(&self) -> Vec<NodeCopies> {
         let copies = self.inner.lock().copies.clone();
-        let meanwhile = std::mem::take(&mut self.inner.lock().meanwhile);
-        for command in meanwhile {
+        let concurrent_commands = std::mem::take(&mut self.inner.lock().concurrent_commands);
+        for command in concurrent_commands {
             self.apply(command).unwrap();
         }
         copies
@@ -712,26 +729,27 @@ impl Node for Fake {
         &self,
         node: NodeId,
         uid: &str,
-        amendment: Amendment,
+        amendment: CopyAmendment,
     ) -> Result<String, Refusal> {
         let mut inner = self.inner.lock();
-        let copy = inner.copies.iter().flat_map(|told| &told.copies).find(|copy| copy.uid == uid);
-        let before = copy.map(|copy| copy.standing.clone()).unwrap_or_default();
-        inner.amended.push((node, amendment));
-        Ok(before)
+        let copy = inner.copies.iter().flat_map(|entry| &entry.copies).find(|copy| copy.uid == uid);
+        let previous = copy.map(|copy| copy.standing.clone()).unwrap_or_default();
+        inner.amendments.push((node, amendment));
+        Ok(previous)
     }
 
-    async fn left_journals(&self) -> Vec<NodeLeft> {
-        self.inner.lock().left.clone()
+    async fn abandoned_journals(&self) -> Vec<NodeAbandonedJournals> {
+        self.inner.lock().abandoned.clone()
     }
 
-    async fn left_declarations(&self, _: NodeId, uid: &str) -> Result<Declarations, Refusal> {
+    async fn abandoned_declarations(&self, _: NodeId, uid: &str) -> Result<Declarations, Refusal> {
         let inner = self.inner.lock();
-        let known = inner.declarations.iter().find(|known| *known.uid == *uid).cloned();
-        known.ok_or_else(|| Refusal::invalid("it was not written down"))
+        let declarations =
+            inner.declarations.iter().find(|declarations| *declarations.uid == *uid).cloned();
+        declarations.ok_or_else(|| Refusal::invalid("no declarations were saved for this journal"))
     }
 
-    async fn catch_up(&self) -> Result<(), Refusal> {
+    async fn sync_metadata(&self) -> Result<(), Refusal> {
         if self.no_majority.load(Ordering::Relaxed) {
             return Err(Refusal::unavailable("no majority of the cluster answers"));
         }
@@ -740,29 +758,29 @@ impl Node for Fake {
 
     async fn close_connection(&self, name: &str, reason: &str) -> bool {
         let mut inner = self.inner.lock();
-        let before = inner.connections.len();
+        let count_before = inner.connections.len();
         inner.connections.retain(|connection| connection.name != name);
-        inner.closed.push((name.to_owned(), reason.to_owned()));
-        inner.connections.len() < before
+        inner.closed_connections.push((name.to_owned(), reason.to_owned()));
+        inner.connections.len() < count_before
     }
 
-    fn topology_votes(&self) -> TopologyVotes {
+    fn metadata_quorum(&self) -> MetadataQuorum {
         let inner = self.inner.lock();
-        let running = 1 + inner.others.len() - inner.voteless;
-        TopologyVotes { voters: running + inner.silent.len(), running, own: true }
+        let running = 1 + inner.peers.len() - inner.metadata_learners;
+        MetadataQuorum { voters: running + inner.unreachable.len(), running, local_is_voter: true }
     }
 
-    fn other_nodes(&self) -> Vec<OtherNode> {
+    fn other_nodes(&self) -> Vec<RemoteNodeStatus> {
         let inner = self.inner.lock();
-        let node = |name: &str, running| OtherNode {
+        let node = |name: &str, running| RemoteNodeStatus {
             name: name.into(),
             running,
             error: None,
             memory_alarm: false,
-            disk_alarm: inner.alarms_elsewhere.iter().any(|alarmed| alarmed == name),
+            disk_alarm: inner.remote_alarms.iter().any(|alarmed| alarmed == name),
         };
-        let up = inner.others.iter().map(|(name, _)| node(name, true));
-        up.chain(inner.silent.values().map(|name| node(name, false))).collect()
+        let up = inner.peers.iter().map(|(name, _)| node(name, true));
+        up.chain(inner.unreachable.values().map(|name| node(name, false))).collect()
     }
 
     fn counters(&self) -> GlobalCounters {
@@ -782,14 +800,14 @@ impl Node for Fake {
             port,
         };
         NodeStats {
-            name: NODE.into(),
+            name: LOCAL_NAME.into(),
             cluster_name: inner
                 .state
                 .global_parameter("cluster_name")
                 .and_then(|name| name.value.as_str())
-                .unwrap_or(NODE)
+                .unwrap_or(LOCAL_NAME)
                 .to_owned(),
-            process: 42,
+            pid: 42,
             processors: 2,
             started_at_ms: 1_700_000_000_000,
             serving: !inner.not_serving,
@@ -818,7 +836,7 @@ impl Node for Fake {
     }
 }
 
-fn stored(binding: BindingRequest) -> Binding {
+fn to_binding(binding: BindingRequest) -> Binding {
     let destination = binding.destination.into();
     Binding {
         vhost: binding.vhost.into(),

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Request;
-use management::api::call::Api;
+use management::api::context::Api;
 use management::node::Node as _;
 use serde_json::json;
 
-use crate::check::asker;
+use crate::support::test_api;
 
 #[tokio::test]
 async fn requests_are_authorised_before_their_body_is_parsed() {
-    let viewer = asker().user("viewer", "management", false).await;
+    let viewer = test_api().create_user("viewer", "management", false).await;
     for (method, path, status) in [
         ("PUT", "users/x", 401),
         ("PUT", "policies/%2F/p", 401),
@@ -32,20 +32,20 @@ async fn bodies_are_limited_on_the_wire_and_when_parsed() {
         (json!({"$serde_json::private::RawValue": objects.to_string()}), "not_json"),
         (objects, "when parsed"),
     ] {
-        let got = asker().put("queues/%2F/q", body).await;
-        assert!(got.status == 400 && got.text.contains(reason), "{}", got.text);
+        let response = test_api().put("queues/%2F/q", body).await;
+        assert!(response.status == 400 && response.text.contains(reason), "{}", response.text);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_large_bodies_wait_for_memory() {
-    let asker = asker();
-    let pool = &asker.node.memory().http;
-    let (all, large) = (pool.charge(pool.capacity()), json!({"k": "x".repeat(100_000)}));
-    assert_eq!(asker.put("queues/%2F/small", json!({})).await.status, 201);
-    assert_eq!(asker.put("queues/%2F/large", large.clone()).await.status, 408);
-    drop(all);
-    assert_eq!(asker.put("queues/%2F/large", large).await.status, 201);
+    let client = test_api();
+    let pool = &client.node.memory().http;
+    let (reservation, large) = (pool.charge(pool.capacity()), json!({"k": "x".repeat(100_000)}));
+    assert_eq!(client.put("queues/%2F/small", json!({})).await.status, 201);
+    assert_eq!(client.put("queues/%2F/large", large.clone()).await.status, 408);
+    drop(reservation);
+    assert_eq!(client.put("queues/%2F/large", large).await.status, 201);
     assert_eq!(pool.used(), 0);
 }
 
@@ -53,7 +53,11 @@ async fn only_large_bodies_wait_for_memory() {
 async fn probes_fail_while_the_client_runtime_is_stalled() {
     // No thread drives this runtime.
     let stalled = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let api = Api { node: asker().node, rates: Arc::default(), clients: stalled.handle().clone() };
+    let api = Api {
+        node: test_api().node,
+        rates: Arc::default(),
+        client_runtime: stalled.handle().clone(),
+    };
     for check in ["is-in-service", "ready-to-serve-clients"] {
         let request = Request::get(format!("/api/health/checks/{check}")).body(Body::empty());
         assert_eq!(api.clone().handle(request.unwrap()).await.status(), 503);

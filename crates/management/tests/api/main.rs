@@ -1,10 +1,9 @@
-//! Every endpoint, asked as tools ask, against a node in memory whose topology is the real machine.
+//! Tests of the management HTTP API against an in-memory node with the real metadata state machine.
 
 #![expect(clippy::unwrap_used, reason = "a failed test may panic")]
 
 mod access;
 mod activation;
-mod check;
 mod cluster;
 mod definitions;
 mod fake;
@@ -16,5 +15,6 @@ mod node;
 mod paths;
 mod replicas;
 mod sockets;
+mod support;
 mod topology;
 mod users;

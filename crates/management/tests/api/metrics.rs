@@ -1,33 +1,33 @@
-//! Scrapes. Case 105: every family once.
+//! Prometheus endpoints. Every scrape also checks that no metric family is repeated.
 
 use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use crate::check::{Asker, asker};
+use crate::support::{TestApi, test_api};
 
-async fn scrape(asker: &Asker, path: &str) -> String {
-    let got = asker.scrape(path).await;
-    assert_eq!(got.status, 200);
-    assert_eq!(got.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
+async fn scrape(api: &TestApi, path: &str) -> String {
+    let response = api.scrape(path).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
     let mut families = BTreeSet::new();
-    for line in got.text.lines() {
+    for line in response.text.lines() {
         if let Some(family) = line.strip_prefix("# TYPE ") {
             let name = family.split(' ').next().unwrap();
-            assert!(families.insert(name.to_owned()), "{name} twice");
+            assert!(families.insert(name.to_owned()), "duplicate family {name}");
         } else if !line.starts_with('#') {
             let value = line.rsplit(' ').next().unwrap();
             assert!(value.parse::<f64>().unwrap().is_finite(), "{line}");
         }
     }
-    assert_eq!(got.text.matches("rabbitmq_identity_info{").count(), 1);
-    got.text
+    assert_eq!(response.text.matches("rabbitmq_identity_info{").count(), 1);
+    response.text
 }
 
 #[tokio::test]
-async fn dashboards_find_their_metrics() {
-    let asker = asker();
-    let text = scrape(&asker, "/metrics").await;
+async fn dashboard_metrics_are_exported() {
+    let api = test_api();
+    let text = scrape(&api, "/metrics").await;
     for name in [
         "rabbitmq_build_info{",
         "rabbitmq_erlang_uptime_seconds",
@@ -87,11 +87,11 @@ async fn dashboards_find_their_metrics() {
 }
 
 #[tokio::test]
-async fn single_objects_have_labels() {
-    let asker = asker();
-    asker.put("queues/%2F/a%22b", json!({})).await;
-    asker.node.connect(5003);
-    let text = scrape(&asker, "/metrics/per-object").await;
+async fn per_object_metrics_have_labels() {
+    let api = test_api();
+    api.put("queues/%2F/a%22b", json!({})).await;
+    api.node.add_connection(5003);
+    let text = scrape(&api, "/metrics/per-object").await;
     assert!(text.contains("rabbitmq_queue_messages_ready{vhost=\"/\",queue=\"a\\\"b\"} 0"));
     assert!(text.contains("rabbitmq_connection_incoming_bytes_total{connection=\""));
     assert!(text.contains("rabbitmq_channel_messages_unacked{channel=\""));
@@ -99,23 +99,23 @@ async fn single_objects_have_labels() {
 }
 
 #[tokio::test]
-async fn families_are_chosen() {
-    let asker = asker();
-    asker.put("queues/%2F/one", json!({})).await;
-    asker.put("queues/%2F/two", json!({})).await;
-    let text = scrape(&asker, "/metrics/detailed").await;
+async fn detailed_endpoint_filters_by_family() {
+    let api = test_api();
+    api.put("queues/%2F/one", json!({})).await;
+    api.put("queues/%2F/two", json!({})).await;
+    let text = scrape(&api, "/metrics/detailed").await;
     assert!(!text.contains("rabbitmq_detailed_"));
-    let text = scrape(&asker, "/metrics/detailed?family=queue_coarse_metrics&queue=^o").await;
+    let text = scrape(&api, "/metrics/detailed?family=queue_coarse_metrics&queue=^o").await;
     assert!(text.contains("rabbitmq_detailed_queue_messages{vhost=\"/\",queue=\"one\"} 0"));
     assert!(!text.contains("two") && !text.contains("queue_consumers"));
-    let text = scrape(&asker, "/metrics/detailed?family=vhost_status&family=exchange_names").await;
+    let text = scrape(&api, "/metrics/detailed?family=vhost_status&family=exchange_names").await;
     assert!(text.contains("rabbitmq_cluster_vhost_status{vhost=\"/\"} 1"));
     let families =
         "family=node_metrics&family=connection_churn_metrics&family=auth_attempt_metrics";
-    let text = scrape(&asker, &format!("/metrics/detailed?{families}")).await;
+    let text = scrape(&api, &format!("/metrics/detailed?{families}")).await;
     assert!(text.contains("rabbitmq_detailed_process_open_fds 30"));
     assert!(text.contains("rabbitmq_detailed_connections_opened_total 0"));
     assert!(text.contains("rabbitmq_detailed_auth_attempts_total{protocol=\"amqp091\"} 0"));
-    assert_eq!(asker.scrape("/metrics/detailed?queue=(").await.status, 400);
-    assert_eq!(asker.scrape("/nothing").await.status, 404);
+    assert_eq!(api.scrape("/metrics/detailed?queue=(").await.status, 400);
+    assert_eq!(api.scrape("/nothing").await.status, 404);
 }

@@ -1,17 +1,17 @@
-//! The node itself, its clients, its health.
+//! Overview, node, connection and health check endpoints.
 
 use management::node::Node as _;
 use serde_json::json;
 
-use crate::check::{asker, assert_details, assert_shape};
-use crate::fake::NODE;
+use crate::fake::LOCAL_NAME;
+use crate::support::{assert_finite_rates, assert_shape, test_api};
 
 #[tokio::test]
-async fn the_overview_has_what_tools_require() {
-    let asker = asker();
-    let got = asker.get("overview").await.json;
+async fn overview_has_required_fields() {
+    let api = test_api();
+    let response = api.get("overview").await.json;
     assert_shape(
-        &got,
+        &response,
         "management_version:s rates_mode:s product_name:s product_version:s rabbitmq_version:s \
          erlang_version:s erlang_full_version:s cluster_name:s cluster_tags:o node_tags:o node:s \
          statistics_db_event_queue:n disable_stats:b default_queue_type:s \
@@ -20,36 +20,36 @@ async fn the_overview_has_what_tools_require() {
          message_stats:o churn_rates:o",
     );
     assert_shape(
-        &got["churn_rates"],
+        &response["churn_rates"],
         "connection_created:n connection_closed:n channel_created:n channel_closed:n \
          queue_declared:n queue_created:n queue_deleted:n",
     );
     assert_shape(
-        &got["object_totals"],
+        &response["object_totals"],
         "connections:n channels:n queues:n exchanges:n consumers:n",
     );
     assert_shape(
-        &got["queue_totals"],
+        &response["queue_totals"],
         "messages:n messages_ready:n messages_unacknowledged:n messages_details:o",
     );
     assert_shape(
-        &got["message_stats"],
+        &response["message_stats"],
         "publish:n confirm:n return_unroutable:n drop_unroutable:n deliver:n deliver_no_ack:n get:n \
          get_no_ack:n get_empty:n deliver_get:n redeliver:n ack:n disk_reads:n disk_writes:n",
     );
-    assert_details(&got["message_stats"]);
-    assert_shape(&got["listeners"][0], "node:s protocol:s ip_address:s port:n socket_opts:o");
-    assert_shape(&got["contexts"][0], "node:s description:s path:s port:s");
-    assert_shape(&got["exchange_types"][0], "name:s description:s enabled:b");
+    assert_finite_rates(&response["message_stats"]);
+    assert_shape(&response["listeners"][0], "node:s protocol:s ip_address:s port:n socket_opts:o");
+    assert_shape(&response["contexts"][0], "node:s description:s path:s port:s");
+    assert_shape(&response["exchange_types"][0], "name:s description:s enabled:b");
 }
 
 #[tokio::test]
-async fn the_node_has_what_tools_require() {
-    let asker = asker();
-    let list = asker.get("nodes").await;
-    let one = asker.get(&format!("nodes/{NODE}")).await.json;
-    assert_eq!(list.names(), [NODE]);
-    for node in [&list.json[0], &one] {
+async fn node_has_required_fields() {
+    let api = test_api();
+    let list = api.get("nodes").await;
+    let details = api.get(&format!("nodes/{LOCAL_NAME}")).await.json;
+    assert_eq!(list.names(), [LOCAL_NAME]);
+    for node in [&list.json[0], &details] {
         assert_shape(
             node,
             "name:s type:s running:b uptime:n run_queue:n processors:n os_pid:s fd_used:n fd_total:n \
@@ -62,7 +62,7 @@ async fn the_node_has_what_tools_require() {
         );
         assert_eq!(node["io_sync_avg_time"], json!(0.5));
     }
-    let memory = asker.get(&format!("nodes/{NODE}/memory")).await.json;
+    let memory = api.get(&format!("nodes/{LOCAL_NAME}/memory")).await.json;
     assert_shape(
         &memory["memory"],
         "connection_readers:n queue_procs:n quorum_queue_procs:n plugins:n metadata_store:n \
@@ -73,19 +73,19 @@ async fn the_node_has_what_tools_require() {
 }
 
 #[tokio::test]
-async fn the_cluster_has_a_name() {
-    let asker = asker();
-    assert_eq!(asker.get("cluster-name").await.json, json!({"name": NODE}));
-    assert_eq!(asker.put("cluster-name", json!({"name": "c"})).await.status, 204);
-    assert_eq!(asker.get("overview").await.json["cluster_name"], "c");
+async fn cluster_name_can_be_changed() {
+    let api = test_api();
+    assert_eq!(api.get("cluster-name").await.json, json!({"name": LOCAL_NAME}));
+    assert_eq!(api.put("cluster-name", json!({"name": "c"})).await.status, 204);
+    assert_eq!(api.get("overview").await.json["cluster_name"], "c");
 }
 
 #[tokio::test]
-async fn clients_have_what_tools_require() {
-    let asker = asker();
-    asker.put("queues/%2F/queue", json!({})).await;
-    asker.node.connect(5002);
-    let connections = asker.get("connections").await.json;
+async fn connections_channels_and_consumers_have_required_fields() {
+    let api = test_api();
+    api.put("queues/%2F/queue", json!({})).await;
+    api.node.add_connection(5002);
+    let connections = api.get("connections").await.json;
     assert_shape(
         &connections[0],
         "name:s node:s protocol:s user:s connected_at:n client_properties:o vhost:s state:s \
@@ -94,7 +94,7 @@ async fn clients_have_what_tools_require() {
          recv_oct_details:o send_oct_details:o user_provided_name:s user_who_performed_action:s \
          ssl_protocol:S peer_cert_subject:S",
     );
-    let channels = asker.get("channels").await.json;
+    let channels = api.get("channels").await.json;
     assert_shape(
         &channels[0],
         "name:s number:n vhost:s state:s consumer_count:n confirm:b prefetch_count:n \
@@ -104,14 +104,14 @@ async fn clients_have_what_tools_require() {
     );
     assert_eq!(channels[0]["name"], "127.0.0.1:5002 -> 127.0.0.1:5672 (1)");
     let path = "127.0.0.1%3A5002%20-%3E%20127.0.0.1%3A5672";
-    let channel = asker.get(&format!("channels/{path}%20(1)")).await.json;
+    let channel = api.get(&format!("channels/{path}%20(1)")).await.json;
     assert_shape(&channel, "consumer_details:a publishes:a deliveries:a");
-    let own = asker.get(&format!("connections/{path}/channels")).await.json;
-    assert_eq!(own.as_array().unwrap().len(), 1);
+    let connection_channels = api.get(&format!("connections/{path}/channels")).await.json;
+    assert_eq!(connection_channels.as_array().unwrap().len(), 1);
     for list in ["vhosts/%2F/connections", "vhosts/%2F/channels", "connections/username/guest"] {
-        assert_eq!(asker.get(list).await.json.as_array().unwrap().len(), 1, "{list}");
+        assert_eq!(api.get(list).await.json.as_array().unwrap().len(), 1, "{list}");
     }
-    let consumers = asker.get("consumers/%2F").await.json;
+    let consumers = api.get("consumers/%2F").await.json;
     assert_shape(
         &consumers[0],
         "consumer_tag:s active:b activity_status:s ack_required:b prefetch_count:n exclusive:b \
@@ -121,13 +121,13 @@ async fn clients_have_what_tools_require() {
         &consumers[0]["channel_details"],
         "name:s number:n connection_name:s node:s peer_host:s peer_port:n user:s",
     );
-    assert_eq!(asker.delete("connections/username/guest").await.status, 204);
-    assert_eq!(asker.get("connections").await.json, json!([]));
+    assert_eq!(api.delete("connections/username/guest").await.status, 204);
+    assert_eq!(api.get("connections").await.json, json!([]));
 }
 
 #[tokio::test]
 async fn health_checks_pass_and_fail() {
-    let asker = asker();
+    let api = test_api();
     for path in [
         "alarms",
         "local-alarms",
@@ -141,35 +141,35 @@ async fn health_checks_pass_and_fail() {
         "quorum-queues-without-elected-leaders/vhost/%2F/",
         "metadata-store/initialized",
     ] {
-        let got = asker.get(&format!("health/checks/{path}")).await;
-        assert_eq!((got.status, &got.json["status"]), (200, &json!("ok")), "{path}");
+        let response = api.get(&format!("health/checks/{path}")).await;
+        assert_eq!((response.status, &response.json["status"]), (200, &json!("ok")), "{path}");
     }
-    assert_eq!(asker.get("aliveness-test/%2F").await.json, json!({"status": "ok"}));
-    let got = asker.get("health/checks/port-listener/1").await;
-    assert_eq!((got.status, &got.json["missing"]), (503, &json!(1)));
-    assert_eq!(got.json["ports"], json!([5672, 15_672, 15_692]));
-    let got = asker.get("health/checks/protocol-listener/mqtt").await;
-    assert_eq!((got.status, &got.json["missing"]), (503, &json!(["mqtt"])));
-    assert_eq!(asker.get("health/checks/port-listener/x").await.status, 400);
-    assert_eq!(asker.get("health/checks/certificate-expiration/1/eons").await.status, 400);
+    assert_eq!(api.get("aliveness-test/%2F").await.json, json!({"status": "ok"}));
+    let response = api.get("health/checks/port-listener/1").await;
+    assert_eq!((response.status, &response.json["missing"]), (503, &json!(1)));
+    assert_eq!(response.json["ports"], json!([5672, 15_672, 15_692]));
+    let response = api.get("health/checks/protocol-listener/mqtt").await;
+    assert_eq!((response.status, &response.json["missing"]), (503, &json!(["mqtt"])));
+    assert_eq!(api.get("health/checks/port-listener/x").await.status, 400);
+    assert_eq!(api.get("health/checks/certificate-expiration/1/eons").await.status, 400);
 
-    asker.node.set_alarm(true);
-    let got = asker.get("health/checks/alarms").await;
-    assert_eq!(got.status, 503);
-    assert_eq!(got.json["alarms"][0], json!({"node": NODE, "resource": "memory"}));
-    assert_eq!(got.json["reason"], "There are alarms in effect in the cluster");
-    asker.node.set_serving(false);
-    assert_eq!(asker.get("health/checks/is-in-service").await.status, 503);
-    assert_eq!(asker.get("health/checks/ready-to-serve-clients").await.status, 503);
-    asker.node.connect(1);
-    asker.node.connect(2);
-    let got = asker.get("health/checks/below-node-connection-limit").await;
-    assert_eq!((got.status, &got.json["connections"]), (503, &json!(2)));
+    api.node.set_alarm(true);
+    let response = api.get("health/checks/alarms").await;
+    assert_eq!(response.status, 503);
+    assert_eq!(response.json["alarms"][0], json!({"node": LOCAL_NAME, "resource": "memory"}));
+    assert_eq!(response.json["reason"], "There are alarms in effect in the cluster");
+    api.node.set_serving(false);
+    assert_eq!(api.get("health/checks/is-in-service").await.status, 503);
+    assert_eq!(api.get("health/checks/ready-to-serve-clients").await.status, 503);
+    api.node.add_connection(1);
+    api.node.add_connection(2);
+    let response = api.get("health/checks/below-node-connection-limit").await;
+    assert_eq!((response.status, &response.json["connections"]), (503, &json!(2)));
 }
 
 #[tokio::test]
-async fn the_rest_answers() {
-    let asker = asker();
+async fn miscellaneous_endpoints_respond() {
+    let api = test_api();
     for path in [
         "extensions",
         "feature-flags",
@@ -179,27 +179,27 @@ async fn the_rest_answers() {
         "federation-links",
         "stream/connections",
     ] {
-        assert!(asker.get(path).await.json.is_array(), "{path}");
+        assert!(api.get(path).await.json.is_array(), "{path}");
     }
-    let attempts = asker.get(&format!("auth/attempts/{NODE}")).await.json;
+    let attempts = api.get(&format!("auth/attempts/{LOCAL_NAME}")).await.json;
     assert_shape(
         &attempts[0],
         "protocol:s auth_attempts:n auth_attempts_failed:n auth_attempts_succeeded:n",
     );
-    assert_eq!(asker.put("feature-flags/user_limits/enable", json!({})).await.status, 204);
-    assert_eq!(asker.put("feature-flags/absent/enable", json!({})).await.status, 400);
-    assert_eq!(asker.get("deprecated-features/used").await.json, json!([]));
-    asker.put("queues/%2F/transient", json!({"durable": false})).await;
-    assert_eq!(asker.get("deprecated-features/used").await.names(), ["transient_nonexcl_queues"]);
-    assert_eq!(asker.post("rebalance/queues", json!({})).await.status, 204);
-    // What was taken is given back, also if it makes no sense.
-    let wrong = json!({"queue_pattern": "["});
-    assert_eq!(asker.post("rebalance/queues", wrong).await.status, 400);
-    let grant = asker.node.begin_rebalance().await.unwrap();
-    let second = asker.post("rebalance/queues", json!({})).await;
+    assert_eq!(api.put("feature-flags/user_limits/enable", json!({})).await.status, 204);
+    assert_eq!(api.put("feature-flags/absent/enable", json!({})).await.status, 400);
+    assert_eq!(api.get("deprecated-features/used").await.json, json!([]));
+    api.put("queues/%2F/transient", json!({"durable": false})).await;
+    assert_eq!(api.get("deprecated-features/used").await.names(), ["transient_nonexcl_queues"]);
+    assert_eq!(api.post("rebalance/queues", json!({})).await.status, 204);
+    // The rebalance lock is released even if the request is invalid.
+    let invalid = json!({"queue_pattern": "["});
+    assert_eq!(api.post("rebalance/queues", invalid).await.status, 400);
+    let token = api.node.begin_rebalance().await.unwrap();
+    let second = api.post("rebalance/queues", json!({})).await;
     assert_eq!(second.refusal(), (503, "another rebalance is in progress"));
-    asker.node.end_rebalance(grant).await;
-    assert_eq!(asker.post("rebalance/queues", json!({})).await.status, 204);
-    assert_eq!(asker.delete("reset").await.status, 204);
-    assert_eq!(asker.get("healthchecks/node").await.json, json!({"status": "ok"}));
+    api.node.end_rebalance(token).await;
+    assert_eq!(api.post("rebalance/queues", json!({})).await.status, 204);
+    assert_eq!(api.delete("reset").await.status, 204);
+    assert_eq!(api.get("healthchecks/node").await.json, json!({"status": "ok"}));
 }

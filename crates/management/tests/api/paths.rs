@@ -1,13 +1,13 @@
-//! Paths, methods, encodings.
+//! Routing, HTTP methods, path encoding and request validation.
 
 use axum::body::Body;
 use serde_json::json;
 
-use crate::check::asker;
+use crate::support::test_api;
 
 #[tokio::test]
-async fn unknown_things_are_not_found() {
-    let asker = asker();
+async fn unknown_paths_and_objects_return_404() {
+    let api = test_api();
     for path in [
         "nothing",
         "queues/%2F/absent",
@@ -25,9 +25,12 @@ async fn unknown_things_are_not_found() {
         "bindings/%2F/e/amq.direct/q/absent/~",
         "health/checks/absent",
     ] {
-        let got = asker.get(path).await;
-        assert_eq!(got.status, 404, "{path}");
-        assert!(got.json["error"].is_string() && got.json["reason"].is_string(), "{path}");
+        let response = api.get(path).await;
+        assert_eq!(response.status, 404, "{path}");
+        assert!(
+            response.json["error"].is_string() && response.json["reason"].is_string(),
+            "{path}"
+        );
     }
     for path in [
         "queues/%2F/absent",
@@ -40,48 +43,47 @@ async fn unknown_things_are_not_found() {
         "bindings/%2F/e/amq.direct/q/absent/~",
         "queues/%2F/absent/contents",
     ] {
-        assert_eq!(asker.delete(path).await.status, 404, "{path}");
+        assert_eq!(api.delete(path).await.status, 404, "{path}");
     }
-    let got = asker.put("queues/absent/q", json!({})).await;
-    assert_eq!(got.refusal(), (404, "vhost_not_found"));
-    assert_eq!(asker.get("bindings/%2F/e/amq.direct/q/absent").await.json, json!([]));
+    let response = api.put("queues/absent/q", json!({})).await;
+    assert_eq!(response.refusal(), (404, "vhost_not_found"));
+    assert_eq!(api.get("bindings/%2F/e/amq.direct/q/absent").await.json, json!([]));
 }
 
 #[tokio::test]
-async fn methods_are_known_for_every_path() {
-    let asker = asker();
-    let got = asker.post("queues/%2F/q", json!({})).await;
-    assert_eq!(got.status, 405);
-    assert_eq!(got.json["error"], "method_not_allowed");
-    let got = asker.anonymous().send("OPTIONS", "queues/%2F/q", &[], String::new()).await;
-    assert_eq!(got.status, 200);
-    assert_eq!(got.headers["allow"], "HEAD, GET, PUT, DELETE, OPTIONS");
-    let got = asker.send("HEAD", "overview", &[], String::new()).await;
-    assert_eq!((got.status, got.text.as_str()), (200, ""));
-    assert_eq!(got.headers["content-type"], "application/json");
-    assert_eq!(asker.get("users/bulk-delete").await.status, 405);
+async fn head_options_and_unsupported_methods_are_handled() {
+    let api = test_api();
+    let response = api.post("queues/%2F/q", json!({})).await;
+    assert_eq!(response.status, 405);
+    assert_eq!(response.json["error"], "method_not_allowed");
+    let response = api.anonymous().send("OPTIONS", "queues/%2F/q", &[], String::new()).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.headers["allow"], "HEAD, GET, PUT, DELETE, OPTIONS");
+    let response = api.send("HEAD", "overview", &[], String::new()).await;
+    assert_eq!((response.status, response.text.as_str()), (200, ""));
+    assert_eq!(response.headers["content-type"], "application/json");
+    assert_eq!(api.get("users/bulk-delete").await.status, 405);
 }
 
 #[tokio::test]
-async fn names_may_hold_anything() {
-    let asker = asker();
-    assert_eq!(asker.put("vhosts/a%20b", json!({})).await.status, 201);
-    assert_eq!(asker.get("vhosts/a+b").await.json["name"], "a b");
-    asker
-        .put("permissions/a%20b/guest", json!({"configure": ".*", "write": ".*", "read": ".*"}))
+async fn names_are_percent_decoded() {
+    let api = test_api();
+    assert_eq!(api.put("vhosts/a%20b", json!({})).await.status, 201);
+    assert_eq!(api.get("vhosts/a+b").await.json["name"], "a b");
+    api.put("permissions/a%20b/guest", json!({"configure": ".*", "write": ".*", "read": ".*"}))
         .await;
-    assert_eq!(asker.put("queues/a+b/x%2Fy%20z%25", json!({})).await.status, 201);
-    assert_eq!(asker.get("queues/a%20b").await.names(), ["x/y z%"]);
-    assert_eq!(asker.put("queues/%2F/a+b", json!({})).await.status, 201);
-    assert_eq!(asker.get("queues/%2F/a%2Bb").await.json["name"], "a+b");
-    assert_eq!(asker.get("queues/%2F/%FF").await.status, 400);
+    assert_eq!(api.put("queues/a+b/x%2Fy%20z%25", json!({})).await.status, 201);
+    assert_eq!(api.get("queues/a%20b").await.names(), ["x/y z%"]);
+    assert_eq!(api.put("queues/%2F/a+b", json!({})).await.status, 201);
+    assert_eq!(api.get("queues/%2F/a%2Bb").await.json["name"], "a+b");
+    assert_eq!(api.get("queues/%2F/%FF").await.status, 400);
 }
 
 #[tokio::test]
 async fn bad_bodies_are_refused() {
-    let asker = asker();
+    let api = test_api();
     let put =
-        async |path: &str, body: &str| asker.send("PUT", path, &[], body.to_owned()).await.status;
+        async |path: &str, body: &str| api.send("PUT", path, &[], body.to_owned()).await.status;
     assert_eq!(put("queues/%2F/q", "{").await, 400);
     assert_eq!(put("queues/%2F/q", "[]").await, 400);
     assert_eq!(put("queues/%2F/q", r#"{"durable":"maybe"}"#).await, 400);
@@ -105,18 +107,18 @@ async fn bad_bodies_are_refused() {
 }
 
 #[tokio::test]
-async fn names_that_amqp_cannot_carry_are_refused() {
-    let asker = asker();
+async fn names_invalid_in_amqp_are_refused() {
+    let api = test_api();
     let long = "x".repeat(256);
-    let got = asker.put(&format!("queues/%2F/{long}"), json!({})).await;
-    assert_eq!(got.refusal(), (400, "queue name is longer than 255 bytes"));
-    let got = asker.put(&format!("exchanges/%2F/{long}"), json!({"type": "direct"})).await;
-    assert_eq!(got.refusal(), (400, "exchange name is longer than 255 bytes"));
+    let response = api.put(&format!("queues/%2F/{long}"), json!({})).await;
+    assert_eq!(response.refusal(), (400, "queue name is longer than 255 bytes"));
+    let response = api.put(&format!("exchanges/%2F/{long}"), json!({"type": "direct"})).await;
+    assert_eq!(response.refusal(), (400, "exchange name is longer than 255 bytes"));
     let longest = "x".repeat(255);
-    assert_eq!(asker.put(&format!("queues/%2F/{longest}"), json!({})).await.status, 201);
+    assert_eq!(api.put(&format!("queues/%2F/{longest}"), json!({})).await.status, 201);
     let path = format!("bindings/%2F/e/amq.direct/q/{longest}");
-    let got = asker.post(&path, json!({"routing_key": long})).await;
-    assert_eq!(got.refusal(), (400, "routing_key is longer than 255 bytes"));
+    let response = api.post(&path, json!({"routing_key": long})).await;
+    assert_eq!(response.refusal(), (400, "routing_key is longer than 255 bytes"));
     for object in [
         json!({"queues": [{"vhost": "/", "name": long}]}),
         json!({"queues": [{"vhost": "/", "name": ""}]}),
@@ -125,14 +127,14 @@ async fn names_that_amqp_cannot_carry_are_refused() {
             "vhost": "/", "source": "amq.direct", "destination": longest, "routing_key": long,
         }]}),
     ] {
-        assert_eq!(asker.post("definitions", object.clone()).await.status, 400, "{object}");
+        assert_eq!(api.post("definitions", object.clone()).await.status, 400, "{object}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_does_not_come_is_not_waited_for() {
-    let asker = asker();
+async fn stalled_request_body_times_out() {
+    let api = test_api();
     let never = futures_util::stream::pending::<std::io::Result<Vec<u8>>>();
-    let got = asker.send_body("PUT", "queues/%2F/q", &[], Body::from_stream(never)).await;
-    assert_eq!((got.status, &got.json["error"]), (408, &json!("request_timeout")));
+    let response = api.send_body("PUT", "queues/%2F/q", &[], Body::from_stream(never)).await;
+    assert_eq!((response.status, &response.json["error"]), (408, &json!("request_timeout")));
 }

@@ -1,4 +1,4 @@
-//! Members of quorum queues that come and go.
+//! Quorum queue membership and node maintenance endpoints.
 
 use management::node::Node as _;
 use management::view::raft::{RaftMember, RaftRole};
@@ -7,49 +7,50 @@ use metadata::objects::node::NodeRole;
 use model::id::{NodeId, QueueId};
 use serde_json::{Value, json};
 
-use crate::check::{Asker, asker};
-use crate::fake::{NODE, OWN};
+use crate::fake::{LOCAL_ID, LOCAL_NAME};
+use crate::support::{TestApi, test_api};
 
 const SECOND: NodeId = NodeId(200);
-const ADD: &str = "queues/quorum/%2F/q/replicas/add";
-const DELETE: &str = "queues/quorum/%2F/q/replicas/delete";
+const ADD_PATH: &str = "queues/quorum/%2F/q/replicas/add";
+const DELETE_PATH: &str = "queues/quorum/%2F/q/replicas/delete";
 
-fn know(asker: &Asker, node: NodeId, name: &str) {
+fn register_node(api: &TestApi, node: NodeId, name: &str) {
     let put = PutNode {
         id: node.0,
         name: name.into(),
         address: String::new(),
         role: NodeRole::Full,
         boot: 1,
-        starts: Vec::new(),
+        boot_nonces: Vec::new(),
         zone: None,
     };
-    asker.node.apply(Command::PutNode(put)).unwrap();
+    api.node.apply(Command::PutNode(put)).unwrap();
 }
 
-/// Two nodes, and a queue that the first one leads alone.
-fn cluster() -> Asker {
-    let asker = asker();
-    know(&asker, OWN, "own");
-    know(&asker, SECOND, "second");
-    asker.node.add_silent(SECOND, "leveret@second");
-    queue(&asker, "q");
-    asker
+/// Creates two nodes and the queue `q`, whose only member is on the local node.
+fn setup_cluster() -> TestApi {
+    let api = test_api();
+    register_node(&api, LOCAL_ID, "own");
+    register_node(&api, SECOND, "second");
+    api.node.add_unreachable(SECOND, "leveret@second");
+    add_local_queue(&api, "q");
+    api
 }
 
-fn queue(asker: &Asker, name: &str) -> QueueId {
-    let id = asker.node.quorum_queue(name, &[OWN]);
+fn add_local_queue(api: &TestApi, name: &str) -> QueueId {
+    let id = api.node.declare_quorum_queue(name, &[LOCAL_ID]);
     let (role, has_leader) = (RaftRole::Leader, true);
-    let (term, last, committed, applied, snapshot, log_bytes) = (1, 1, 1, 1, 0, 0);
-    asker.node.add_member(RaftMember {
+    let (term, last_index, commit_index, applied_index, snapshot_index, log_bytes) =
+        (1, 1, 1, 1, 0, 0);
+    api.node.add_member(RaftMember {
         queue: id,
         role,
         has_leader,
         term,
-        last,
-        committed,
-        applied,
-        snapshot,
+        last_index,
+        commit_index,
+        applied_index,
+        snapshot_index,
         log_bytes,
         hibernated: false,
         machine_version: Some(1),
@@ -57,135 +58,138 @@ fn queue(asker: &Asker, name: &str) -> QueueId {
     id
 }
 
-fn nodes(asker: &Asker, name: &str) -> Vec<NodeId> {
-    asker.node.state().queue("/", name).unwrap().nodes().collect()
+fn member_nodes(api: &TestApi, name: &str) -> Vec<NodeId> {
+    api.node.state().queue("/", name).unwrap().nodes().collect()
 }
 
 #[tokio::test]
-async fn one_queue_gets_and_loses_a_member() {
-    let asker = cluster();
+async fn adding_and_removing_a_member_is_idempotent() {
+    let api = setup_cluster();
     let body = json!({"node": "leveret@second"});
     for _ in 0..2 {
-        assert_eq!(asker.post(ADD, body.clone()).await.status, 204);
-        assert_eq!(nodes(&asker, "q"), [OWN, SECOND]);
+        assert_eq!(api.post(ADD_PATH, body.clone()).await.status, 204);
+        assert_eq!(member_nodes(&api, "q"), [LOCAL_ID, SECOND]);
     }
-    let refused = asker.delete_with(DELETE, body.clone()).await;
+    let refused = api.delete_with_body(DELETE_PATH, body.clone()).await;
     assert_eq!(refused.status, 503);
-    let reason = "0 of the 1 members that would be left are running, which is no majority; use \
-                  force to remove the member all the same";
+    let reason = "0 of the 1 remaining members are running, which is not a majority; use force to remove \
+         the member anyway";
     assert_eq!(refused.json, json!({"error": "service_unavailable", "reason": reason}));
     let forced = json!({"node": "leveret@second", "force": true});
     for _ in 0..2 {
-        assert_eq!(asker.delete_with(DELETE, forced.clone()).await.status, 202);
-        assert_eq!(nodes(&asker, "q"), [OWN]);
+        assert_eq!(api.delete_with_body(DELETE_PATH, forced.clone()).await.status, 202);
+        assert_eq!(member_nodes(&api, "q"), [LOCAL_ID]);
     }
-    let last = asker.delete_with(DELETE, json!({"node": NODE})).await;
+    let last = api.delete_with_body(DELETE_PATH, json!({"node": LOCAL_NAME})).await;
     assert_eq!((last.status, &last.json["reason"]), (503, &json!("last_node")));
-    assert_eq!(nodes(&asker, "q"), [OWN]);
+    assert_eq!(member_nodes(&api, "q"), [LOCAL_ID]);
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused() {
-    let asker = cluster();
-    asker.put("queues/%2F/classic", json!({})).await;
+async fn invalid_membership_requests_are_refused() {
+    let api = setup_cluster();
+    api.put("queues/%2F/classic", json!({})).await;
     let body = |node: &str| json!({ "node": node });
     for (path, body, status) in [
-        (ADD, body("leveret@nobody"), 404),
-        (ADD, json!({}), 400),
-        (ADD, json!({"node": "leveret@second", "membership": "non_voter"}), 400),
-        (ADD, json!({"node": "leveret@second", "membership": "x"}), 400),
-        ("queues/quorum/%2F/absent/replicas/add", body(NODE), 404),
-        ("queues/quorum/%2F/classic/replicas/add", body(NODE), 400),
+        (ADD_PATH, body("leveret@nobody"), 404),
+        (ADD_PATH, json!({}), 400),
+        (ADD_PATH, json!({"node": "leveret@second", "membership": "non_voter"}), 400),
+        (ADD_PATH, json!({"node": "leveret@second", "membership": "x"}), 400),
+        ("queues/quorum/%2F/absent/replicas/add", body(LOCAL_NAME), 404),
+        ("queues/quorum/%2F/classic/replicas/add", body(LOCAL_NAME), 400),
         ("queues/quorum/replicas/on/leveret%40nobody/grow", json!({}), 404),
         ("queues/quorum/replicas/on/leveret%40second/grow", json!({"strategy": "x"}), 400),
         ("queues/quorum/replicas/on/leveret%40second/grow", json!({"queue_pattern": "("}), 400),
         ("queues/quorum/replicas/grow", json!({"count": 0}), 400),
     ] {
-        let answer = asker.post(path, body.clone()).await;
-        assert_eq!(answer.status, status, "{path} {body}: {}", answer.text);
+        let response = api.post(path, body.clone()).await;
+        assert_eq!(response.status, status, "{path} {body}: {}", response.text);
     }
     let path = "queues/quorum/replicas/on/leveret%40nobody/shrink";
-    assert_eq!(asker.delete_with(path, json!({})).await.status, 404);
-    assert_eq!(asker.delete_with(DELETE, body("leveret@nobody")).await.status, 404);
-    assert_eq!(nodes(&asker, "q"), [OWN]);
+    assert_eq!(api.delete_with_body(path, json!({})).await.status, 404);
+    assert_eq!(api.delete_with_body(DELETE_PATH, body("leveret@nobody")).await.status, 404);
+    assert_eq!(member_nodes(&api, "q"), [LOCAL_ID]);
 }
 
 #[tokio::test]
-async fn many_queues_have_a_row_each() {
-    let asker = cluster();
-    queue(&asker, "r");
+async fn grow_and_shrink_report_one_row_per_queue() {
+    let api = setup_cluster();
+    add_local_queue(&api, "r");
     let row = |name: &str, size: Value, result: &str| json!({"vhost": "/", "name": name, "size": size, "result": result});
     let path = "queues/quorum/replicas/on/leveret%40second/grow";
-    let even = asker.post(path, json!({"strategy": "even"})).await;
-    assert_eq!((even.status, even.json), (200, json!([])), "one is odd");
-    let grown = asker.post(path, json!({"strategy": "all", "queue_pattern": "^q"})).await;
+    let even = api.post(path, json!({"strategy": "even"})).await;
+    assert_eq!((even.status, even.json), (200, json!([])), "no queue has an even member count");
+    let grown = api.post(path, json!({"strategy": "all", "queue_pattern": "^q"})).await;
     assert_eq!(grown.json, json!([row("q", json!(2), "ok")]));
-    // The second member of `q` does not answer, so nothing more happens to it.
-    let counted = asker.post("queues/quorum/replicas/grow", json!({"count": 9})).await;
-    assert_eq!(counted.json, json!([row("r", json!(2), "ok")]), "there are two nodes");
+    // The second member of `q` is unreachable, so `q` is not grown further.
+    let grown_by_count = api.post("queues/quorum/replicas/grow", json!({"count": 9})).await;
+    assert_eq!(grown_by_count.json, json!([row("r", json!(2), "ok")]), "there are two nodes");
     let path = "queues/quorum/replicas/on/leveret%40second/shrink";
-    let shrunk = asker.delete_with(path, json!({"force": true})).await;
+    let shrunk = api.delete_with_body(path, json!({"force": true})).await;
     assert_eq!(shrunk.status, 202);
     assert_eq!(shrunk.json, json!([row("q", json!(1), "ok"), row("r", json!(1), "ok")]));
-    let own = format!("queues/quorum/replicas/on/{}/shrink", NODE.replace('@', "%40"));
-    let shrunk = asker.delete_with(&own, json!({})).await.json;
+    let local = format!("queues/quorum/replicas/on/{}/shrink", LOCAL_NAME.replace('@', "%40"));
+    let shrunk = api.delete_with_body(&local, json!({})).await.json;
     assert_eq!(shrunk[0], row("q", json!(1), "error: the last node cannot be removed"));
-    assert_eq!(nodes(&asker, "q"), [OWN]);
+    assert_eq!(member_nodes(&api, "q"), [LOCAL_ID]);
 }
 
 #[tokio::test]
 async fn a_node_is_forgotten_with_its_members() {
-    let asker = cluster();
-    queue(&asker, "r");
+    let api = setup_cluster();
+    add_local_queue(&api, "r");
     let path = "nodes/leveret%40second";
     let third = NodeId(0x300);
-    know(&asker, third, "third");
-    asker.node.add_silent(third, "leveret@third");
-    let own = format!("nodes/{}", NODE.replace('@', "%40"));
-    let running = asker.delete_with(&own, json!({})).await;
+    register_node(&api, third, "third");
+    api.node.add_unreachable(third, "leveret@third");
+    let local = format!("nodes/{}", LOCAL_NAME.replace('@', "%40"));
+    let running = api.delete_with_body(&local, json!({})).await;
     assert_eq!(running.status, 400);
     assert!(running.json["reason"].as_str().unwrap().contains("is running"), "{}", running.text);
-    assert_eq!(asker.delete_with("nodes/leveret%40nobody", json!({})).await.status, 404);
+    assert_eq!(api.delete_with_body("nodes/leveret%40nobody", json!({})).await.status, 404);
 
-    asker.node.stop(SECOND);
-    asker.node.stop(third);
-    asker.post(ADD, json!({"node": "leveret@second"})).await;
-    asker.post(ADD, json!({"node": "leveret@third"})).await;
-    asker.node.quorum_queue("sole", &[SECOND]);
-    let sole = asker.delete_with(path, json!({})).await;
+    api.node.mark_stopped(SECOND);
+    api.node.mark_stopped(third);
+    api.post(ADD_PATH, json!({"node": "leveret@second"})).await;
+    api.post(ADD_PATH, json!({"node": "leveret@third"})).await;
+    api.node.declare_quorum_queue("sole", &[SECOND]);
+    let sole = api.delete_with_body(path, json!({})).await;
     assert_eq!(sole.status, 412);
-    let reason = "1 queues are only on leveret@second and would be lost, such as 'sole' in vhost \
-                  '/'; use force to lose them";
+    let reason = "1 queues are only on leveret@second and would be lost, such as 'sole' in vhost '/'; use \
+         force to accept the loss";
     assert_eq!(sole.json["reason"], reason);
-    assert_eq!(nodes(&asker, "q"), [OWN, SECOND, third], "nothing has changed");
-    // Here it is missed, and whoever decides sees it run.
-    asker.node.keep_nodes(Some("node 'second' is running"));
-    let runs = asker.delete_with(path, json!({"force": true})).await;
-    assert_eq!((runs.status, &runs.json["reason"]), (503, &json!("node 'second' is running")));
-    assert_eq!(nodes(&asker, "q"), [OWN, SECOND, third], "nothing has changed");
-    asker.node.keep_nodes(None);
-    // One that refuses to go keeps its node, and nothing is lost yet.
-    let refused = asker.delete_with(path, json!({"force": true})).await;
+    assert_eq!(member_nodes(&api, "q"), [LOCAL_ID, SECOND, third], "nothing has changed");
+    // The node appears down locally, but the node that makes the decision sees it running.
+    api.node.set_forget_refusal(Some("node 'second' is running"));
+    let still_running = api.delete_with_body(path, json!({"force": true})).await;
+    assert_eq!(
+        (still_running.status, &still_running.json["reason"]),
+        (503, &json!("node 'second' is running"))
+    );
+    assert_eq!(member_nodes(&api, "q"), [LOCAL_ID, SECOND, third], "nothing has changed");
+    api.node.set_forget_refusal(None);
+    // If a member cannot be removed, the node is kept and no queue is deleted.
+    let refused = api.delete_with_body(path, json!({"force": true})).await;
     assert_eq!(refused.status, 503, "{}", refused.text);
     assert_eq!(refused.json["queues"][0]["result"], "error: the queue has no leader");
     assert!(refused.json["reason"].as_str().unwrap().contains("keep_members"), "{}", refused.text);
-    assert!(asker.node.state().node(SECOND).is_some());
-    assert_eq!(nodes(&asker, "sole"), [SECOND]);
-    asker.node.runs(third);
-    let forgotten = asker.delete_with(path, json!({"force": true})).await;
+    assert!(api.node.state().node(SECOND).is_some());
+    assert_eq!(member_nodes(&api, "sole"), [SECOND]);
+    api.node.mark_running(third);
+    let forgotten = api.delete_with_body(path, json!({"force": true})).await;
     assert_eq!(forgotten.status, 200, "{}", forgotten.text);
     let row = |name: &str, size: u64, result: &str| json!({"vhost": "/", "name": name, "size": size, "result": result});
     assert_eq!(forgotten.json["queues"], json!([row("q", 2, "ok"), row("sole", 0, "lost")]));
-    assert_eq!(nodes(&asker, "q"), [OWN, third]);
-    assert!(asker.node.state().node(SECOND).is_none());
-    assert!(asker.node.state().queue("/", "sole").is_none(), "it is lost, as was wanted");
+    assert_eq!(member_nodes(&api, "q"), [LOCAL_ID, third]);
+    assert!(api.node.state().node(SECOND).is_none());
+    assert!(api.node.state().queue("/", "sole").is_none(), "force must delete the queue");
 }
 
 #[tokio::test]
 async fn a_node_is_drained_and_revived() {
-    let asker = cluster();
-    let own = NODE.replace('@', "%40");
-    let drained = asker.post(&format!("nodes/{own}/drain"), json!({})).await;
+    let api = setup_cluster();
+    let local = LOCAL_NAME.replace('@', "%40");
+    let drained = api.post(&format!("nodes/{local}/drain"), json!({})).await;
     assert_eq!(
         drained.json,
         json!({
@@ -193,99 +197,100 @@ async fn a_node_is_drained_and_revived() {
             "leaders_moved": 3,
             "leaders_stayed": [{"vhost": "/", "name": "q", "reason": "non_stable_members"}],
             "journals_moved": 1,
-            "journals_stayed": [{"name": "orders", "reason": "it has no backup"}],
+            "journals_stayed": [{"name": "orders", "reason": "journal has no backup"}],
         })
     );
-    assert_eq!(asker.post(&format!("nodes/{own}/revive"), json!({})).await.status, 204);
-    assert_eq!(asker.post("nodes/leveret%40second/drain", json!({})).await.status, 503);
-    assert_eq!(asker.post("nodes/leveret%40nobody/drain", json!({})).await.status, 404);
+    assert_eq!(api.post(&format!("nodes/{local}/revive"), json!({})).await.status, 204);
+    assert_eq!(api.post("nodes/leveret%40second/drain", json!({})).await.status, 503);
+    assert_eq!(api.post("nodes/leveret%40nobody/drain", json!({})).await.status, 404);
 }
 
 #[tokio::test]
-async fn members_without_a_node_and_without_a_vote_are_found() {
-    let asker = cluster();
+async fn health_checks_detect_ghost_members_and_learners() {
+    let api = setup_cluster();
     let ghosts = "health/checks/quorum-queues-without-ghost-members";
     let sync = "health/checks/new-quorum-queue-replicas-have-finished-initial-sync";
-    assert_eq!(asker.get(ghosts).await.status, 200);
-    assert_eq!(asker.get(sync).await.status, 200);
-    // Its node runs, and has nothing of it.
-    let state = asker.node.state();
+    assert_eq!(api.get(ghosts).await.status, 200);
+    assert_eq!(api.get(sync).await.status, 200);
+    // The member's node is running but has lost the member's data.
+    let state = api.node.state();
     let q = state.queue("/", "q").unwrap();
-    asker.node.lose(&[q.id]);
-    let found = asker.get(ghosts).await;
-    assert_eq!((found.status, &found.json["queues"][0]["name"]), (503, &json!("q")));
-    asker.node.lose(&[]);
-    assert_eq!(asker.get(ghosts).await.status, 200);
-    let id = asker.node.quorum_queue("young", &[OWN, NodeId(0x999)]);
-    let found = asker.get(ghosts).await;
-    assert_eq!((found.status, &found.json["queues"][0]["name"]), (503, &json!("young")));
-    let mut member = asker.node.member(asker.node.state().queue("/", "q").unwrap().id);
+    api.node.set_lost_members(&[q.id]);
+    let response = api.get(ghosts).await;
+    assert_eq!((response.status, &response.json["queues"][0]["name"]), (503, &json!("q")));
+    api.node.set_lost_members(&[]);
+    assert_eq!(api.get(ghosts).await.status, 200);
+    let id = api.node.declare_quorum_queue("young", &[LOCAL_ID, NodeId(0x999)]);
+    let response = api.get(ghosts).await;
+    assert_eq!((response.status, &response.json["queues"][0]["name"]), (503, &json!("young")));
+    let mut member = api.node.member(api.node.state().queue("/", "q").unwrap().id);
     (member.queue, member.role) = (id, RaftRole::Learner);
-    asker.node.add_member(member);
-    let found = asker.get(sync).await;
-    assert_eq!((found.status, &found.json["queues"][0]["name"]), (503, &json!("young")));
+    api.node.add_member(member);
+    let response = api.get(sync).await;
+    assert_eq!((response.status, &response.json["queues"][0]["name"]), (503, &json!("young")));
 }
 
 #[tokio::test]
-async fn members_take_checkpoints() {
-    let asker = cluster();
-    queue(&asker, "ill");
-    asker.put("queues/%2F/classic", json!({})).await;
+async fn checkpoint_endpoints_report_result_per_queue() {
+    let api = setup_cluster();
+    add_local_queue(&api, "ill");
+    api.put("queues/%2F/classic", json!({})).await;
     let row = |name: &str, result: &str| json!({"vhost": "/", "name": name, "result": result});
-    let all = asker.post("queues/quorum/replicas/checkpoint", json!({})).await;
+    let all = api.post("queues/quorum/replicas/checkpoint", json!({})).await;
     let full = "error: on leveret@n2: the disk is full";
     assert_eq!((all.status, all.json), (200, json!([row("ill", full), row("q", "ok")])));
-    let some =
-        asker.post("queues/quorum/replicas/checkpoint", json!({"queue_pattern": "^q"})).await;
-    assert_eq!(some.json, json!([row("q", "ok")]));
+    let filtered =
+        api.post("queues/quorum/replicas/checkpoint", json!({"queue_pattern": "^q"})).await;
+    assert_eq!(filtered.json, json!([row("q", "ok")]));
     for (name, status, reason) in [
         ("q", 204, Value::Null),
         ("ill", 503, json!("on leveret@n2: the disk is full")),
         ("classic", 400, json!("not a quorum queue")),
         ("absent", 404, json!("Not Found")),
     ] {
-        let one = asker.post(&format!("queues/quorum/%2F/{name}/checkpoint"), json!({})).await;
-        assert_eq!((one.status, &one.json["reason"]), (status, &reason), "{name}");
+        let response = api.post(&format!("queues/quorum/%2F/{name}/checkpoint"), json!({})).await;
+        assert_eq!((response.status, &response.json["reason"]), (status, &reason), "{name}");
     }
-    let other = asker.user("other", "monitoring", true).await;
+    let other = api.create_user("other", "monitoring", true).await;
     for path in ["queues/quorum/replicas/checkpoint", "queues/quorum/%2F/q/checkpoint"] {
         assert_eq!(other.post(path, json!({})).await.status, 401);
     }
-    let odd = asker.post("queues/quorum/replicas/checkpoint", json!({"vhost_pattern": "("})).await;
-    assert_eq!(odd.status, 400);
+    let invalid =
+        api.post("queues/quorum/replicas/checkpoint", json!({"vhost_pattern": "("})).await;
+    assert_eq!(invalid.status, 400);
 }
 
 #[tokio::test]
-async fn changes_of_members_are_for_administrators_and_can_be_disallowed() {
-    let asker = cluster();
+async fn membership_changes_require_administrator_and_can_be_disabled() {
+    let api = setup_cluster();
     let body = json!({"node": "leveret@second"});
-    let other = asker.user("other", "monitoring", true).await;
-    assert_eq!(other.post(ADD, body.clone()).await.status, 401);
-    asker.node.restrict();
+    let other = api.create_user("other", "monitoring", true).await;
+    assert_eq!(other.post(ADD_PATH, body.clone()).await.status, 401);
+    api.node.disable_replica_operations();
     for path in
-        [ADD, "queues/quorum/replicas/on/leveret%40second/grow", "queues/quorum/replicas/grow"]
+        [ADD_PATH, "queues/quorum/replicas/on/leveret%40second/grow", "queues/quorum/replicas/grow"]
     {
-        let refused = asker.post(path, body.clone()).await;
+        let refused = api.post(path, body.clone()).await;
         assert_eq!(refused.status, 405, "{path}");
         let reason = "Broker settings disallow quorum queue replica operations.";
         assert_eq!(refused.json, json!({"error": "method_not_allowed", "reason": reason}));
     }
     let shrink = "queues/quorum/replicas/on/leveret%40second/shrink";
-    for path in [DELETE, shrink] {
-        assert_eq!(asker.delete_with(path, body.clone()).await.status, 405, "{path}");
+    for path in [DELETE_PATH, shrink] {
+        assert_eq!(api.delete_with_body(path, body.clone()).await.status, 405, "{path}");
     }
-    assert_eq!(nodes(&asker, "q"), [OWN]);
+    assert_eq!(member_nodes(&api, "q"), [LOCAL_ID]);
 }
 
 #[tokio::test]
-async fn a_message_is_looked_at_where_it_is() {
-    let asker = cluster();
-    asker.put("queues/%2F/classic", json!({})).await;
+async fn peek_returns_message_at_position() {
+    let api = setup_cluster();
+    api.put("queues/%2F/classic", json!({})).await;
     for path in ["queues/quorum/%2F/q/peek/1", "queues/%2F/q/peek/1"] {
-        let got = asker.get(path).await;
-        assert_eq!(got.status, 200);
+        let response = api.get(path).await;
+        assert_eq!(response.status, 200);
         assert_eq!(
-            got.json,
+            response.json,
             json!({
                 "position": 1, "payload_bytes": 22, "redelivered": true, "exchange": "x",
                 "routing_key": "k", "properties": {}, "payload": "first,",
@@ -293,8 +298,11 @@ async fn a_message_is_looked_at_where_it_is() {
             })
         );
     }
-    let got = asker.get("queues/quorum/%2F/q/peek/2?truncate=3").await;
-    assert_eq!((&got.json["payload"], &got.json["payload_bytes"]), (&json!("sec"), &json!(6)));
+    let response = api.get("queues/quorum/%2F/q/peek/2?truncate=3").await;
+    assert_eq!(
+        (&response.json["payload"], &response.json["payload_bytes"]),
+        (&json!("sec"), &json!(6))
+    );
     for (path, status, reason) in [
         ("q/peek/3", 400, "Target queue does not have a message at that position"),
         ("q/peek/10", 503, "the queue has no leader"),
@@ -305,8 +313,8 @@ async fn a_message_is_looked_at_where_it_is() {
         ("classic/peek/1", 400, "Cannot peek into a classic queue"),
         ("absent/peek/1", 404, "Not Found"),
     ] {
-        let got = asker.get(&format!("queues/quorum/%2F/{path}")).await;
-        assert_eq!(got.refusal(), (status, reason), "{path}");
+        let response = api.get(&format!("queues/quorum/%2F/{path}")).await;
+        assert_eq!(response.refusal(), (status, reason), "{path}");
     }
-    assert_eq!(asker.post("queues/quorum/%2F/q/peek/1", json!({})).await.status, 405);
+    assert_eq!(api.post("queues/quorum/%2F/q/peek/1", json!({})).await.status, 405);
 }

@@ -1,4 +1,4 @@
-//! Real listeners.
+//! The API and metrics servers on real TCP listeners.
 
 use std::sync::Arc;
 
@@ -8,41 +8,40 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
-use crate::fake::Fake;
+use crate::fake::FakeNode;
 
-async fn ask(address: std::net::SocketAddr, path: &str) -> String {
+async fn http_get(address: std::net::SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!(
         "GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n\
          connection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
 async fn listeners_serve_until_they_are_stopped() {
-    let node = Arc::new(Fake::new());
+    let node = Arc::new(FakeNode::new());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
-    let serving =
-        tokio::spawn(serve(Arc::clone(&node), listener, SocketBudget::default(), stopped));
-    assert!(ask(address, "/api/whoami").await.contains("\"name\":\"guest\""));
-    assert!(ask(address, "/").await.contains("<title>Leveret</title>"));
-    assert!(ask(address, "/api").await.starts_with("HTTP/1.1 404"));
+    let server = tokio::spawn(serve(Arc::clone(&node), listener, SocketBudget::default(), stopped));
+    assert!(http_get(address, "/api/whoami").await.contains("\"name\":\"guest\""));
+    assert!(http_get(address, "/").await.contains("<title>Leveret</title>"));
+    assert!(http_get(address, "/api").await.starts_with("HTTP/1.1 404"));
     drop(stop);
-    serving.await.unwrap().unwrap();
+    server.await.unwrap().unwrap();
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
-    let serving = tokio::spawn(serve_metrics(node, listener, SocketBudget::default(), stopped));
-    assert!(ask(address, "/metrics").await.contains("rabbitmq_identity_info"));
+    let server = tokio::spawn(serve_metrics(node, listener, SocketBudget::default(), stopped));
+    assert!(http_get(address, "/metrics").await.contains("rabbitmq_identity_info"));
     drop(stop);
-    serving.await.unwrap().unwrap();
+    server.await.unwrap().unwrap();
 }

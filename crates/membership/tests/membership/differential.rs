@@ -1,176 +1,186 @@
-//! Random clusters: the plan against the oracle.
+//! Compares the planner with the oracle on random clusters.
 
 use std::collections::BTreeMap;
 
-use membership::desired::{Desired, Target};
-use membership::observed::{Leadership, Observed};
+use membership::desired::{DesiredState, TargetSize};
+use membership::observed::{Leadership, ObservedState};
 use membership::plan::plan;
-use membership::refusal::{Kind, Refusal};
+use membership::skip_reason::{SkipKind, SkipReason};
 use membership::step::Action;
 use model::id::NodeId;
 
-use crate::oracle::{Cluster, Verdict, verdict};
-use crate::scene::{CAUTION, Dice, LAST, added, change, count, edit, observed};
+use crate::fixture::{
+    LAST_INDEX, LIMITS, Rng, added_node, observed, recompute_load, update_member, update_nodes,
+};
+use crate::oracle::{Cluster, Decision, decide};
 
-const CLUSTERS: u64 = 10_000;
+const ITERATIONS: u64 = 10_000;
 
-/// A cluster of up to nine nodes, some down, some in maintenance, with members on some of them and
-/// on some that have left.
-fn cluster(dice: &mut Dice) -> Cluster {
-    let nodes = 1 + dice.below(9);
+/// Up to nine nodes, some down or drained. Some members are on nodes that have left.
+fn random_cluster(rng: &mut Rng) -> Cluster {
+    let nodes = 1 + rng.below(9);
     let mut cluster: Vec<u64> = (1..=nodes).collect();
-    let mut members: Vec<u64> = cluster.iter().copied().filter(|_| dice.one_in(2)).collect();
+    let mut members: Vec<u64> = cluster.iter().copied().filter(|_| rng.one_in(2)).collect();
     if members.is_empty() {
-        members.push(1 + dice.below(nodes));
+        members.push(1 + rng.below(nodes));
     }
-    let leader = dice.pick(&members);
-    if dice.one_in(3) {
-        cluster.retain(|_| !dice.one_in(4));
+    let leader = rng.pick(&members);
+    if rng.one_in(3) {
+        cluster.retain(|_| !rng.one_in(4));
     }
-    if dice.one_in(50) {
+    if rng.one_in(50) {
         cluster.clear();
     }
-    let calm = dice.one_in(2);
-    let running = cluster.iter().copied().filter(|id| *id == leader || calm || !dice.one_in(4));
+    let all_up = rng.one_in(2);
+    let running = cluster.iter().copied().filter(|id| *id == leader || all_up || !rng.one_in(4));
     Cluster {
         running: running.collect(),
-        drained: cluster.iter().copied().filter(|_| dice.one_in(8)).collect(),
-        target: dice.below(8),
-        auto_remove: dice.one_in(2),
+        drained: cluster.iter().copied().filter(|_| rng.one_in(8)).collect(),
+        target: rng.below(8),
+        auto_remove: rng.one_in(2),
         members,
         nodes: cluster,
         leader,
     }
 }
 
-fn as_observed(world: &Cluster) -> Observed {
+fn as_observed(world: &Cluster) -> ObservedState {
     let leader = world.leader;
     let mut members = vec![leader];
     members.extend(world.members.iter().filter(|member| **member != leader));
     let mut observed = observed(9, &members);
     observed.nodes =
         observed.nodes.iter().filter(|node| world.nodes.contains(&node.id.0)).cloned().collect();
-    edit(&mut observed, |node| {
+    update_nodes(&mut observed, |node| {
         node.is_up = world.running.contains(&node.id.0);
         node.is_drained = world.drained.contains(&node.id.0);
     });
-    count(&mut observed);
+    recompute_load(&mut observed);
     observed
 }
 
-/// The target, from any of the four places that can say it; the others say less, or nothing.
-fn as_desired(world: &Cluster, dice: &mut Dice) -> Desired {
-    let mut less = || dice.below(world.target + 1);
-    let mut target = Target {
-        configured: less(),
-        policy: Some(less()),
-        operator_policy: Some(less()),
-        argument: Some(less()),
+/// Sets the target in one of the four explicit sources, and values up to it in the others.
+fn as_desired(world: &Cluster, rng: &mut Rng) -> DesiredState {
+    let mut lower_target = || rng.below(world.target + 1);
+    let mut target = TargetSize {
+        configured: lower_target(),
+        policy: Some(lower_target()),
+        operator_policy: Some(lower_target()),
+        argument: Some(lower_target()),
         declared: 0,
     };
-    match dice.below(4) {
+    match rng.below(4) {
         0 => target.configured = world.target,
         1 => target.policy = Some(world.target),
         2 => target.operator_policy = Some(world.target),
         _ => target.argument = Some(world.target),
     }
-    Desired { enabled: true, auto_remove: world.auto_remove, target, caution: None }
+    DesiredState { enabled: true, auto_remove: world.auto_remove, target, limits: None }
 }
 
-/// Whether a step is what the oracle wants.
-fn agrees(verdict: &Verdict, action: Option<&Action>) -> bool {
-    match (verdict, action) {
-        (Verdict::Nothing, None) => true,
-        (Verdict::Remove(gone), Some(Action::Remove { node })) => node.id == NodeId(*gone),
-        (Verdict::AddOneOf(free), Some(action)) => {
-            added(action).is_some_and(|node| free.contains(&node))
+fn matches_oracle(decision: &Decision, action: Option<&Action>) -> bool {
+    match (decision, action) {
+        (Decision::Nothing, None) => true,
+        (Decision::Remove(removed), Some(Action::Remove { node })) => node.id == NodeId(*removed),
+        (Decision::AddOneOf(candidates), Some(action)) => {
+            added_node(action).is_some_and(|node| candidates.contains(&node))
         }
         _ => false,
     }
 }
 
 #[test]
-fn without_caution_there_is_no_difference() {
-    let mut dice = Dice(8218);
+fn matches_oracle_without_safety_limits() {
+    let mut rng = Rng(8218);
     let mut seen = [0; 3];
-    for number in 0..CLUSTERS {
-        let world = cluster(&mut dice);
-        let wanted = verdict(&world);
-        let found = plan(&as_desired(&world, &mut dice), &as_observed(&world));
-        let action = found.step.as_ref().map(|step| &step.action);
-        assert!(agrees(&wanted, action), "cluster {number}: {world:?}\n{wanted:?}\n{found:#?}");
-        seen[match wanted {
-            Verdict::Nothing => 0,
-            Verdict::Remove(_) => 1,
-            Verdict::AddOneOf(_) => 2,
+    for iteration in 0..ITERATIONS {
+        let world = random_cluster(&mut rng);
+        let expected = decide(&world);
+        let actual = plan(&as_desired(&world, &mut rng), &as_observed(&world));
+        let action = actual.step.as_ref().map(|step| &step.action);
+        assert!(
+            matches_oracle(&expected, action),
+            "cluster {iteration}: {world:?}\n{expected:?}\n{actual:#?}"
+        );
+        seen[match expected {
+            Decision::Nothing => 0,
+            Decision::Remove(_) => 1,
+            Decision::AddOneOf(_) => 2,
         }] += 1;
     }
-    // Each verdict comes often, or the comparison says little.
+    // The comparison is meaningful only if every kind of decision is common.
     assert!(seen.iter().all(|count| *count > 300), "{seen:?}");
 }
 
-/// What upstream does not look at.
-fn disturb(observed: &mut Observed, dice: &mut Dice) {
-    let me = observed.me.0;
-    for id in crate::scene::ids(observed).into_iter().filter(|id| *id != me) {
-        if dice.one_in(12) {
-            change(observed, id, |member| member.is_voter = false);
+/// Adds conditions that the upstream design ignores.
+fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
+    let local_id = observed.local_id.0;
+    for id in crate::fixture::member_ids(observed).into_iter().filter(|id| *id != local_id) {
+        if rng.one_in(12) {
+            update_member(observed, id, |member| member.is_voter = false);
         }
-        if dice.one_in(12) {
-            change(observed, id, |member| member.matched = None);
+        if rng.one_in(12) {
+            update_member(observed, id, |member| member.match_index = None);
         }
-        if dice.one_in(12) {
-            change(observed, id, |member| member.matched = Some(LAST - CAUTION.lag - 1));
+        if rng.one_in(12) {
+            update_member(observed, id, |member| {
+                member.match_index = Some(LAST_INDEX - LIMITS.max_lag - 1)
+            });
         }
     }
-    observed.is_changing = dice.one_in(16);
-    if dice.one_in(8) {
-        observed.whole_bytes = CAUTION.log_bytes + 1;
+    observed.is_changing = rng.one_in(16);
+    if rng.one_in(8) {
+        observed.transfer_bytes = LIMITS.max_transfer_bytes + 1;
     }
-    if dice.one_in(4) {
+    if rng.one_in(4) {
         observed.avoided =
-            observed.nodes.iter().map(|node| node.id).filter(|_| !dice.one_in(4)).collect();
+            observed.nodes.iter().map(|node| node.id).filter(|_| !rng.one_in(4)).collect();
     }
 }
 
-/// With caution the plan differs from the oracle by a refusal whose name says which rule of ours it
-/// is, or by the promotion of a member which upstream's Raft would do by itself.
+/// Every difference from the oracle is either a skip reason from an additional safety check, or a
+/// promotion that upstream's Raft performs automatically.
 #[test]
-fn with_caution_each_difference_is_a_refusal_with_a_name() {
-    let mut dice = Dice(33);
-    let mut named: BTreeMap<&str, u64> = BTreeMap::new();
-    for number in 0..CLUSTERS {
-        let world = cluster(&mut dice);
-        let wanted = verdict(&world);
+fn safety_checks_explain_all_differences() {
+    let mut rng = Rng(33);
+    let mut differences: BTreeMap<&str, u64> = BTreeMap::new();
+    for iteration in 0..ITERATIONS {
+        let world = random_cluster(&mut rng);
+        let expected = decide(&world);
         let mut observed = as_observed(&world);
-        disturb(&mut observed, &mut dice);
-        let desired = Desired { caution: Some(CAUTION), ..as_desired(&world, &mut dice) };
-        let found = plan(&desired, &observed);
-        let action = found.step.as_ref().map(|step| &step.action);
-        if agrees(&wanted, action) {
+        inject_faults(&mut observed, &mut rng);
+        let desired = DesiredState { limits: Some(LIMITS), ..as_desired(&world, &mut rng) };
+        let actual = plan(&desired, &observed);
+        let action = actual.step.as_ref().map(|step| &step.action);
+        if matches_oracle(&expected, action) {
             continue;
         }
-        let shown = || format!("cluster {number}: {world:?}\n{observed:?}\n{wanted:?}\n{found:#?}");
+        let context =
+            || format!("cluster {iteration}: {world:?}\n{observed:?}\n{expected:?}\n{actual:#?}");
         if let Some(Action::Promote { node }) = action {
-            let member = observed.member(node.id).expect("the member is there");
-            assert!(!member.is_voter && !matches!(wanted, Verdict::Remove(_)), "{}", shown());
-            *named.entry("promote").or_default() += 1;
+            let member = observed.member(node.id).expect("the member exists");
+            assert!(!member.is_voter && !matches!(expected, Decision::Remove(_)), "{}", context());
+            *differences.entry("promote").or_default() += 1;
             continue;
         }
-        // A dangling member that must not go yet leaves the turn to the next one.
-        if let (Verdict::Remove(first), Some(Action::Remove { node })) = (&wanted, action) {
+        // If a dangling member cannot be removed yet, the planner tries the next.
+        if let (Decision::Remove(first), Some(Action::Remove { node })) = (&expected, action) {
             assert_ne!(node.id.0, *first);
-            assert!(found.refusals.iter().any(|one| one.kind() == Kind::NoMajority), "{}", shown());
-            *named.entry("next").or_default() += 1;
+            assert!(
+                actual.skip_reasons.iter().any(|reason| reason.kind() == SkipKind::NoMajority),
+                "{}",
+                context()
+            );
+            *differences.entry("next").or_default() += 1;
             continue;
         }
-        assert_eq!(action, None, "{}", shown());
-        let ours = found.refusals.iter().map(Refusal::kind).find(|kind| {
-            use Kind::{
+        assert_eq!(action, None, "{}", context());
+        let safety_check = actual.skip_reasons.iter().map(SkipReason::kind).find(|kind| {
+            use SkipKind::{
                 Avoided, Changing, LogTooLarge, MemberLags, MemberWithoutVote, NoMajority,
                 NotInCluster,
             };
-            let added = [
+            let safety_checks = [
                 Avoided,
                 Changing,
                 LogTooLarge,
@@ -179,10 +189,11 @@ fn with_caution_each_difference_is_a_refusal_with_a_name() {
                 NoMajority,
                 NotInCluster,
             ];
-            added.contains(kind)
+            safety_checks.contains(kind)
         });
-        let ours = ours.unwrap_or_else(|| panic!("no rule of ours: {}", shown()));
-        *named.entry(ours.as_str()).or_default() += 1;
+        let safety_check = safety_check
+            .unwrap_or_else(|| panic!("no safety check explains the difference: {}", context()));
+        *differences.entry(safety_check.as_str()).or_default() += 1;
     }
     for rule in [
         "avoided",
@@ -194,22 +205,22 @@ fn with_caution_each_difference_is_a_refusal_with_a_name() {
         "not_in_cluster",
         "promote",
     ] {
-        assert!(named.get(rule).is_some_and(|count| *count > 10), "{rule}: {named:?}");
+        assert!(differences.get(rule).is_some_and(|count| *count > 10), "{rule}: {differences:?}");
     }
 }
 
 #[test]
-fn others_who_lead_change_nothing() {
-    let mut dice = Dice(9);
-    for _ in 0..CLUSTERS / 10 {
-        let world = cluster(&mut dice);
-        let desired = as_desired(&world, &mut dice);
+fn non_leader_plans_no_step() {
+    let mut rng = Rng(9);
+    for _ in 0..ITERATIONS / 10 {
+        let world = random_cluster(&mut rng);
+        let desired = as_desired(&world, &mut rng);
         for leadership in [
             Leadership::Unconfirmed,
             Leadership::Elsewhere(None),
             Leadership::Elsewhere(Some(NodeId(3))),
         ] {
-            let observed = Observed { leadership, ..as_observed(&world) };
+            let observed = ObservedState { leadership, ..as_observed(&world) };
             assert_eq!(plan(&desired, &observed).step, None);
         }
     }

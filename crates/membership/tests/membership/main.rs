@@ -1,10 +1,10 @@
-//! Plans and their schedule, from outside.
+//! Integration tests for the planner and the scheduler.
 
 mod differential;
+mod fixture;
 mod oracle;
 mod properties;
 mod reasons;
 mod scenarios;
-mod scene;
 mod schedule;
 mod table;

@@ -1,12 +1,12 @@
-//! The rules of the first design of this feature once more, as short as they can be said, over
-//! plain numbers. It shares nothing with the crate.
+//! Minimal reference model of the original design (RabbitMQ PR 8218). Shares no code with the
+//! planner.
 
 /// A queue in a cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {
-    /// In the order in which they are looked at; the leader is one of them.
+    /// In evaluation order, including the leader.
     pub(crate) members: Vec<u64>,
-    /// Nodes of the cluster; none: they could not be read.
+    /// Empty if the node list could not be read.
     pub(crate) nodes: Vec<u64>,
     pub(crate) running: Vec<u64>,
     pub(crate) drained: Vec<u64>,
@@ -15,47 +15,50 @@ pub(crate) struct Cluster {
     pub(crate) leader: u64,
 }
 
-/// What is done in one pass.
+/// The action taken in one pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Decision {
     Nothing,
     Remove(u64),
-    /// Any of these.
     AddOneOf(Vec<u64>),
 }
 
-pub(crate) fn verdict(world: &Cluster) -> Verdict {
+pub(crate) fn decide(world: &Cluster) -> Decision {
     let Cluster { members, nodes, running, drained, target, auto_remove, leader } = world;
     if nodes.is_empty() || drained.contains(leader) {
-        return Verdict::Nothing;
+        return Decision::Nothing;
     }
     let dangling = members.iter().find(|member| !nodes.contains(member));
     if let (Some(dangling), true) = (dangling, auto_remove) {
-        return Verdict::Remove(*dangling);
+        return Decision::Remove(*dangling);
     }
-    let free: Vec<u64> = running
+    let candidates: Vec<u64> = running
         .iter()
         .filter(|node| !members.contains(node) && !drained.contains(node))
         .copied()
         .collect();
     let size = members.len() as u64;
-    let all_run = members
+    let all_running = members
         .iter()
         .all(|member| member == leader || running.contains(member) && nodes.contains(member));
-    if !free.is_empty() && size < *target && (size.is_multiple_of(2) || free.len() > 1) && all_run {
-        return Verdict::AddOneOf(free);
+    if !candidates.is_empty()
+        && size < *target
+        && (size.is_multiple_of(2) || candidates.len() > 1)
+        && all_running
+    {
+        return Decision::AddOneOf(candidates);
     }
-    Verdict::Nothing
+    Decision::Nothing
 }
 
-/// The sizes that a queue goes through if everything succeeds.
+/// The successive group sizes if every step succeeds.
 pub(crate) fn sizes(mut world: Cluster) -> Vec<u64> {
     let mut sizes = vec![world.members.len() as u64];
     while sizes.len() < 12 {
-        match verdict(&world) {
-            Verdict::Nothing => break,
-            Verdict::Remove(gone) => world.members.retain(|member| *member != gone),
-            Verdict::AddOneOf(free) => world.members.push(free[0]),
+        match decide(&world) {
+            Decision::Nothing => break,
+            Decision::Remove(removed) => world.members.retain(|member| *member != removed),
+            Decision::AddOneOf(candidates) => world.members.push(candidates[0]),
         }
         sizes.push(world.members.len() as u64);
     }

@@ -1,34 +1,34 @@
-//! Several reasons at once are all said.
+//! Tests for the reporting of skip reasons.
 
 use membership::plan::plan;
-use membership::refusal::Kind;
+use membership::skip_reason::SkipKind;
 
-use crate::scene::{desired, down, forgotten, observed, refused};
+use crate::fixture::{desired, down, forgotten, observed, skip_messages};
 
 #[test]
-fn all_that_stands_in_the_way_is_said_once() {
+fn each_skip_reason_is_reported_once() {
     let world = forgotten(down(observed(4, &[1, 2, 3]), &[2]), &[3]);
     assert_eq!(
-        refused(&desired(5), &world),
+        skip_messages(&desired(5), &world),
         [
-            "the member on n3 dangles: the node has left the cluster, and auto_remove is off",
-            "3 of 5 members, and with only one more node the number would be even",
-            "none is added while the member on n2 does not run",
+            "the member on n3 is dangling: the node has left the cluster, and auto_remove is off",
+            "3 of 5 members; adding the only eligible node would make the size even",
+            "cannot grow: the member on n2 is down",
         ]
     );
     let kinds: Vec<&str> = plan(&desired(5), &world)
-        .refusals
+        .skip_reasons
         .iter()
-        .map(|refusal| Kind::as_str(refusal.kind()))
+        .map(|skip_reason| SkipKind::as_str(skip_reason.kind()))
         .collect();
     assert_eq!(kinds, ["dangling", "even_size", "member_down"]);
 }
 
 #[test]
-fn a_node_whose_name_nobody_knows_is_shown_by_its_id() {
+fn unnamed_node_is_shown_by_id() {
     let mut world = forgotten(observed(3, &[1, 2, 3]), &[3]);
-    crate::scene::change(&mut world, 3, |member| member.name = None);
-    let said = "the member on 0000000000000003 dangles: the node has left the cluster, \
-                and auto_remove is off";
-    assert_eq!(refused(&desired(3), &world), [said]);
+    crate::fixture::update_member(&mut world, 3, |member| member.name = None);
+    let expected = "the member on 0000000000000003 is dangling: the node has left the cluster, and \
+         auto_remove is off";
+    assert_eq!(skip_messages(&desired(3), &world), [expected]);
 }

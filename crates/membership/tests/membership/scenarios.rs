@@ -1,308 +1,321 @@
-//! Scenarios from the suites of the original feature and from reports of what went wrong with it,
-//! as far as they can be said of a plan; numbers of known faults stand before the tests.
+//! Planner scenarios based on RabbitMQ's test suites and bug reports for this feature.
 
-use membership::desired::{Desired, Target};
-use membership::forecast::succeed;
-use membership::observed::{Data, Leadership, Observed};
+use membership::desired::{DesiredState, TargetSize};
+use membership::dry_run::apply_action;
+use membership::observed::{Leadership, ObservedState, ReplicaData};
 use membership::plan::plan;
 use model::id::NodeId;
 
-use crate::scene::{
-    change, desired, down, drained, forgotten, ids, member, next, node, observed, refused,
-    removing, sizes, wiped,
+use crate::fixture::{
+    desired, down, drained, forgotten, member, member_ids, next_step, node, observed, sizes,
+    skip_messages, update_member, wiped, with_auto_remove,
 };
 
-fn joined(mut observed: Observed, id: u64) -> Observed {
+fn joined(mut observed: ObservedState, id: u64) -> ObservedState {
     observed.nodes = observed.nodes.iter().cloned().chain([node(id)]).collect();
     observed
 }
 
 #[test]
-fn a_queue_grows_as_nodes_join() {
-    let one = observed(1, &[1]);
-    assert_eq!(sizes(&desired(3), one.clone()).0, [1]);
-    let two = joined(one, 2);
-    assert_eq!(sizes(&desired(3), two.clone()).0, [1]);
-    assert_eq!(sizes(&desired(3), joined(two, 3)).0, [1, 2, 3]);
+fn queue_grows_as_nodes_join() {
+    let one_node = observed(1, &[1]);
+    assert_eq!(sizes(&desired(3), one_node.clone()).0, [1]);
+    let two_nodes = joined(one_node, 2);
+    assert_eq!(sizes(&desired(3), two_nodes.clone()).0, [1]);
+    assert_eq!(sizes(&desired(3), joined(two_nodes, 3)).0, [1, 2, 3]);
 }
 
 #[test]
-fn a_queue_does_not_grow_onto_a_node_in_maintenance() {
+fn drained_node_is_not_a_candidate() {
     let world = joined(joined(observed(1, &[1]), 2), 3);
-    let away = drained(world.clone(), &[2]);
-    assert_eq!(sizes(&desired(3), away).0, [1]);
+    let in_maintenance = drained(world.clone(), &[2]);
+    assert_eq!(sizes(&desired(3), in_maintenance).0, [1]);
     assert_eq!(sizes(&desired(3), world).0, [1, 2, 3]);
 }
 
 #[test]
-fn a_queue_shrinks_when_a_node_is_stopped_and_forgotten() {
+fn queue_shrinks_when_node_is_forgotten() {
     let world = observed(3, &[1, 2, 3]);
     let stopped = down(world, &[3]);
-    assert_eq!(sizes(&removing(3), stopped.clone()).0, [3], "it is down and may come back");
-    assert_eq!(sizes(&removing(3), forgotten(stopped, &[3])).0, [3, 2]);
+    assert_eq!(sizes(&with_auto_remove(3), stopped.clone()).0, [3], "a stopped node may return");
+    assert_eq!(sizes(&with_auto_remove(3), forgotten(stopped, &[3])).0, [3, 2]);
 }
 
 #[test]
-fn a_policy_that_is_set_and_cleared_grows_and_leaves() {
+fn clearing_policy_keeps_added_members() {
     let mut world = observed(5, &[1, 2, 3]);
-    let set = Desired { target: Target { policy: Some(5), ..Target::default() }, ..desired(0) };
-    while let Some(step) = plan(&set, &world).step {
-        succeed(&mut world, &step.action);
+    let with_policy = DesiredState {
+        target: TargetSize { policy: Some(5), ..TargetSize::default() },
+        ..desired(0)
+    };
+    while let Some(step) = plan(&with_policy, &world).step {
+        apply_action(&mut world, &step.action);
     }
-    assert_eq!(ids(&world), [1, 2, 3, 4, 5]);
+    assert_eq!(member_ids(&world), [1, 2, 3, 4, 5]);
     assert_eq!(sizes(&desired(0), world).0, [5], "cleared");
 }
 
 #[test]
-fn bm_18_a_lower_target_never_shrinks() {
+fn lower_target_never_shrinks_group() {
     for target in 0..5 {
-        assert_eq!(sizes(&removing(target), observed(5, &[1, 2, 3, 4, 5])).0, [5]);
+        assert_eq!(sizes(&with_auto_remove(target), observed(5, &[1, 2, 3, 4, 5])).0, [5]);
     }
 }
 
 #[test]
-fn bm_1_the_argument_is_a_number_among_others() {
+fn largest_target_source_applies() {
     for nodes in [5, 10] {
-        for at in 0..4 {
-            let mut target = Target::default();
-            match at {
+        for source in 0..4 {
+            let mut target = TargetSize::default();
+            match source {
                 0 => target.configured = 3,
                 1 => target.policy = Some(3),
                 2 => target.operator_policy = Some(3),
                 _ => target.argument = Some(3),
             }
-            let desired = Desired { target, ..desired(0) };
+            let desired = DesiredState { target, ..desired(0) };
             assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 2, 3]);
         }
-        let all = Target {
+        let all = TargetSize {
             configured: 1,
             policy: Some(3),
             operator_policy: Some(2),
             argument: Some(0),
             declared: 0,
         };
-        let desired = Desired { target: all, ..desired(0) };
+        let desired = DesiredState { target: all, ..desired(0) };
         assert_eq!(sizes(&desired, observed(nodes, &[1])).0, [1, 2, 3]);
     }
 }
 
 #[test]
-fn bm_9_a_target_of_zero_says_nothing() {
-    let zero = Target { policy: Some(0), argument: Some(0), ..Target::default() };
-    let desired = Desired { target: zero, ..desired(0) };
-    let found = plan(&desired, &observed(5, &[1]));
-    assert!(found.step.is_none() && found.refusals.is_empty() && found.is_settled());
+fn zero_target_means_unset() {
+    let zero = TargetSize { policy: Some(0), argument: Some(0), ..TargetSize::default() };
+    let desired = DesiredState { target: zero, ..desired(0) };
+    let actual = plan(&desired, &observed(5, &[1]));
+    assert!(actual.step.is_none() && actual.skip_reasons.is_empty() && actual.is_settled());
 }
 
 #[test]
-fn bm_3_an_offline_member_blocks_growth_and_is_named() {
+fn offline_member_blocks_growth() {
     let world = down(observed(5, &[1, 2, 3]), &[2]);
-    assert_eq!(refused(&desired(5), &world), ["none is added while the member on n2 does not run"]);
+    assert_eq!(skip_messages(&desired(5), &world), ["cannot grow: the member on n2 is down"]);
 }
 
 #[test]
-fn bm_6_a_list_of_nodes_that_could_not_be_read_removes_nobody() {
+fn unreadable_node_list_removes_no_members() {
     let mut world = observed(3, &[1, 2, 3]);
     world.nodes = [].into();
-    assert_eq!(refused(&removing(3), &world), ["the nodes of the cluster are not known yet"]);
-    // One that does not have the planning node in it is not to be trusted either.
+    assert_eq!(
+        skip_messages(&with_auto_remove(3), &world),
+        ["the nodes of the cluster are not known yet"]
+    );
+    // A list that lacks the local node is not trusted either.
     let world = forgotten(observed(3, &[1, 2, 3]), &[1]);
-    let said = "this node is not in the cluster's list of nodes";
-    assert_eq!(refused(&removing(3), &world), [said]);
+    let expected = "this node is not in the cluster's list of nodes";
+    assert_eq!(skip_messages(&with_auto_remove(3), &world), [expected]);
 }
 
-// A14.5.2
 #[test]
-fn bm_5_who_does_not_lead_does_nothing_and_asks_again_if_it_is_not_sure() {
+fn follower_skips_and_unconfirmed_leader_retries() {
     let world = forgotten(observed(5, &[1, 2, 3]), &[3]);
     let elsewhere =
-        Observed { leadership: Leadership::Elsewhere(Some(NodeId(2))), ..world.clone() };
-    assert_eq!(refused(&removing(3), &elsewhere), ["n2 leads the queue"]);
-    assert!(plan(&removing(3), &elsewhere).is_settled());
-    let unsure = Observed { leadership: Leadership::Unconfirmed, ..world };
-    assert!(!plan(&removing(3), &unsure).is_settled());
+        ObservedState { leadership: Leadership::Elsewhere(Some(NodeId(2))), ..world.clone() };
+    assert_eq!(skip_messages(&with_auto_remove(3), &elsewhere), ["n2 leads the queue"]);
+    assert!(plan(&with_auto_remove(3), &elsewhere).is_settled());
+    let unconfirmed = ObservedState { leadership: Leadership::Unconfirmed, ..world };
+    assert!(!plan(&with_auto_remove(3), &unconfirmed).is_settled());
 }
 
-// A14.7: the node was stopped, wiped and joined again under its name, and not forgotten.
+// The node was wiped and rejoined under the same name without being forgotten.
 #[test]
-fn bm_8_a_wiped_node_gets_new_members_without_auto_remove_and_without_a_target() {
+fn wiped_member_is_replaced_without_auto_remove_or_target() {
     let world = wiped(observed(3, &[1, 2, 3]), 3, 30);
     let step = "replace the member 0000000000000003 of n3 by 000000000000001e: \
                 the node lost the member's data";
-    assert_eq!(next(&desired(0), &world).as_deref(), Some(step));
+    assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
     let mut world = world;
     while let Some(step) = plan(&desired(0), &world).step {
-        succeed(&mut world, &step.action);
+        apply_action(&mut world, &step.action);
     }
-    assert_eq!(ids(&world), [1, 2, 30]);
+    assert_eq!(member_ids(&world), [1, 2, 30]);
 }
 
-// A14.7: interrupted at each point, it is finished.
 #[test]
-fn a_replacement_that_was_interrupted_is_finished() {
+fn interrupted_replacement_is_completed() {
     let mut world = wiped(observed(3, &[1, 2, 3]), 3, 30);
     let mut learner = member(30);
     learner.is_voter = false;
     world.members.push(learner);
-    // The new member is there: the old one goes, caught up or not.
-    let step = "remove the member on n3: a new member is in its place";
-    assert_eq!(next(&desired(0), &world).as_deref(), Some(step));
+    // Once the new member exists, the old member is removed without waiting for catch-up.
+    let step = "remove the member on n3: it has already been replaced";
+    assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
     world.members.retain(|member| member.node != NodeId(3));
-    change(&mut world, 30, |member| member.matched = Some(1));
-    let said = "none is added while the member on n3 has no vote";
-    assert_eq!(plan(&desired(5), &world).refusals[1].to_string(), said);
-    change(&mut world, 30, |member| member.matched = Some(crate::scene::LAST));
-    let step = "give the member on n3 its vote: it was added and has no vote yet";
-    assert_eq!(next(&desired(0), &world).as_deref(), Some(step));
+    update_member(&mut world, 30, |member| member.match_index = Some(1));
+    let expected = "cannot grow: the member on n3 is still a learner";
+    assert_eq!(plan(&desired(5), &world).skip_reasons[1].to_string(), expected);
+    update_member(&mut world, 30, |member| member.match_index = Some(crate::fixture::LAST_INDEX));
+    let step = "promote the member on n3 to voter: it is still a learner";
+    assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
 }
 
 #[test]
-fn a_wiped_node_is_waited_for_if_it_cannot_take_a_member() {
+fn replacement_waits_for_eligible_node() {
     let world = wiped(observed(4, &[1, 2, 3]), 3, 30);
     assert_eq!(
-        refused(&removing(5), &down(world.clone(), &[30])),
+        skip_messages(&with_auto_remove(5), &down(world.clone(), &[30])),
         ["waiting for n3, which is down"]
     );
-    let away = drained(world.clone(), &[30]);
-    assert_eq!(refused(&removing(5), &away), ["waiting for n3, which is in maintenance"]);
+    let in_maintenance = drained(world.clone(), &[30]);
+    assert_eq!(
+        skip_messages(&with_auto_remove(5), &in_maintenance),
+        ["waiting for n3, which is in maintenance"]
+    );
     let mut failed = world.clone();
     failed.avoided = vec![NodeId(30)];
-    let said = "adding a member on n3 failed; it is tried again later";
-    assert_eq!(refused(&removing(5), &failed), [said]);
-    // A node that keeps no queues any more takes none; the old member is proven lost nevertheless.
+    let expected = "adding a member on n3 failed; will retry later";
+    assert_eq!(skip_messages(&with_auto_remove(5), &failed), [expected]);
+    // A witness gets no replacement, but the lost member is still removed.
     let mut witness = world.clone();
-    crate::scene::edit(&mut witness, |node| node.keeps_queues &= node.id.0 != 30);
+    crate::fixture::update_nodes(&mut witness, |node| node.hosts_queues &= node.id.0 != 30);
     let step =
-        "remove the member on n3: the node lost the member's data and keeps no queues any more";
-    assert_eq!(next(&desired(3), &witness).as_deref(), Some(step));
-    // One that was wiped and then forgotten is as one that was forgotten.
-    let gone = forgotten(world, &[30]);
-    let said = "the member on n3 dangles: the node has left the cluster, and auto_remove is off";
-    assert_eq!(refused(&desired(3), &gone), [said]);
+        "remove the member on n3: the node lost the member's data and no longer hosts queues";
+    assert_eq!(next_step(&desired(3), &witness).as_deref(), Some(step));
+    // A node that was wiped and then forgotten is treated as forgotten.
+    let removed = forgotten(world, &[30]);
+    let expected =
+        "the member on n3 is dangling: the node has left the cluster, and auto_remove is off";
+    assert_eq!(skip_messages(&desired(3), &removed), [expected]);
     let step = "remove the member on n3: the node has left the cluster";
-    assert_eq!(next(&removing(3), &gone).as_deref(), Some(step));
+    assert_eq!(next_step(&with_auto_remove(3), &removed).as_deref(), Some(step));
 }
 
 #[test]
-fn the_same_node_can_lose_its_part() {
+fn lost_replica_is_replaced_on_same_node() {
     let mut world = observed(3, &[1, 2, 3]);
-    change(&mut world, 3, |member| member.data = Data::Lost { now: NodeId(3) });
-    assert!(next(&desired(0), &world).unwrap().starts_with("replace the member"));
+    update_member(&mut world, 3, |member| {
+        member.data = ReplicaData::Lost { replacement: NodeId(3) }
+    });
+    assert!(next_step(&desired(0), &world).unwrap().starts_with("replace the member"));
     assert_eq!(sizes(&desired(0), world).0, [3, 3]);
 }
 
-// Amendment 9
 #[test]
-fn a_member_that_could_not_be_started_is_added_when_its_node_is_there() {
+fn unstarted_member_is_added_when_node_is_up() {
     let mut world = observed(3, &[1, 2]);
     world.unstarted = vec![NodeId(3)];
-    assert_eq!(refused(&desired(0), &down(world.clone(), &[3])), ["waiting for n3, which is down"]);
+    assert_eq!(
+        skip_messages(&desired(0), &down(world.clone(), &[3])),
+        ["waiting for n3, which is down"]
+    );
     let step = "add a member on n3: the node was down when the queue was declared";
-    assert_eq!(next(&desired(0), &world).as_deref(), Some(step));
+    assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
     assert_eq!(sizes(&desired(0), world.clone()).0, [2, 3]);
-    assert_eq!(sizes(&removing(0), forgotten(world, &[3])).0, [2]);
+    assert_eq!(sizes(&with_auto_remove(0), forgotten(world, &[3])).0, [2]);
 }
 
 #[test]
-fn bm_12_a_member_without_a_vote_is_waited_for() {
+fn learner_blocks_growth() {
     let mut world = observed(5, &[1, 2, 3]);
-    change(&mut world, 3, |member| {
+    update_member(&mut world, 3, |member| {
         member.is_voter = false;
-        member.matched = Some(1);
+        member.match_index = Some(1);
     });
-    let said = "none is added while the member on n3 has no vote";
-    assert_eq!(refused(&desired(5), &world), [said]);
+    let expected = "cannot grow: the member on n3 is still a learner";
+    assert_eq!(skip_messages(&desired(5), &world), [expected]);
     assert!(!plan(&desired(5), &world).is_settled());
-    assert!(plan(&desired(3), &world).is_below_target(), "it does not count yet");
+    assert!(plan(&desired(3), &world).is_below_target(), "learners do not count");
 }
 
 #[test]
-fn bm_14_a_removal_never_takes_the_majority() {
-    // Five members, one forgotten, two down: the last two and the leader are three of five; without
-    // the forgotten one three of four would be wanted, and two of them run.
+fn removal_requires_running_majority() {
+    // Of five members, one is forgotten and two are down. After the removal, the quorum would be
+    // three of four with only two running.
     let world = forgotten(down(observed(5, &[1, 2, 3, 4, 5]), &[3, 4]), &[5]);
     assert_eq!(
-        refused(&removing(3), &world),
-        ["the member on n5 stays: without it 2 of 4 would run, no majority"]
+        skip_messages(&with_auto_remove(3), &world),
+        ["cannot remove the member on n5: 2 of 4 remaining voters are running, no majority"]
     );
 }
 
 #[test]
-fn bm_15_another_node_is_tried_when_one_has_failed() {
+fn failed_node_is_avoided() {
     let mut world = observed(4, &[1, 2]);
-    let first = next(&desired(3), &world).unwrap();
+    let first = next_step(&desired(3), &world).unwrap();
     let (tried, other) = if first.contains("n3") { (3, 4) } else { (4, 3) };
     world.avoided = vec![NodeId(tried)];
     let step = format!("add a member on n{other}: the queue has 2 of 3 members");
-    assert_eq!(next(&desired(3), &world), Some(step));
+    assert_eq!(next_step(&desired(3), &world), Some(step));
     world.avoided = vec![NodeId(3), NodeId(4)];
-    let said = "adding a member on n3 failed; it is tried again later";
-    assert_eq!(refused(&desired(3), &world), [said]);
+    let expected = "adding a member on n3 failed; will retry later";
+    assert_eq!(skip_messages(&desired(3), &world), [expected]);
 }
 
-// A14.5.7
 #[test]
-fn members_that_lag_and_logs_that_are_too_large_are_waited_for() {
+fn lag_and_large_log_block_growth() {
     let mut world = observed(5, &[1, 2, 3]);
-    change(&mut world, 2, |member| member.matched = Some(900));
-    let said = "none is added while the member on n2 is 100 entries behind, limit 10";
-    assert_eq!(refused(&desired(5), &world), [said]);
-    change(&mut world, 2, |member| member.matched = None);
-    let said = "none is added while it is not known how far the member on n2 is";
-    assert_eq!(refused(&desired(5), &world), [said]);
+    update_member(&mut world, 2, |member| member.match_index = Some(900));
+    let expected = "cannot grow: the member on n2 is 100 entries behind, limit 10";
+    assert_eq!(skip_messages(&desired(5), &world), [expected]);
+    update_member(&mut world, 2, |member| member.match_index = None);
+    let expected = "cannot grow: replication progress of the member on n2 is unknown";
+    assert_eq!(skip_messages(&desired(5), &world), [expected]);
     let mut world = observed(5, &[1, 2, 3]);
-    world.whole_bytes = (1 << 20) + 1;
-    let said = "none is added: 1048577 bytes would have to be copied, limit 1048576";
-    assert_eq!(refused(&desired(5), &world), [said]);
+    world.transfer_bytes = (1 << 20) + 1;
+    let expected = "cannot grow: 1048577 bytes would have to be copied, limit 1048576";
+    assert_eq!(skip_messages(&desired(5), &world), [expected]);
     world.is_changing = true;
-    assert_eq!(refused(&desired(5), &world), ["a change of the members is under way"]);
+    assert_eq!(skip_messages(&desired(5), &world), ["a membership change is in progress"]);
 }
 
 #[test]
-fn nothing_is_done_when_it_is_switched_off() {
-    let off = Desired { enabled: false, ..removing(5) };
+fn no_step_when_disabled() {
+    let off = DesiredState { enabled: false, ..with_auto_remove(5) };
     let world = wiped(forgotten(observed(5, &[1, 2, 3]), &[2]), 3, 30);
-    let said = "continuous membership reconciliation is switched off";
-    assert_eq!(refused(&off, &world), [said]);
+    let expected = "continuous membership reconciliation is switched off";
+    assert_eq!(skip_messages(&off, &world), [expected]);
 }
 
 #[test]
-fn a_witness_is_no_candidate() {
+fn witness_is_not_a_candidate() {
     let mut world = observed(3, &[1, 2]);
-    crate::scene::edit(&mut world, |node| node.keeps_queues = node.id.0 != 3);
-    let said = "2 of 3 members, and no node can take another one";
-    assert_eq!(refused(&desired(3), &world), [said]);
+    crate::fixture::update_nodes(&mut world, |node| node.hosts_queues = node.id.0 != 3);
+    let expected = "2 of 3 members; no eligible node";
+    assert_eq!(skip_messages(&desired(3), &world), [expected]);
 }
 
-/// A cut: the side with the majority waits for the others, the other side leads nothing.
+/// The majority side waits for the missing member; the minority side has no leader.
 #[test]
-fn a_partition_changes_nothing() {
+fn partition_does_not_change_membership() {
     let world = observed(5, &[1, 2, 3]);
-    assert_eq!(sizes(&removing(5), down(world.clone(), &[3, 4])).0, [3]);
-    let minority = Observed {
-        me: NodeId(3),
+    assert_eq!(sizes(&with_auto_remove(5), down(world.clone(), &[3, 4])).0, [3]);
+    let minority = ObservedState {
+        local_id: NodeId(3),
         leadership: Leadership::Elsewhere(None),
         ..down(world, &[1, 2, 5])
     };
-    assert_eq!(refused(&removing(5), &minority), ["nobody leads the queue"]);
+    assert_eq!(skip_messages(&with_auto_remove(5), &minority), ["the queue has no leader"]);
 }
 
 #[test]
-fn the_declared_size_is_the_target_unless_one_is_set() {
-    let declared = Target { declared: 3, policy: Some(0), ..Target::default() };
-    assert_eq!(sizes(&Desired { target: declared, ..desired(0) }, observed(5, &[1])).0, [1, 2, 3]);
-    assert_eq!(Target { policy: Some(1), ..declared }.effective(), 1);
-    assert_eq!(Target { configured: 5, ..declared }.effective(), 5);
+fn declared_size_is_default_target() {
+    let declared = TargetSize { declared: 3, policy: Some(0), ..TargetSize::default() };
+    assert_eq!(
+        sizes(&DesiredState { target: declared, ..desired(0) }, observed(5, &[1])).0,
+        [1, 2, 3]
+    );
+    assert_eq!(TargetSize { policy: Some(1), ..declared }.effective(), 1);
+    assert_eq!(TargetSize { configured: 5, ..declared }.effective(), 5);
 }
 
 #[test]
 fn unknown_progress_wakes_a_group_only_if_it_can_grow() {
     for (nodes, can_grow) in [(5, true), (4, false), (3, false)] {
-        let mut unused = observed(nodes, &[1, 2, 3]);
-        for member in &mut unused.members {
-            member.matched = None;
+        let mut idle = observed(nodes, &[1, 2, 3]);
+        for member in &mut idle.members {
+            member.match_index = None;
         }
-        let found = plan(&desired(5), &unused);
-        assert_eq!((found.awaits_progress(), found.is_settled()), (can_grow, !can_grow));
+        let actual = plan(&desired(5), &idle);
+        assert_eq!((actual.awaits_progress(), actual.is_settled()), (can_grow, !can_grow));
     }
 }

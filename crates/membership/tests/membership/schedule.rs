@@ -1,436 +1,449 @@
-//! When queues are looked at.
+//! Scheduler tests.
 
 use std::collections::BTreeMap;
 
-use membership::observed::Label;
+use membership::observed::NodeLabel;
 use membership::plan::Plan;
-use membership::refusal::{self, Refusal};
-use membership::scheduler::{Event, Order, Outcome, PATIENCE, Scheduler, Timing};
-use membership::step::{Action, Kind, Reason, Step};
+use membership::scheduler::{
+    Event, MAX_DEBOUNCE_INTERVALS, Outcome, Scheduler, SchedulerConfig, Task,
+};
+use membership::skip_reason::{self, SkipReason};
+use membership::step::{Action, ActionKind, Step, StepReason};
 use model::id::{NodeId, QueueId};
 use model::time::{Millis, Timestamp};
 
 const INTERVAL: u64 = 3_600_000;
-const TRIGGER: u64 = 10_000;
+const TRIGGER_INTERVAL: u64 = 10_000;
 
-const TIMING: Timing = Timing {
+const CONFIG: SchedulerConfig = SchedulerConfig {
     enabled: true,
     interval: Millis(INTERVAL),
-    trigger_interval: Millis(TRIGGER),
+    trigger_interval: Millis(TRIGGER_INTERVAL),
     concurrency: 2,
 };
 
-/// A scheduler with its clock.
-struct Bench {
+/// A scheduler with a simulated clock.
+struct Harness {
     scheduler: Scheduler,
     now: u64,
 }
 
-impl Bench {
-    fn new(timing: Timing) -> Self {
-        Self { scheduler: Scheduler::new(Timestamp(0), timing, 0), now: 0 }
+impl Harness {
+    fn new(config: SchedulerConfig) -> Self {
+        Self { scheduler: Scheduler::new(Timestamp(0), config, 0), now: 0 }
     }
 
-    /// One that leads these queues, and has looked at them.
-    fn calm(queues: u64) -> Self {
-        let mut bench = Self::new(TIMING);
+    /// A scheduler that leads `queues` queues and has examined each once.
+    fn with_settled_queues(queues: u64) -> Self {
+        let mut harness = Self::new(CONFIG);
         for queue in 0..queues {
-            bench.on(Event::Led(QueueId(queue)));
+            harness.on_event(Event::LeadershipGained(QueueId(queue)));
         }
-        bench.wait();
-        assert_eq!(bench.look(&settled()), (0..queues).collect::<Vec<_>>());
-        bench
+        harness.advance_to_deadline();
+        assert_eq!(harness.examine_all(&settled()), (0..queues).collect::<Vec<_>>());
+        harness
     }
 
-    fn on(&mut self, event: Event) {
-        self.scheduler.on(Timestamp(self.now), event, 0);
+    fn on_event(&mut self, event: Event) {
+        self.scheduler.on_event(Timestamp(self.now), event, 0);
     }
 
-    fn order(&mut self) -> Option<Order> {
-        self.scheduler.order(Timestamp(self.now))
+    fn next_task(&mut self) -> Option<Task> {
+        self.scheduler.next_task(Timestamp(self.now))
     }
 
-    /// Waits for the deadline.
-    fn wait(&mut self) {
-        self.now = self.scheduler.deadline().expect("there is something to come").0;
+    fn advance_to_deadline(&mut self) {
+        self.now = self.scheduler.deadline().expect("a deadline is set").0;
     }
 
-    /// Looks at everything that is due; each has this plan.
-    fn look(&mut self, plan: &Plan) -> Vec<u64> {
-        let mut looked = Vec::new();
-        while let Some(order) = self.order() {
-            let Order::Examine(queue) = order else { panic!("{order:?}") };
-            looked.push(queue.0);
-            self.on(Event::Examined(queue, Box::new(plan.clone())));
+    /// Responds to every due examination with `plan`, and returns the queue IDs.
+    fn examine_all(&mut self, plan: &Plan) -> Vec<u64> {
+        let mut examined = Vec::new();
+        while let Some(task) = self.next_task() {
+            let Task::Examine(queue) = task else { panic!("{task:?}") };
+            examined.push(queue.0);
+            self.on_event(Event::Examined(queue, Box::new(plan.clone())));
         }
-        looked
+        examined
     }
 
     fn examine(&mut self, plan: &Plan) -> Option<u64> {
-        let Some(Order::Examine(queue)) = self.order() else { return None };
-        self.on(Event::Examined(queue, Box::new(plan.clone())));
+        let Some(Task::Examine(queue)) = self.next_task() else { return None };
+        self.on_event(Event::Examined(queue, Box::new(plan.clone())));
         Some(queue.0)
     }
 
     fn perform(&mut self) -> Option<(u64, Step)> {
-        match self.order()? {
-            Order::Perform(queue, step) => Some((queue.0, step)),
-            order @ Order::Examine(_) => panic!("{order:?}"),
+        match self.next_task()? {
+            Task::Perform(queue, step) => Some((queue.0, step)),
+            task @ Task::Examine(_) => panic!("{task:?}"),
         }
     }
 
     fn finish(&mut self, queue: u64, outcome: Outcome) {
-        self.on(Event::Finished { queue: QueueId(queue), step: step(), outcome });
+        self.on_event(Event::Finished { queue: QueueId(queue), step: step(), outcome });
     }
 }
 
 fn step() -> Step {
-    let node = Label { id: NodeId(7), name: None };
-    Step { action: Action::Add { node }, reason: Reason::BelowTarget { size: 2, target: 3 } }
+    let node = NodeLabel { id: NodeId(7), name: None };
+    Step { action: Action::Add { node }, reason: StepReason::BelowTarget { size: 2, target: 3 } }
 }
 
 fn settled() -> Plan {
-    Plan { size: 3, voters: 3, target: 3, step: None, refusals: Vec::new() }
+    Plan { size: 3, voters: 3, target: 3, step: None, skip_reasons: Vec::new() }
 }
 
-fn lacking() -> Plan {
-    Plan { size: 2, voters: 2, target: 3, step: Some(step()), refusals: Vec::new() }
+fn below_target() -> Plan {
+    Plan { size: 2, voters: 2, target: 3, step: Some(step()), skip_reasons: Vec::new() }
 }
 
-fn stuck(refusal: Refusal) -> Plan {
-    Plan { size: 2, voters: 2, target: 3, step: None, refusals: vec![refusal] }
-}
-
-#[test]
-fn the_first_pass_comes_after_the_interval_and_so_does_the_next() {
-    let mut bench = Bench::new(TIMING);
-    assert_eq!(bench.scheduler.deadline(), Some(Timestamp(INTERVAL)));
-    let mut bench_with = Bench::calm(3);
-    // The queues were looked at when they were gained; the pass is still to come.
-    assert_eq!(bench_with.now, TRIGGER);
-    bench_with.wait();
-    assert_eq!(bench_with.now, INTERVAL);
-    assert_eq!(bench_with.look(&settled()), [0, 1, 2]);
-    bench_with.wait();
-    assert_eq!(bench_with.now, 2 * INTERVAL);
-    bench.wait();
-    assert_eq!(bench.look(&settled()), [0; 0]);
-    assert_eq!(bench.scheduler.counts().passes, 1);
+fn blocked_plan(skip_reason: SkipReason) -> Plan {
+    Plan { size: 2, voters: 2, target: 3, step: None, skip_reasons: vec![skip_reason] }
 }
 
 #[test]
-fn the_interval_is_jittered_by_a_tenth() {
+fn passes_run_at_interval() {
+    let mut harness = Harness::new(CONFIG);
+    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(INTERVAL)));
+    let mut with_queues = Harness::with_settled_queues(3);
+    // The queues were examined on gaining leadership, before the first pass.
+    assert_eq!(with_queues.now, TRIGGER_INTERVAL);
+    with_queues.advance_to_deadline();
+    assert_eq!(with_queues.now, INTERVAL);
+    assert_eq!(with_queues.examine_all(&settled()), [0, 1, 2]);
+    with_queues.advance_to_deadline();
+    assert_eq!(with_queues.now, 2 * INTERVAL);
+    harness.advance_to_deadline();
+    assert_eq!(harness.examine_all(&settled()), [0; 0]);
+    assert_eq!(harness.scheduler.stats().passes, 1);
+}
+
+#[test]
+fn jitter_is_limited_to_ten_percent() {
     for (jitter, expected) in [(0, 1000), (100, 1100), (-100, 900), (1000, 1100), (37, 1037)] {
-        let mut scheduler = Scheduler::new(Timestamp(0), TIMING, 0);
-        let at = scheduler.deadline().expect("a pass is to come");
-        scheduler.on(at, Event::Touched(QueueId(1)), jitter);
-        assert_eq!(scheduler.order(at), None);
-        let next = scheduler.deadline().expect("a pass is to come");
+        let mut scheduler = Scheduler::new(Timestamp(0), CONFIG, 0);
+        let at = scheduler.deadline().expect("a pass is scheduled");
+        scheduler.on_event(at, Event::QueueChanged(QueueId(1)), jitter);
+        assert_eq!(scheduler.next_task(at), None);
+        let next = scheduler.deadline().expect("a pass is scheduled");
         assert_eq!(next.0 - at.0, INTERVAL / 1000 * expected, "{jitter}");
     }
 }
 
 #[test]
-fn a_trigger_brings_the_pass_nearer_and_further_ones_put_it_off() {
-    let mut bench = Bench::calm(2);
-    bench.on(Event::Trigger);
-    assert_eq!(bench.scheduler.deadline(), Some(Timestamp(bench.now + TRIGGER)));
-    bench.now += TRIGGER - 1;
-    bench.on(Event::Trigger);
-    // What the first one armed is past, and nothing happens.
-    bench.now += 1;
-    assert_eq!(bench.order(), None);
-    bench.wait();
-    assert_eq!(bench.look(&settled()), [0, 1]);
+fn triggers_are_debounced() {
+    let mut harness = Harness::with_settled_queues(2);
+    harness.on_event(Event::Trigger);
+    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + TRIGGER_INTERVAL)));
+    harness.now += TRIGGER_INTERVAL - 1;
+    harness.on_event(Event::Trigger);
+    // The first trigger's deadline has been superseded.
+    harness.now += 1;
+    assert_eq!(harness.next_task(), None);
+    harness.advance_to_deadline();
+    assert_eq!(harness.examine_all(&settled()), [0, 1]);
 }
 
 #[test]
-fn bm_7_a_steady_stream_of_triggers_does_not_put_it_off_for_ever() {
-    let mut bench = Bench::calm(1);
-    let began = bench.now;
-    while bench.order().is_none() {
-        bench.on(Event::Trigger);
-        bench.now += TRIGGER / 4;
-        assert!(bench.now <= began + (PATIENCE + 1) * TRIGGER, "it is never looked at");
+fn debounce_delay_is_bounded() {
+    let mut harness = Harness::with_settled_queues(1);
+    let started = harness.now;
+    while harness.next_task().is_none() {
+        harness.on_event(Event::Trigger);
+        harness.now += TRIGGER_INTERVAL / 4;
+        assert!(
+            harness.now <= started + (MAX_DEBOUNCE_INTERVALS + 1) * TRIGGER_INTERVAL,
+            "the pass was starved"
+        );
     }
-    assert_eq!(bench.now, began + PATIENCE * TRIGGER);
+    assert_eq!(harness.now, started + MAX_DEBOUNCE_INTERVALS * TRIGGER_INTERVAL);
 }
 
 #[test]
-fn bm_10_one_timer_has_one_pass() {
-    let mut bench = Bench::calm(1);
+fn triggers_coalesce_into_one_pass() {
+    let mut harness = Harness::with_settled_queues(1);
     for _ in 0..5 {
-        bench.on(Event::Trigger);
+        harness.on_event(Event::Trigger);
     }
-    bench.wait();
-    assert_eq!(bench.look(&settled()), [0]);
-    assert_eq!(bench.scheduler.deadline(), Some(Timestamp(bench.now + INTERVAL)));
+    harness.advance_to_deadline();
+    assert_eq!(harness.examine_all(&settled()), [0]);
+    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + INTERVAL)));
 }
 
 #[test]
-fn a_queue_that_is_gained_or_touched_is_looked_at_alone() {
-    let mut bench = Bench::calm(3);
-    bench.on(Event::Touched(QueueId(1)));
-    bench.on(Event::Touched(QueueId(9)));
-    bench.now += TRIGGER / 2;
-    // A stream of these does not put it off.
-    bench.on(Event::Touched(QueueId(1)));
-    bench.now += TRIGGER / 2;
-    assert_eq!(bench.look(&settled()), [1]);
-    bench.on(Event::Touched(QueueId(2)));
-    bench.on(Event::NotLed(QueueId(2)));
-    bench.now += TRIGGER;
-    assert_eq!(bench.look(&settled()), [0; 0]);
+fn changed_queue_is_examined_individually() {
+    let mut harness = Harness::with_settled_queues(3);
+    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.on_event(Event::QueueChanged(QueueId(9)));
+    harness.now += TRIGGER_INTERVAL / 2;
+    // Repeated events do not postpone the recheck.
+    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.now += TRIGGER_INTERVAL / 2;
+    assert_eq!(harness.examine_all(&settled()), [1]);
+    harness.on_event(Event::QueueChanged(QueueId(2)));
+    harness.on_event(Event::LeadershipLost(QueueId(2)));
+    harness.now += TRIGGER_INTERVAL;
+    assert_eq!(harness.examine_all(&settled()), [0; 0]);
 }
 
 #[test]
-fn after_a_step_the_queue_is_looked_at_again_soon() {
-    let mut bench = Bench::calm(2);
-    bench.on(Event::Touched(QueueId(1)));
-    bench.wait();
-    assert_eq!(bench.examine(&lacking()), Some(1));
-    assert_eq!(bench.perform(), Some((1, step())));
-    assert_eq!(bench.order(), None);
-    bench.now += 700;
-    bench.finish(1, Outcome::Done);
-    bench.wait();
-    assert_eq!(bench.look(&settled()), [1]);
-    let counts = bench.scheduler.counts();
-    assert_eq!(counts.done, BTreeMap::from([(Kind::Add, 1)]));
+fn queue_is_rechecked_after_step() {
+    let mut harness = Harness::with_settled_queues(2);
+    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.advance_to_deadline();
+    assert_eq!(harness.examine(&below_target()), Some(1));
+    assert_eq!(harness.perform(), Some((1, step())));
+    assert_eq!(harness.next_task(), None);
+    harness.now += 700;
+    harness.finish(1, Outcome::Done);
+    harness.advance_to_deadline();
+    assert_eq!(harness.examine_all(&settled()), [1]);
+    let counts = harness.scheduler.stats();
+    assert_eq!(counts.done, BTreeMap::from([(ActionKind::Add, 1)]));
     assert_eq!(counts.below_target, 0);
 }
 
 #[test]
-fn only_so_many_steps_run_at_once() {
-    let mut bench = Bench::calm(5);
-    bench.on(Event::Now);
+fn concurrency_is_limited() {
+    let mut harness = Harness::with_settled_queues(5);
+    harness.on_event(Event::RunNow);
     let mut running = Vec::new();
-    for _ in 0..TIMING.concurrency {
-        bench.examine(&lacking()).expect("there is room");
-        running.push(bench.perform().expect("its step").0);
+    for _ in 0..CONFIG.concurrency {
+        harness.examine(&below_target()).expect("a slot is free");
+        running.push(harness.perform().expect("a step is ready").0);
     }
-    assert_eq!((bench.order(), &running), (None, &vec![0, 1]), "no room");
-    assert_eq!(bench.scheduler.counts().waiting, 3);
-    bench.now += 7;
-    bench.finish(0, Outcome::Done);
-    assert_eq!(bench.examine(&settled()), Some(2));
-    assert_eq!(bench.examine(&settled()), Some(3));
-    assert_eq!(bench.examine(&settled()), Some(4));
-    assert_eq!(bench.scheduler.counts().running, 1);
+    assert_eq!((harness.next_task(), &running), (None, &vec![0, 1]), "all slots are in use");
+    assert_eq!(harness.scheduler.stats().waiting, 3);
+    harness.now += 7;
+    harness.finish(0, Outcome::Done);
+    assert_eq!(harness.examine(&settled()), Some(2));
+    assert_eq!(harness.examine(&settled()), Some(3));
+    assert_eq!(harness.examine(&settled()), Some(4));
+    assert_eq!(harness.scheduler.stats().running, 1);
     // The pass has ended although a step still runs.
-    assert_eq!(bench.scheduler.counts().last_duration, Some(Millis(7)));
-    assert_eq!(bench.scheduler.counts().passes, 1);
+    assert_eq!(harness.scheduler.stats().last_duration, Some(Millis(7)));
+    assert_eq!(harness.scheduler.stats().passes, 1);
 }
 
 #[test]
-fn a_queue_whose_step_runs_is_left_alone() {
-    let mut bench = Bench::calm(2);
-    bench.on(Event::Now);
-    bench.examine(&lacking());
-    bench.perform();
-    bench.on(Event::Now);
-    assert_eq!(bench.look(&settled()), [1, 1], "one pass after the other");
-    assert_eq!(bench.scheduler.counts().passes, 2);
-    bench.finish(0, Outcome::Done);
-    bench.now += TRIGGER;
-    assert_eq!(bench.look(&settled()), [0]);
+fn queue_with_running_step_is_skipped() {
+    let mut harness = Harness::with_settled_queues(2);
+    harness.on_event(Event::RunNow);
+    harness.examine(&below_target());
+    harness.perform();
+    harness.on_event(Event::RunNow);
+    assert_eq!(harness.examine_all(&settled()), [1, 1], "two consecutive passes");
+    assert_eq!(harness.scheduler.stats().passes, 2);
+    harness.finish(0, Outcome::Done);
+    harness.now += TRIGGER_INTERVAL;
+    assert_eq!(harness.examine_all(&settled()), [0]);
 }
 
 #[test]
-fn bm_15_failures_wait_longer_each_time_and_the_node_is_passed_over() {
-    let mut bench = Bench::calm(2);
-    bench.on(Event::Touched(QueueId(1)));
-    bench.wait();
-    assert_eq!(bench.order(), Some(Order::Examine(QueueId(1))));
+fn failures_back_off_and_avoid_node() {
+    let mut harness = Harness::with_settled_queues(2);
+    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.advance_to_deadline();
+    assert_eq!(harness.next_task(), Some(Task::Examine(QueueId(1))));
     let mut waited = Vec::new();
     for _ in 0..14 {
-        bench.on(Event::Examined(QueueId(1), Box::new(lacking())));
-        bench.perform().expect("its step");
-        bench.finish(1, Outcome::Failed);
-        let failed = bench.now;
-        assert_eq!(bench.scheduler.avoided(Timestamp(failed), QueueId(1)), [NodeId(7)]);
-        assert_eq!(bench.scheduler.avoided(Timestamp(failed), QueueId(0)), []);
-        // A pass looks at the other one meanwhile.
-        bench.on(Event::Trigger);
+        harness.on_event(Event::Examined(QueueId(1), Box::new(below_target())));
+        harness.perform().expect("a step is ready");
+        harness.finish(1, Outcome::Failed);
+        let failed_at = harness.now;
+        assert_eq!(harness.scheduler.avoided(Timestamp(failed_at), QueueId(1)), [NodeId(7)]);
+        assert_eq!(harness.scheduler.avoided(Timestamp(failed_at), QueueId(0)), []);
+        // A pass still examines the other queue during the backoff.
+        harness.on_event(Event::Trigger);
         loop {
-            match bench.order() {
-                None => bench.wait(),
-                Some(Order::Examine(QueueId(0))) => {
-                    bench.on(Event::Examined(QueueId(0), Box::new(settled())));
+            match harness.next_task() {
+                None => harness.advance_to_deadline(),
+                Some(Task::Examine(QueueId(0))) => {
+                    harness.on_event(Event::Examined(QueueId(0), Box::new(settled())));
                 }
-                Some(order) => {
-                    assert_eq!(order, Order::Examine(QueueId(1)));
+                Some(task) => {
+                    assert_eq!(task, Task::Examine(QueueId(1)));
                     break;
                 }
             }
         }
-        waited.push(bench.now - failed);
+        waited.push(harness.now - failed_at);
     }
-    assert_eq!(waited[..3], [TRIGGER, 2 * TRIGGER, 4 * TRIGGER]);
-    assert!(waited.iter().all(|span| *span <= INTERVAL + TRIGGER), "{waited:?}");
-    assert_eq!(bench.scheduler.counts().failed, BTreeMap::from([(Kind::Add, 14)]));
+    assert_eq!(waited[..3], [TRIGGER_INTERVAL, 2 * TRIGGER_INTERVAL, 4 * TRIGGER_INTERVAL]);
+    assert!(waited.iter().all(|span| *span <= INTERVAL + TRIGGER_INTERVAL), "{waited:?}");
+    assert_eq!(harness.scheduler.stats().failed, BTreeMap::from([(ActionKind::Add, 14)]));
 }
 
-/// Waits until queue 1 is looked at and its step begins; others are settled. Gives how long that took.
-fn begins(bench: &mut Bench) -> u64 {
-    let from = bench.now;
+/// Runs until a step starts for queue 1 and returns the elapsed milliseconds. Other queues are
+/// settled.
+fn run_until_step(harness: &mut Harness) -> u64 {
+    let started = harness.now;
     loop {
-        match bench.order() {
-            None => bench.wait(),
-            Some(Order::Examine(queue)) => {
-                let plan = if queue.0 == 1 { lacking() } else { settled() };
-                bench.on(Event::Examined(queue, Box::new(plan)));
+        match harness.next_task() {
+            None => harness.advance_to_deadline(),
+            Some(Task::Examine(queue)) => {
+                let plan = if queue.0 == 1 { below_target() } else { settled() };
+                harness.on_event(Event::Examined(queue, Box::new(plan)));
             }
-            Some(Order::Perform(queue, _)) => {
+            Some(Task::Perform(queue, _)) => {
                 assert_eq!(queue, QueueId(1));
-                return bench.now - from;
+                return harness.now - started;
             }
         }
     }
 }
 
-/// One whose last step for queue 1 has failed so often.
-fn failed(times: u32) -> Bench {
-    let mut bench = Bench::calm(2);
-    bench.on(Event::Touched(QueueId(1)));
-    for time in 0..times {
-        let waited = begins(&mut bench);
-        assert_eq!(waited, TRIGGER << time.saturating_sub(1));
-        bench.finish(1, Outcome::Failed);
+/// A harness in which the step for queue 1 has failed `times` times in a row.
+fn after_failures(times: u32) -> Harness {
+    let mut harness = Harness::with_settled_queues(2);
+    harness.on_event(Event::QueueChanged(QueueId(1)));
+    for attempt in 0..times {
+        let waited = run_until_step(&mut harness);
+        assert_eq!(waited, TRIGGER_INTERVAL << attempt.saturating_sub(1));
+        harness.finish(1, Outcome::Failed);
     }
-    assert_eq!(bench.scheduler.avoided(Timestamp(bench.now), QueueId(1)), [NodeId(7)]);
-    bench
+    assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), [NodeId(7)]);
+    harness
 }
 
 #[test]
-fn what_was_not_begun_has_not_failed() {
-    let mut bench = Bench::calm(2);
-    bench.on(Event::Touched(QueueId(1)));
+fn unstarted_step_is_not_a_failure() {
+    let mut harness = Harness::with_settled_queues(2);
+    harness.on_event(Event::QueueChanged(QueueId(1)));
     for _ in 0..5 {
-        assert_eq!(begins(&mut bench), TRIGGER, "soon");
-        bench.finish(1, Outcome::NotBegun);
-        assert_eq!(bench.scheduler.avoided(Timestamp(bench.now), QueueId(1)), []);
+        assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL, "no backoff");
+        harness.finish(1, Outcome::NotStarted);
+        assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), []);
     }
-    let counts = bench.scheduler.counts();
+    let counts = harness.scheduler.stats();
     assert_eq!((counts.failed, counts.done), (BTreeMap::new(), BTreeMap::new()));
-    // Nor does it end what others have failed with.
-    let mut bench = failed(4);
-    assert_eq!(begins(&mut bench), TRIGGER << 3);
-    bench.finish(1, Outcome::NotBegun);
-    assert_eq!(begins(&mut bench), TRIGGER);
-    bench.finish(1, Outcome::Failed);
-    assert_eq!(begins(&mut bench), TRIGGER << 4);
+    // An unstarted step does not reset the failure count either.
+    let mut harness = after_failures(4);
+    assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL << 3);
+    harness.finish(1, Outcome::NotStarted);
+    assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL);
+    harness.finish(1, Outcome::Failed);
+    assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL << 4);
 }
 
 #[test]
-fn what_failed_is_forgotten_when_its_cause_may_be_gone() {
-    for (event, expected) in
-        [(Event::Now, 0), (Event::Reloaded(TIMING), TRIGGER), (Event::Up(NodeId(7)), TRIGGER)]
-    {
-        let mut bench = failed(6);
-        bench.now += 1;
-        bench.on(event.clone());
-        assert_eq!(bench.scheduler.avoided(Timestamp(bench.now), QueueId(1)), [], "{event:?}");
-        assert!(begins(&mut bench) <= expected, "{event:?}");
-        // If it fails again it is the first time.
-        bench.finish(1, Outcome::Failed);
-        assert_eq!(begins(&mut bench), TRIGGER, "{event:?}");
+fn backoff_resets_on_request_reload_or_node_up() {
+    for (event, expected) in [
+        (Event::RunNow, 0),
+        (Event::Reloaded(CONFIG), TRIGGER_INTERVAL),
+        (Event::NodeUp(NodeId(7)), TRIGGER_INTERVAL),
+    ] {
+        let mut harness = after_failures(6);
+        harness.now += 1;
+        harness.on_event(event.clone());
+        assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), [], "{event:?}");
+        assert!(run_until_step(&mut harness) <= expected, "{event:?}");
+        // The next failure starts at the minimum backoff.
+        harness.finish(1, Outcome::Failed);
+        assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL, "{event:?}");
     }
 }
 
 #[test]
-fn a_node_that_is_there_again_ends_only_what_failed_on_it() {
-    let mut bench = failed(6);
-    bench.on(Event::Up(NodeId(8)));
-    assert_eq!(bench.scheduler.avoided(Timestamp(bench.now), QueueId(1)), [NodeId(7)]);
-    assert_eq!(begins(&mut bench), TRIGGER << 5);
+fn unrelated_node_up_keeps_backoff() {
+    let mut harness = after_failures(6);
+    harness.on_event(Event::NodeUp(NodeId(8)));
+    assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), [NodeId(7)]);
+    assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL << 5);
 }
 
 #[test]
-fn what_passes_by_itself_is_looked_at_again_soon_and_what_does_not_is_not() {
-    for (refusal, soon) in [
-        (Refusal::Changing, true),
-        (Refusal::Unconfirmed, true),
-        (Refusal::LogTooLarge { bytes: 2, limit: 1 }, true),
-        (Refusal::NoCandidate { size: 2, target: 3 }, false),
+fn only_transient_skips_are_rechecked() {
+    for (skip_reason, soon) in [
+        (SkipReason::Changing, true),
+        (SkipReason::Unconfirmed, true),
+        (SkipReason::LogTooLarge { bytes: 2, limit: 1 }, true),
+        (SkipReason::NoCandidate { size: 2, target: 3 }, false),
     ] {
-        let mut bench = Bench::calm(3);
-        bench.on(Event::Touched(QueueId(1)));
-        bench.wait();
-        let kind = refusal.kind();
-        assert_eq!(bench.look(&stuck(refusal)), [1]);
-        let counts = bench.scheduler.counts();
+        let mut harness = Harness::with_settled_queues(3);
+        harness.on_event(Event::QueueChanged(QueueId(1)));
+        harness.advance_to_deadline();
+        let kind = skip_reason.kind();
+        assert_eq!(harness.examine_all(&blocked_plan(skip_reason)), [1]);
+        let counts = harness.scheduler.stats();
         assert_eq!(counts.blocked, BTreeMap::from([(kind, 1)]));
         assert_eq!(counts.below_target, 1);
-        bench.now += TRIGGER;
-        assert_eq!(bench.look(&settled()), if soon { vec![1] } else { vec![] });
+        harness.now += TRIGGER_INTERVAL;
+        assert_eq!(harness.examine_all(&settled()), if soon { vec![1] } else { vec![] });
     }
 }
 
 #[test]
-fn switched_off_it_does_nothing_and_switched_on_it_looks_at_all() {
-    let off = Timing { enabled: false, ..TIMING };
-    let mut bench = Bench::new(off);
-    for event in [Event::Led(QueueId(4)), Event::Trigger, Event::Now, Event::Touched(QueueId(4))] {
-        bench.on(event);
-        assert_eq!((bench.scheduler.deadline(), bench.order()), (None, None));
+fn disabled_scheduler_is_idle_until_enabled() {
+    let off = SchedulerConfig { enabled: false, ..CONFIG };
+    let mut harness = Harness::new(off);
+    for event in [
+        Event::LeadershipGained(QueueId(4)),
+        Event::Trigger,
+        Event::RunNow,
+        Event::QueueChanged(QueueId(4)),
+    ] {
+        harness.on_event(event);
+        assert_eq!((harness.scheduler.deadline(), harness.next_task()), (None, None));
     }
-    bench.on(Event::Reloaded(TIMING));
-    bench.wait();
-    assert_eq!(bench.now, TRIGGER);
-    let blocked = stuck(Refusal::NoCandidate { size: 2, target: 3 });
-    assert_eq!(bench.look(&blocked), [4]);
-    bench.on(Event::Now);
-    bench.on(Event::Reloaded(off));
-    assert_eq!((bench.scheduler.deadline(), bench.order()), (None, None));
-    assert_eq!(bench.scheduler.counts().blocked, BTreeMap::<refusal::Kind, u64>::new());
+    harness.on_event(Event::Reloaded(CONFIG));
+    harness.advance_to_deadline();
+    assert_eq!(harness.now, TRIGGER_INTERVAL);
+    let blocked = blocked_plan(SkipReason::NoCandidate { size: 2, target: 3 });
+    assert_eq!(harness.examine_all(&blocked), [4]);
+    harness.on_event(Event::RunNow);
+    harness.on_event(Event::Reloaded(off));
+    assert_eq!((harness.scheduler.deadline(), harness.next_task()), (None, None));
+    assert_eq!(harness.scheduler.stats().blocked, BTreeMap::<skip_reason::SkipKind, u64>::new());
 }
 
 #[test]
-fn bm_16_a_queue_that_goes_while_something_is_done_for_it_is_no_matter() {
-    let mut bench = Bench::calm(1);
-    bench.on(Event::Now);
-    assert_eq!(bench.examine(&lacking()), Some(0));
-    bench.perform().expect("its step");
-    bench.on(Event::NotLed(QueueId(0)));
-    bench.finish(0, Outcome::Failed);
-    bench.on(Event::Led(QueueId(0)));
-    bench.wait();
-    assert_eq!(bench.examine(&settled()), Some(0));
-    // Gone between the order and the answer.
-    bench.on(Event::Now);
-    assert_eq!(bench.order(), Some(Order::Examine(QueueId(0))));
-    bench.on(Event::NotLed(QueueId(0)));
-    bench.on(Event::Examined(QueueId(0), Box::new(lacking())));
-    assert_eq!(bench.order(), None);
-    assert_eq!(bench.scheduler.counts().waiting, 0);
+fn queue_removal_during_task_is_tolerated() {
+    let mut harness = Harness::with_settled_queues(1);
+    harness.on_event(Event::RunNow);
+    assert_eq!(harness.examine(&below_target()), Some(0));
+    harness.perform().expect("a step is ready");
+    harness.on_event(Event::LeadershipLost(QueueId(0)));
+    harness.finish(0, Outcome::Failed);
+    harness.on_event(Event::LeadershipGained(QueueId(0)));
+    harness.advance_to_deadline();
+    assert_eq!(harness.examine(&settled()), Some(0));
+    // The queue is removed while it is being examined.
+    harness.on_event(Event::RunNow);
+    assert_eq!(harness.next_task(), Some(Task::Examine(QueueId(0))));
+    harness.on_event(Event::LeadershipLost(QueueId(0)));
+    harness.on_event(Event::Examined(QueueId(0), Box::new(below_target())));
+    assert_eq!(harness.next_task(), None);
+    assert_eq!(harness.scheduler.stats().waiting, 0);
 }
 
-/// A leader may change between the beginning of a pass and its turn.
+/// Leadership may change between the start of a pass and the queue's examination.
 #[test]
-fn a_queue_that_is_led_elsewhere_by_the_time_it_is_looked_at_keeps_no_place() {
-    let mut bench = Bench::calm(8);
-    bench.on(Event::Now);
-    // More of them than there are places.
+fn leadership_loss_frees_concurrency_slot() {
+    let mut harness = Harness::with_settled_queues(8);
+    harness.on_event(Event::RunNow);
+    // Lose more queues than there are slots.
     for _ in 0..5 {
-        let Some(Order::Examine(queue)) = bench.order() else { panic!("there are more") };
-        bench.on(Event::NotLed(queue));
+        let Some(Task::Examine(queue)) = harness.next_task() else {
+            panic!("expected an Examine task")
+        };
+        harness.on_event(Event::LeadershipLost(queue));
     }
-    assert_eq!(bench.look(&settled()), [5, 6, 7]);
-    assert_eq!(bench.scheduler.counts().passes, 1, "it has ended");
-    bench.on(Event::Now);
-    assert_eq!(bench.look(&settled()), [5, 6, 7]);
-    assert_eq!(bench.scheduler.counts().passes, 2);
+    assert_eq!(harness.examine_all(&settled()), [5, 6, 7]);
+    assert_eq!(harness.scheduler.stats().passes, 1, "the pass has finished");
+    harness.on_event(Event::RunNow);
+    assert_eq!(harness.examine_all(&settled()), [5, 6, 7]);
+    assert_eq!(harness.scheduler.stats().passes, 2);
 }
 
-/// M9's pure half: ten thousand queues without anything to do.
 #[test]
-fn a_pass_over_many_queues_is_one_order_each() {
-    let mut bench = Bench::calm(10_000);
-    bench.on(Event::Now);
+fn pass_issues_one_task_per_settled_queue() {
+    let mut harness = Harness::with_settled_queues(10_000);
+    harness.on_event(Event::RunNow);
     let plan = settled();
-    assert_eq!(bench.look(&plan).len(), 10_000);
-    let counts = bench.scheduler.counts();
+    assert_eq!(harness.examine_all(&plan).len(), 10_000);
+    let counts = harness.scheduler.stats();
     assert_eq!((counts.passes, counts.queues, counts.examined), (1, 10_000, 20_000));
-    assert_eq!(bench.scheduler.deadline(), Some(Timestamp(bench.now + INTERVAL)));
+    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + INTERVAL)));
 }

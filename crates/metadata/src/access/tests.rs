@@ -1,18 +1,18 @@
-//! Logins and permissions.
+//! Tests for authentication and authorization.
 
 use crate::access::{LoginRefusal, Right, password};
 use crate::command::{Command, DeclareExchange, DeclareQueue};
+use crate::fixture::{StateExt, exchange, queue, state, table, text, to_queue};
 use crate::objects::permission::TopicPermission;
 use crate::objects::user::{HashingAlgorithm, User};
-use crate::scene::{Act, exchange, queue, state, table, text, to_queue};
 use crate::state::State;
 
-fn refused<T: std::fmt::Debug>(result: Result<T, crate::refusal::Refusal>) -> String {
+fn refusal_text<T: std::fmt::Debug>(result: Result<T, crate::refusal::Refusal>) -> String {
     result.unwrap_err().to_string()
 }
 
 #[test]
-fn passwords() {
+fn password_hashes_match_rabbitmq_and_verify() {
     let salt = [0x90, 0x8d, 0xc6, 0x0a];
     // From RabbitMQ's documentation of password hashes.
     let documented = password::hash(HashingAlgorithm::Sha256, salt, b"test12");
@@ -25,18 +25,18 @@ fn passwords() {
             hashing_algorithm: algorithm,
             tags: vec![],
         };
-        assert!(password::is_right(&user, b"pw"));
-        assert!(!password::is_right(&user, b"pW"));
-        assert!(!password::is_right(&user, b""));
+        assert!(password::verify(&user, b"pw"));
+        assert!(!password::verify(&user, b"pW"));
+        assert!(!password::verify(&user, b""));
         for password_hash in ["", "x", "AAAA", "AAAAAA=="] {
             let user = User { password_hash: password_hash.into(), ..user.clone() };
-            assert!(!password::is_right(&user, b"pw") && !password::is_right(&user, b""));
+            assert!(!password::verify(&user, b"pw") && !password::verify(&user, b""));
         }
     }
 }
 
 #[test]
-fn logins() {
+fn login_checks_password_and_loopback() {
     let state = state();
     let loopback = ["guest".to_owned()];
     let login = |user, password: &str, local| {
@@ -52,65 +52,67 @@ fn logins() {
 }
 
 #[test]
-fn opening_a_vhost() {
+fn opening_vhost_requires_permission() {
     let mut state = state();
     state.add_user("u", "", "", "");
     assert!(state.access("u", "/").is_ok());
-    assert_eq!(refused(state.access("u", "v")), "NOT_ALLOWED - vhost v not found");
+    assert_eq!(refusal_text(state.access("u", "v")), "NOT_ALLOWED - vhost v not found");
     let (vhost, user) = ("/".into(), "u".into());
     state.apply(Command::DeletePermission { vhost, user }).unwrap();
     assert_eq!(
-        refused(state.access("u", "/")),
+        refusal_text(state.access("u", "/")),
         "NOT_ALLOWED - access to vhost '/' refused for user 'u'"
     );
 }
 
 #[test]
-fn rights() {
+fn operations_require_matching_rights() {
     let mut state = state();
     state.add_user("u", "^u-", "^u-", "^u-");
     let access = Some(&state.access("u", "/").unwrap()).cloned();
     let access = access.as_ref();
-    let of = "in vhost '/' refused for user 'u'";
+    let suffix = "in vhost '/' refused for user 'u'";
     assert_eq!(
-        refused(state.check_declare_queue(&queue("q"), access)),
-        format!("ACCESS_REFUSED - configure access to queue 'q' {of}")
+        refusal_text(state.check_declare_queue(&queue("q"), access)),
+        format!("ACCESS_REFUSED - configure access to queue 'q' {suffix}")
     );
     assert_eq!(
-        refused(state.check_declare_exchange(&exchange("e", "direct"), access)),
-        format!("ACCESS_REFUSED - configure access to exchange 'e' {of}")
+        refusal_text(state.check_declare_exchange(&exchange("e", "direct"), access)),
+        format!("ACCESS_REFUSED - configure access to exchange 'e' {suffix}")
     );
     assert_eq!(
-        refused(state.check_use_queue("/", "none", None, access)),
-        format!("ACCESS_REFUSED - read access to queue 'none' {of}")
+        refusal_text(state.check_use_queue("/", "none", None, access)),
+        format!("ACCESS_REFUSED - read access to queue 'none' {suffix}")
     );
     assert_eq!(
-        refused(state.check_bind(&to_queue("e", "", "q"), None, access)),
-        format!("ACCESS_REFUSED - write access to queue 'q' {of}")
+        refusal_text(state.check_bind(&to_queue("e", "", "q"), None, access)),
+        format!("ACCESS_REFUSED - write access to queue 'q' {suffix}")
     );
     assert_eq!(
-        refused(state.check_bind(&to_queue("e", "", "u-q"), None, access)),
-        format!("ACCESS_REFUSED - read access to exchange 'e' {of}")
+        refusal_text(state.check_bind(&to_queue("e", "", "u-q"), None, access)),
+        format!("ACCESS_REFUSED - read access to exchange 'e' {suffix}")
     );
     assert_eq!(
-        refused(access.unwrap().check_exchange(Right::Write, "")),
-        format!("ACCESS_REFUSED - write access to exchange 'amq.default' {of}")
+        refusal_text(access.unwrap().check_exchange(Right::Write, "")),
+        format!("ACCESS_REFUSED - write access to exchange 'amq.default' {suffix}")
     );
     let arguments = table([("x-dead-letter-exchange", text(""))]);
     assert_eq!(
-        refused(state.check_declare_queue(&DeclareQueue { arguments, ..queue("u-q") }, access)),
-        format!("ACCESS_REFUSED - write access to exchange 'amq.default' {of}")
+        refusal_text(
+            state.check_declare_queue(&DeclareQueue { arguments, ..queue("u-q") }, access)
+        ),
+        format!("ACCESS_REFUSED - write access to exchange 'amq.default' {suffix}")
     );
     let arguments = table([("alternate-exchange", text("foo"))]);
     let declare = DeclareExchange { arguments, ..exchange("u-x", "direct") };
     assert_eq!(
-        refused(state.check_declare_exchange(&declare, access)),
-        format!("ACCESS_REFUSED - write access to exchange 'foo' {of}")
+        refusal_text(state.check_declare_exchange(&declare, access)),
+        format!("ACCESS_REFUSED - write access to exchange 'foo' {suffix}")
     );
 }
 
 #[test]
-fn case_096_any_right_is_enough_for_passive_declares() {
+fn any_right_allows_passive_declare() {
     let mut state = state();
     state.add_queue("q");
     let passive = |state: &State| {
@@ -125,13 +127,13 @@ fn case_096_any_right_is_enough_for_passive_declares() {
     }
     state.add_user("u", "", "", "");
     assert_eq!(
-        refused(passive(&state)),
+        refusal_text(passive(&state)),
         "ACCESS_REFUSED - configure access to queue 'q' in vhost '/' refused for user 'u'"
     );
 }
 
 #[test]
-fn case_098_placeholders_are_escaped() {
+fn topic_placeholders_are_escaped() {
     let mut state = state();
     state.add_exchange("t", "topic");
     state.add_queue("q");
@@ -151,19 +153,19 @@ fn case_098_placeholders_are_escaped() {
     assert_eq!(access.check_topic(Right::Write, "t", "a.*.x"), Ok(()));
     assert_eq!(access.check_topic(Right::Write, "other", "abc.x"), Ok(()));
     assert_eq!(
-        refused(access.check_topic(Right::Write, "t", "abc.x")),
+        refusal_text(access.check_topic(Right::Write, "t", "abc.x")),
         "ACCESS_REFUSED - write access to topic 'abc.x' in exchange 't' in vhost '/' refused for \
          user 'a.*'"
     );
     assert_eq!(
-        refused(state.check_bind(&to_queue("t", "abc.x", "q"), None, Some(&access))),
+        refusal_text(state.check_bind(&to_queue("t", "abc.x", "q"), None, Some(&access))),
         "ACCESS_REFUSED - read access to topic 'abc.x' in exchange 't' in vhost '/' refused for \
          user 'a.*'"
     );
 }
 
 #[test]
-fn bad_expressions_are_refused() {
+fn invalid_permission_pattern_is_refused() {
     let mut state = state();
     let permission = crate::objects::permission::Permission {
         vhost: "/".into(),
@@ -172,6 +174,6 @@ fn bad_expressions_are_refused() {
         write: String::new(),
         read: String::new(),
     };
-    let refusal = state.refused(Command::PutPermission(permission));
-    assert_eq!(refusal.kind, crate::refusal::Kind::Invalid);
+    let refusal = state.expect_refusal(Command::PutPermission(permission));
+    assert_eq!(refusal.kind, crate::refusal::RefusalKind::Invalid);
 }

@@ -1,4 +1,4 @@
-//! Topic permissions: expressions over routing keys with placeholders.
+//! Topic permissions: routing key patterns with placeholders.
 
 use std::sync::Arc;
 
@@ -17,9 +17,13 @@ pub(crate) struct CompiledTopicPermission {
 impl CompiledTopicPermission {
     pub(crate) fn new(permission: Arc<TopicPermission>) -> Self {
         let matcher = |expression: &str| {
-            // What was valid with the placeholders may not be with the values; then nobody may.
-            Matcher::permission(&expand(expression, &permission.user, &permission.vhost))
-                .unwrap_or(Matcher::NOTHING)
+            // Expansion can make a valid pattern invalid. Deny all keys in that case.
+            Matcher::permission(&expand_placeholders(
+                expression,
+                &permission.user,
+                &permission.vhost,
+            ))
+            .unwrap_or(Matcher::NOTHING)
         };
         let (write, read) = (matcher(&permission.write), matcher(&permission.read));
         Self { permission, write, read }
@@ -36,6 +40,6 @@ impl CompiledTopicPermission {
 
 /// Replaces `{username}` and `{vhost}` by the values, escaped: a user named `a.*` must not match
 /// the keys of a user named `abc`.
-fn expand(expression: &str, user: &str, vhost: &str) -> String {
+fn expand_placeholders(expression: &str, user: &str, vhost: &str) -> String {
     expression.replace("{username}", &escape(user)).replace("{vhost}", &escape(vhost))
 }

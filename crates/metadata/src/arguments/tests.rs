@@ -1,4 +1,4 @@
-//! Tables of every kind of value.
+//! Property tests for field tables with every value type.
 
 use amq_protocol_types::{
     AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString,
@@ -6,10 +6,10 @@ use amq_protocol_types::{
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
 
-use crate::arguments::{canonical, equal, value_equal};
+use crate::arguments::{canonical, tables_equal, values_equal};
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Holder {
+struct Wrapper {
     #[serde(default, with = "crate::arguments::text")]
     table: FieldTable,
 }
@@ -51,31 +51,31 @@ fn fields(value: impl Strategy<Value = AMQPValue>) -> impl Strategy<Value = Fiel
 
 proptest! {
     #[test]
-    fn records_bring_tables_back_exactly(table in fields(value())) {
-        let json = serde_json::to_string(&Holder { table: table.clone() }).unwrap();
-        let read: Holder = serde_json::from_str(&json).unwrap();
-        // Not a number is not equal to itself, so the texts are compared.
-        prop_assert_eq!(format!("{:?}", read.table), format!("{table:?}"));
-        prop_assert!(equal(&read.table, &table));
+    fn tables_round_trip_exactly(table in fields(value())) {
+        let json = serde_json::to_string(&Wrapper { table: table.clone() }).unwrap();
+        let decoded: Wrapper = serde_json::from_str(&json).unwrap();
+        // Compare the debug output, because NaN is not equal to itself.
+        prop_assert_eq!(format!("{:?}", decoded.table), format!("{table:?}"));
+        prop_assert!(tables_equal(&decoded.table, &table));
     }
 
     #[test]
-    fn canonical_texts_are_equal_exactly_for_equal_tables(
-        one in fields(value()),
-        other in fields(value()),
+    fn canonical_form_agrees_with_equality(
+        left in fields(value()),
+        right in fields(value()),
     ) {
-        prop_assert_eq!(canonical(&one) == canonical(&other), equal(&one, &other));
-        prop_assert!(equal(&one, &one));
+        prop_assert_eq!(canonical(&left) == canonical(&right), tables_equal(&left, &right));
+        prop_assert!(tables_equal(&left, &left));
     }
 
     #[test]
-    fn damaged_texts_are_refused_without_a_panic(text in "[A-Za-z0-9+/=]{0,40}") {
-        drop(serde_json::from_str::<Holder>(&format!("{{\"table\":\"{text}\"}}")));
+    fn corrupt_input_does_not_panic(text in "[A-Za-z0-9+/=]{0,40}") {
+        drop(serde_json::from_str::<Wrapper>(&format!("{{\"table\":\"{text}\"}}")));
     }
 }
 
 #[test]
-fn integers_of_any_width() {
+fn integer_equality_ignores_width() {
     let values = [
         AMQPValue::ShortShortInt(5),
         AMQPValue::ShortShortUInt(5),
@@ -85,11 +85,11 @@ fn integers_of_any_width() {
         AMQPValue::LongUInt(5),
         AMQPValue::LongLongInt(5),
     ];
-    for one in &values {
-        for other in &values {
-            assert!(value_equal(one, other));
+    for left in &values {
+        for right in &values {
+            assert!(values_equal(left, right));
         }
-        assert!(!value_equal(one, &AMQPValue::Timestamp(5)));
-        assert!(!value_equal(one, &AMQPValue::Double(5.0)));
+        assert!(!values_equal(left, &AMQPValue::Timestamp(5)));
+        assert!(!values_equal(left, &AMQPValue::Double(5.0)));
     }
 }

@@ -1,4 +1,4 @@
-//! The arguments of a new queue: which there are, and what they may be.
+//! Validation of `queue.declare` arguments.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 
@@ -6,12 +6,12 @@ use crate::arguments;
 use crate::objects::queue::QueueKind;
 use crate::refusal::Refusal;
 
-/// The longest time that an argument can name: ten years.
-const MILLIS_MAX: i64 = 10 * 365 * 24 * 3600 * 1000;
+/// Maximum value of a duration argument: ten years.
+const MAX_DURATION_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
 
-/// The arguments that a redeclaration compares, in RabbitMQ's order. Others are kept and shown but
-/// not compared.
-pub(super) const COMPARED: &[&str] = &[
+/// The arguments compared on redeclaration, in RabbitMQ's order. Other arguments are stored and
+/// listed but not compared.
+pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
     "x-expires",
     "x-message-ttl",
     "x-dead-letter-exchange",
@@ -34,22 +34,20 @@ pub(super) const COMPARED: &[&str] = &[
     "x-delayed-retry-type",
     "x-delayed-retry-min",
     "x-delayed-retry-max",
-    JOURNAL,
+    JOURNAL_KEY,
 ];
 
-/// The argument, and the key of policies, that names a queue's journal.
-pub(super) const JOURNAL: &str = "x-journal";
+/// The argument and policy key that selects a queue's named journal.
+pub(super) const JOURNAL_KEY: &str = "x-journal";
 
-/// Arguments that only streams have.
-const OF_STREAMS: &[&str] = &[
+const STREAM_ONLY_KEYS: &[&str] = &[
     "x-max-age",
     "x-stream-max-segment-size-bytes",
     "x-stream-filter-size-bytes",
     "x-initial-cluster-size",
 ];
 
-/// Arguments that only quorum queues have.
-const OF_QUORUM: &[&str] = &[
+const QUORUM_ONLY_KEYS: &[&str] = &[
     "x-dead-letter-strategy",
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
@@ -60,14 +58,13 @@ const OF_QUORUM: &[&str] = &[
     "x-delayed-retry-max",
 ];
 
-/// Arguments that only classic queues have.
-const OF_CLASSIC: &[&str] =
-    &["x-max-priority", "x-queue-mode", "x-queue-version", "x-queue-master-locator", JOURNAL];
+const CLASSIC_ONLY_KEYS: &[&str] =
+    &["x-max-priority", "x-queue-mode", "x-queue-version", "x-queue-master-locator", JOURNAL_KEY];
 
-/// The check of one argument; the error is RabbitMQ's term, printed.
-type Check = fn(&AMQPValue, &FieldTable) -> Result<(), String>;
+/// Validates one argument. The error is the Erlang term that RabbitMQ would print.
+type Validator = fn(&AMQPValue, &FieldTable) -> Result<(), String>;
 
-const CHECKS: &[(&str, Check)] = &[
+const VALIDATORS: &[(&str, Validator)] = &[
     ("x-expires", check_expires),
     ("x-message-ttl", check_ttl),
     ("x-dead-letter-exchange", check_string),
@@ -89,45 +86,45 @@ const CHECKS: &[(&str, Check)] = &[
     ("x-delayed-retry-type", check_retry),
     ("x-delayed-retry-min", check_ttl),
     ("x-delayed-retry-max", check_ttl),
-    (JOURNAL, check_string),
+    (JOURNAL_KEY, check_string),
 ];
 
-/// The type that arguments ask for, which were checked.
-pub(crate) fn kind(table: &FieldTable) -> QueueKind {
+/// Returns the queue type requested by validated arguments. Defaults to classic.
+pub(crate) fn requested_kind(table: &FieldTable) -> QueueKind {
     arguments::string(table, "x-queue-type")
         .and_then(|name| QueueKind::parse(&name))
         .unwrap_or(QueueKind::Classic)
 }
 
-/// Whether queues of this type have the argument, or it is of nobody.
-pub(super) fn is_known(kind: QueueKind, key: &str) -> bool {
-    !foreign_to(kind).any(|foreign| *foreign == key)
+/// Returns `false` if the argument is specific to another queue type. Unknown arguments are
+/// allowed.
+pub(super) fn is_allowed(kind: QueueKind, key: &str) -> bool {
+    !unsupported_keys(kind).any(|unsupported| *unsupported == key)
 }
 
-fn foreign_to(kind: QueueKind) -> impl Iterator<Item = &'static &'static str> {
-    let of_the_other = match kind {
-        QueueKind::Classic => OF_QUORUM,
-        QueueKind::Quorum => OF_CLASSIC,
+fn unsupported_keys(kind: QueueKind) -> impl Iterator<Item = &'static &'static str> {
+    let other_type_keys = match kind {
+        QueueKind::Classic => QUORUM_ONLY_KEYS,
+        QueueKind::Quorum => CLASSIC_ONLY_KEYS,
     };
-    of_the_other.iter().chain(OF_STREAMS)
+    other_type_keys.iter().chain(STREAM_ONLY_KEYS)
 }
 
-/// Whether arguments ask for this type. Without one they fit every queue: what the virtual host's
-/// default is may have changed since.
-pub(super) fn ask_for(table: &FieldTable, kind: QueueKind) -> bool {
+/// Whether `x-queue-type` matches `kind`. A missing argument matches any queue, because the vhost's
+/// default type may have changed since the queue was declared.
+pub(super) fn matches_kind(table: &FieldTable, kind: QueueKind) -> bool {
     if !table.contains_key("x-queue-type") {
         return true;
     }
     arguments::string(table, "x-queue-type").is_some_and(|name| name == kind.as_str())
 }
 
-/// Whether this node can make queues of that type.
 pub(super) fn is_supported_type(name: &str) -> bool {
     QueueKind::parse(name).is_some()
 }
 
-/// Checks the type, then the values of the arguments that it knows, then that there are none of
-/// other types.
+/// Validates the queue type, then the values of known arguments, and finally rejects arguments of
+/// other queue types.
 pub(super) fn check(object: &str, table: &FieldTable) -> Result<(), Refusal> {
     let invalid = |key: &str, error: String| {
         Refusal::precondition(format!("invalid arg '{key}' for {object}: {error}"))
@@ -135,14 +132,14 @@ pub(super) fn check(object: &str, table: &FieldTable) -> Result<(), Refusal> {
     if let Some(value) = table.inner().get("x-queue-type") {
         check_type(value).map_err(|error| invalid("x-queue-type", error))?;
     }
-    let kind = kind(table);
-    for (key, check) in CHECKS.iter().filter(|(key, _)| is_known(kind, key)) {
+    let kind = requested_kind(table);
+    for (key, check) in VALIDATORS.iter().filter(|(key, _)| is_allowed(kind, key)) {
         if let Some(value) = table.inner().get(*key) {
             check(value, table).map_err(|error| invalid(key, error))?;
         }
     }
     for (key, _) in table {
-        if !is_known(kind, key.as_str()) {
+        if !is_allowed(kind, key.as_str()) {
             return Err(Refusal::precondition(format!(
                 "invalid arg '{key}' for {object} of queue type rabbit_{kind}_queue"
             )));
@@ -152,8 +149,8 @@ pub(super) fn check(object: &str, table: &FieldTable) -> Result<(), Refusal> {
 }
 
 fn check_type(value: &AMQPValue) -> Result<(), String> {
-    let name = text(value)?;
-    // The empty name stands for the default, and is kept as it is.
+    let name = require_string(value)?;
+    // An empty name selects the default type and is stored unchanged.
     if name.is_empty() || is_supported_type(&name) {
         Ok(())
     } else {
@@ -162,47 +159,47 @@ fn check_type(value: &AMQPValue) -> Result<(), String> {
 }
 
 fn check_expires(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match integer(value)? {
+    match require_integer(value)? {
         0 => Err("{value_zero,0}".into()),
         millis => check_millis(millis),
     }
 }
 
 fn check_ttl(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    check_millis(integer(value)?)
+    check_millis(require_integer(value)?)
 }
 
 fn check_consumer_timeout(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    check_millis(integer(value)?)
+    check_millis(require_integer(value)?)
 }
 
 fn check_millis(millis: i64) -> Result<(), String> {
-    if millis > MILLIS_MAX {
+    if millis > MAX_DURATION_MS {
         return Err(format!("{{value_too_large,{millis}}}"));
     }
-    not_negative(millis).map(drop)
+    require_non_negative(millis).map(drop)
 }
 
 fn check_count(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    not_negative(integer(value)?).map(drop)
+    require_non_negative(require_integer(value)?).map(drop)
 }
 
 fn check_priority(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    let priority = not_negative(integer(value)?)?;
+    let priority = require_non_negative(require_integer(value)?)?;
     if priority > 255 { Err(format!("{{max_value_exceeded,{priority}}}")) } else { Ok(()) }
 }
 
-/// Any number: a negative one means no limit.
+/// Accepts any integer; a negative value means unlimited.
 fn check_delivery_limit(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    integer(value).map(drop)
+    require_integer(value).map(drop)
 }
 
 fn check_string(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    text(value).map(drop)
+    require_string(value).map(drop)
 }
 
 fn check_dead_letter_key(value: &AMQPValue, table: &FieldTable) -> Result<(), String> {
-    text(value)?;
+    require_string(value)?;
     if table.contains_key("x-dead-letter-exchange") {
         Ok(())
     } else {
@@ -211,40 +208,40 @@ fn check_dead_letter_key(value: &AMQPValue, table: &FieldTable) -> Result<(), St
 }
 
 fn check_overflow(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    let name = text(value)?;
+    let name = require_string(value)?;
     crate::effective::Overflow::parse(&name).map(drop).ok_or_else(|| "invalid_overflow".into())
 }
 
 fn check_group_size(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match not_negative(integer(value)?)? {
+    match require_non_negative(require_integer(value)?)? {
         0 => Err("{value_zero,0}".into()),
         _ => Ok(()),
     }
 }
 
 fn check_strategy(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match &*text(value)? {
+    match &*require_string(value)? {
         "at-most-once" | "at-least-once" => Ok(()),
         _ => Err("invalid_dlx_strategy".into()),
     }
 }
 
 fn check_retry(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match &*text(value)? {
+    match &*require_string(value)? {
         "disabled" | "failed" | "returned" | "all" => Ok(()),
         _ => Err("invalid_delayed_retry_type".into()),
     }
 }
 
 fn check_locator(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match &*text(value)? {
+    match &*require_string(value)? {
         "client-local" | "balanced" => Ok(()),
         _ => Err("invalid_queue_locator_arg".into()),
     }
 }
 
 fn check_version(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match not_negative(integer(value)?)? {
+    match require_non_negative(require_integer(value)?)? {
         2 => Ok(()),
         other => Err(format!("\"unsupported queue version '{other}'\"")),
     }
@@ -253,26 +250,26 @@ fn check_version(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
 fn check_boolean(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
     match value {
         AMQPValue::Boolean(_) => Ok(()),
-        other => Err(unacceptable(other)),
+        other => Err(unacceptable_type(other)),
     }
 }
 
-fn integer(value: &AMQPValue) -> Result<i64, String> {
-    arguments::integer_of(value)
+fn require_integer(value: &AMQPValue) -> Result<i64, String> {
+    arguments::as_integer(value)
         .ok_or_else(|| format!("\"expected integer, got {}\"", arguments::type_name(value)))
 }
 
-fn text(value: &AMQPValue) -> Result<String, String> {
+fn require_string(value: &AMQPValue) -> Result<String, String> {
     match value {
-        AMQPValue::LongString(_) | AMQPValue::ShortString(_) => Ok(arguments::shown(value)),
-        other => Err(unacceptable(other)),
+        AMQPValue::LongString(_) | AMQPValue::ShortString(_) => Ok(arguments::format_value(value)),
+        other => Err(unacceptable_type(other)),
     }
 }
 
-fn not_negative(value: i64) -> Result<i64, String> {
+fn require_non_negative(value: i64) -> Result<i64, String> {
     if value < 0 { Err(format!("{{value_negative,{value}}}")) } else { Ok(value) }
 }
 
-fn unacceptable(value: &AMQPValue) -> String {
+fn unacceptable_type(value: &AMQPValue) -> String {
     format!("{{unacceptable_type,{}}}", arguments::type_name(value))
 }

@@ -1,32 +1,31 @@
-//! Binding and unbinding.
+//! Validation of bind and unbind requests.
 
 use amq_protocol_types::AMQPValue;
 use model::id::ConnectionId;
 
 use crate::access::{Access, Right};
-use crate::arguments;
 use crate::checks::check_not_default_exchange;
-use crate::checks::queue::locked;
+use crate::checks::queue::resource_locked;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::{Exchange, ExchangeKind};
-use crate::quoted;
 use crate::refusal::Refusal;
-use crate::routes;
 use crate::state::State;
+use crate::{arguments, quoted, routes};
 
 impl State {
-    /// What `queue.bind` and `exchange.bind` are answered with: whether the binding exists already,
-    /// so that no command is needed.
+    /// Validates `queue.bind` or `exchange.bind`. Returns `true` if the binding already exists, so
+    /// no command is needed.
     ///
     /// # Errors
-    /// 403, 404 for one of the ends, 405, 406.
+    /// 403 if access is refused, 404 if the source or destination is missing, 405 if the queue is
+    /// exclusive to another connection, 406 if the exchange type rejects the binding.
     pub fn check_bind(
         &self,
         binding: &Binding,
         connection: Option<ConnectionId>,
         access: Option<&Access>,
     ) -> Result<bool, Refusal> {
-        self.check_inside(&binding.vhost)?;
+        self.check_vhost_not_deleted(&binding.vhost)?;
         self.check_binding_rights(binding, access)?;
         let Some(source) = self.exchange(&binding.vhost, &binding.source) else {
             return Err(missing_exchange(binding, &binding.source));
@@ -39,12 +38,12 @@ impl State {
                         quoted::queue(&binding.vhost, name)
                     )));
                 };
-                // Without a client there is nobody to keep away.
+                // Exclusivity is enforced only for client requests.
                 if access.is_some()
                     && queue.exclusive_owner.is_some()
                     && queue.exclusive_owner != connection
                 {
-                    return Err(locked(queue));
+                    return Err(resource_locked(queue));
                 }
             }
             Destination::Exchange(name) => {
@@ -53,15 +52,15 @@ impl State {
                 }
             }
         }
-        check_suits(source, binding)?;
+        check_for_exchange_type(source, binding)?;
         Ok(self.has_binding(binding))
     }
 
-    /// What `queue.unbind` and `exchange.unbind` are answered with: whether there is something to
-    /// remove. What is missing is as good as removed.
+    /// Validates `queue.unbind` or `exchange.unbind` and returns whether the binding exists. A
+    /// missing binding is not an error.
     ///
     /// # Errors
-    /// 403, 405.
+    /// 403 if access is refused, 405 if the queue is exclusive to another connection.
     pub fn check_unbind(
         &self,
         binding: &Binding,
@@ -78,7 +77,7 @@ impl State {
             && queue.exclusive_owner.is_some()
             && queue.exclusive_owner != connection
         {
-            return Err(locked(queue));
+            return Err(resource_locked(queue));
         }
         Ok(true)
     }
@@ -113,17 +112,17 @@ fn missing_exchange(binding: &Binding, name: &str) -> Refusal {
     Refusal::not_found(format!("no {}", quoted::exchange(&binding.vhost, name)))
 }
 
-/// Some exchange types cannot take every binding.
-fn check_suits(source: &Exchange, binding: &Binding) -> Result<(), Refusal> {
+/// Applies the exchange type's restrictions on binding keys and arguments.
+fn check_for_exchange_type(source: &Exchange, binding: &Binding) -> Result<(), Refusal> {
     match source.kind {
         ExchangeKind::Topic => check_wildcards(&binding.routing_key),
-        ExchangeKind::Headers => check_match(binding),
+        ExchangeKind::Headers => check_x_match(binding),
         ExchangeKind::ConsistentHash => check_weight(binding),
         ExchangeKind::Direct
         | ExchangeKind::Fanout
         | ExchangeKind::ModulusHash
         | ExchangeKind::Random => Ok(()),
-        ExchangeKind::LocalRandom => check_keyless(binding),
+        ExchangeKind::LocalRandom => check_empty_key(binding),
     }
 }
 
@@ -137,11 +136,11 @@ fn check_wildcards(key: &str) -> Result<(), Refusal> {
     }
 }
 
-fn check_match(binding: &Binding) -> Result<(), Refusal> {
+fn check_x_match(binding: &Binding) -> Result<(), Refusal> {
     match binding.arguments.inner().get("x-match") {
         None => Ok(()),
         Some(value @ (AMQPValue::LongString(_) | AMQPValue::ShortString(_))) => {
-            match arguments::shown(value).as_str() {
+            match arguments::format_value(value).as_str() {
                 "all" | "any" | "all-with-x" | "any-with-x" => Ok(()),
                 other => Err(Refusal::precondition(format!(
                     "Invalid x-match field value <<\"{other}\">>; expected all, any, all-with-x, or \
@@ -152,12 +151,12 @@ fn check_match(binding: &Binding) -> Result<(), Refusal> {
         Some(other) => Err(Refusal::precondition(format!(
             "Invalid x-match field type {} (value {}); expected longstr",
             arguments::type_name(other),
-            arguments::shown(other)
+            arguments::format_value(other)
         ))),
     }
 }
 
-fn check_keyless(binding: &Binding) -> Result<(), Refusal> {
+fn check_empty_key(binding: &Binding) -> Result<(), Refusal> {
     if binding.routing_key.is_empty() {
         return Ok(());
     }
@@ -168,7 +167,7 @@ fn check_keyless(binding: &Binding) -> Result<(), Refusal> {
 }
 
 fn check_weight(binding: &Binding) -> Result<(), Refusal> {
-    if routes::weight(&binding.routing_key).is_some() {
+    if routes::parse_weight(&binding.routing_key).is_some() {
         return Ok(());
     }
     let key = &binding.routing_key;

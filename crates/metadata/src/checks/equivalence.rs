@@ -1,11 +1,11 @@
-//! Whether what is declared again is what exists.
+//! Equivalence checks for redeclared queues and exchanges.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 
 use crate::arguments;
 use crate::refusal::Refusal;
 
-/// Compares a property that both always have.
+/// Compares a mandatory property, such as `durable`.
 pub(super) fn check_property(
     key: &str,
     object: &str,
@@ -19,7 +19,7 @@ pub(super) fn check_property(
     Err(inequivalent(key, object, &format!("'{received}'"), &format!("'{current}'")))
 }
 
-/// Compares an argument that either may lack.
+/// Compares an argument that may be absent from either table.
 pub(super) fn check_argument(
     key: &str,
     object: &str,
@@ -30,27 +30,27 @@ pub(super) fn check_argument(
     match (current, received) {
         (None, None) => Ok(()),
         (Some(current), Some(received)) => {
-            if arguments::value_equal(current, received) {
+            if arguments::values_equal(current, received) {
                 return Ok(());
             }
-            let quoted = |value: &AMQPValue| match value {
+            let quote = |value: &AMQPValue| match value {
                 AMQPValue::Void => "none".to_owned(),
-                value => format!("'{}'", arguments::shown(value)),
+                value => format!("'{}'", arguments::format_value(value)),
             };
-            Err(inequivalent(key, object, &quoted(received), &quoted(current)))
+            Err(inequivalent(key, object, &quote(received), &quote(current)))
         }
         (current, received) => {
-            Err(inequivalent(key, object, &described(received), &described(current)))
+            Err(inequivalent(key, object, &describe_value(received), &describe_value(current)))
         }
     }
 }
 
-fn described(value: Option<&AMQPValue>) -> String {
+fn describe_value(value: Option<&AMQPValue>) -> String {
     match value {
         None => "none".into(),
         Some(value) => format!(
             "the value '{}' of type '{}'",
-            arguments::shown(value),
+            arguments::format_value(value),
             arguments::type_name(value)
         ),
     }

@@ -1,31 +1,31 @@
-//! Declaring and deleting exchanges.
+//! Validation of exchange declarations and deletions.
 
 use std::sync::Arc;
 
 use amq_protocol_types::AMQPValue;
 
 use crate::access::{Access, Right};
-use crate::arguments;
-use crate::checks::{check_not_default_exchange, check_reserved, equivalence};
+use crate::checks::{check_not_default_exchange, check_not_reserved, equivalence};
 use crate::command::DeclareExchange;
 use crate::objects::exchange::{Exchange, ExchangeKind};
-use crate::quoted;
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::{arguments, quoted};
 
 impl State {
-    /// What `exchange.declare` is answered with: the exchange if it exists and is equivalent, so
-    /// that no command is needed; `None` if [`crate::command::Command::DeclareExchange`] would make
-    /// it. Without `access` no permission is asked for.
+    /// Validates `exchange.declare`. Returns the existing exchange if it is equivalent, or `None`
+    /// if [`crate::command::Command::DeclareExchange`] is needed to create it. Permissions are
+    /// checked only if `access` is given.
     ///
     /// # Errors
-    /// 403, 406.
+    /// 403 if access is refused or the name is reserved, 406 if the declaration is invalid or
+    /// inequivalent.
     pub fn check_declare_exchange(
         &self,
         declare: &DeclareExchange,
         access: Option<&Access>,
     ) -> Result<Option<Arc<Exchange>>, Refusal> {
-        self.check_inside(&declare.vhost)?;
+        self.check_vhost_not_deleted(&declare.vhost)?;
         let kind = ExchangeKind::parse(&declare.kind).ok_or_else(|| {
             Refusal::precondition(format!("unknown exchange type '{}'", declare.kind))
         })?;
@@ -37,15 +37,15 @@ impl State {
             check_equivalent(existing, declare, kind)?;
             return Ok(Some(Arc::clone(existing)));
         }
-        check_reserved("exchange", &declare.name)?;
-        check_new(declare, kind, access)?;
+        check_not_reserved("exchange", &declare.name)?;
+        check_new_exchange(declare, kind, access)?;
         Ok(None)
     }
 
-    /// What a passive `exchange.declare` is answered with; any of the three rights is enough.
+    /// Validates a passive `exchange.declare`, which requires any one of the three rights.
     ///
     /// # Errors
-    /// 403, 404.
+    /// 403 if access is refused, 404 if the exchange does not exist.
     pub fn check_passive_exchange(
         &self,
         vhost: &str,
@@ -61,11 +61,11 @@ impl State {
             .ok_or_else(|| Refusal::not_found(format!("no {}", quoted::exchange(vhost, name))))
     }
 
-    /// What `exchange.delete` is answered with: `None` if there is nothing to delete, which is
-    /// fine.
+    /// Validates `exchange.delete`. Returns `None` if the exchange does not exist.
     ///
     /// # Errors
-    /// 403, 406 if it is in use.
+    /// 403 if access is refused, 406 if `if_unused` is set and the exchange is the source of a
+    /// binding.
     pub fn check_delete_exchange(
         &self,
         vhost: &str,
@@ -114,7 +114,7 @@ fn check_equivalent(
     )
 }
 
-fn check_new(
+fn check_new_exchange(
     declare: &DeclareExchange,
     kind: ExchangeKind,
     access: Option<&Access>,
@@ -133,13 +133,13 @@ fn check_new(
         }
     }
     if kind == ExchangeKind::ConsistentHash {
-        check_hash_subject(declare)?;
+        check_hash_source(declare)?;
     }
     Ok(())
 }
 
 /// A consistent-hash exchange hashes the routing key, a header, or one of three properties.
-fn check_hash_subject(declare: &DeclareExchange) -> Result<(), Refusal> {
+fn check_hash_source(declare: &DeclareExchange) -> Result<(), Refusal> {
     let header = declare.arguments.inner().get("hash-header");
     let property = declare.arguments.inner().get("hash-property");
     if header.is_some() && property.is_some() {
@@ -155,7 +155,7 @@ fn check_hash_subject(declare: &DeclareExchange) -> Result<(), Refusal> {
         )));
     }
     if let Some(value) = property {
-        let name = arguments::shown(value);
+        let name = arguments::format_value(value);
         if !matches!(name.as_str(), "message_id" | "correlation_id" | "timestamp") {
             return Err(Refusal::precondition(format!("Unsupported property: {name}")));
         }

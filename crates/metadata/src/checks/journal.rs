@@ -1,60 +1,62 @@
-//! Which named journal a new queue is in.
+//! Selection of the named journal for a new queue.
 
 use amq_protocol_types::FieldTable;
 use model::id::QueueId;
 
-use crate::arguments;
 use crate::checks::arguments as queue_arguments;
 use crate::command::DeclareQueue;
 use crate::objects::Name;
 use crate::objects::queue::{Queue, QueueKind};
-use crate::quoted;
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::{arguments, quoted};
 
 impl State {
-    /// The journal that a new queue is in: its argument says so, or else the policy that applies to
-    /// it. `None`: that of the node where it is declared. `arguments` are those that it gets.
+    /// Returns the named journal selected by the `x-journal` argument or, failing that, by the
+    /// matching policy. `None` selects the node's own journal. `arguments` must include the vhost's
+    /// defaults.
     ///
     /// # Errors
-    /// 406 if the argument asks for what a queue of a journal cannot be, or there is no such journal.
-    pub(crate) fn journal_of_new_queue(
+    /// 406 if the journal does not exist, or the argument is set on an exclusive or non-durable
+    /// queue.
+    pub(crate) fn resolve_journal(
         &self,
         declare: &DeclareQueue,
         arguments: &FieldTable,
     ) -> Result<Option<Name>, Refusal> {
-        if queue_arguments::kind(arguments) != QueueKind::Classic {
+        if queue_arguments::requested_kind(arguments) != QueueKind::Classic {
             return Ok(None);
         }
         let object = quoted::queue(&declare.vhost, &declare.name);
-        let is_lasting = declare.durable && declare.exclusive_owner.is_none();
-        let asked = arguments::string(arguments, queue_arguments::JOURNAL).map(Name::from);
-        let name = match asked {
+        let is_durable = declare.durable && declare.exclusive_owner.is_none();
+        let requested = arguments::string(arguments, queue_arguments::JOURNAL_KEY).map(Name::from);
+        let name = match requested {
             Some(_) if declare.exclusive_owner.is_some() => {
-                return Err(property("exclusive-owner", &object));
+                return Err(invalid_property("exclusive-owner", &object));
             }
-            Some(_) if !declare.durable => return Err(property("non-durable", &object)),
+            Some(_) if !declare.durable => return Err(invalid_property("non-durable", &object)),
             Some(name) => Some(name),
-            // What does not outlive its connection or its node has no use for a journal.
-            None if !is_lasting => None,
-            None => self.journal_by_policy(declare, arguments),
+            // Exclusive and non-durable queues gain nothing from a named journal, so ignore the
+            // policy.
+            None if !is_durable => None,
+            None => self.journal_from_policy(declare, arguments),
         };
         match name {
             Some(name) if self.journal(&name).is_none() => Err(Refusal::precondition(format!(
-                "invalid arg '{}' for {object}: there is no journal '{name}'",
-                queue_arguments::JOURNAL
+                "invalid arg '{}' for {object}: journal '{name}' does not exist",
+                queue_arguments::JOURNAL_KEY
             ))),
             name => Ok(name),
         }
     }
 
-    fn journal_by_policy(&self, declare: &DeclareQueue, arguments: &FieldTable) -> Option<Name> {
+    fn journal_from_policy(&self, declare: &DeclareQueue, arguments: &FieldTable) -> Option<Name> {
         let vhost = self.vhosts.get(&declare.vhost)?;
-        let asks = |key: &str| {
+        let any_policy_sets = |key: &str| {
             let policies = &vhost.policies;
             policies.values().any(|policy| policy.policy.definition.contains_key(key))
         };
-        if !asks(queue_arguments::JOURNAL) {
+        if !any_policy_sets(queue_arguments::JOURNAL_KEY) {
             return None;
         }
         let queue = Queue {
@@ -72,10 +74,10 @@ impl State {
             members: Vec::new(),
         };
         let policy = vhost.queue_policy(&queue)?;
-        policy.definition.get(queue_arguments::JOURNAL)?.as_str().map(Name::from)
+        policy.definition.get(queue_arguments::JOURNAL_KEY)?.as_str().map(Name::from)
     }
 }
 
-fn property(name: &str, object: &str) -> Refusal {
+fn invalid_property(name: &str, object: &str) -> Refusal {
     Refusal::precondition(format!("invalid property '{name}' for {object}"))
 }

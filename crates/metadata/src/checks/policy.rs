@@ -1,24 +1,21 @@
-//! What a policy may say.
+//! Validation of policy definitions.
 
 use serde_json::{Map, Value};
 
-use crate::limits::NAME_MAX;
+use crate::limits::MAX_NAME_BYTES;
 use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
 use crate::pattern::Matcher;
 use crate::refusal::Refusal;
 
-/// What the value of a key may be.
+/// The values accepted for a policy key.
 #[derive(Clone, Copy)]
-enum Shape {
-    /// At least this number.
+enum Constraint {
     AtLeast(i64),
-    /// At least 1, and its refusal says so.
+    /// Like `AtLeast(1)`, with a more specific error message.
     Positive,
-    /// Any integer.
     Integer,
     Text,
-    /// One of these words.
     OneOf(&'static [&'static str]),
     /// A number with a unit, such as `7D`.
     Age,
@@ -26,19 +23,19 @@ enum Shape {
 
 struct Setting {
     key: &'static str,
-    shape: Shape,
-    /// The words behind "is not a valid".
-    noun: &'static str,
-    /// Operators may set it.
+    constraint: Constraint,
+    /// Follows "is not a valid" in the error message.
+    description: &'static str,
+    /// Allowed in operator policies.
     operator: bool,
-    /// Classic queues can honour it.
+    /// Supported by classic queues.
     classic: bool,
-    /// Quorum queues can honour it.
+    /// Supported by quorum queues.
     quorum: bool,
 }
 
-const fn setting(key: &'static str, shape: Shape, noun: &'static str) -> Setting {
-    Setting { key, shape, noun, operator: false, classic: true, quorum: true }
+const fn setting(key: &'static str, constraint: Constraint, description: &'static str) -> Setting {
+    Setting { key, constraint, description, operator: false, classic: true, quorum: true }
 }
 
 impl Setting {
@@ -60,63 +57,75 @@ impl Setting {
     }
 }
 
-const OVERFLOWS: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
-const STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
-const RETRIES: &[&str] = &["all", "failed", "returned", "disabled"];
-const RETRY_TYPE: &str = "delayed retry type. Must be one of: all, failed, returned, disabled";
+const OVERFLOW_MODES: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
+const DEAD_LETTER_STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
+const RETRY_TYPES: &[&str] = &["all", "failed", "returned", "disabled"];
+const RETRY_TYPE_DESCRIPTION: &str =
+    "delayed retry type. Must be one of: all, failed, returned, disabled";
 const LOCATORS: &[&str] = &["client-local", "balanced"];
 
 const SETTINGS: &[Setting] = &[
-    setting("alternate-exchange", Shape::Text, "alternate exchange name"),
-    setting("consumer-timeout", Shape::AtLeast(0), "consumer timeout"),
-    setting("dead-letter-exchange", Shape::Text, "dead letter exchange name"),
-    setting("dead-letter-routing-key", Shape::Text, "dead letter routing key"),
-    setting("dead-letter-strategy", Shape::OneOf(STRATEGIES), "dead letter strategy").not_classic(),
-    setting("delivery-limit", Shape::Integer, "delivery limit").for_operators(),
-    setting("expires", Shape::AtLeast(1), "queue expiry").for_operators(),
-    setting("message-ttl", Shape::AtLeast(0), "message TTL").for_operators(),
-    setting("max-length", Shape::AtLeast(0), "maximum length").for_operators(),
-    setting("max-length-bytes", Shape::AtLeast(0), "maximum length in bytes").for_operators(),
-    setting("max-in-memory-length", Shape::AtLeast(0), "maximum memory in bytes")
+    setting("alternate-exchange", Constraint::Text, "alternate exchange name"),
+    setting("consumer-timeout", Constraint::AtLeast(0), "consumer timeout"),
+    setting("dead-letter-exchange", Constraint::Text, "dead letter exchange name"),
+    setting("dead-letter-routing-key", Constraint::Text, "dead letter routing key"),
+    setting(
+        "dead-letter-strategy",
+        Constraint::OneOf(DEAD_LETTER_STRATEGIES),
+        "dead letter strategy",
+    )
+    .not_classic(),
+    setting("delivery-limit", Constraint::Integer, "delivery limit").for_operators(),
+    setting("expires", Constraint::AtLeast(1), "queue expiry").for_operators(),
+    setting("message-ttl", Constraint::AtLeast(0), "message TTL").for_operators(),
+    setting("max-length", Constraint::AtLeast(0), "maximum length").for_operators(),
+    setting("max-length-bytes", Constraint::AtLeast(0), "maximum length in bytes").for_operators(),
+    setting("max-in-memory-length", Constraint::AtLeast(0), "maximum memory in bytes")
         .for_operators()
         .not_classic(),
-    setting("max-in-memory-bytes", Shape::AtLeast(0), "maximum memory in bytes")
+    setting("max-in-memory-bytes", Constraint::AtLeast(0), "maximum memory in bytes")
         .for_operators()
         .not_classic(),
-    setting("overflow", Shape::OneOf(OVERFLOWS), "overflow value").for_operators(),
-    setting("queue-mode", Shape::OneOf(&["default", "lazy"]), "queue-mode value").not_quorum(),
-    setting("queue-version", Shape::AtLeast(1), "queue version").for_operators().not_quorum(),
-    setting("max-age", Shape::Age, "max age").not_classic().not_quorum(),
-    setting("stream-max-segment-size-bytes", Shape::AtLeast(0), "segment size")
+    setting("overflow", Constraint::OneOf(OVERFLOW_MODES), "overflow value").for_operators(),
+    setting("queue-mode", Constraint::OneOf(&["default", "lazy"]), "queue-mode value").not_quorum(),
+    setting("queue-version", Constraint::AtLeast(1), "queue version").for_operators().not_quorum(),
+    setting("max-age", Constraint::Age, "max age").not_classic().not_quorum(),
+    setting("stream-max-segment-size-bytes", Constraint::AtLeast(0), "segment size")
         .not_classic()
         .not_quorum(),
-    setting("stream-filter-size-bytes", Shape::AtLeast(0), "filter size")
+    setting("stream-filter-size-bytes", Constraint::AtLeast(0), "filter size")
         .not_classic()
         .not_quorum(),
-    setting("queue-leader-locator", Shape::OneOf(LOCATORS), "queue leader locator value"),
-    setting("initial-cluster-size", Shape::AtLeast(0), "cluster size").not_classic().not_quorum(),
-    setting("target-group-size", Shape::AtLeast(0), "target count").for_operators().not_classic(),
-    setting("delayed-retry-type", Shape::OneOf(RETRIES), RETRY_TYPE).for_operators().not_classic(),
-    setting("delayed-retry-min", Shape::Positive, "delayed retry minimum delay")
+    setting("queue-leader-locator", Constraint::OneOf(LOCATORS), "queue leader locator value"),
+    setting("initial-cluster-size", Constraint::AtLeast(0), "cluster size")
+        .not_classic()
+        .not_quorum(),
+    setting("target-group-size", Constraint::AtLeast(0), "target count")
         .for_operators()
         .not_classic(),
-    setting("delayed-retry-max", Shape::Positive, "delayed retry maximum delay")
+    setting("delayed-retry-type", Constraint::OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION)
         .for_operators()
         .not_classic(),
-    setting("x-journal", Shape::Text, "journal name").not_quorum(),
+    setting("delayed-retry-min", Constraint::Positive, "delayed retry minimum delay")
+        .for_operators()
+        .not_classic(),
+    setting("delayed-retry-max", Constraint::Positive, "delayed retry maximum delay")
+        .for_operators()
+        .not_classic(),
+    setting("x-journal", Constraint::Text, "journal name").not_quorum(),
 ];
 
-/// Compiles the pattern of a policy whose definition is right.
+/// Validates a policy and compiles its pattern.
 pub(crate) fn compile(policy: &Policy, operator: bool) -> Result<Matcher, Refusal> {
     let pattern = Matcher::pattern(&policy.pattern).map_err(|error| {
-        failed(&format!("pattern should be regular expression but is invalid: {error}"))
+        validation_failed(&format!("pattern should be regular expression but is invalid: {error}"))
     })?;
-    check_definition(&policy.definition, operator).map_err(|text| failed(&text))?;
+    check_definition(&policy.definition, operator).map_err(|text| validation_failed(&text))?;
     Ok(pattern)
 }
 
-/// Whether queues of this kind can honour every key.
-pub(crate) fn suits_queue(definition: &Map<String, Value>, kind: QueueKind) -> bool {
+/// Whether queues of this type support every key in the definition.
+pub(crate) fn is_supported_by(definition: &Map<String, Value>, kind: QueueKind) -> bool {
     definition.keys().all(|key| {
         SETTINGS.iter().find(|setting| setting.key == key).is_none_or(|setting| match kind {
             QueueKind::Classic => setting.classic,
@@ -125,7 +134,7 @@ pub(crate) fn suits_queue(definition: &Map<String, Value>, kind: QueueKind) -> b
     })
 }
 
-fn failed(text: &str) -> Refusal {
+fn validation_failed(text: &str) -> Refusal {
     Refusal::invalid(format!("Validation failed\n\n{text}\n"))
 }
 
@@ -135,16 +144,20 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
     }
     let mut unknown = Vec::new();
     for (key, value) in definition {
-        let known =
+        let found =
             SETTINGS.iter().find(|setting| setting.key == key && (setting.operator || !operator));
-        match known {
-            None => unknown.push(format!("{{<<\"{key}\">>,{}}}", term(value))),
-            Some(setting) if !fits(setting.shape, value) => {
-                let more = match setting.shape {
-                    Shape::Positive => ". Must be a positive integer",
+        match found {
+            None => unknown.push(format!("{{<<\"{key}\">>,{}}}", format_erlang_term(value))),
+            Some(setting) if !satisfies(setting.constraint, value) => {
+                let hint = match setting.constraint {
+                    Constraint::Positive => ". Must be a positive integer",
                     _ => "",
                 };
-                return Err(format!("{} is not a valid {}{more}", term(value), setting.noun));
+                return Err(format!(
+                    "{} is not a valid {}{hint}",
+                    format_erlang_term(value),
+                    setting.description
+                ));
             }
             Some(_) => {}
         }
@@ -155,7 +168,7 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
     Err(format!("[{}] are not recognised policy settings", unknown.join(",")))
 }
 
-/// What the keys of delayed retry need of each other.
+/// Checks the dependencies between the `delayed-retry-*` keys.
 fn check_retry(definition: &Map<String, Value>) -> Result<(), String> {
     let number = |key: &str| definition.get(key).and_then(Value::as_i64);
     match (number("delayed-retry-min"), number("delayed-retry-max")) {
@@ -169,21 +182,21 @@ fn check_retry(definition: &Map<String, Value>) -> Result<(), String> {
     }
     match definition.get("delayed-retry-type").and_then(Value::as_str) {
         None | Some("disabled") => Ok(()),
-        Some(which) => {
-            Err(format!("delayed-retry-min is required when delayed-retry-type is {which}"))
+        Some(retry_type) => {
+            Err(format!("delayed-retry-min is required when delayed-retry-type is {retry_type}"))
         }
     }
 }
 
-fn fits(shape: Shape, value: &Value) -> bool {
-    match shape {
-        Shape::AtLeast(least) => value.as_i64().is_some_and(|value| value >= least),
-        Shape::Positive => value.as_i64().is_some_and(|value| value > 0),
-        Shape::Integer => value.is_i64() || value.is_u64(),
-        // Every matching queue keeps a copy.
-        Shape::Text => value.as_str().is_some_and(|text| text.len() <= NAME_MAX),
-        Shape::OneOf(words) => value.as_str().is_some_and(|value| words.contains(&value)),
-        Shape::Age => value.as_str().is_some_and(is_age),
+fn satisfies(constraint: Constraint, value: &Value) -> bool {
+    match constraint {
+        Constraint::AtLeast(min) => value.as_i64().is_some_and(|value| value >= min),
+        Constraint::Positive => value.as_i64().is_some_and(|value| value > 0),
+        Constraint::Integer => value.is_i64() || value.is_u64(),
+        // Limit the length, because every matching queue stores a copy.
+        Constraint::Text => value.as_str().is_some_and(|text| text.len() <= MAX_NAME_BYTES),
+        Constraint::OneOf(allowed) => value.as_str().is_some_and(|value| allowed.contains(&value)),
+        Constraint::Age => value.as_str().is_some_and(is_age),
     }
 }
 
@@ -192,16 +205,16 @@ fn is_age(text: &str) -> bool {
     text.len() == digits.len() + 1 && digits.parse::<u64>().is_ok_and(|count| count > 0)
 }
 
-/// A value as Erlang prints it.
-fn term(value: &Value) -> String {
+fn format_erlang_term(value: &Value) -> String {
     match value {
         Value::String(text) => format!("<<\"{text}\">>"),
         Value::Array(values) => {
-            format!("[{}]", values.iter().map(term).collect::<Vec<_>>().join(","))
+            format!("[{}]", values.iter().map(format_erlang_term).collect::<Vec<_>>().join(","))
         }
         Value::Object(fields) => {
-            let fields =
-                fields.iter().map(|(key, value)| format!("<<\"{key}\">> => {}", term(value)));
+            let fields = fields
+                .iter()
+                .map(|(key, value)| format!("<<\"{key}\">> => {}", format_erlang_term(value)));
             format!("#{{{}}}", fields.collect::<Vec<_>>().join(","))
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),

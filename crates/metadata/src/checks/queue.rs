@@ -1,4 +1,4 @@
-//! Declaring, using and deleting queues.
+//! Validation of requests that declare, use or delete a queue.
 
 use std::sync::Arc;
 
@@ -6,30 +6,30 @@ use amq_protocol_types::{AMQPValue, FieldTable, LongString, ShortString};
 use model::id::ConnectionId;
 
 use crate::access::{Access, Right};
-use crate::arguments;
-use crate::checks::{arguments as queue_arguments, check_reserved, equivalence};
+use crate::checks::{arguments as queue_arguments, check_not_reserved, equivalence};
 use crate::command::DeclareQueue;
 use crate::objects::limit::VhostLimit;
 use crate::objects::queue::{Queue, QueueKind};
-use crate::quoted;
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::{arguments, quoted};
 
 impl State {
-    /// What `queue.declare` is answered with: the queue if it exists and is equivalent, so that no
-    /// command is needed; `None` if [`crate::command::Command::DeclareQueue`] would make it.
-    /// Without `access` no permission is asked for.
+    /// Validates `queue.declare`. Returns the existing queue if it is equivalent, or `None` if
+    /// [`crate::command::Command::DeclareQueue`] is needed to create it. Permissions are checked
+    /// only if `access` is given.
     ///
     /// # Errors
-    /// 403, 405, 406.
+    /// 403 if access is refused or the name is reserved, 405 if the exclusive owner differs, 406 if
+    /// the declaration is invalid, inequivalent or over the queue limit.
     pub fn check_declare_queue(
         &self,
         declare: &DeclareQueue,
         access: Option<&Access>,
     ) -> Result<Option<Arc<Queue>>, Refusal> {
-        self.check_inside(&declare.vhost)?;
+        self.check_vhost_not_deleted(&declare.vhost)?;
         if !declare.generated {
-            check_reserved("queue", &declare.name)?;
+            check_not_reserved("queue", &declare.name)?;
         }
         if let Some(access) = access {
             access.check_queue(Right::Configure, &declare.name)?;
@@ -42,10 +42,11 @@ impl State {
         Ok(None)
     }
 
-    /// What a passive `queue.declare` is answered with; any of the three rights is enough.
+    /// Validates a passive `queue.declare`, which requires any one of the three rights.
     ///
     /// # Errors
-    /// 403, 404, 405.
+    /// 403 if access is refused, 404 if the queue does not exist, 405 if it is exclusive to another
+    /// connection.
     pub fn check_passive_queue(
         &self,
         vhost: &str,
@@ -59,12 +60,12 @@ impl State {
         self.check_existing_queue(vhost, name, connection)
     }
 
-    /// What `basic.consume`, `basic.get` and `queue.purge` find: the queue, if the user may read
-    /// it and it is not exclusive to another connection. Without a connection (over HTTP) only
-    /// queues that are exclusive to nobody pass.
+    /// Looks up the queue for `basic.consume`, `basic.get` or `queue.purge`. HTTP requests pass no
+    /// `connection` and cannot use exclusive queues.
     ///
     /// # Errors
-    /// 403, 404, 405.
+    /// 403 without read permission, 404 if the queue does not exist, 405 if it is exclusive to
+    /// another connection.
     pub fn check_use_queue(
         &self,
         vhost: &str,
@@ -78,11 +79,11 @@ impl State {
         self.check_existing_queue(vhost, name, connection)
     }
 
-    /// What `queue.delete` finds: `None` if there is nothing to delete, which is fine. Whether it
-    /// is unused or empty is the caller's to ask of the queue itself.
+    /// Validates `queue.delete`. Returns `None` if the queue does not exist. The caller must check
+    /// `if-unused` and `if-empty` against the running queue.
     ///
     /// # Errors
-    /// 403, 405.
+    /// 403 if access is refused, 405 if the queue is exclusive to another connection.
     pub fn check_delete_queue(
         &self,
         vhost: &str,
@@ -134,12 +135,12 @@ impl State {
                 access.check_exchange(Right::Write, &exchange)?;
             }
         }
-        let arguments = self.arguments_of_new_queue(declare);
+        let arguments = self.resolve_queue_arguments(declare);
         queue_arguments::check(&object, &arguments)?;
-        if queue_arguments::kind(&arguments) == QueueKind::Quorum {
-            check_quorum(&object, declare)?;
+        if queue_arguments::requested_kind(&arguments) == QueueKind::Quorum {
+            check_quorum_properties(&object, declare)?;
         }
-        self.journal_of_new_queue(declare, &arguments)?;
+        self.resolve_journal(declare, &arguments)?;
         if let Some(limit) = self.vhost_limit(&declare.vhost, VhostLimit::MaxQueues)
             && self.queue_count(&declare.vhost) as u64 >= limit
         {
@@ -151,23 +152,24 @@ impl State {
         Ok(())
     }
 
-    /// The type that a new queue gets.
-    pub fn kind_of_new_queue(&self, declare: &DeclareQueue) -> QueueKind {
-        queue_arguments::kind(&self.arguments_of_new_queue(declare))
+    /// Returns the type of a new queue, taking the vhost's default into account.
+    pub fn resolve_queue_kind(&self, declare: &DeclareQueue) -> QueueKind {
+        queue_arguments::requested_kind(&self.resolve_queue_arguments(declare))
     }
 
-    /// The arguments that a new queue gets: the vhost's default type is shown in them if this node
-    /// has it, or the classic one if the queue could not be of that type.
-    pub(crate) fn arguments_of_new_queue(&self, declare: &DeclareQueue) -> FieldTable {
+    /// Returns the arguments to store for a new queue. A missing `x-queue-type` is set to the
+    /// vhost's default type if that type is supported, or to `classic` if the queue's properties
+    /// rule out the default.
+    pub(crate) fn resolve_queue_arguments(&self, declare: &DeclareQueue) -> FieldTable {
         let mut arguments = declare.arguments.clone();
         let default = self.vhost(&declare.vhost).and_then(|vhost| vhost.default_queue_type.clone());
         if let Some(name) = default
             && !arguments.contains_key("x-queue-type")
             && queue_arguments::is_supported_type(&name)
         {
-            let could_be = QueueKind::parse(&name) != Some(QueueKind::Quorum)
+            let is_eligible = QueueKind::parse(&name) != Some(QueueKind::Quorum)
                 || (declare.durable && !declare.auto_delete && declare.exclusive_owner.is_none());
-            let name = if could_be { name } else { QueueKind::Classic.as_str().to_owned() };
+            let name = if is_eligible { name } else { QueueKind::Classic.as_str().to_owned() };
             arguments.insert(
                 ShortString::from("x-queue-type"),
                 AMQPValue::LongString(LongString::from(name)),
@@ -177,8 +179,8 @@ impl State {
     }
 }
 
-/// What a quorum queue cannot be, in RabbitMQ's order.
-fn check_quorum(object: &str, declare: &DeclareQueue) -> Result<(), Refusal> {
+/// Rejects properties that quorum queues do not support, in RabbitMQ's order.
+fn check_quorum_properties(object: &str, declare: &DeclareQueue) -> Result<(), Refusal> {
     if declare.generated && declare.name.starts_with("amq.gen-") {
         return Err(Refusal::precondition(
             "Cannot declare a server-named queue for type rabbit_quorum_queue",
@@ -198,15 +200,15 @@ fn check_quorum(object: &str, declare: &DeclareQueue) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Another connection's exclusive queue is out of reach.
+/// Rejects access to another connection's exclusive queue.
 fn check_exclusive(queue: &Queue, connection: Option<ConnectionId>) -> Result<(), Refusal> {
     if queue.exclusive_owner.is_none() || queue.exclusive_owner == connection {
         return Ok(());
     }
-    Err(locked(queue))
+    Err(resource_locked(queue))
 }
 
-pub(super) fn locked(queue: &Queue) -> Refusal {
+pub(super) fn resource_locked(queue: &Queue) -> Refusal {
     Refusal::locked(format!(
         "cannot obtain exclusive access to locked {}. It could be originally declared on another \
          connection or the exclusive property value does not match that of the original \
@@ -217,7 +219,7 @@ pub(super) fn locked(queue: &Queue) -> Refusal {
 
 fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result<(), Refusal> {
     if existing.exclusive_owner != declare.exclusive_owner {
-        return Err(locked(existing));
+        return Err(resource_locked(existing));
     }
     let object = quoted::queue(&existing.vhost, &existing.name);
     let durable = declare.durable && declare.exclusive_owner.is_none();
@@ -228,12 +230,12 @@ fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result<(), Refu
         &existing.auto_delete,
         &declare.auto_delete,
     )?;
-    for key in queue_arguments::COMPARED {
+    for key in queue_arguments::EQUIVALENCE_KEYS {
         let (current, received) = (&existing.arguments, &declare.arguments);
-        if *key == "x-queue-type" && queue_arguments::ask_for(received, existing.kind) {
+        if *key == "x-queue-type" && queue_arguments::matches_kind(received, existing.kind) {
             continue;
         }
-        if !queue_arguments::is_known(existing.kind, key) {
+        if !queue_arguments::is_allowed(existing.kind, key) {
             continue;
         }
         equivalence::check_argument(key, &object, current, received)?;

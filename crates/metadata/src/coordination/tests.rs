@@ -1,347 +1,409 @@
-//! The contract of locks and registers, on the machine and on what it becomes by a dump, by the
-//! store, and by a replay.
+//! Tests for locks and registers, including their recovery from snapshots, the store and log
+//! replay.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::command::{Command, PutNode};
+use crate::fixture::{records, state};
 use crate::objects::node::NodeRole;
-use crate::refusal::Kind;
-use crate::scene::{records, state};
+use crate::refusal::RefusalKind;
 use crate::state::State;
-use crate::store::{self, Kv, Memory, Rocks, dump};
+use crate::store::{self, KvStore, MemoryStore, RocksDbStore, dump};
 
-const LEASE: u64 = 2000;
+const LEASE_MS: u64 = 2000;
 
-fn ask(state: &mut State, change: Coordination) -> Answer {
-    state.apply(Command::Coordinate(change)).unwrap().answer.unwrap()
+fn apply(state: &mut State, change: CoordinationCommand) -> CoordinationResult {
+    state.apply(Command::Coordinate(change)).unwrap().coordination.unwrap()
 }
 
-fn acquire(state: &mut State, id: &str, node: u64, attempt: u64) -> Answer {
-    ask(state, Coordination::Acquire { id: id.into(), node, boot: 1, attempt, lease_ms: LEASE })
+fn acquire(state: &mut State, id: &str, node: u64, attempt: u64) -> CoordinationResult {
+    apply(
+        state,
+        CoordinationCommand::Acquire { id: id.into(), node, boot: 1, attempt, lease_ms: LEASE_MS },
+    )
 }
 
-fn granted(answer: &Answer) -> u64 {
-    let Answer::Granted { token } = answer else { panic!("{answer:?}") };
+fn expect_token(result: &CoordinationResult) -> u64 {
+    let CoordinationResult::Granted { token } = result else { panic!("{result:?}") };
     *token
 }
 
-fn release(state: &mut State, id: &str, token: u64) -> Answer {
-    ask(state, Coordination::Release { id: id.into(), token })
+fn release(state: &mut State, id: &str, token: u64) -> CoordinationResult {
+    apply(state, CoordinationCommand::Release { id: id.into(), token })
 }
 
-fn create(state: &mut State, id: &str) -> Answer {
-    ask(state, Coordination::Create { id: id.into(), founder: 1, incarnation: 9 })
+fn create(state: &mut State, id: &str) -> CoordinationResult {
+    apply(state, CoordinationCommand::Create { id: id.into(), initial_node: 1, incarnation: 9 })
 }
 
-fn swap(state: &mut State, id: &str, expected: i64, new: i64, token: u64) -> Answer {
-    ask(state, Coordination::CompareAndSet { id: id.into(), incarnation: 9, expected, new, token })
+fn compare_and_set(
+    state: &mut State,
+    id: &str,
+    expected: i64,
+    new: i64,
+    token: u64,
+) -> CoordinationResult {
+    apply(
+        state,
+        CoordinationCommand::CompareAndSet { id: id.into(), incarnation: 9, expected, new, token },
+    )
 }
 
 fn value(state: &State, id: &str) -> Option<i64> {
-    state.coordinated(id).register.map(|register| register.value)
+    state.coordination_view(id).register.map(|register| register.value)
 }
 
-fn holder(state: &State, id: &str) -> Option<u64> {
-    state.coordinated(id).holder
+fn lock_token(state: &State, id: &str) -> Option<u64> {
+    state.coordination_view(id).lock_token
 }
 
-/// Does the same on a machine, and after each step on its copies: read from a dump, from each store,
-/// and from a replay of the encoded commands.
-fn on_each(test: impl Fn(&mut State)) {
-    for way in 0..4 {
+/// Runs `test`, then checks that the resulting state survives cloning, a snapshot and both stores.
+fn run_with_round_trips(test: impl Fn(&mut State)) {
+    for variant in 0..4 {
         let mut state = state();
         test(&mut state);
-        let copy = match way {
+        let copy = match variant {
             0 => state.clone(),
             1 => {
                 let mut bytes = bytes::BytesMut::new();
                 dump::write(&state, &mut bytes);
                 dump::read(&bytes).unwrap()
             }
-            2 => through(&Memory::new(), &state),
+            2 => round_trip(&MemoryStore::new(), &state),
             _ => {
-                let folder = tempfile::tempdir().unwrap();
-                through(&Rocks::open(folder.path()).unwrap(), &state)
+                let directory = tempfile::tempdir().unwrap();
+                round_trip(&RocksDbStore::open(directory.path()).unwrap(), &state)
             }
         };
         assert_eq!(records(&copy), records(&state));
-        assert_eq!((copy.last_token, copy.data_set), (state.last_token, state.data_set));
+        assert_eq!((copy.last_token, copy.cluster_id), (state.last_token, state.cluster_id));
         for lock in state.locks() {
-            assert_eq!(copy.coordinated(&lock.id), state.coordinated(&lock.id));
+            assert_eq!(copy.coordination_view(&lock.id), state.coordination_view(&lock.id));
         }
     }
 }
 
-fn through(kv: &dyn Kv, state: &State) -> State {
+fn round_trip(kv: &dyn KvStore, state: &State) -> State {
     store::save_all(kv, state, 1).unwrap();
     store::load(kv).unwrap().unwrap().0
 }
 
 #[test]
-fn one_holder_at_a_time() {
-    on_each(|state| {
-        let token = granted(&acquire(state, "j", 1, 1));
-        assert_eq!(acquire(state, "j", 2, 1), Answer::Busy { node: 1 });
-        assert_eq!(holder(state, "j"), Some(token));
-        // Other ids are other locks.
-        granted(&acquire(state, "k", 2, 1));
-        assert_eq!(release(state, "j", token), Answer::Done);
-        assert_eq!(holder(state, "j"), None);
-        granted(&acquire(state, "j", 2, 2));
+fn lock_has_one_holder_at_a_time() {
+    run_with_round_trips(|state| {
+        let token = expect_token(&acquire(state, "j", 1, 1));
+        assert_eq!(acquire(state, "j", 2, 1), CoordinationResult::Busy { node: 1 });
+        assert_eq!(lock_token(state, "j"), Some(token));
+        // Locks with different IDs are independent.
+        expect_token(&acquire(state, "k", 2, 1));
+        assert_eq!(release(state, "j", token), CoordinationResult::Done);
+        assert_eq!(lock_token(state, "j"), None);
+        expect_token(&acquire(state, "j", 2, 2));
     });
 }
 
-/// An answer that was lost is given again; another attempt of the holder is not let in.
+/// A retry after a lost response gets the same token. A different attempt by the holder fails.
 #[test]
-fn an_attempt_may_be_repeated() {
-    on_each(|state| {
-        let token = granted(&acquire(state, "j", 1, 1));
-        assert_eq!(acquire(state, "j", 1, 1), Answer::Granted { token });
-        assert_eq!(acquire(state, "j", 1, 2), Answer::Busy { node: 1 });
+fn acquire_is_idempotent_per_attempt() {
+    run_with_round_trips(|state| {
+        let token = expect_token(&acquire(state, "j", 1, 1));
+        assert_eq!(acquire(state, "j", 1, 1), CoordinationResult::Granted { token });
+        assert_eq!(acquire(state, "j", 1, 2), CoordinationResult::Busy { node: 1 });
         assert_eq!(state.lock("j").unwrap().holder.as_ref().unwrap().renewals, 0);
     });
 }
 
-/// Grants grow for ever, over all locks, over removal, and over every way of storing them.
+/// Tokens keep increasing across locks, lock removal and reloads.
 #[test]
-fn tokens_never_come_again() {
-    on_each(|state| {
+fn fencing_tokens_are_never_reused() {
+    run_with_round_trips(|state| {
         let mut last = state.last_token;
         for round in 1..5 {
             for id in ["j", "k"] {
-                let token = granted(&acquire(state, id, 1, round));
+                let token = expect_token(&acquire(state, id, 1, round));
                 assert!(token > last);
                 last = token;
                 release(state, id, token);
             }
-            ask(state, Coordination::Remove { id: "j".into() });
+            apply(state, CoordinationCommand::Remove { id: "j".into() });
         }
     });
     let mut state = state();
-    let first = granted(&acquire(&mut state, "j", 1, 1));
-    let mut copy = through(&Memory::new(), &state);
+    let first = expect_token(&acquire(&mut state, "j", 1, 1));
+    let mut copy = round_trip(&MemoryStore::new(), &state);
     release(&mut copy, "j", first);
-    assert!(granted(&acquire(&mut copy, "j", 1, 2)) > first);
+    assert!(expect_token(&acquire(&mut copy, "j", 1, 2)) > first);
 }
 
-/// Whoever is not the holder changes nothing.
 #[test]
 fn only_the_holder_releases_and_renews() {
-    on_each(|state| {
-        assert_eq!(release(state, "j", 1), Answer::NotHeld);
-        let old = granted(&acquire(state, "j", 1, 1));
+    run_with_round_trips(|state| {
+        assert_eq!(release(state, "j", 1), CoordinationResult::NotHeld);
+        let old = expect_token(&acquire(state, "j", 1, 1));
         release(state, "j", old);
-        assert_eq!(release(state, "j", old), Answer::NotHeld);
-        let token = granted(&acquire(state, "j", 2, 1));
-        assert_eq!(release(state, "j", old), Answer::NotHeld);
-        let renew = |token| Coordination::Renew { id: "j".into(), token };
-        assert_eq!(ask(state, renew(old)), Answer::NotHeld);
-        assert_eq!(ask(state, renew(token)), Answer::Done);
-        assert_eq!(holder(state, "j"), Some(token));
+        assert_eq!(release(state, "j", old), CoordinationResult::NotHeld);
+        let token = expect_token(&acquire(state, "j", 2, 1));
+        assert_eq!(release(state, "j", old), CoordinationResult::NotHeld);
+        let renew = |token| CoordinationCommand::Renew { id: "j".into(), token };
+        assert_eq!(apply(state, renew(old)), CoordinationResult::NotHeld);
+        assert_eq!(apply(state, renew(token)), CoordinationResult::Done);
+        assert_eq!(lock_token(state, "j"), Some(token));
     });
 }
 
-/// A lease ends only for the grant and the renewals that the leader counted for.
+/// `Expire` takes effect only if both the token and the renewal count match.
 #[test]
-fn a_renewal_wins_over_an_expiry() {
-    on_each(|state| {
-        let token = granted(&acquire(state, "j", 1, 1));
-        let expire = |renewals| Coordination::Expire { id: "j".into(), token, renewals };
-        ask(state, Coordination::Renew { id: "j".into(), token });
-        assert_eq!(ask(state, expire(0)), Answer::Renewed);
-        assert_eq!(holder(state, "j"), Some(token));
-        assert_eq!(ask(state, expire(1)), Answer::Done);
-        assert_eq!(holder(state, "j"), None);
-        // Twice, and for a grant that is over.
-        assert_eq!(ask(state, expire(1)), Answer::NotHeld);
-        let next = granted(&acquire(state, "j", 2, 1));
-        assert_eq!(ask(state, expire(1)), Answer::NotHeld);
-        assert_eq!(holder(state, "j"), Some(next));
+fn renewal_cancels_pending_expiry() {
+    run_with_round_trips(|state| {
+        let token = expect_token(&acquire(state, "j", 1, 1));
+        let expire = |renewals| CoordinationCommand::Expire { id: "j".into(), token, renewals };
+        apply(state, CoordinationCommand::Renew { id: "j".into(), token });
+        assert_eq!(apply(state, expire(0)), CoordinationResult::Renewed);
+        assert_eq!(lock_token(state, "j"), Some(token));
+        assert_eq!(apply(state, expire(1)), CoordinationResult::Done);
+        assert_eq!(lock_token(state, "j"), None);
+        // A duplicate or stale expiry has no effect.
+        assert_eq!(apply(state, expire(1)), CoordinationResult::NotHeld);
+        let next = expect_token(&acquire(state, "j", 2, 1));
+        assert_eq!(apply(state, expire(1)), CoordinationResult::NotHeld);
+        assert_eq!(lock_token(state, "j"), Some(next));
     });
 }
 
-/// A node that starts anew has no process left that could hold a lock.
+/// After a restart, no earlier process of the node can still be using a lock.
 #[test]
-fn a_new_start_frees_the_locks_of_the_last() {
+fn new_boot_releases_locks_of_previous_boot() {
     let put = |id, boot| {
         let (name, address, role) = ("n".into(), "n:1".into(), NodeRole::Full);
-        Command::PutNode(PutNode { id, name, address, role, boot, starts: Vec::new(), zone: None })
+        Command::PutNode(PutNode {
+            id,
+            name,
+            address,
+            role,
+            boot,
+            boot_nonces: Vec::new(),
+            zone: None,
+        })
     };
-    on_each(|state| {
+    run_with_round_trips(|state| {
         state.apply(put(1, 1)).unwrap();
-        let token = granted(&acquire(state, "j", 1, 1));
+        let token = expect_token(&acquire(state, "j", 1, 1));
         state.apply(put(1, 1)).unwrap();
-        assert_eq!(holder(state, "j"), Some(token), "the same start");
+        assert_eq!(lock_token(state, "j"), Some(token), "the same boot keeps its lock");
         state.apply(put(1, 2)).unwrap();
-        assert_eq!(holder(state, "j"), None);
-        // A wiped node is another one, and its old process may be alive.
-        let token = granted(&acquire(state, "j", 1, 2));
+        assert_eq!(lock_token(state, "j"), None);
+        // A wiped node is a new incarnation, and the previous process may still be running.
+        let token = expect_token(&acquire(state, "j", 1, 2));
         state.apply(put(2, 3)).unwrap();
-        assert_eq!(holder(state, "j"), Some(token));
+        assert_eq!(lock_token(state, "j"), Some(token));
     });
 }
 
 #[test]
-fn absent_is_not_zero() {
-    on_each(|state| {
+fn absent_register_differs_from_zero() {
+    run_with_round_trips(|state| {
         assert_eq!(value(state, "j"), None);
-        let token = granted(&acquire(state, "j", 1, 1));
-        let absent = Answer::NotSet { found: None, why: NotSet::Absent };
-        assert_eq!(swap(state, "j", 0, 1, token), absent);
-        assert_eq!(create(state, "j"), Answer::Set { incarnation: 9 });
+        let token = expect_token(&acquire(state, "j", 1, 1));
+        let absent = CoordinationResult::NotSet { current: None, reason: NotSetReason::Absent };
+        assert_eq!(compare_and_set(state, "j", 0, 1, token), absent);
+        assert_eq!(create(state, "j"), CoordinationResult::Set { incarnation: 9 });
         assert_eq!(value(state, "j"), Some(0));
-        // Repeated; and by somebody else, or in another life.
-        assert_eq!(create(state, "j"), Answer::Set { incarnation: 9 });
-        for (founder, incarnation) in [(2, 9), (1, 8)] {
-            let answer = ask(state, Coordination::Create { id: "j".into(), founder, incarnation });
-            assert_eq!(answer, Answer::NotSet { found: Some(0), why: NotSet::OtherLife });
+        // A retry succeeds, but another node or incarnation fails.
+        assert_eq!(create(state, "j"), CoordinationResult::Set { incarnation: 9 });
+        for (initial_node, incarnation) in [(2, 9), (1, 8)] {
+            let result = apply(
+                state,
+                CoordinationCommand::Create { id: "j".into(), initial_node, incarnation },
+            );
+            assert_eq!(
+                result,
+                CoordinationResult::NotSet {
+                    current: Some(0),
+                    reason: NotSetReason::IncarnationMismatch
+                }
+            );
         }
     });
 }
 
-/// BA-2: compared and set at once, and only by the grant in force.
 #[test]
 fn compare_and_set_is_atomic_and_fenced() {
-    on_each(|state| {
+    run_with_round_trips(|state| {
         create(state, "j");
-        let not = |found, why| Answer::NotSet { found: Some(found), why };
-        assert_eq!(swap(state, "j", 0, -1, 0), not(0, NotSet::Fenced), "nobody has the lock");
-        let old = granted(&acquire(state, "j", 1, 1));
-        assert_eq!(swap(state, "j", 0, -1, old), Answer::Set { incarnation: 9 });
-        assert_eq!(swap(state, "j", 0, -1, old), not(-1, NotSet::Different));
-        // The lock of another id does not count.
-        let other = granted(&acquire(state, "k", 1, 1));
-        assert_eq!(swap(state, "j", -1, 1, other), not(-1, NotSet::Fenced));
+        let not_set =
+            |current, reason| CoordinationResult::NotSet { current: Some(current), reason };
+        assert_eq!(
+            compare_and_set(state, "j", 0, -1, 0),
+            not_set(0, NotSetReason::Fenced),
+            "the lock is not held"
+        );
+        let old = expect_token(&acquire(state, "j", 1, 1));
+        assert_eq!(
+            compare_and_set(state, "j", 0, -1, old),
+            CoordinationResult::Set { incarnation: 9 }
+        );
+        assert_eq!(
+            compare_and_set(state, "j", 0, -1, old),
+            not_set(-1, NotSetReason::ValueMismatch)
+        );
+        // The token of a different lock is rejected.
+        let other = expect_token(&acquire(state, "k", 1, 1));
+        assert_eq!(compare_and_set(state, "j", -1, 1, other), not_set(-1, NotSetReason::Fenced));
         release(state, "j", old);
-        let token = granted(&acquire(state, "j", 2, 1));
-        // Late, and right by its value: the one that it would have cheated is not.
-        assert_eq!(swap(state, "j", -1, 1, old), not(-1, NotSet::Fenced));
-        assert_eq!(swap(state, "j", -1, 1, token), Answer::Set { incarnation: 9 });
+        let token = expect_token(&acquire(state, "j", 2, 1));
+        // A delayed command from the previous holder is fenced even though its expected value
+        // matches.
+        assert_eq!(compare_and_set(state, "j", -1, 1, old), not_set(-1, NotSetReason::Fenced));
+        assert_eq!(
+            compare_and_set(state, "j", -1, 1, token),
+            CoordinationResult::Set { incarnation: 9 }
+        );
         assert_eq!(value(state, "j"), Some(1));
     });
 }
 
 #[test]
-fn force_begins_a_new_life_and_respects_the_lock() {
-    let force = |seen| Coordination::Force {
+fn force_starts_new_incarnation_and_respects_lock() {
+    let force = |expected| CoordinationCommand::Force {
         id: "j".into(),
-        seen: Some(seen),
+        expected: Some(expected),
         value: 5,
         incarnation: 10,
-        adopts: 9,
-        founder: 3,
+        adopted_incarnation: 9,
+        initial_node: 3,
     };
-    on_each(|state| {
+    run_with_round_trips(|state| {
         create(state, "j");
-        let token = granted(&acquire(state, "j", 1, 1));
-        swap(state, "j", 0, -1, token);
-        let locked = Answer::NotSet { found: Some(-1), why: NotSet::Locked };
-        assert_eq!(ask(state, force((-1, 9))), locked);
+        let token = expect_token(&acquire(state, "j", 1, 1));
+        compare_and_set(state, "j", 0, -1, token);
+        let locked = CoordinationResult::NotSet { current: Some(-1), reason: NotSetReason::Locked };
+        assert_eq!(apply(state, force((-1, 9))), locked);
         release(state, "j", token);
-        // Somebody went on from what the operator has seen, and has ended.
-        let changed = Answer::NotSet { found: Some(-1), why: NotSet::Different };
-        assert_eq!(ask(state, force((0, 9))), changed);
-        assert_eq!(ask(state, force((-1, 8))), changed);
-        assert_eq!(ask(state, force((-1, 9))), Answer::Set { incarnation: 10 });
+        // A holder changed the register after the operator inspected it, then released the lock.
+        let changed =
+            CoordinationResult::NotSet { current: Some(-1), reason: NotSetReason::ValueMismatch };
+        assert_eq!(apply(state, force((0, 9))), changed);
+        assert_eq!(apply(state, force((-1, 8))), changed);
+        assert_eq!(apply(state, force((-1, 9))), CoordinationResult::Set { incarnation: 10 });
         assert_eq!(
-            ask(state, force((-1, 9))),
-            Answer::NotSet { found: Some(5), why: NotSet::Different }
+            apply(state, force((-1, 9))),
+            CoordinationResult::NotSet { current: Some(5), reason: NotSetReason::ValueMismatch }
         );
-        let register = state.coordinated("j").register.unwrap().clone();
-        let adopted = Some(crate::objects::register::Adopted { incarnation: 9, value: 5 });
-        assert_eq!((register.value, register.adopted, register.founder), (5, adopted, 1));
-        // What was asked in the life before has no effect.
-        let token = granted(&acquire(state, "j", 1, 2));
-        let answer = swap(state, "j", 5, -6, token);
-        assert_eq!(answer, Answer::NotSet { found: Some(5), why: NotSet::OtherLife });
+        let register = state.coordination_view("j").register.unwrap().clone();
+        let adopted = Some(crate::objects::register::RegisterAdoption { incarnation: 9, value: 5 });
+        assert_eq!((register.value, register.adopted, register.initial_node), (5, adopted, 1));
+        // A command for the previous incarnation has no effect.
+        let token = expect_token(&acquire(state, "j", 1, 2));
+        let result = compare_and_set(state, "j", 5, -6, token);
+        assert_eq!(
+            result,
+            CoordinationResult::NotSet {
+                current: Some(5),
+                reason: NotSetReason::IncarnationMismatch
+            }
+        );
     });
 }
 
-/// After a recovery from one node, nobody has a lock, and what registers held is not found until
-/// an operator has decided.
+/// After recovery from a single node, all locks are free and registers read as absent until an
+/// operator forces them.
 #[test]
-fn another_data_set_hides_registers() {
-    on_each(|state| {
+fn new_cluster_id_hides_registers() {
+    run_with_round_trips(|state| {
         create(state, "j");
-        let token = granted(&acquire(state, "j", 1, 1));
-        ask(state, Coordination::NewDataSet { incarnation: 77 });
-        assert_eq!((value(state, "j"), holder(state, "j")), (None, None));
-        assert_eq!(state.coordinated("j").data_set, 77);
-        assert_eq!(state.registers().count(), 1, "operators see it");
-        let answer = swap(state, "j", 0, -1, token);
-        assert_eq!(answer, Answer::NotSet { found: None, why: NotSet::Absent });
-        let answer = create(state, "j");
-        assert_eq!(answer, Answer::NotSet { found: Some(0), why: NotSet::OtherLife });
-        assert!(granted(&acquire(state, "j", 1, 2)) > token);
+        let token = expect_token(&acquire(state, "j", 1, 1));
+        apply(state, CoordinationCommand::SetClusterId { cluster_id: 77 });
+        assert_eq!((value(state, "j"), lock_token(state, "j")), (None, None));
+        assert_eq!(state.coordination_view("j").cluster_id, 77);
+        assert_eq!(state.registers().count(), 1, "the register stays visible to operators");
+        let result = compare_and_set(state, "j", 0, -1, token);
+        assert_eq!(
+            result,
+            CoordinationResult::NotSet { current: None, reason: NotSetReason::Absent }
+        );
+        let result = create(state, "j");
+        assert_eq!(
+            result,
+            CoordinationResult::NotSet {
+                current: Some(0),
+                reason: NotSetReason::IncarnationMismatch
+            }
+        );
+        assert!(expect_token(&acquire(state, "j", 1, 2)) > token);
     });
 }
 
 #[test]
-fn senseless_requests_are_refused() {
+fn invalid_ids_and_leases_are_refused() {
     let mut state = state();
     let long = "x".repeat(256);
     for id in ["", long.as_str()] {
         let id: Name = id.into();
         let refusal = state
-            .apply(Command::Coordinate(Coordination::Create { id, founder: 1, incarnation: 1 }))
+            .apply(Command::Coordinate(CoordinationCommand::Create {
+                id,
+                initial_node: 1,
+                incarnation: 1,
+            }))
             .unwrap_err();
-        assert_eq!(refusal.kind, Kind::Invalid);
+        assert_eq!(refusal.kind, RefusalKind::Invalid);
     }
     for lease_ms in [0, 199, 600_001] {
         let (id, node, boot, attempt) = ("j".into(), 1, 1, 1);
-        let asked = Coordination::Acquire { id, node, boot, attempt, lease_ms };
-        let refusal = state.apply(Command::Coordinate(asked)).unwrap_err();
+        let request = CoordinationCommand::Acquire { id, node, boot, attempt, lease_ms };
+        let refusal = state.apply(Command::Coordinate(request)).unwrap_err();
         assert_eq!(
             refusal.text,
-            format!("a lease of {lease_ms} ms is not within 200 and 600000 ms")
+            format!("invalid lease of {lease_ms} ms: must be between 200 and 600000 ms")
         );
     }
 }
 
-fn changes() -> impl Strategy<Value = Coordination> {
+fn changes() -> impl Strategy<Value = CoordinationCommand> {
     let id = || prop_oneof![Just(Name::from("j")), Just(Name::from("k"))];
     prop_oneof![
         (id(), 1_u64..3, 1_u64..3, 1_u64..4).prop_map(|(id, node, boot, attempt)| {
-            Coordination::Acquire { id, node, boot, attempt, lease_ms: LEASE }
+            CoordinationCommand::Acquire { id, node, boot, attempt, lease_ms: LEASE_MS }
         }),
-        (id(), 0_u64..8).prop_map(|(id, token)| Coordination::Renew { id, token }),
-        (id(), 0_u64..8).prop_map(|(id, token)| Coordination::Release { id, token }),
-        (id(), 0_u64..8, 0_u64..2).prop_map(|(id, token, renewals)| Coordination::Expire {
+        (id(), 0_u64..8).prop_map(|(id, token)| CoordinationCommand::Renew { id, token }),
+        (id(), 0_u64..8).prop_map(|(id, token)| CoordinationCommand::Release { id, token }),
+        (id(), 0_u64..8, 0_u64..2).prop_map(|(id, token, renewals)| CoordinationCommand::Expire {
             id,
             token,
             renewals
         }),
-        (id(), 8_u64..10)
-            .prop_map(|(id, incarnation)| { Coordination::Create { id, founder: 1, incarnation } }),
-        (id(), -2_i64..3, -2_i64..3, 0_u64..8).prop_map(|(id, expected, new, token)| {
-            Coordination::CompareAndSet { id, incarnation: 9, expected, new, token }
+        (id(), 8_u64..10).prop_map(|(id, incarnation)| {
+            CoordinationCommand::Create { id, initial_node: 1, incarnation }
         }),
-        (id(), proptest::option::of(-2_i64..3), 0_i64..3).prop_map(|(id, seen, value)| {
-            Coordination::Force {
+        (id(), -2_i64..3, -2_i64..3, 0_u64..8).prop_map(|(id, expected, new, token)| {
+            CoordinationCommand::CompareAndSet { id, incarnation: 9, expected, new, token }
+        }),
+        (id(), proptest::option::of(-2_i64..3), 0_i64..3).prop_map(|(id, expected, value)| {
+            CoordinationCommand::Force {
                 id,
-                seen: seen.map(|value| (value, 9)),
+                expected: expected.map(|value| (value, 9)),
                 value,
                 incarnation: 9,
-                adopts: 8,
-                founder: 1,
+                adopted_incarnation: 8,
+                initial_node: 1,
             }
         }),
-        id().prop_map(|id| Coordination::Remove { id }),
-        (5_u64..7).prop_map(|incarnation| Coordination::NewDataSet { incarnation }),
+        id().prop_map(|id| CoordinationCommand::Remove { id }),
+        (5_u64..7).prop_map(|cluster_id| CoordinationCommand::SetClusterId { cluster_id }),
     ]
 }
 
 proptest! {
-    /// Whatever is asked: grants only grow, a register changes only by its holder or by force, and
-    /// a replica that read the commands from the log is equal.
+    /// For any command sequence, tokens only increase, a register is changed only by the lock
+    /// holder or by force, and a replica that replays the log reaches the same state.
     #[test]
-    fn grants_grow_and_registers_are_fenced(
+    fn tokens_increase_and_registers_are_fenced(
         changes in proptest::collection::vec(changes(), 0..60)
     ) {
         let mut state = state();
         let mut replica = state.clone();
-        let kv = Memory::new();
+        let kv = MemoryStore::new();
         store::save_all(&kv, &state, 0).unwrap();
         for (applied, change) in (1..).zip(changes) {
             let before = state.clone();
@@ -350,24 +412,24 @@ proptest! {
             let outcome = state.apply(command).unwrap();
             replica.apply(decoded).unwrap();
             store::save(&kv, &outcome, applied).unwrap();
-            match outcome.answer.unwrap() {
-                Answer::Granted { token } if token > before.last_token => {}
-                Answer::Granted { token } => {
-                    // The repetition of an attempt.
-                    let Coordination::Acquire { id, .. } = &change else { panic!() };
-                    prop_assert_eq!(before.coordinated(id).holder, Some(token));
+            match outcome.coordination.unwrap() {
+                CoordinationResult::Granted { token } if token > before.last_token => {}
+                CoordinationResult::Granted { token } => {
+                    // A retried attempt.
+                    let CoordinationCommand::Acquire { id, .. } = &change else { panic!() };
+                    prop_assert_eq!(before.coordination_view(id).lock_token, Some(token));
                 }
-                Answer::Set { .. } if matches!(change, Coordination::CompareAndSet { .. }) => {
-                    let Coordination::CompareAndSet { id, expected, new, token, .. } = &change
+                CoordinationResult::Set { .. } if matches!(change, CoordinationCommand::CompareAndSet { .. }) => {
+                    let CoordinationCommand::CompareAndSet { id, expected, new, token, .. } = &change
                     else { panic!() };
-                    prop_assert_eq!(before.coordinated(id).holder, Some(*token));
+                    prop_assert_eq!(before.coordination_view(id).lock_token, Some(*token));
                     prop_assert_eq!(value(&before, id), Some(*expected));
                     prop_assert_eq!(value(&state, id), Some(*new));
                 }
-                Answer::NotSet { .. } | Answer::NotHeld | Answer::Busy { .. } | Answer::Renewed => {
+                CoordinationResult::NotSet { .. } | CoordinationResult::NotHeld | CoordinationResult::Busy { .. } | CoordinationResult::Renewed => {
                     prop_assert_eq!(records(&state), records(&before));
                 }
-                Answer::Set { .. } | Answer::Done => {}
+                CoordinationResult::Set { .. } | CoordinationResult::Done => {}
             }
         }
         prop_assert_eq!(records(&replica), records(&state));

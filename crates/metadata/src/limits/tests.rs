@@ -7,20 +7,20 @@ use serde_json::json;
 
 use super::*;
 use crate::command::{DeclareExchange, DeclareQueue};
+use crate::fixture::{StateExt, exchange, policy, queue, records, state, table, text, to_queue};
 use crate::objects::parameter::GlobalParameter;
 use crate::objects::permission::{Permission, TopicPermission};
 use crate::objects::user::{HashingAlgorithm, User};
 use crate::objects::vhost::Vhost;
-use crate::scene::{Act, exchange, policy, queue, records, state, table, text, to_queue};
-use crate::store::{self, Memory, dump};
+use crate::store::{self, MemoryStore, dump};
 
 fn string() -> impl Strategy<Value = String> {
-    // The JSON parser treats the last one specially as the first key of an object.
+    // The JSON parser treats the last string specially if it is the first key of an object.
     let special = select(vec!["", "1", "q", "\0\"\\", "(?!a)", "$serde_json::private::RawValue"]);
     prop_oneof![special.prop_map(str::to_owned), ".{0,8}"]
 }
 
-/// Shallow, around our limit, and around the limit of the JSON parser.
+/// Generates depths that are shallow, near `MAX_DEPTH`, or near the JSON parser's limit.
 fn depth() -> impl Strategy<Value = usize> {
     prop_oneof![3 => 0..2usize, 1 => 58..68usize, 1 => 120..130usize]
 }
@@ -118,7 +118,7 @@ proptest! {
     fn accepted_commands_decode_from_log_store_and_snapshot(commands in vec(command(), 1..16)) {
         let mut leader = state();
         leader.add_queue("q");
-        let (mut follower, kv) = (leader.clone(), Memory::new());
+        let (mut follower, kv) = (leader.clone(), MemoryStore::new());
         store::save_all(&kv, &leader, 1).unwrap();
         for command in commands {
             let Ok(bytes) = command.encode_checked() else { continue };
@@ -139,17 +139,17 @@ proptest! {
 }
 
 #[test]
-fn size_depth_and_meaning_are_checked_before_proposing() {
+fn size_depth_and_validity_are_checked_before_proposing() {
     let put = |pattern, definition| Command::PutPolicy(policy("p", pattern, 0, definition));
     let arguments = table([("k", AMQPValue::FieldArray(vec![AMQPValue::Void; 5000].into()))]);
-    let described = Vhost { description: "x".repeat(COMMAND_MAX), ..Vhost::named("v") };
+    let oversized = Vhost { description: "x".repeat(MAX_COMMAND_BYTES), ..Vhost::named("v") };
     for (command, reason) in [
         (put("x", json!({"k": nested(json!(1), 125)})), "nested deeper"),
         (put("x", json!({"k": 1})), "not recognised"),
         (put("a{99999}", json!({"expires": 1})), "too complex"),
         (Command::DeclareQueue(DeclareQueue { arguments, ..queue("q") }), "when parsed"),
-        (Command::PutVhost(Vhost::named("v".repeat(NAME_MAX + 1))), "name is longer"),
-        (Command::PutVhost(described), "change is larger"),
+        (Command::PutVhost(Vhost::named("v".repeat(MAX_NAME_BYTES + 1))), "name is longer"),
+        (Command::PutVhost(oversized), "change is larger"),
     ] {
         let refusal = command.encode_checked().unwrap_err();
         assert!(refusal.text.contains(reason), "{refusal}");
@@ -157,7 +157,7 @@ fn size_depth_and_meaning_are_checked_before_proposing() {
 }
 
 #[test]
-fn a_full_topology_rejects_only_growth_of_large_virtual_hosts() {
+fn exhausted_capacity_rejects_only_growth_of_large_vhosts() {
     let mut state = state();
     state.add_queue("q");
     state.apply(Command::PutVhost(Vhost::named("other"))).unwrap();
@@ -172,7 +172,7 @@ fn a_full_topology_rejects_only_growth_of_large_virtual_hosts() {
     }
     assert!(!fits(&state, Command::Bind(large(4))));
     assert!(!fits(&state, Command::DeclareExchange(exchange("x", "direct"))));
-    assert!(fits(&state, Command::Bind(large(0))), "it exists already");
+    assert!(fits(&state, Command::Bind(large(0))), "the binding already exists");
     let elsewhere = DeclareExchange { vhost: "other".into(), ..exchange("x", "direct") };
     assert!(fits(&state, Command::DeclareExchange(elsewhere)));
     for number in 1..256 {

@@ -1,4 +1,4 @@
-//! A binding: the way from an exchange to a queue or to another exchange.
+//! Bindings from an exchange to a queue or another exchange.
 
 use amq_protocol_types::FieldTable;
 use base64::Engine as _;
@@ -9,29 +9,24 @@ use sha2::{Digest as _, Sha256};
 use crate::arguments;
 use crate::objects::Name;
 
-/// A binding. Two are the same if all fields are equal, argument values compared by value.
+/// A binding, identified by all its fields. Arguments are compared by value.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Binding {
-    /// Where.
     pub vhost: Name,
-    /// The exchange that messages come from.
+    /// The source exchange.
     pub source: Name,
-    /// What messages go to.
     pub destination: Destination,
     /// The binding key.
     pub routing_key: Name,
-    /// Such as `x-match`.
     #[serde(default, with = "crate::arguments::text")]
     pub arguments: FieldTable,
 }
 
-/// Where a binding leads.
+/// The destination of a binding, in the same vhost as the source.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Destination {
-    /// To a queue of the same vhost.
     #[serde(rename = "queue")]
     Queue(Name),
-    /// To an exchange of the same vhost.
     #[serde(rename = "exchange")]
     Exchange(Name),
 }
@@ -44,7 +39,7 @@ impl Destination {
         }
     }
 
-    /// `queue` or `exchange`, as over HTTP.
+    /// Returns `queue` or `exchange`, as in the HTTP API.
     pub fn type_name(&self) -> &'static str {
         match self {
             Self::Queue(_) => "queue",
@@ -54,23 +49,24 @@ impl Destination {
 }
 
 impl Binding {
-    /// Names the binding among those with the same source and destination, as in paths of the
-    /// HTTP API: `~` without key and arguments, the percent-encoded key, or `key~hash`.
+    /// Returns the key that the HTTP API uses to distinguish bindings with the same source and
+    /// destination: the percent-encoded routing key, `key~hash` if there are arguments, or `~` if
+    /// both are empty.
     pub fn properties_key(&self) -> String {
         if self.arguments.inner().is_empty() {
             return if self.routing_key.is_empty() {
                 "~".into()
             } else {
-                encode(&self.routing_key)
+                percent_encode(&self.routing_key)
             };
         }
         let hash = Sha256::digest(arguments::canonical(&self.arguments).as_bytes());
-        format!("{}~{}", encode(&self.routing_key), URL_SAFE_NO_PAD.encode(&hash[..16]))
+        format!("{}~{}", percent_encode(&self.routing_key), URL_SAFE_NO_PAD.encode(&hash[..16]))
     }
 }
 
-/// Percent-encodes all but RFC 3986's unreserved characters; `~` too, since it separates.
-fn encode(text: &str) -> String {
+/// Keeps RFC 3986's unreserved characters, except for the separator `~`.
+fn percent_encode(text: &str) -> String {
     use std::fmt::Write as _;
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {

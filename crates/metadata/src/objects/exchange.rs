@@ -1,4 +1,4 @@
-//! An exchange.
+//! Exchanges and exchange types.
 
 use std::fmt;
 
@@ -7,59 +7,56 @@ use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// An exchange as it was declared.
+/// A declared exchange.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Exchange {
-    /// Where.
     pub vhost: Name,
-    /// The name; empty for the default exchange.
+    /// Empty for the default exchange.
     pub name: Name,
-    /// How it routes.
     pub kind: ExchangeKind,
-    /// Survives a restart.
     pub durable: bool,
-    /// Goes with its last binding as a source.
+    /// Delete the exchange when its last outgoing binding is removed.
     pub auto_delete: bool,
-    /// Clients cannot publish to it.
+    /// Clients cannot publish to an internal exchange.
     pub internal: bool,
-    /// Such as `alternate-exchange`.
     #[serde(default, with = "crate::arguments::text")]
     pub arguments: FieldTable,
-    /// Who declared it.
+    /// The declaring user.
     pub user_who_performed_action: Name,
 }
 
-/// How an exchange routes.
+/// The exchange type, which determines the routing algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ExchangeKind {
-    /// The key equals the binding's.
+    /// Matches bindings whose key equals the routing key.
     #[serde(rename = "direct")]
     Direct,
-    /// Every binding matches.
+    /// Matches every binding.
     #[serde(rename = "fanout")]
     Fanout,
-    /// Words with `*` and `#`.
+    /// Matches dot-separated patterns with the wildcards `*` and `#`.
     #[serde(rename = "topic")]
     Topic,
-    /// The headers match the binding's arguments.
+    /// Matches message headers against binding arguments.
     #[serde(rename = "headers")]
     Headers,
-    /// One destination by a hash, in proportion to the bindings' weights.
+    /// Selects one destination by hash, in proportion to the binding weights.
     #[serde(rename = "x-consistent-hash")]
     ConsistentHash,
-    /// One destination by the hash of the key modulo the number of bindings.
+    /// Selects one destination by the routing key's hash modulo the number of bindings.
     #[serde(rename = "x-modulus-hash")]
     ModulusHash,
-    /// One destination at random.
+    /// Selects one destination at random.
     #[serde(rename = "x-random")]
     Random,
-    /// One destination at random among those on this node.
+    /// Like `Random`, but binding keys must be empty. Unlike in RabbitMQ, the choice is not
+    /// restricted to queues on the local node.
     #[serde(rename = "x-local-random")]
     LocalRandom,
 }
 
 impl ExchangeKind {
-    /// Every kind, in the order in which they are listed.
+    /// All exchange types, in listing order.
     pub const ALL: [Self; 8] = [
         Self::Direct,
         Self::Fanout,
@@ -71,7 +68,7 @@ impl ExchangeKind {
         Self::LocalRandom,
     ];
 
-    /// The name that clients use.
+    /// Returns the type name used in `exchange.declare`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Direct => "direct",
@@ -85,9 +82,8 @@ impl ExchangeKind {
         }
     }
 
-    /// The kind of that name.
     pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|known| known.as_str() == name)
+        Self::ALL.into_iter().find(|kind| kind.as_str() == name)
     }
 }
 

@@ -1,4 +1,4 @@
-//! A named journal: classic queues that move together, on one node or on two.
+//! Named journals: groups of classic queues that are stored together on one or two nodes.
 
 use model::id::NodeId;
 use serde::{Deserialize, Serialize};
@@ -6,41 +6,40 @@ use serde::{Deserialize, Serialize};
 use crate::objects::Name;
 use crate::objects::node::home;
 
-/// A named journal of the cluster.
+/// The metadata record of a named journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
-    /// Its name, unique in the cluster.
+    /// Unique in the cluster.
     pub name: Name,
-    /// Its uid, 32 hexadecimal digits: the id of its lock and its register, and a part of the names
-    /// of its folders. Never used twice.
+    /// 32 hexadecimal digits, never reused. Identifies the journal's lock and register and is part
+    /// of its directory names.
     pub uid: Name,
-    /// The node that founded it; one of the two that may have a copy.
+    /// The first of the two nodes that may have a copy, initially the node on which the journal was
+    /// created.
     #[serde(with = "crate::objects::node::node_id")]
     pub node: NodeId,
-    /// The other one; 0: none.
+    /// The second node, or 0 if there is no backup.
     #[serde(
         default = "home::none",
         with = "crate::objects::node::node_id",
         skip_serializing_if = "home::is_none"
     )]
     pub backup: NodeId,
-    /// It has a register: it has, or had, a backup. Never taken back.
+    /// Whether the journal has a register. Stays set after the backup is removed.
     #[serde(default)]
     pub paired: bool,
-    /// Who serves it, as far as anybody has said so.
+    /// The node that last reported serving the journal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub served: Option<Served>,
-    /// How often somebody has begun to serve it: the number that the last one was given.
+    pub active: Option<ActiveBoot>,
+    /// Incremented each time a node starts serving the journal.
     #[serde(default)]
     pub term: u64,
 }
 
-/// Somebody has begun to serve a journal.
+/// The boot of the node that serves a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Served {
-    /// The incarnation of the node.
+pub struct ActiveBoot {
     pub node: u64,
-    /// Which start of it.
     pub boot: u64,
 }
 
@@ -52,16 +51,16 @@ impl Journal {
 
     /// Whether a node may have a copy.
     pub fn is_on(&self, node: NodeId) -> bool {
-        self.nodes().any(|known| known == node)
+        self.nodes().any(|candidate| candidate == node)
     }
 
-    /// The node that has the other copy than this one, if there is one.
-    pub fn other_than(&self, node: NodeId) -> Option<NodeId> {
-        self.nodes().find(|known| *known != node)
+    /// Returns the node with the other copy, if any.
+    pub fn peer_of(&self, node: NodeId) -> Option<NodeId> {
+        self.nodes().find(|candidate| *candidate != node)
     }
 
-    /// The node that serves it, as far as anybody has said so; else the one that founded it.
+    /// Returns the last known active node, falling back to `node`.
     pub fn home(&self) -> NodeId {
-        self.served.map_or(self.node, |served| NodeId(served.node))
+        self.active.map_or(self.node, |active| NodeId(active.node))
     }
 }

@@ -1,20 +1,18 @@
-//! Limits of vhosts and users.
+//! Per-vhost and per-user limits.
 
 use serde::{Deserialize, Serialize};
 
-/// What can be limited in a vhost.
+/// A resource limit that can be set on a vhost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum VhostLimit {
-    /// Open connections.
     #[serde(rename = "max-connections")]
     MaxConnections,
-    /// Queues.
     #[serde(rename = "max-queues")]
     MaxQueues,
 }
 
 impl VhostLimit {
-    /// The name over HTTP.
+    /// Returns the name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::MaxConnections => "max-connections",
@@ -22,25 +20,22 @@ impl VhostLimit {
         }
     }
 
-    /// The limit of that name.
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::MaxConnections, Self::MaxQueues].into_iter().find(|known| known.as_str() == name)
+        [Self::MaxConnections, Self::MaxQueues].into_iter().find(|limit| limit.as_str() == name)
     }
 }
 
-/// What can be limited for a user.
+/// A resource limit that can be set on a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum UserLimit {
-    /// Open connections.
     #[serde(rename = "max-connections")]
     MaxConnections,
-    /// Open channels.
     #[serde(rename = "max-channels")]
     MaxChannels,
 }
 
 impl UserLimit {
-    /// The name over HTTP.
+    /// Returns the name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::MaxConnections => "max-connections",
@@ -48,8 +43,7 @@ impl UserLimit {
         }
     }
 
-    /// The limit of that name.
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::MaxConnections, Self::MaxChannels].into_iter().find(|known| known.as_str() == name)
+        [Self::MaxConnections, Self::MaxChannels].into_iter().find(|limit| limit.as_str() == name)
     }
 }

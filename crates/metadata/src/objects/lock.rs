@@ -1,32 +1,29 @@
-//! A lock that one node of the cluster has at a time.
+//! Cluster-wide exclusive locks.
 
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// A lock, named as what it guards. It stays when it is released: its grants are counted.
+/// A lock with a lease. The record and its last fencing token remain after the lock is released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// What it guards, such as the uid of a journal.
+    /// The guarded resource, such as a journal UID.
     pub id: Name,
-    /// The grant in force or, if nobody has the lock, the last one.
+    /// The fencing token of the current or most recent holder.
     pub token: u64,
-    /// Who has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub holder: Option<Holder>,
+    pub holder: Option<LockHolder>,
 }
 
-/// Who has a lock.
+/// The current holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
-    /// The incarnation of the node.
+pub struct LockHolder {
     pub node: u64,
-    /// Which start of it.
     pub boot: u64,
-    /// Which of its attempts got the lock: an attempt that is repeated gets the same grant.
+    /// The attempt that acquired the lock. Retrying it returns the same fencing token.
     pub attempt: u64,
-    /// How long the grant lasts after each renewal, in milliseconds.
+    /// The lease duration, counted from each renewal.
     pub lease_ms: u64,
-    /// How often it was renewed.
+    /// The number of renewals since the lock was acquired.
     pub renewals: u64,
 }

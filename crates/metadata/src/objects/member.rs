@@ -1,83 +1,83 @@
-//! A member of a quorum queue, as the topology records it.
+//! The metadata record of a quorum queue member.
 //!
 //! ```text
-//!  declared, its node is there    Founding ─┐ it has the log        ┌─► Started ─► (data gone) Lost ─┐
-//!  declared, its node is away     Unstarted ├──────────────────────┤                              │
-//!  added later, or in the place   Unstarted ┘                       └─► removed                    │
-//!  of a lost one                      ▲                                                           │
-//!                                     └─────────── out of the group, a new stream ◄────────────────┘
+//!  declared, node online     Initial ───┐  has the log             data lost
+//!  declared, node offline    Unstarted ─┼───────────────► Started ───────────► Lost
+//!  added or replacement      Unstarted ─┘                                       │
+//!                                ▲                                              │
+//!                                └──── removed, then added with a new stream ───┘
 //! ```
 //!
-//! A member is (queue, node, stream), and none of the three is ever used again: a node is an
-//! incarnation, and a stream is drawn anew for each member that is added. So what a node has in
-//! its journal can be told from what an earlier member of the same queue has left there.
+//! A member is identified by (queue, node, stream), and this triple is never reused: a node ID
+//! identifies one incarnation, and every added member gets a new stream. A node can therefore
+//! distinguish a member's data from data left by an earlier member of the same queue.
 
 use model::id::{NodeId, QueueId, StreamId};
 use serde::{Deserialize, Serialize};
 
-/// See the module head.
+/// A member of a quorum queue's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Written")]
+#[serde(from = "StoredMember")]
 pub struct Member {
-    /// Its node.
     #[serde(with = "super::node::node_id")]
     pub node: NodeId,
-    /// Its stream in the node's journal. 0 in records: that of the queue's own number.
+    /// The member's stream in the node's journal. In stored records, 0 stands for the queue ID.
     #[serde(with = "stream_id")]
     pub stream: StreamId,
-    /// How far it has come.
-    pub stage: Stage,
-    /// By which number the members of the group know each other: 0 for that of the queue, until the
-    /// group is made anew of one member.
+    pub stage: MemberStage,
+    /// The Raft group ID. 0 stands for the queue ID, which is used until the group is force-shrunk.
     #[serde(skip_serializing_if = "is_zero")]
     pub group: u64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// How far a member has come.
+/// The lifecycle stage of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stage {
-    /// It starts without data and founds the group with the others that are so recorded.
-    Founding,
-    /// It starts without data, and waits for the leader to tell it the log. It has never voted.
+pub enum MemberStage {
+    /// Starts without data and bootstraps the group with the other initial members.
+    Initial,
+    /// Starts without data and waits for the leader to replicate the log. Has never voted.
     Unstarted,
-    /// It has been told the log. Without its data it must never start again: it could vote a second
-    /// time, or lack what it has acknowledged.
+    /// Has received the log. Must never restart without its data, because it could vote twice or
+    /// lack entries it has acknowledged.
     Started,
-    /// Its data is gone, and somebody has begun to put another member in its place on the same node:
-    /// whoever leads the group finishes that.
+    /// Has lost its data and is being replaced on the same node. The group's leader completes the
+    /// replacement.
     Lost,
-    /// The majority of its group is gone for good: it has to go on as the only member, under another
-    /// number, with what it has of the log.
-    Sole,
+    /// Must continue from its local log as the only member, under a new group ID, because the
+    /// majority is permanently lost.
+    SoleSurvivor,
 }
 
-/// Members as records have them: plain numbers of nodes before members were told apart.
+/// The serialized forms of a member. Older records contain only the node ID.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Written {
-    Plain(u64),
-    Whole {
+enum StoredMember {
+    NodeOnly(u64),
+    Full {
         node: u64,
         stream: u64,
-        stage: Stage,
+        stage: MemberStage,
         #[serde(default)]
         group: u64,
     },
 }
 
-impl From<Written> for Member {
-    fn from(written: Written) -> Self {
-        match written {
-            Written::Plain(node) => {
-                Self { node: NodeId(node), stream: StreamId(0), stage: Stage::Founding, group: 0 }
-            }
-            Written::Whole { node, stream, stage, group } => {
+impl From<StoredMember> for Member {
+    fn from(stored: StoredMember) -> Self {
+        match stored {
+            StoredMember::NodeOnly(node) => Self {
+                node: NodeId(node),
+                stream: StreamId(0),
+                stage: MemberStage::Initial,
+                group: 0,
+            },
+            StoredMember::Full { node, stream, stage, group } => {
                 Self { node: NodeId(node), stream: StreamId(stream), stage, group }
             }
         }
@@ -85,37 +85,41 @@ impl From<Written> for Member {
 }
 
 impl Member {
-    /// A member of a queue that is declared while its node is there.
-    pub fn founding(queue: QueueId, node: NodeId) -> Self {
-        Self { node, stream: queue.into(), stage: Stage::Founding, group: 0 }
+    /// Creates a member whose node is online when the queue is declared.
+    pub fn initial(queue: QueueId, node: NodeId) -> Self {
+        Self { node, stream: queue.into(), stage: MemberStage::Initial, group: 0 }
     }
 
-    /// A member that is added, or whose node is away when the queue is declared.
+    /// Creates a member that is added later, or whose node is offline when the queue is declared.
     pub fn unstarted(stream: StreamId, node: NodeId) -> Self {
-        Self { node, stream, stage: Stage::Unstarted, group: 0 }
+        Self { node, stream, stage: MemberStage::Unstarted, group: 0 }
     }
 }
 
-/// The nodes that may found the group of a queue with these members: none once it was founded,
-/// since all who found it must name the same.
-pub fn founders(members: &[Member]) -> Vec<NodeId> {
-    let was_founded =
-        |member: &Member| matches!(member.stage, Stage::Started | Stage::Lost | Stage::Sole);
-    if members.iter().any(was_founded) {
+/// Returns the nodes that may bootstrap the group. The list is empty once any member has started,
+/// because all bootstrapping members must use the same configuration.
+pub fn initial_members(members: &[Member]) -> Vec<NodeId> {
+    let has_started = |member: &Member| {
+        matches!(member.stage, MemberStage::Started | MemberStage::Lost | MemberStage::SoleSurvivor)
+    };
+    if members.iter().any(has_started) {
         return Vec::new();
     }
-    let founding = members.iter().filter(|member| member.stage == Stage::Founding);
-    founding.map(|member| member.node).collect()
+    let initial = members.iter().filter(|member| member.stage == MemberStage::Initial);
+    initial.map(|member| member.node).collect()
 }
 
-/// Ids are plain numbers in records.
+/// Serializes a stream ID as a plain number.
 mod stream_id {
     use model::id::StreamId;
     use serde::{Serialize, Serializer};
 
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
-    pub(super) fn serialize<S: Serializer>(id: &StreamId, to: S) -> Result<S::Ok, S::Error> {
-        id.0.serialize(to)
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
+    pub(super) fn serialize<S: Serializer>(
+        id: &StreamId,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        id.0.serialize(serializer)
     }
 }
 
@@ -124,28 +128,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_of_before_are_read() {
+    fn legacy_and_current_records_decode() {
         let members: Vec<Member> =
             serde_json::from_str(r#"[7,{"node":8,"stream":21,"stage":"started"}]"#).unwrap();
         assert_eq!(members[0].node, NodeId(7));
-        assert_eq!((members[0].stream, members[0].stage), (StreamId(0), Stage::Founding));
+        assert_eq!((members[0].stream, members[0].stage), (StreamId(0), MemberStage::Initial));
         let started =
-            Member { node: NodeId(8), stream: StreamId(21), stage: Stage::Started, group: 0 };
+            Member { node: NodeId(8), stream: StreamId(21), stage: MemberStage::Started, group: 0 };
         assert_eq!(members[1], started);
         let text = serde_json::to_string(&members[1]).unwrap();
         assert_eq!(text, r#"{"node":8,"stream":21,"stage":"started"}"#);
         assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), started);
-        let anew = Member { group: 30, ..started };
-        let text = serde_json::to_string(&anew).unwrap();
-        assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), anew);
+        let shrunk = Member { group: 30, ..started };
+        let text = serde_json::to_string(&shrunk).unwrap();
+        assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), shrunk);
     }
 
     #[test]
-    fn a_group_is_founded_once() {
+    fn group_is_bootstrapped_only_once() {
         let (a, b) = (NodeId(1), NodeId(2));
-        let mut members = vec![Member::founding(QueueId(9), a), Member::unstarted(StreamId(9), b)];
-        assert_eq!(founders(&members), [a]);
-        members[1].stage = Stage::Started;
-        assert_eq!(founders(&members), []);
+        let mut members = vec![Member::initial(QueueId(9), a), Member::unstarted(StreamId(9), b)];
+        assert_eq!(initial_members(&members), [a]);
+        members[1].stage = MemberStage::Started;
+        assert_eq!(initial_members(&members), []);
     }
 }

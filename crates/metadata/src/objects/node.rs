@@ -1,84 +1,81 @@
-//! A node of the cluster.
+//! Cluster nodes.
 
 use model::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// A node as it has made itself known. A node that was wiped is another one under the same name.
+/// A registered node. A node whose data directory was wiped registers as a new incarnation with the
+/// same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its incarnation.
+    /// Identifies this incarnation of the node.
     #[serde(with = "node_id")]
     pub id: NodeId,
-    /// What people call it.
     pub name: Name,
-    /// A short name, from 1; never given twice.
+    /// A compact ID used in connection IDs. Starts at 1 and is never reused.
     pub number: u16,
-    /// Where its peers reach it, `host:port`.
+    /// The `host:port` that peers connect to.
     pub address: String,
-    /// What it does.
     pub role: NodeRole,
-    /// Which start of it is the last one.
+    /// The latest registered boot number.
     pub boot: u64,
-    /// What that start has drawn; 0: it has told nothing.
+    /// The random nonce of that boot, or 0 if the node did not report a nonce.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub start: u64,
-    /// What members of a quorum queue are spread over, such as a rack.
+    pub boot_nonce: u64,
+    /// The failure domain, such as a rack, used to spread quorum queue members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,
-    /// Another incarnation has taken its name: it does not come back.
+    /// A newer incarnation has taken this node's name, so this incarnation cannot rejoin.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
-    /// It is in maintenance mode: it leads nothing if others can, and gets nothing new. A new start
-    /// ends that.
+    /// In maintenance mode a node avoids leadership and gets no new queues. Cleared by a restart.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
 }
 
 impl Node {
-    /// Whether the last start that is known has overtaken this one: it is a later one, or it ran on a
-    /// copy of the data directory. `starts`: see [`PutNode`](crate::command::PutNode).
-    pub fn has_overtaken(&self, boot: u64, starts: &[u64]) -> bool {
-        let told = self.start != 0 && !starts.is_empty();
-        self.boot > boot || told && !starts.contains(&self.start)
+    /// Whether the registered boot is later than `boot` or ran on a different copy of the data
+    /// directory. See [`PutNode`](crate::command::PutNode) for `boot_nonces`.
+    pub fn supersedes(&self, boot: u64, boot_nonces: &[u64]) -> bool {
+        let has_nonces = self.boot_nonce != 0 && !boot_nonces.is_empty();
+        self.boot > boot || has_nonces && !boot_nonces.contains(&self.boot_nonce)
     }
 
-    /// Whether a data directory that has had this start would remember it. One from before says that who
-    /// knows it has been away, or that the directory is a copy which has started very often.
-    pub fn would_be_remembered(&self, boot: u64, starts: &[u64]) -> bool {
-        self.boot + starts.len() as u64 > boot
+    /// Whether `boot_nonces`, which ends at `boot`, reaches back to the registered boot. If not,
+    /// either this record is outdated or the directory is a copy that has booted many times.
+    pub fn is_within_boot_history(&self, boot: u64, boot_nonces: &[u64]) -> bool {
+        self.boot + boot_nonces.len() as u64 > boot
     }
 
-    /// Whether it can have copies of journals and members of queues.
-    pub fn keeps_queues(&self) -> bool {
+    /// Whether the node can store journal copies and quorum queue members.
+    pub fn can_host_queues(&self) -> bool {
         self.role == NodeRole::Full && !self.lost
     }
 
-    /// Whether queues may be put there.
-    pub fn takes_queues(&self) -> bool {
-        self.keeps_queues() && !self.maintenance
+    pub fn accepts_new_queues(&self) -> bool {
+        self.can_host_queues() && !self.maintenance
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// What a node does.
+/// The role of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NodeRole {
-    /// Everything.
+    /// Replicates the metadata and hosts queues.
     #[serde(rename = "full")]
     Full,
-    /// It votes on the topology and keeps no queues.
+    /// Votes in the metadata Raft group but hosts no queues.
     #[serde(rename = "witness")]
     Witness,
 }
 
 impl NodeRole {
-    /// The name that the configuration uses.
+    /// Returns the name used in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Full => "full",
@@ -87,32 +84,34 @@ impl NodeRole {
     }
 }
 
-/// Ids are plain numbers in records.
+/// Serializes a node ID as a plain number.
 pub(crate) mod node_id {
     use model::id::NodeId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
-    pub(crate) fn serialize<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
-        id.0.serialize(to)
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
+    pub(crate) fn serialize<S: Serializer>(id: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
+        id.0.serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
-        u64::deserialize(from).map(NodeId)
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<NodeId, D::Error> {
+        u64::deserialize(deserializer).map(NodeId)
     }
 }
 
-/// A node on its own has no id in records, and queues of one node have no list of members.
+/// Serde helpers for node IDs and member lists, which a standalone node omits from its records.
 pub(crate) mod home {
     use model::id::NodeId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    /// The node of a queue that was declared before there were clusters.
+    /// The placeholder for an omitted node ID.
     pub(crate) fn none() -> NodeId {
         NodeId(0)
     }
 
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
     pub(crate) fn is_none(id: &NodeId) -> bool {
         id.0 == 0
     }
@@ -120,15 +119,18 @@ pub(crate) mod home {
     pub(crate) mod members {
         use super::{Deserialize, Deserializer, NodeId, Serialize, Serializer};
 
-        pub(crate) fn serialize<S: Serializer>(ids: &[NodeId], to: S) -> Result<S::Ok, S::Error> {
+        pub(crate) fn serialize<S: Serializer>(
+            ids: &[NodeId],
+            serializer: S,
+        ) -> Result<S::Ok, S::Error> {
             let ids: Vec<u64> = ids.iter().map(|id| id.0).collect();
-            ids.serialize(to)
+            ids.serialize(serializer)
         }
 
         pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-            from: D,
+            deserializer: D,
         ) -> Result<Vec<NodeId>, D::Error> {
-            Ok(Vec::<u64>::deserialize(from)?.into_iter().map(NodeId).collect())
+            Ok(Vec::<u64>::deserialize(deserializer)?.into_iter().map(NodeId).collect())
         }
     }
 }

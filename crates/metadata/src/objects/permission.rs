@@ -1,36 +1,32 @@
-//! What a user may do in a vhost.
+//! User permissions in a vhost.
 
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// Three regular expressions over names of exchanges and queues; the empty one matches nothing.
+/// A user's permissions, as regular expressions over exchange and queue names. An empty expression
+/// matches nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
-    /// Where.
     pub vhost: Name,
-    /// Who.
     pub user: Name,
-    /// What may be declared and deleted.
+    /// Resources that the user may declare and delete.
     pub configure: String,
-    /// What may be published to and bound as a destination.
+    /// Resources that the user may publish to or bind as a destination.
     pub write: String,
-    /// What may be consumed from and bound as a source.
+    /// Resources that the user may consume from or bind as a source.
     pub read: String,
 }
 
-/// Two regular expressions over routing keys of one topic exchange, in which `{username}` and
-/// `{vhost}` stand for the values, escaped.
+/// A user's permissions on a topic exchange, as regular expressions over routing keys. `{username}`
+/// and `{vhost}` expand to their escaped values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicPermission {
-    /// Where.
     pub vhost: Name,
-    /// Who.
     pub user: Name,
-    /// Which exchange.
     pub exchange: Name,
-    /// Keys that may be published with.
+    /// Keys allowed for publishing.
     pub write: String,
-    /// Keys that may be bound with.
+    /// Keys allowed for binding.
     pub read: String,
 }

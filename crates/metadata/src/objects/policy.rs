@@ -1,49 +1,42 @@
-//! A policy: settings for all objects whose name matches.
+//! Policies: settings for all queues and exchanges whose name matches a pattern.
 
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 use crate::objects::queue::QueueKind;
 
-/// Settings for objects by name. Operator policies have the same shape and live in a list of
-/// their own.
+/// A policy or operator policy. The two kinds have separate namespaces.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Policy {
-    /// Where.
     pub vhost: Name,
-    /// The name.
     pub name: Name,
     /// A regular expression over names.
     pub pattern: String,
-    /// Which objects.
     #[serde(rename = "apply-to")]
     pub apply_to: ApplyTo,
-    /// Such as `{"max-length": 10}`.
+    /// The settings, for example `{"max-length": 10}`.
     pub definition: serde_json::Map<String, serde_json::Value>,
-    /// The highest one that matches wins alone.
+    /// Only the matching policy with the highest priority applies.
     pub priority: i64,
 }
 
-/// What a policy applies to.
+/// The object types that a policy applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum ApplyTo {
     /// Exchanges and queues.
     #[default]
     #[serde(rename = "all")]
     All,
-    /// Exchanges.
     #[serde(rename = "exchanges")]
     Exchanges,
     /// Queues of every type.
     #[serde(rename = "queues")]
     Queues,
-    /// Queues of one node.
     #[serde(rename = "classic_queues")]
     ClassicQueues,
-    /// Replicated queues.
     #[serde(rename = "quorum_queues")]
     QuorumQueues,
-    /// Streams; there are none yet.
+    /// Accepted for compatibility. Matches nothing, because stream queues are not implemented.
     #[serde(rename = "streams")]
     Streams,
 }
@@ -59,7 +52,7 @@ impl ApplyTo {
         Self::Streams,
     ];
 
-    /// The name over HTTP.
+    /// Returns the name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::All => "all",
@@ -71,12 +64,10 @@ impl ApplyTo {
         }
     }
 
-    /// The value of that name.
     pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|known| known.as_str() == name)
+        Self::ALL.into_iter().find(|value| value.as_str() == name)
     }
 
-    /// Whether queues of this kind are meant.
     pub fn covers_queue(self, kind: QueueKind) -> bool {
         match self {
             Self::All | Self::Queues => true,
@@ -86,7 +77,6 @@ impl ApplyTo {
         }
     }
 
-    /// Whether exchanges are meant.
     pub fn covers_exchanges(self) -> bool {
         matches!(self, Self::All | Self::Exchanges)
     }

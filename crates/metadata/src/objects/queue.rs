@@ -1,4 +1,4 @@
-//! A queue's entry in the topology.
+//! The metadata record of a queue.
 
 use std::fmt;
 
@@ -10,62 +10,60 @@ use crate::objects::Name;
 use crate::objects::member::Member;
 use crate::objects::node::home;
 
-/// A queue as it was declared.
+/// A declared queue.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Queue {
     /// Never reused, not even for a queue of the same name.
     #[serde(with = "queue_id")]
     pub id: QueueId,
-    /// Where.
     pub vhost: Name,
-    /// The name.
     pub name: Name,
-    /// Who keeps its messages.
     pub kind: QueueKind,
     /// Survives a restart; never set for an exclusive queue.
     pub durable: bool,
-    /// Goes with its last consumer.
+    /// Delete the queue when its last consumer is cancelled.
     pub auto_delete: bool,
-    /// The only connection that may use it, and with which it goes.
+    /// The only connection that may use the queue. The queue is deleted when that connection
+    /// closes.
     #[serde(default, with = "connection_id", skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
-    /// Such as `x-message-ttl`.
     #[serde(default, with = "crate::arguments::text")]
     pub arguments: FieldTable,
-    /// Who declared it.
+    /// The declaring user.
     pub user_who_performed_action: Name,
-    /// The node that a classic queue is kept on; 0: a node on its own.
+    /// The home node of a classic queue; 0 on a standalone node.
     #[serde(
         default = "home::none",
         with = "crate::objects::node::node_id",
         skip_serializing_if = "home::is_none"
     )]
     pub home: NodeId,
-    /// The named journal that a classic queue is in: it is kept where that is served.
+    /// The named journal that stores a classic queue. The journal's active node is the home node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<Name>,
-    /// The members of a quorum queue, its first leader before the others.
+    /// The members of a quorum queue, initial leader first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
 }
 
 impl Queue {
-    /// The member on a node.
+    /// Returns the member on `node`, if any.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.node == node)
     }
 
-    /// The nodes of its members.
+    /// Returns the nodes that host a member.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members.iter().map(|member| member.node)
     }
 
-    /// Whether one consumer at a time gets messages.
+    /// Whether `x-single-active-consumer` is enabled.
     pub fn is_single_active(&self) -> bool {
         crate::arguments::boolean(&self.arguments, "x-single-active-consumer").unwrap_or(false)
     }
 
-    /// Its stream in the journal of a node that keeps it, or a part of it.
+    /// Returns the queue's journal stream on `node`, or `None` if a quorum queue has no member
+    /// there.
     pub fn stream(&self, node: NodeId) -> Option<StreamId> {
         match self.kind {
             QueueKind::Classic => Some(self.id.into()),
@@ -74,19 +72,19 @@ impl Queue {
     }
 }
 
-/// Who keeps a queue's messages.
+/// The queue type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum QueueKind {
-    /// One node.
+    /// Served by a single home node.
     #[serde(rename = "classic")]
     Classic,
-    /// A Raft group.
+    /// Replicated by a Raft group.
     #[serde(rename = "quorum")]
     Quorum,
 }
 
 impl QueueKind {
-    /// The name that clients use.
+    /// Returns the value used in `x-queue-type`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Classic => "classic",
@@ -94,9 +92,8 @@ impl QueueKind {
         }
     }
 
-    /// The kind of that name.
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::Classic, Self::Quorum].into_iter().find(|known| known.as_str() == name)
+        [Self::Classic, Self::Quorum].into_iter().find(|kind| kind.as_str() == name)
     }
 }
 
@@ -106,37 +103,39 @@ impl fmt::Display for QueueKind {
     }
 }
 
-/// Ids are plain numbers in records.
+/// Serializes a queue ID as a plain number.
 pub(crate) mod queue_id {
     use model::id::QueueId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is serde's")]
-    pub(crate) fn serialize<S: Serializer>(id: &QueueId, to: S) -> Result<S::Ok, S::Error> {
-        id.0.serialize(to)
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
+    pub(crate) fn serialize<S: Serializer>(id: &QueueId, serializer: S) -> Result<S::Ok, S::Error> {
+        id.0.serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<QueueId, D::Error> {
-        u64::deserialize(from).map(QueueId)
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<QueueId, D::Error> {
+        u64::deserialize(deserializer).map(QueueId)
     }
 }
 
-/// Ids are plain numbers in records.
+/// Serializes an optional connection ID as a plain number.
 pub(crate) mod connection_id {
     use model::id::ConnectionId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    #[expect(clippy::ref_option, reason = "the signature is serde's")]
+    #[expect(clippy::ref_option, reason = "signature required by serde")]
     pub(crate) fn serialize<S: Serializer>(
         id: &Option<ConnectionId>,
-        to: S,
+        serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        id.map(|id| id.0).serialize(to)
+        id.map(|id| id.0).serialize(serializer)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Option<ConnectionId>, D::Error> {
-        Ok(Option::<u64>::deserialize(from)?.map(ConnectionId))
+        Ok(Option::<u64>::deserialize(deserializer)?.map(ConnectionId))
     }
 }

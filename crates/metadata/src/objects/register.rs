@@ -1,31 +1,30 @@
-//! A number of 64 bits that is changed by compare-and-set.
+//! Cluster-wide compare-and-set registers.
 
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// A register. One that is absent is not the same as one that holds 0.
+/// A 64-bit register. An absent register is distinct from a register with the value 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Register {
-    /// What it is about, such as the uid of a journal.
+    /// The associated resource, such as a journal UID.
     pub id: Name,
-    /// What it holds.
     pub value: i64,
-    /// Names this life of it: another one after it was lost and made again, or forced.
+    /// Changes when the register is recreated or forced.
     pub incarnation: u64,
-    /// What it went on from when its value was forced.
+    /// Set if an operator forced this incarnation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub adopted: Option<Adopted>,
-    /// The incarnation of the node that asked for it first.
-    pub founder: u64,
-    /// The data set in which it was made.
-    pub data_set: u64,
+    pub adopted: Option<RegisterAdoption>,
+    /// The ID of the node that created the register.
+    pub initial_node: u64,
+    /// The cluster ID under which the register was created or forced.
+    pub cluster_id: u64,
 }
 
-/// The life and the value that a forced register went on from.
+/// The starting point of a forced register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Adopted {
-    /// The life before.
+pub struct RegisterAdoption {
+    /// The previous incarnation that the register continues from.
     pub incarnation: u64,
     /// The value that was forced.
     pub value: i64,

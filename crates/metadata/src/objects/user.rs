@@ -1,17 +1,16 @@
-//! A user who may log in.
+//! User accounts.
 
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// Who may log in and with which password.
+/// A user account with its credentials and tags.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The login.
     pub name: Name,
-    /// Base64 of a four-byte salt and the hash of salt and password; empty: no password is right.
+    /// Base64 of a four-byte salt followed by the hash of salt and password. If empty, password
+    /// login is disabled.
     pub password_hash: String,
-    /// What the hash was made with.
     #[serde(default)]
     pub hashing_algorithm: HashingAlgorithm,
     /// Such as `administrator`, `monitoring`, `policymaker`, `management`, `impersonator`.
@@ -24,49 +23,47 @@ pub struct User {
 }
 
 impl User {
-    /// Whether the user carries this tag itself; nothing is implied by other tags.
+    /// Whether the user has exactly this tag. Tags implied by other tags do not count.
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags.iter().any(|own| own == tag)
+        self.tags.iter().any(|candidate| candidate == tag)
     }
 
-    /// May do everything over HTTP.
+    /// Whether the user has full access to the HTTP API.
     pub fn is_administrator(&self) -> bool {
         self.has_tag("administrator")
     }
 
-    /// May see everything of the node over HTTP.
+    /// Whether the user may read node-wide information through the HTTP API.
     pub fn is_monitor(&self) -> bool {
         self.is_administrator() || self.has_tag("monitoring")
     }
 
-    /// May change policies and parameters over HTTP.
+    /// Whether the user may change policies and parameters through the HTTP API.
     pub fn is_policymaker(&self) -> bool {
         self.is_administrator() || self.has_tag("policymaker")
     }
 
-    /// May use the HTTP API at all.
+    /// Whether the user may use the HTTP API.
     pub fn is_management(&self) -> bool {
         self.is_monitor() || self.has_tag("policymaker") || self.has_tag("management")
     }
 }
 
-/// The hash functions that definitions of RabbitMQ carry.
+/// The password hash functions that occur in RabbitMQ definitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum HashingAlgorithm {
-    /// The usual one.
     #[default]
     #[serde(rename = "rabbit_password_hashing_sha256")]
     Sha256,
-    /// A longer one.
     #[serde(rename = "rabbit_password_hashing_sha512")]
     Sha512,
-    /// Users that were made before 2016.
+    /// For users imported from RabbitMQ versions before 3.6.
     #[serde(rename = "rabbit_password_hashing_md5")]
     Md5,
 }
 
 impl HashingAlgorithm {
-    /// The name in definitions and over HTTP.
+    /// Returns the name used in definitions and the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Sha256 => "rabbit_password_hashing_sha256",
@@ -75,8 +72,9 @@ impl HashingAlgorithm {
         }
     }
 
-    /// The algorithm of that name.
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::Sha256, Self::Sha512, Self::Md5].into_iter().find(|known| known.as_str() == name)
+        [Self::Sha256, Self::Sha512, Self::Md5]
+            .into_iter()
+            .find(|algorithm| algorithm.as_str() == name)
     }
 }

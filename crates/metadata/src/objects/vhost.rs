@@ -1,28 +1,25 @@
-//! A virtual host.
+//! Virtual hosts.
 
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// A name space of exchanges and queues with its own permissions.
+/// A namespace for exchanges and queues, with its own permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vhost {
-    /// The name; `/` is the default one.
     pub name: Name,
-    /// For people.
     #[serde(default)]
     pub description: String,
-    /// For people.
     #[serde(default)]
     pub tags: Vec<String>,
-    /// The type of queues that are declared without `x-queue-type`. In a command `None` leaves it
-    /// as it is; a new vhost then gets `classic`.
+    /// The type of queues declared without `x-queue-type`. In a command, `None` keeps the current
+    /// value, or selects `classic` for a new vhost.
     #[serde(default)]
     pub default_queue_type: Option<String>,
-    /// Cannot be deleted while set.
+    /// Protects the vhost from deletion.
     #[serde(default)]
     pub protected: bool,
-    /// Copies of all messages go to `amq.rabbitmq.trace`.
+    /// Publish a copy of every message to `amq.rabbitmq.trace`.
     #[serde(default)]
     pub tracing: bool,
     /// Distinguishes this vhost from all others, including a deleted one of the same name. Assigned
@@ -32,7 +29,7 @@ pub struct Vhost {
 }
 
 impl Vhost {
-    /// A vhost with nothing but a name.
+    /// Creates a vhost with default settings.
     pub fn named(name: impl Into<Name>) -> Self {
         Self {
             name: name.into(),

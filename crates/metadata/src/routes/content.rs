@@ -1,26 +1,24 @@
-//! What exchanges may want to know of a message besides its routing key.
+//! Message properties that exchanges can route on, in addition to the routing key.
 
 use amq_protocol_types::FieldTable;
 
-/// Answers on demand, so that nobody parses headers for exchanges that do not look at them.
+/// Lazy access to message properties, so that headers are parsed only for exchanges that use them.
 pub trait Content {
-    /// The property `headers`, parsed; `None` if the message has none.
+    /// Returns the parsed headers, if the message has any.
     fn headers(&self) -> Option<&FieldTable>;
 
-    /// The property `message_id`.
     fn message_id(&self) -> Option<&str>;
 
-    /// The property `correlation_id`.
     fn correlation_id(&self) -> Option<&str>;
 
-    /// The property `timestamp`, in seconds.
+    /// Returns the `timestamp` property, in seconds.
     fn timestamp(&self) -> Option<u64>;
 
-    /// A number that differs from message to message, for exchanges that choose at random.
+    /// Returns a per-message random number for the random exchange types.
     fn random(&self) -> u64;
 }
 
-/// A message without properties, and always the same random number.
+/// A message without properties. Its random number is always 0.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoContent;
 

@@ -1,15 +1,15 @@
-//! The direct exchange: hops by binding key.
+//! The direct exchange: a map from binding key to hops.
 
 use crate::objects::Name;
-use crate::routes::hop::{Hop, Hops};
-use crate::routes::index::Index;
+use crate::routes::hop::{Hop, HopSet};
+use crate::routes::index::NameIndex;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Direct {
-    keys: Index<Hops>,
+pub(crate) struct DirectTable {
+    keys: NameIndex<HopSet>,
 }
 
-impl Direct {
+impl DirectTable {
     pub(crate) fn bind(&mut self, key: Name, hop: Hop) {
         self.keys.entry(key).or_default().add(hop);
     }
@@ -23,7 +23,7 @@ impl Direct {
         }
     }
 
-    pub(crate) fn get(&self, key: &str) -> Option<&Hops> {
+    pub(crate) fn get(&self, key: &str) -> Option<&HopSet> {
         self.keys.get(key)
     }
 }

@@ -6,22 +6,19 @@ use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::objects::exchange::{Exchange, ExchangeKind};
 use crate::routes::hop::Hop;
-use crate::routes::table::Table;
+use crate::routes::table::BindingTable;
 
-/// An exchange as publishers need to know it.
+/// The bindings of an exchange and the properties needed for publishing.
 #[derive(Debug, Clone)]
 pub struct ExchangeRoutes {
-    /// Its name.
     pub name: Name,
-    /// How it routes.
     pub kind: ExchangeKind,
-    /// Survives a restart.
     pub durable: bool,
-    /// Clients cannot publish to it.
+    /// Clients cannot publish to an internal exchange.
     pub internal: bool,
-    /// Where a message goes that no binding matches, by argument or policy.
+    /// The effective alternate exchange, from the argument or policy.
     pub alternate: Option<Name>,
-    pub(super) table: Table,
+    pub(super) table: BindingTable,
 }
 
 impl ExchangeRoutes {
@@ -32,7 +29,7 @@ impl ExchangeRoutes {
             durable: exchange.durable,
             internal: exchange.internal,
             alternate,
-            table: Table::new(exchange),
+            table: BindingTable::new(exchange),
         }
     }
 

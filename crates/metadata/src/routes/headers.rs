@@ -8,35 +8,38 @@ use imbl::OrdMap;
 use crate::arguments;
 use crate::objects::Name;
 use crate::routes::content::Content;
-use crate::routes::hop::{Hop, Hops};
-use crate::routes::walk::Sink;
+use crate::routes::hop::{Hop, HopSet};
+use crate::routes::walk::RouteSink;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Headers {
-    /// By the canonical text of the criteria.
+pub(crate) struct HeadersTable {
+    /// Keyed by the canonical form of the binding arguments.
     rules: OrdMap<Name, Rule>,
 }
 
 #[derive(Debug, Clone)]
 struct Rule {
     criteria: Arc<Criteria>,
-    hops: Hops,
+    hops: HopSet,
 }
 
-/// What a binding's arguments ask of a message's headers.
+/// The header conditions of a binding.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Criteria {
-    /// One is enough, where otherwise all must hold.
-    any: bool,
-    /// Pairs of header and value, sorted; void: the header only has to be there.
-    wanted: Vec<(Name, AMQPValue)>,
+    /// Whether a single matching header suffices. Otherwise all must match.
+    match_any: bool,
+    /// Header names and values, sorted by name. A void value only requires the header to be
+    /// present.
+    expected: Vec<(Name, AMQPValue)>,
 }
 
-impl Headers {
+impl HeadersTable {
     pub(crate) fn bind(&mut self, arguments: &FieldTable, hop: Hop) {
-        let rule = self.rules.entry(arguments::canonical(arguments).into()).or_insert_with(|| {
-            Rule { criteria: Arc::new(Criteria::of(arguments)), hops: Hops::default() }
-        });
+        let rule =
+            self.rules.entry(arguments::canonical(arguments).into()).or_insert_with(|| Rule {
+                criteria: Arc::new(Criteria::from_arguments(arguments)),
+                hops: HopSet::default(),
+            });
         rule.hops.add(hop);
     }
 
@@ -50,17 +53,17 @@ impl Headers {
         }
     }
 
-    pub(crate) fn matching<'r>(&'r self, content: &dyn Content, sink: &mut Sink<'r, '_>) {
+    pub(crate) fn route<'r>(&'r self, content: &dyn Content, sink: &mut RouteSink<'r, '_>) {
         if self.rules.is_empty() {
             return;
         }
-        let none = FieldTable::default();
-        let headers = content.headers().unwrap_or(&none);
+        let empty = FieldTable::default();
+        let headers = content.headers().unwrap_or(&empty);
         for rule in self.rules.values() {
-            if !sink.spend(rule.criteria.wanted.len().max(1)) {
+            if !sink.charge(rule.criteria.expected.len().max(1)) {
                 return;
             }
-            if rule.criteria.hold(headers) {
+            if rule.criteria.matches(headers) {
                 sink.hops(&rule.hops);
             }
         }
@@ -68,16 +71,16 @@ impl Headers {
 }
 
 impl Criteria {
-    /// Reads `x-match`: `all` (also if it is absent), `any`, and both with `-with-x`, without
-    /// which headers that begin with `x-` are not looked at.
-    pub(crate) fn of(arguments: &FieldTable) -> Self {
-        let (any, with_x) = match arguments::string(arguments, "x-match").as_deref() {
+    /// Parses binding arguments. `x-match` is `all` (the default), `any`, `all-with-x` or
+    /// `any-with-x`. Only the last two compare headers that start with `x-`.
+    pub(crate) fn from_arguments(arguments: &FieldTable) -> Self {
+        let (match_any, with_x) = match arguments::string(arguments, "x-match").as_deref() {
             Some("any") => (true, false),
             Some("any-with-x") => (true, true),
             Some("all-with-x") => (false, true),
             _ => (false, false),
         };
-        let wanted = arguments
+        let expected = arguments
             .inner()
             .iter()
             .filter(|(name, _)| {
@@ -85,15 +88,15 @@ impl Criteria {
             })
             .map(|(name, value)| (Name::from(name.as_str()), value.clone()))
             .collect();
-        Self { any, wanted }
+        Self { match_any, expected }
     }
 
-    pub(crate) fn hold(&self, headers: &FieldTable) -> bool {
-        let mut each = self.wanted.iter().map(|(name, wanted)| {
+    pub(crate) fn matches(&self, headers: &FieldTable) -> bool {
+        let mut results = self.expected.iter().map(|(name, expected)| {
             headers.inner().get(&**name).is_some_and(|value| {
-                matches!(wanted, AMQPValue::Void) || arguments::value_equal(wanted, value)
+                matches!(expected, AMQPValue::Void) || arguments::values_equal(expected, value)
             })
         });
-        if self.any { each.any(|holds| holds) } else { each.all(|holds| holds) }
+        if self.match_any { results.any(|matched| matched) } else { results.all(|matched| matched) }
     }
 }

@@ -1,26 +1,26 @@
-//! Where a binding leads, as the tables keep it.
+//! Binding destinations as stored in the routing tables.
 
-use crate::compact::Compact;
+use crate::compact_map::CompactMap;
 use crate::objects::Name;
 use crate::routes::targets::Target;
 
-/// The next step of a message: into a queue, or on to another exchange.
+/// The next destination of a message: a queue or another exchange.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hop {
     Queue(Target),
     Exchange(Name),
 }
 
-/// A set of hops with the number of bindings behind each: bindings that differ only in their
-/// arguments lead to the same place, and the place goes with the last of them.
+/// A reference-counted set of hops. Bindings that differ only in their arguments share a hop, which
+/// is removed with the last such binding.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Hops {
-    counts: Compact<Hop, u32>,
+pub(crate) struct HopSet {
+    counts: CompactMap<Hop, u32>,
 }
 
-impl Hops {
+impl HopSet {
     pub(crate) fn add(&mut self, hop: Hop) {
-        *self.counts.entry(hop, || 0) += 1;
+        *self.counts.get_or_insert_with(hop, || 0) += 1;
     }
 
     pub(crate) fn remove(&mut self, hop: &Hop) {

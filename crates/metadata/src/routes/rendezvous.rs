@@ -1,15 +1,16 @@
-//! The consistent-hash exchange: one binding per message, in proportion to the weights.
+//! The consistent-hash exchange, which selects one binding per message in proportion to the
+//! weights.
 //!
-//! Weighted rendezvous hashing instead of a ring of points: each binding draws a number from the
-//! message's hash and its own, and the best draw wins. The shares are exact for any weight where a
-//! ring's are as coarse as it has points; a binding that goes moves only its own messages; and a
-//! weight of a million takes no more memory than one of 1. The price is a visit to each binding per
-//! message, some ten nanoseconds, which is little for the dozens of queues that are usual.
+//! Uses weighted rendezvous hashing: each binding is scored from its own hash and the message's
+//! hash, and the lowest score wins. Unlike with a hash ring, shares are exact for any weight and
+//! memory does not grow with the weight. Removing a binding remaps only that binding's messages.
+//! Scoring costs about 10 ns per binding and message, which is acceptable for the usual dozens of
+//! queues.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 
 use crate::arguments;
-use crate::compact::Compact;
+use crate::compact_map::CompactMap;
 use crate::limits::field_size;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
@@ -18,14 +19,14 @@ use crate::routes::hop::Hop;
 use crate::routes::index;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Rendezvous {
-    subject: Subject,
-    contestants: Compact<Entry, Contestant>,
+pub(crate) struct RendezvousTable {
+    source: HashSource,
+    candidates: CompactMap<Entry, Candidate>,
 }
 
-/// Which part of a message is hashed.
+/// The part of a message that is hashed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Subject {
+enum HashSource {
     RoutingKey,
     Header(Name),
     MessageId,
@@ -33,7 +34,7 @@ enum Subject {
     Timestamp,
 }
 
-/// A binding among those of the exchange.
+/// Identifies a binding within the exchange.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
     hop: Hop,
@@ -42,79 +43,83 @@ struct Entry {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Contestant {
+struct Candidate {
     hash: u64,
     weight: f64,
 }
 
-/// The weight that a binding key stands for: a positive integer.
-pub(crate) fn weight(routing_key: &str) -> Option<u32> {
+/// Parses a binding key as a positive integer.
+pub(crate) fn parse_weight(routing_key: &str) -> Option<u32> {
     routing_key.parse().ok().filter(|&weight| weight > 0)
 }
 
-impl Rendezvous {
-    /// Reads `hash-header` and `hash-property` of the exchange's arguments.
+impl RendezvousTable {
+    /// Creates an empty table configured by the exchange arguments `hash-header` and
+    /// `hash-property`.
     pub(crate) fn new(arguments: &FieldTable) -> Self {
-        let subject = if let Some(header) = arguments::string(arguments, "hash-header") {
-            Subject::Header(header.as_ref().into())
+        let source = if let Some(header) = arguments::string(arguments, "hash-header") {
+            HashSource::Header(header.as_ref().into())
         } else {
             match arguments::string(arguments, "hash-property").as_deref() {
-                Some("message_id") => Subject::MessageId,
-                Some("correlation_id") => Subject::CorrelationId,
-                Some("timestamp") => Subject::Timestamp,
-                _ => Subject::RoutingKey,
+                Some("message_id") => HashSource::MessageId,
+                Some("correlation_id") => HashSource::CorrelationId,
+                Some("timestamp") => HashSource::Timestamp,
+                _ => HashSource::RoutingKey,
             }
         };
-        Self { subject, contestants: Compact::default() }
+        Self { source, candidates: CompactMap::default() }
     }
 
-    pub(crate) fn reads_keys_alone(&self) -> bool {
-        self.subject == Subject::RoutingKey
+    pub(crate) fn depends_only_on_keys(&self) -> bool {
+        self.source == HashSource::RoutingKey
     }
 
     pub(crate) fn bind(&mut self, hop: Hop, binding: &Binding) {
-        let weight = f64::from(weight(&binding.routing_key).unwrap_or(1));
+        let weight = f64::from(parse_weight(&binding.routing_key).unwrap_or(1));
         let entry = Entry::new(hop, binding);
         let hash = entry.hash();
-        self.contestants.entry(entry, || Contestant { hash, weight });
+        self.candidates.get_or_insert_with(entry, || Candidate { hash, weight });
     }
 
     pub(crate) fn unbind(&mut self, hop: &Hop, binding: &Binding) {
-        self.contestants.remove(&Entry::new(hop.clone(), binding));
+        self.candidates.remove(&Entry::new(hop.clone(), binding));
     }
 
-    /// The work of [`Rendezvous::choose`]: hashing the header, if any, and one draw per binding.
+    /// The cost of [`RendezvousTable::choose`]: hashing the header, if any, and scoring each
+    /// binding.
     pub(crate) fn steps(&self, content: &dyn Content) -> usize {
-        let header = match &self.subject {
-            Subject::Header(name) => content.headers().and_then(|all| all.inner().get(&**name)),
+        let header = match &self.source {
+            HashSource::Header(name) => {
+                content.headers().and_then(|headers| headers.inner().get(&**name))
+            }
             _ => None,
         };
-        self.contestants.len() + header.map_or(0, |value| field_size(value).bytes / 16)
+        self.candidates.len() + header.map_or(0, |value| field_size(value).bytes / 16)
     }
 
-    /// The binding that wins the message. A message that lacks the header or property goes where
-    /// one with an empty value goes.
+    /// Selects the destination of a message. A missing header or property is hashed as the empty
+    /// string.
     pub(crate) fn choose(&self, routing_keys: &[&str], content: &dyn Content) -> Option<&Hop> {
-        let message = match &self.subject {
-            Subject::RoutingKey => index::hash(routing_keys.first()?),
-            Subject::Header(name) => {
+        let message_hash = match &self.source {
+            HashSource::RoutingKey => index::hash(routing_keys.first()?),
+            HashSource::Header(name) => {
                 hash_value(content.headers().and_then(|headers| headers.inner().get(&**name)))
             }
-            Subject::MessageId => index::hash(content.message_id().unwrap_or_default()),
-            Subject::CorrelationId => index::hash(content.correlation_id().unwrap_or_default()),
-            Subject::Timestamp => content
+            HashSource::MessageId => index::hash(content.message_id().unwrap_or_default()),
+            HashSource::CorrelationId => index::hash(content.correlation_id().unwrap_or_default()),
+            HashSource::Timestamp => content
                 .timestamp()
                 .map_or_else(|| index::hash(""), |seconds| index::hash(&seconds.to_string())),
         };
         let mut winner = None;
         let mut lowest = f64::INFINITY;
-        self.contestants.for_each(|entry, contestant| {
-            // An exponentially distributed draw with the weight as its rate: the lowest of several
-            // belongs to each with the probability of its share.
-            let draw = uniform(index::mix(message ^ contestant.hash));
-            let value = -draw.ln() / contestant.weight;
-            if value < lowest {
-                lowest = value;
+        self.candidates.for_each(|entry, candidate| {
+            // The score is exponentially distributed with the weight as its rate, so a binding has
+            // the lowest score with a probability proportional to its weight.
+            let sample = uniform(index::mix(message_hash ^ candidate.hash));
+            let score = -sample.ln() / candidate.weight;
+            if score < lowest {
+                lowest = score;
                 winner = Some(&entry.hop);
             }
         });
@@ -122,7 +127,7 @@ impl Rendezvous {
     }
 }
 
-/// A number above 0 and at most 1.
+/// Maps a hash to the interval `(0, 1]`.
 #[expect(clippy::cast_precision_loss, reason = "53 bits fit a double")]
 fn uniform(hash: u64) -> f64 {
     ((hash >> 11) + 1) as f64 / (1u64 << 53) as f64
@@ -145,14 +150,14 @@ impl Entry {
         }
     }
 
-    /// The weight takes part, so that two bindings of one queue draw independently and their
-    /// weights add up.
+    /// Includes the weight, so that two bindings to the same queue are scored independently and
+    /// their weights add up.
     fn hash(&self) -> u64 {
-        let place = match &self.hop {
+        let destination = match &self.hop {
             Hop::Queue(target) => target.id.0,
             Hop::Exchange(name) => index::hash(name) ^ 1 << 63,
         };
-        index::mix(place.wrapping_add(1))
+        index::mix(destination.wrapping_add(1))
             ^ index::hash(&self.weight).rotate_left(1)
             ^ index::hash(&self.arguments).rotate_left(2)
     }

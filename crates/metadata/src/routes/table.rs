@@ -1,44 +1,46 @@
-//! The bindings of one exchange, in the form in which its type reads them.
+//! The bindings of an exchange, indexed according to its type.
 
 use std::sync::Arc;
 
 use crate::objects::binding::Binding;
 use crate::objects::exchange::{Exchange, ExchangeKind};
 use crate::routes::content::Content;
-use crate::routes::direct::Direct;
-use crate::routes::headers::Headers;
-use crate::routes::hop::{Hop, Hops};
-use crate::routes::lottery::Lottery;
-use crate::routes::rendezvous::Rendezvous;
-use crate::routes::topic::Topic;
-use crate::routes::walk::Sink;
+use crate::routes::direct::DirectTable;
+use crate::routes::headers::HeadersTable;
+use crate::routes::hop::{Hop, HopSet};
+use crate::routes::modulo::ModuloTable;
+use crate::routes::rendezvous::RendezvousTable;
+use crate::routes::topic::TopicTrie;
+use crate::routes::walk::RouteSink;
 
 #[derive(Debug, Clone)]
-pub(crate) enum Table {
-    /// The default exchange: every queue by its name. It has no bindings of its own.
+pub(crate) enum BindingTable {
+    /// The default exchange, which routes by queue name and stores no bindings.
     Default,
-    Direct(Direct),
-    Fanout(Hops),
-    Topic(Topic),
-    Headers(Headers),
-    ConsistentHash(Rendezvous),
-    ModulusHash(Lottery),
-    Random(Lottery),
+    Direct(DirectTable),
+    Fanout(HopSet),
+    Topic(TopicTrie),
+    Headers(HeadersTable),
+    ConsistentHash(RendezvousTable),
+    ModulusHash(ModuloTable),
+    Random(ModuloTable),
 }
 
-impl Table {
+impl BindingTable {
     pub(crate) fn new(exchange: &Exchange) -> Self {
         match exchange.kind {
             ExchangeKind::Direct if exchange.name.is_empty() => Self::Default,
-            ExchangeKind::Direct => Self::Direct(Direct::default()),
-            ExchangeKind::Fanout => Self::Fanout(Hops::default()),
-            ExchangeKind::Topic => Self::Topic(Topic::default()),
-            ExchangeKind::Headers => Self::Headers(Headers::default()),
+            ExchangeKind::Direct => Self::Direct(DirectTable::default()),
+            ExchangeKind::Fanout => Self::Fanout(HopSet::default()),
+            ExchangeKind::Topic => Self::Topic(TopicTrie::default()),
+            ExchangeKind::Headers => Self::Headers(HeadersTable::default()),
             ExchangeKind::ConsistentHash => {
-                Self::ConsistentHash(Rendezvous::new(&exchange.arguments))
+                Self::ConsistentHash(RendezvousTable::new(&exchange.arguments))
             }
-            ExchangeKind::ModulusHash => Self::ModulusHash(Lottery::default()),
-            ExchangeKind::Random | ExchangeKind::LocalRandom => Self::Random(Lottery::default()),
+            ExchangeKind::ModulusHash => Self::ModulusHash(ModuloTable::default()),
+            ExchangeKind::Random | ExchangeKind::LocalRandom => {
+                Self::Random(ModuloTable::default())
+            }
         }
     }
 
@@ -50,7 +52,7 @@ impl Table {
             Self::Topic(topic) => topic.bind(&binding.routing_key, hop),
             Self::Headers(headers) => headers.bind(&binding.arguments, hop),
             Self::ConsistentHash(rendezvous) => rendezvous.bind(hop, binding),
-            Self::ModulusHash(lottery) | Self::Random(lottery) => lottery.bind(hop, binding),
+            Self::ModulusHash(table) | Self::Random(table) => table.bind(hop, binding),
         }
     }
 
@@ -62,52 +64,52 @@ impl Table {
             Self::Topic(topic) => topic.unbind(&binding.routing_key, hop),
             Self::Headers(headers) => headers.unbind(&binding.arguments, hop),
             Self::ConsistentHash(rendezvous) => rendezvous.unbind(hop, binding),
-            Self::ModulusHash(lottery) | Self::Random(lottery) => lottery.unbind(hop, binding),
+            Self::ModulusHash(table) | Self::Random(table) => table.unbind(hop, binding),
         }
     }
 
-    /// Whether content and chance have no part in it.
-    pub(crate) fn reads_keys_alone(&self) -> bool {
+    /// Whether routing is independent of message properties and randomness.
+    pub(crate) fn depends_only_on_keys(&self) -> bool {
         match self {
             Self::Default
             | Self::Direct(_)
             | Self::Fanout(_)
             | Self::Topic(_)
             | Self::ModulusHash(_) => true,
-            Self::ConsistentHash(rendezvous) => rendezvous.reads_keys_alone(),
+            Self::ConsistentHash(rendezvous) => rendezvous.depends_only_on_keys(),
             Self::Headers(_) | Self::Random(_) => false,
         }
     }
 
-    /// Gives `sink` every hop whose binding matches one of the keys. Types that choose one
-    /// destination look at the first key only.
+    /// Adds every hop whose binding matches one of the keys to `sink`. Exchange types that select a
+    /// single destination use only the first key.
     pub(crate) fn route<'r>(
         &'r self,
         routing_keys: &[&str],
         content: &dyn Content,
-        sink: &mut Sink<'r, '_>,
+        sink: &mut RouteSink<'r, '_>,
     ) {
         match self {
-            Self::Default => sink.each_key(routing_keys, Sink::queue_named),
-            Self::Direct(direct) => sink.each_key(routing_keys, |sink, key| {
+            Self::Default => sink.for_each_key(routing_keys, RouteSink::add_queue_by_name),
+            Self::Direct(direct) => sink.for_each_key(routing_keys, |sink, key| {
                 if let Some(hops) = direct.get(key) {
                     sink.hops(hops);
                 }
             }),
             Self::Fanout(hops) => sink.hops(hops),
             Self::Topic(topic) => {
-                sink.each_key(routing_keys, |sink, key| topic.matching(key, sink));
+                sink.for_each_key(routing_keys, |sink, key| topic.route(key, sink));
             }
-            Self::Headers(headers) => headers.matching(content, sink),
+            Self::Headers(headers) => headers.route(content, sink),
             Self::ConsistentHash(rendezvous) => {
-                if sink.spend(rendezvous.steps(content)) {
+                if sink.charge(rendezvous.steps(content)) {
                     sink.hop(rendezvous.choose(routing_keys, content));
                 }
             }
-            Self::ModulusHash(lottery) => sink.hop(lottery.of_key(routing_keys)),
-            Self::Random(lottery) => {
-                if !lottery.is_empty() {
-                    sink.hop(lottery.of_number(content.random()));
+            Self::ModulusHash(table) => sink.hop(table.select_by_key(routing_keys)),
+            Self::Random(table) => {
+                if !table.is_empty() {
+                    sink.hop(table.select(content.random()));
                 }
             }
         }

@@ -1,40 +1,36 @@
-//! The result of routing, reused from message to message.
+//! The target queues of a routed message.
 
 use model::id::QueueId;
 
-/// A queue that a message goes to.
+/// A queue that a message is routed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
-    /// The queue.
     pub id: QueueId,
-    /// Its persistent messages survive a restart.
     pub durable: bool,
 }
 
-/// The queues that a message goes to, each once. Keep one and clear it between messages: it keeps
-/// its memory.
+/// The distinct target queues of a message. Clear and reuse the set between messages to avoid
+/// allocations.
 #[derive(Debug, Clone, Default)]
 pub struct RouteSet {
     targets: Vec<Target>,
 }
 
 impl RouteSet {
-    /// An empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Forgets the queues, keeps the memory.
+    /// Removes all targets and keeps the allocation.
     pub fn clear(&mut self) {
         self.targets.clear();
     }
 
-    /// The queues, each once, in no particular order.
+    /// Returns the distinct targets in no particular order.
     pub fn targets(&self) -> &[Target] {
         &self.targets
     }
 
-    /// Whether no queue takes the message.
     pub fn is_empty(&self) -> bool {
         self.targets.is_empty()
     }
@@ -43,12 +39,12 @@ impl RouteSet {
         self.targets.push(target);
     }
 
-    /// Drops repetitions, needed when more than one list was added.
+    /// Removes duplicates, which can occur if more than one hop set was added.
     pub(super) fn dedup(&mut self) {
         if self.targets.len() > 1 {
             self.targets.sort_unstable();
             self.targets.dedup();
-            // A connection keeps its set, and should not keep the room that duplicates took.
+            // The set lives as long as its connection, so release the capacity used by duplicates.
             self.targets.shrink_to(1024.max(4 * self.targets.len()));
         }
     }

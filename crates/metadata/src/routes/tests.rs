@@ -1,4 +1,4 @@
-//! Exchange types one by one, and all of them against a naive matcher.
+//! Routing tests for each exchange type.
 
 mod naive;
 mod properties;
@@ -6,13 +6,15 @@ mod properties;
 use amq_protocol_types::{AMQPValue, FieldTable};
 
 use crate::command::{Command, DeclareExchange};
+use crate::fixture::{
+    StateExt, exchange, integer, policy, state, table, text, to_exchange, to_queue,
+};
 use crate::objects::binding::Binding;
 use crate::routes::content::{Content, NoContent};
 use crate::routes::targets::RouteSet;
-use crate::scene::{Act, exchange, integer, policy, state, table, text, to_exchange, to_queue};
 use crate::state::State;
 
-/// A message with these properties.
+/// The properties of a test message.
 #[derive(Debug, Default)]
 struct Properties {
     headers: FieldTable,
@@ -54,9 +56,9 @@ fn topic_matches(binding: &str, key: &str) -> bool {
     state.add_exchange("t", "topic");
     state.add_queue("q");
     state.add_binding(to_queue("t", binding, "q"));
-    let matches = !state.routed("t", key, &NoContent).is_empty();
+    let matches = !state.route_to_names("t", key, &NoContent).is_empty();
     state.drop_binding(to_queue("t", binding, "q"));
-    assert!(state.routed("t", key, &NoContent).is_empty());
+    assert!(state.route_to_names("t", key, &NoContent).is_empty());
     matches
 }
 
@@ -68,11 +70,11 @@ fn headers_match<const N: usize, const M: usize>(
     let mut state = state();
     state.add_queue("q");
     state.add_binding(Binding { arguments: table(binding), ..to_queue("amq.headers", "", "q") });
-    !state.routed("amq.headers", "", &with_headers(message)).is_empty()
+    !state.route_to_names("amq.headers", "", &with_headers(message)).is_empty()
 }
 
 #[test]
-fn case_023_an_empty_key_has_no_words() {
+fn empty_topic_key_has_no_words() {
     for (binding, key, matches) in [
         ("", "", true),
         ("#", "", true),
@@ -89,18 +91,18 @@ fn case_023_an_empty_key_has_no_words() {
     ] {
         assert_eq!(topic_matches(binding, key), matches, "{binding:?} {key:?}");
     }
-    // Another exchange's bindings have nothing to do with it.
+    // Bindings of one exchange do not affect another exchange.
     let mut state = state();
     state.add_exchange("x", "topic");
     state.add_exchange("y", "topic");
     state.add_queue("q");
     state.add_binding(to_queue("x", "", "q"));
-    assert!(state.routed("y", "", &NoContent).is_empty());
-    assert_eq!(state.routed("x", "", &NoContent), ["q"]);
+    assert!(state.route_to_names("y", "", &NoContent).is_empty());
+    assert_eq!(state.route_to_names("x", "", &NoContent), ["q"]);
 }
 
 #[test]
-fn case_024_hash_may_stand_for_nothing() {
+fn hash_wildcard_matches_zero_or_more_words() {
     for (binding, key, matches) in [
         ("a.#.b", "a.b", true),
         ("a.#.b", "a.x.y.b", true),
@@ -121,15 +123,18 @@ fn case_024_hash_may_stand_for_nothing() {
 }
 
 #[test]
-fn a_topic_binding_has_at_most_two_hashes() {
+fn topic_binding_allows_at_most_two_hash_wildcards() {
     let mut state = state();
     state.add_queue("q");
-    assert_eq!(state.refused(Command::Bind(to_queue("amq.topic", "#.a.#.#", "q"))).code, 406);
+    assert_eq!(
+        state.expect_refusal(Command::Bind(to_queue("amq.topic", "#.a.#.#", "q"))).code,
+        406
+    );
     state.add_binding(to_queue("amq.topic", "#.a#.##.#", "q"));
     state.add_binding(to_queue("amq.direct", "#.#.#", "q"));
 }
 
-fn route_topic(state: &State, keys: &[&str]) -> (super::Routed, usize) {
+fn route_topic(state: &State, keys: &[&str]) -> (super::RouteResult, usize) {
     let (vhost, mut out) = (state.routes().vhost("/").unwrap(), RouteSet::new());
     let routed = vhost.route_keys(vhost.exchange("amq.topic").unwrap(), keys, &NoContent, &mut out);
     (routed, out.targets().len())
@@ -148,7 +153,7 @@ fn topic_matching_is_linear_and_stops_at_the_work_limit() {
     assert!(targets == 1 && routed.steps <= 200 * 3 * 127, "{routed:?}");
     let (routed, targets) = route_topic(&state, &[key.as_str(); 400]);
     assert!(routed.is_too_expensive() && !routed.matched && targets == 0);
-    assert!(routed.steps < super::Routed::STEPS_MAX + 1000, "{routed:?}");
+    assert!(routed.steps < super::RouteResult::MAX_STEPS + 1000, "{routed:?}");
 }
 
 #[test]
@@ -163,7 +168,7 @@ fn bindings_matched_by_many_keys_are_collected_once() {
 }
 
 #[test]
-fn case_025_headers() {
+fn headers_exchange_honours_x_match() {
     let all = || [("a", integer(1)), ("b", text("x"))];
     assert!(headers_match(all(), [("a", integer(1)), ("b", text("x")), ("c", integer(0))]));
     assert!(!headers_match(all(), [("a", integer(1))]));
@@ -171,17 +176,17 @@ fn case_025_headers() {
     let any = || [("x-match", text("any")), ("a", integer(1)), ("b", text("x"))];
     assert!(headers_match(any(), [("b", text("x"))]));
     assert!(!headers_match(any(), [("b", text("y"))]));
-    // Widths of integers do not matter, types do.
+    // Integer width is ignored, but the type must match.
     assert!(headers_match([("a", integer(1))], [("a", AMQPValue::LongLongInt(1))]));
     assert!(!headers_match([("a", integer(1))], [("a", text("1"))]));
-    // Void: the header only has to be there.
+    // A void value only requires the header to be present.
     assert!(headers_match([("a", AMQPValue::Void)], [("a", text("whatever"))]));
     assert!(!headers_match([("a", AMQPValue::Void)], [("b", text("whatever"))]));
-    // Without criteria, all hold and none does.
+    // Without criteria, `all` always matches and `any` never matches.
     assert!(headers_match([], []));
     assert!(headers_match([("x-match", text("all"))], [("a", integer(1))]));
     assert!(!headers_match([("x-match", text("any"))], [("a", integer(1))]));
-    // Headers that begin with x- count only if asked for.
+    // Headers that start with `x-` are compared only in the `-with-x` modes.
     let x = |mode| [("x-match", text(mode)), ("x-a", integer(1))];
     assert!(!headers_match(x("any"), [("x-a", integer(1))]));
     assert!(headers_match(x("any-with-x"), [("x-a", integer(1))]));
@@ -191,11 +196,11 @@ fn case_025_headers() {
     let mut state = state();
     state.add_queue("q");
     state.add_binding(Binding { arguments: table(all()), ..to_queue("amq.match", "", "q") });
-    assert!(state.routed("amq.match", "", &NoContent).is_empty());
+    assert!(state.route_to_names("amq.match", "", &NoContent).is_empty());
 }
 
 #[test]
-fn case_025_each_message_to_its_own_queue() {
+fn headers_exchange_routes_by_value() {
     let mut state = state();
     for (queue, value) in [("q1", 1), ("q2", 2)] {
         state.add_queue(queue);
@@ -204,12 +209,12 @@ fn case_025_each_message_to_its_own_queue() {
     }
     for (queue, value) in [("q1", 1), ("q2", 2)] {
         let message = with_headers([("type", integer(value))]);
-        assert_eq!(state.routed("amq.headers", "", &message), [queue]);
+        assert_eq!(state.route_to_names("amq.headers", "", &message), [queue]);
     }
 }
 
 #[test]
-fn case_104_many_topic_bindings() {
+fn topic_exchange_handles_many_bindings() {
     let mut state = state();
     state.add_exchange("t", "topic");
     state.add_queue("q");
@@ -221,21 +226,21 @@ fn case_104_many_topic_bindings() {
             half = state.clone();
         }
     }
-    assert_eq!(state.routed("t", "a.19999.x", &NoContent), ["q"]);
+    assert_eq!(state.route_to_names("t", "a.19999.x", &NoContent), ["q"]);
     for number in 0..20_000 {
         state.drop_binding(binding(number));
     }
     assert_eq!(state.bindings("/").count(), 0);
-    assert!(state.routed("t", "a.19999.x", &NoContent).is_empty());
-    // A snapshot from before still says what it said.
-    assert_eq!(half.routed("t", "a.9999.x", &NoContent), ["q"]);
-    assert!(half.routed("t", "a.10000.x", &NoContent).is_empty());
+    assert!(state.route_to_names("t", "a.19999.x", &NoContent).is_empty());
+    // An earlier snapshot is unaffected.
+    assert_eq!(half.route_to_names("t", "a.9999.x", &NoContent), ["q"]);
+    assert!(half.route_to_names("t", "a.10000.x", &NoContent).is_empty());
 }
 
 #[test]
-fn what_decides() {
+fn result_reports_whether_it_depends_only_on_keys() {
     let mut state = state();
-    for (name, kind, alone) in [
+    for (name, kind, expected) in [
         ("d", "direct", true),
         ("t", "topic", true),
         ("h", "headers", false),
@@ -246,18 +251,19 @@ fn what_decides() {
         let vhost = state.routes().vhost("/").unwrap();
         let exchange = vhost.exchange(name).unwrap();
         let routed = vhost.route(exchange, "k", &NoContent, &mut RouteSet::new());
-        assert_eq!(routed.by_keys_alone, alone, "{name}");
+        assert_eq!(routed.depends_only_on_keys, expected, "{name}");
     }
-    // One on the way that looks at headers is enough.
+    // A headers exchange anywhere on the path clears the flag.
     state.add_binding(to_exchange("d", "k", "h"));
     let vhost = state.routes().vhost("/").unwrap();
     let exchange = vhost.exchange("d").unwrap();
-    let route = |key| vhost.route(exchange, key, &NoContent, &mut RouteSet::new()).by_keys_alone;
+    let route =
+        |key| vhost.route(exchange, key, &NoContent, &mut RouteSet::new()).depends_only_on_keys;
     assert!(!route("k") && route("other"));
 }
 
 #[test]
-fn direct_fanout_and_default() {
+fn direct_fanout_and_default_exchanges_route() {
     let mut state = state();
     for name in ["q1", "q2", "q3"] {
         state.add_queue(name);
@@ -265,15 +271,15 @@ fn direct_fanout_and_default() {
     }
     state.add_binding(to_queue("amq.direct", "k", "q1"));
     state.add_binding(to_queue("amq.direct", "k", "q2"));
-    assert_eq!(state.routed("amq.fanout", "", &NoContent), ["q1", "q2", "q3"]);
-    assert_eq!(state.routed("amq.direct", "k", &NoContent), ["q1", "q2"]);
-    assert!(state.routed("amq.direct", "K", &NoContent).is_empty());
-    assert_eq!(state.routed("", "q3", &NoContent), ["q3"]);
-    assert!(state.routed("", "none", &NoContent).is_empty());
+    assert_eq!(state.route_to_names("amq.fanout", "", &NoContent), ["q1", "q2", "q3"]);
+    assert_eq!(state.route_to_names("amq.direct", "k", &NoContent), ["q1", "q2"]);
+    assert!(state.route_to_names("amq.direct", "K", &NoContent).is_empty());
+    assert_eq!(state.route_to_names("", "q3", &NoContent), ["q3"]);
+    assert!(state.route_to_names("", "none", &NoContent).is_empty());
 }
 
 #[test]
-fn each_queue_once_and_cycles_end() {
+fn exchange_cycles_terminate_without_duplicates() {
     let mut state = state();
     for name in ["x", "y", "z"] {
         state.add_exchange(name, "fanout");
@@ -286,12 +292,12 @@ fn each_queue_once_and_cycles_end() {
     state.add_binding(to_queue("z", "", "q"));
     state.add_binding(to_queue("x", "1", "q"));
     for exchange in ["x", "y", "z"] {
-        assert_eq!(state.routed(exchange, "k", &NoContent), ["q"]);
+        assert_eq!(state.route_to_names(exchange, "k", &NoContent), ["q"]);
     }
 }
 
 #[test]
-fn several_keys_are_one_message() {
+fn multiple_keys_yield_distinct_targets() {
     let mut state = state();
     for name in ["q1", "q2"] {
         state.add_queue(name);
@@ -310,41 +316,41 @@ fn with_alternate(name: &str, kind: &str, alternate: &str) -> Command {
 }
 
 #[test]
-fn case_033_alternate_exchanges() {
+fn alternate_exchange_receives_unmatched_messages() {
     let mut state = state();
     state.apply(with_alternate("x", "direct", "y")).unwrap();
     state.apply(with_alternate("y", "direct", "x")).unwrap();
     for name in ["q1", "q2", "q3"] {
         state.add_queue(name);
     }
-    // A cycle of alternates ends; nothing matches.
-    assert!(state.routed("x", "k", &NoContent).is_empty());
+    // A cycle of alternate exchanges terminates without a match.
+    assert!(state.route_to_names("x", "k", &NoContent).is_empty());
     state.add_binding(to_queue("y", "k", "q1"));
     let route = |state: &State, key| {
         let vhost = state.routes().vhost("/").unwrap();
         let mut out = RouteSet::new();
         vhost.route(vhost.exchange("x").unwrap(), key, &NoContent, &mut out)
     };
-    assert_eq!(state.routed("x", "k", &NoContent), ["q1"]);
+    assert_eq!(state.route_to_names("x", "k", &NoContent), ["q1"]);
     assert!(route(&state, "k").via_alternate && route(&state, "k").matched);
-    // A match in the exchange itself leaves the alternate out of it.
+    // The alternate exchange is not used if a binding matches.
     state.add_binding(to_queue("x", "k", "q2"));
-    assert_eq!(state.routed("x", "k", &NoContent), ["q2"]);
+    assert_eq!(state.route_to_names("x", "k", &NoContent), ["q2"]);
     assert!(!route(&state, "k").via_alternate);
-    // Also if what matches is an exchange that knows no queue.
+    // This also holds if the binding leads to an exchange that routes to no queue.
     state.add_exchange("dead end", "direct");
     state.add_binding(to_exchange("x", "j", "dead end"));
     state.add_binding(to_queue("y", "j", "q3"));
-    assert!(state.routed("x", "j", &NoContent).is_empty());
-    // An alternate that does not exist, and the default exchange as one.
+    assert!(state.route_to_names("x", "j", &NoContent).is_empty());
+    // The alternate exchange may be missing, or may be the default exchange.
     state.apply(with_alternate("m", "fanout", "none")).unwrap();
-    assert!(state.routed("m", "q1", &NoContent).is_empty());
+    assert!(state.route_to_names("m", "q1", &NoContent).is_empty());
     state.apply(with_alternate("d", "fanout", "")).unwrap();
-    assert_eq!(state.routed("d", "q1", &NoContent), ["q1"]);
+    assert_eq!(state.route_to_names("d", "q1", &NoContent), ["q1"]);
 }
 
 #[test]
-fn a_policy_sets_the_alternate_and_the_argument_wins() {
+fn alternate_exchange_argument_overrides_policy() {
     let mut state = state();
     state.add_exchange("x", "direct");
     state.apply(with_alternate("y", "direct", "amq.direct")).unwrap();
@@ -353,21 +359,21 @@ fn a_policy_sets_the_alternate_and_the_argument_wins() {
     let definition = serde_json::json!({"alternate-exchange": "amq.fanout"});
     let outcome = state.apply(Command::PutPolicy(policy("p", "^[xy]$", 0, definition))).unwrap();
     assert!(outcome.routes_changed);
-    assert_eq!(state.routed("x", "k", &NoContent), ["q"]);
-    assert!(state.routed("y", "k", &NoContent).is_empty());
+    assert_eq!(state.route_to_names("x", "k", &NoContent), ["q"]);
+    assert!(state.route_to_names("y", "k", &NoContent).is_empty());
     state.add_exchange("later", "direct");
-    assert!(state.routed("later", "k", &NoContent).is_empty());
+    assert!(state.route_to_names("later", "k", &NoContent).is_empty());
     let (vhost, name) = ("/".into(), "p".into());
     assert!(state.apply(Command::DeletePolicy { vhost, name }).unwrap().routes_changed);
-    assert!(state.routed("x", "k", &NoContent).is_empty());
+    assert!(state.route_to_names("x", "k", &NoContent).is_empty());
 }
 
-/// How many of 10,000 keys go to each of the queues.
-fn shares(state: &State, exchange: &str, queues: &[&str]) -> Vec<usize> {
+/// Routes 10,000 keys and returns the number of messages per queue.
+fn count_per_queue(state: &State, exchange: &str, queues: &[&str]) -> Vec<usize> {
     let mut counts = vec![0; queues.len()];
     for number in 0..10_000u64 {
         let content = Properties { random: number * 7919, ..Properties::default() };
-        let routed = state.routed(exchange, &format!("key {number}"), &content);
+        let routed = state.route_to_names(exchange, &format!("key {number}"), &content);
         assert!(routed.len() <= 1);
         if let Some(name) = routed.first() {
             counts[queues.iter().position(|queue| queue == name).unwrap()] += 1;
@@ -377,31 +383,31 @@ fn shares(state: &State, exchange: &str, queues: &[&str]) -> Vec<usize> {
 }
 
 #[test]
-fn consistent_hash_keeps_the_weights() {
+fn consistent_hash_distributes_by_weight() {
     let mut state = state();
     state.add_exchange("c", "x-consistent-hash");
     for (queue, weight) in [("q1", "1"), ("q2", "2"), ("q3", "7")] {
         state.add_queue(queue);
         state.add_binding(to_queue("c", weight, queue));
     }
-    let counts = shares(&state, "c", &["q1", "q2", "q3"]);
-    for (count, wanted) in counts.iter().zip([1000, 2000, 7000]) {
-        assert!(count.abs_diff(wanted) < 200, "{counts:?}");
+    let counts = count_per_queue(&state, "c", &["q1", "q2", "q3"]);
+    for (count, expected) in counts.iter().zip([1000, 2000, 7000]) {
+        assert!(count.abs_diff(expected) < 200, "{counts:?}");
     }
-    // Only the messages of the binding that goes move.
-    let place = |state: &State, number: u64| {
-        state.routed("c", &format!("key {number}"), &NoContent).pop().unwrap()
+    // Only the keys of the removed binding are remapped.
+    let target_queue = |state: &State, number: u64| {
+        state.route_to_names("c", &format!("key {number}"), &NoContent).pop().unwrap()
     };
-    let before: Vec<_> = (0..1000).map(|number| place(&state, number)).collect();
+    let before: Vec<_> = (0..1000).map(|number| target_queue(&state, number)).collect();
     state.drop_binding(to_queue("c", "2", "q2"));
     for (number, before) in before.iter().enumerate() {
-        let after = place(&state, number as u64);
+        let after = target_queue(&state, number as u64);
         assert!(after == *before || before == "q2");
     }
 }
 
 #[test]
-fn case_027_duplicate_bindings_of_a_consistent_hash() {
+fn consistent_hash_sums_weights_of_same_queue() {
     let mut state = state();
     state.add_exchange("c", "x-consistent-hash");
     state.add_queue("q1");
@@ -409,19 +415,19 @@ fn case_027_duplicate_bindings_of_a_consistent_hash() {
     for (weight, queue) in [("1", "q1"), ("3", "q1"), ("4", "q2")] {
         state.add_binding(to_queue("c", weight, queue));
     }
-    let counts = shares(&state, "c", &["q1", "q2"]);
+    let counts = count_per_queue(&state, "c", &["q1", "q2"]);
     assert!(counts[0].abs_diff(5000) < 300, "weights of a queue add up: {counts:?}");
     state.drop_binding(to_queue("c", "3", "q1"));
-    let counts = shares(&state, "c", &["q1", "q2"]);
+    let counts = count_per_queue(&state, "c", &["q1", "q2"]);
     assert!(counts[0].abs_diff(2000) < 300, "{counts:?}");
     state.drop_binding(to_queue("c", "1", "q1"));
-    assert_eq!(shares(&state, "c", &["q1", "q2"]), [0, 10_000]);
+    assert_eq!(count_per_queue(&state, "c", &["q1", "q2"]), [0, 10_000]);
     state.drop_binding(to_queue("c", "4", "q2"));
-    assert_eq!(shares(&state, "c", &["q1", "q2"]), [0, 0]);
+    assert_eq!(count_per_queue(&state, "c", &["q1", "q2"]), [0, 0]);
 }
 
 #[test]
-fn case_029_a_message_without_the_hashed_property() {
+fn consistent_hash_routes_message_without_hashed_property() {
     for argument in [
         ("hash-header", "h"),
         ("hash-property", "message_id"),
@@ -436,22 +442,26 @@ fn case_029_a_message_without_the_hashed_property() {
             state.add_queue(queue);
             state.add_binding(to_queue("c", "1", queue));
         }
-        let without = state.routed("c", "k", &NoContent);
+        let without = state.route_to_names("c", "k", &NoContent);
         assert_eq!(without.len(), 1);
-        assert_eq!(without, state.routed("c", "another key", &NoContent), "the place is stable");
-        // With it, messages spread, and the key does not matter.
+        assert_eq!(
+            without,
+            state.route_to_names("c", "another key", &NoContent),
+            "the target must be stable"
+        );
+        // With the property set, messages are distributed regardless of the routing key.
         let mut seen = std::collections::BTreeSet::new();
         for number in 0..100 {
             let text = format!("v{number}");
             let content = Properties {
-                headers: table([("h", crate::scene::text(&text))]),
+                headers: table([("h", crate::fixture::text(&text))]),
                 message_id: Some(text.clone()),
                 correlation_id: Some(text),
                 timestamp: Some(number),
                 random: 0,
             };
-            let routed = state.routed("c", "k", &content);
-            assert_eq!(routed, state.routed("c", "j", &content));
+            let routed = state.route_to_names("c", "k", &content);
+            assert_eq!(routed, state.route_to_names("c", "j", &content));
             seen.extend(routed);
         }
         assert_eq!(seen.len(), 2);
@@ -459,18 +469,18 @@ fn case_029_a_message_without_the_hashed_property() {
 }
 
 #[test]
-fn modulus_and_random() {
+fn modulus_and_random_exchanges_distribute_evenly() {
     for (kind, key) in [("x-modulus-hash", "k"), ("x-random", "k"), ("x-local-random", "")] {
         let mut state = state();
         state.add_exchange("m", kind);
-        assert!(state.routed("m", "k", &NoContent).is_empty());
+        assert!(state.route_to_names("m", "k", &NoContent).is_empty());
         for queue in ["q1", "q2", "q3", "q4"] {
             state.add_queue(queue);
             state.add_binding(to_queue("m", key, queue));
         }
-        let counts = shares(&state, "m", &["q1", "q2", "q3", "q4"]);
+        let counts = count_per_queue(&state, "m", &["q1", "q2", "q3", "q4"]);
         assert!(counts.iter().all(|count| count.abs_diff(2500) < 250), "{kind}: {counts:?}");
         state.drop_binding(to_queue("m", key, "q2"));
-        assert_eq!(shares(&state, "m", &["q1", "q2", "q3", "q4"])[1], 0);
+        assert_eq!(count_per_queue(&state, "m", &["q1", "q2", "q3", "q4"])[1], 0);
     }
 }

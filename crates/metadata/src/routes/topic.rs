@@ -5,49 +5,48 @@
 //!                                     └─ # (hops)
 //! ```
 //!
-//! A key is matched word by word with the set of all nodes that can stand at that point, as one
-//! runs a nondeterministic automaton. Every node is in the set at most once, so that bindings with
-//! many `#` cost no more than their nodes, where backtracking would cost a power of the words.
-//! Words are what stands between dots; the empty key has none, so only `#` and the empty binding
-//! key match it.
+//! Matching simulates a nondeterministic automaton: it advances a set of active nodes one word at a
+//! time. A node is in the set at most once, so the cost per word is bounded by the trie size,
+//! whereas backtracking would be exponential in the number of `#` wildcards. Words are separated by
+//! dots. The empty key has no words and matches only `#` and the empty binding key.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::compact::Compact;
+use crate::compact_map::CompactMap;
 use crate::objects::Name;
-use crate::routes::hop::{Hop, Hops};
-use crate::routes::walk::{Seen, Sink};
+use crate::routes::hop::{Hop, HopSet};
+use crate::routes::walk::{RouteSink, VisitedSet};
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Topic {
-    root: Node,
+pub(crate) struct TopicTrie {
+    root: TrieNode,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Node {
-    /// Next words.
-    words: Compact<Name, Arc<Node>>,
-    /// `*`
-    star: Option<Arc<Node>>,
-    /// `#`
-    hash: Option<Arc<Node>>,
+struct TrieNode {
+    /// Children for literal words.
+    children: CompactMap<Name, Arc<TrieNode>>,
+    /// The child for `*`.
+    star: Option<Arc<TrieNode>>,
+    /// The child for `#`.
+    hash: Option<Arc<TrieNode>>,
     /// Bindings that end here.
-    hops: Hops,
+    hops: HopSet,
 }
 
-/// The nodes at which a match can stand, and whether each is behind a `#` and so stays.
-type Places<'r> = SmallVec<[(&'r Node, bool); 16]>;
+/// The nodes that match the words consumed so far. The flag marks `#` nodes, which stay active.
+type ActiveNodes<'r> = SmallVec<[(&'r TrieNode, bool); 16]>;
 
-impl Topic {
+impl TopicTrie {
     pub(crate) fn bind(&mut self, key: &str, hop: Hop) {
         let mut node = &mut self.root;
-        for word in words(key) {
+        for word in split_words(key) {
             let next = match word {
                 "*" => node.star.get_or_insert_default(),
                 "#" => node.hash.get_or_insert_default(),
-                _ => node.words.entry(Name::from(word), Arc::default),
+                _ => node.children.get_or_insert_with(Name::from(word), Arc::default),
             };
             node = Arc::make_mut(next);
         }
@@ -55,38 +54,38 @@ impl Topic {
     }
 
     pub(crate) fn unbind(&mut self, key: &str, hop: &Hop) {
-        self.root.unbind(words(key), hop);
+        self.root.unbind(split_words(key), hop);
     }
 
-    /// Visits the hops of every binding whose key matches. A place in the trie is visited once,
-    /// but two of them may name the same hop.
-    pub(crate) fn matching<'r>(&'r self, key: &str, sink: &mut Sink<'r, '_>) {
-        let mut places = Places::new();
-        let mut next = Places::new();
-        let mut hashes = Seen::default();
-        enter(&mut places, &mut hashes, &self.root);
-        for word in words(key) {
-            if !sink.spend(places.len()) {
+    /// Adds the hops of all matching bindings to `sink`. Each node is added once, but different
+    /// nodes may contain the same hop.
+    pub(crate) fn route<'r>(&'r self, key: &str, sink: &mut RouteSink<'r, '_>) {
+        let mut active = ActiveNodes::new();
+        let mut next = ActiveNodes::new();
+        let mut visited_hashes = VisitedSet::default();
+        activate(&mut active, &mut visited_hashes, &self.root);
+        for word in split_words(key) {
+            if !sink.charge(active.len()) {
                 return;
             }
-            for &(node, stays) in &places {
-                if stays {
+            for &(node, is_hash) in &active {
+                if is_hash {
                     next.push((node, true));
                 }
-                if let Some(child) = node.words.get(word) {
-                    enter(&mut next, &mut hashes, child);
+                if let Some(child) = node.children.get(word) {
+                    activate(&mut next, &mut visited_hashes, child);
                 }
                 if let Some(child) = &node.star {
-                    enter(&mut next, &mut hashes, child);
+                    activate(&mut next, &mut visited_hashes, child);
                 }
             }
-            std::mem::swap(&mut places, &mut next);
+            std::mem::swap(&mut active, &mut next);
             next.clear();
-            if places.is_empty() {
+            if active.is_empty() {
                 return;
             }
         }
-        for (node, _) in places {
+        for (node, _) in active {
             if !node.hops.is_empty() {
                 sink.hops(&node.hops);
             }
@@ -94,20 +93,25 @@ impl Topic {
     }
 }
 
-/// Adds a node, and what `#` reaches from it without taking a word. A node behind a `#` stays until
-/// the end of the key, so it is added only once; `hashes` holds the addresses of these nodes.
-fn enter<'r>(places: &mut Places<'r>, hashes: &mut Seen<usize>, mut node: &'r Node) {
-    places.push((node, false));
+/// Activates a node and the `#` nodes reachable from it without consuming a word. A `#` node stays
+/// active until the end of the key, so `visited_hashes` records its address to avoid adding it
+/// twice.
+fn activate<'r>(
+    active: &mut ActiveNodes<'r>,
+    visited_hashes: &mut VisitedSet<usize>,
+    mut node: &'r TrieNode,
+) {
+    active.push((node, false));
     while let Some(child) = &node.hash
-        && hashes.insert(Arc::as_ptr(child).addr())
+        && visited_hashes.insert(Arc::as_ptr(child).addr())
     {
         node = child;
-        places.push((node, true));
+        active.push((node, true));
     }
 }
 
-impl Node {
-    /// Removes the hop and, on the way back, the nodes that nothing needs any more.
+impl TrieNode {
+    /// Removes the hop and prunes nodes that become unused.
     fn unbind<'k>(&mut self, mut words: impl Iterator<Item = &'k str>, hop: &Hop) {
         let Some(word) = words.next() else {
             self.hops.remove(hop);
@@ -116,7 +120,7 @@ impl Node {
         let child = match word {
             "*" => self.star.as_mut(),
             "#" => self.hash.as_mut(),
-            _ => self.words.get_mut(word),
+            _ => self.children.get_mut(word),
         };
         let Some(child) = child else { return };
         let child = Arc::make_mut(child);
@@ -125,17 +129,20 @@ impl Node {
             match word {
                 "*" => self.star = None,
                 "#" => self.hash = None,
-                _ => drop(self.words.remove(word)),
+                _ => drop(self.children.remove(word)),
             }
         }
     }
 
     fn is_unused(&self) -> bool {
-        self.hops.is_empty() && self.star.is_none() && self.hash.is_none() && self.words.is_empty()
+        self.hops.is_empty()
+            && self.star.is_none()
+            && self.hash.is_none()
+            && self.children.is_empty()
     }
 }
 
-/// The words of a key; none for the empty one.
-fn words(key: &str) -> impl Iterator<Item = &str> {
+/// Splits a key at dots. The empty key has no words.
+fn split_words(key: &str) -> impl Iterator<Item = &str> {
     key.split('.').take(if key.is_empty() { 0 } else { usize::MAX })
 }

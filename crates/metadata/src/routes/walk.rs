@@ -1,4 +1,4 @@
-//! One message's way through the exchanges of a vhost.
+//! Traversal of a vhost's exchange graph for one message.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,114 +7,125 @@ use smallvec::SmallVec;
 
 use crate::routes::content::Content;
 use crate::routes::exchange::ExchangeRoutes;
-use crate::routes::hop::{Hop, Hops};
+use crate::routes::hop::{Hop, HopSet};
 use crate::routes::targets::RouteSet;
-use crate::routes::{Routed, VhostRoutes};
+use crate::routes::{RouteResult, VhostRoutes};
 
 /// The cost of entering an exchange, relative to visiting a binding.
 const EXCHANGE_STEPS: usize = 8;
 
-/// Visits every exchange that the message reaches, each once, so that cycles end. An exchange in
-/// which nothing matches hands on to its alternate exchange, wherever in the walk it stands.
+/// Visits each reachable exchange once, so cycles terminate. Any exchange without a matching
+/// binding forwards the message to its alternate exchange.
 pub(super) fn walk(
     vhost: &VhostRoutes,
     first: &ExchangeRoutes,
     routing_keys: &[&str],
     content: &dyn Content,
     out: &mut RouteSet,
-) -> Routed {
-    let lists = usize::from(!out.is_empty());
-    let added = (routing_keys.len() > 1).then(BTreeSet::new);
-    let mut sink =
-        Sink { vhost, out, lists, added, steps: 0, queues: 0, exchanges: SmallVec::new() };
-    let mut seen = Seen::default();
+) -> RouteResult {
+    let set_count = usize::from(!out.is_empty());
+    let added_sets = (routing_keys.len() > 1).then(BTreeSet::new);
+    let mut sink = RouteSink {
+        vhost,
+        out,
+        set_count,
+        added_sets,
+        steps: 0,
+        queue_matches: 0,
+        pending_exchanges: SmallVec::new(),
+    };
+    let mut visited = VisitedSet::default();
     let mut via_alternate = false;
-    let mut by_keys_alone = true;
+    let mut depends_only_on_keys = true;
     let mut exchange = first;
-    seen.insert(&*first.name);
-    while sink.spend(EXCHANGE_STEPS) {
-        let before = (sink.queues, sink.exchanges.len());
-        by_keys_alone &= exchange.table.reads_keys_alone();
+    visited.insert(&*first.name);
+    while sink.charge(EXCHANGE_STEPS) {
+        let before = (sink.queue_matches, sink.pending_exchanges.len());
+        depends_only_on_keys &= exchange.table.depends_only_on_keys();
         exchange.table.route(routing_keys, content, &mut sink);
-        if before == (sink.queues, sink.exchanges.len())
+        if before == (sink.queue_matches, sink.pending_exchanges.len())
             && let Some(alternate) = &exchange.alternate
             && vhost.exchanges.contains_key(alternate)
         {
             via_alternate = true;
-            sink.exchanges.push(alternate);
+            sink.pending_exchanges.push(alternate);
         }
-        let next = std::iter::from_fn(|| sink.exchanges.pop())
-            .filter(|name| seen.insert(*name))
+        let next = std::iter::from_fn(|| sink.pending_exchanges.pop())
+            .filter(|name| visited.insert(*name))
             .find_map(|name| vhost.exchanges.get(name).map(Arc::as_ref));
         match next {
             Some(next) => exchange = next,
             None => break,
         }
     }
-    let routed =
-        Routed { matched: sink.queues > 0, via_alternate, by_keys_alone, steps: sink.steps };
-    if routed.is_too_expensive() {
+    let result = RouteResult {
+        matched: sink.queue_matches > 0,
+        via_alternate,
+        depends_only_on_keys,
+        steps: sink.steps,
+    };
+    if result.is_too_expensive() {
         *sink.out = RouteSet::new();
-        return Routed { matched: false, ..routed };
+        return RouteResult { matched: false, ..result };
     }
-    if sink.lists > 1 {
+    if sink.set_count > 1 {
         sink.out.dedup();
     }
-    routed
+    result
 }
 
-/// Where tables put the hops that match.
-pub(crate) struct Sink<'r, 'o> {
+/// Collects the hops matched by binding tables and enforces the work limit.
+pub(crate) struct RouteSink<'r, 'o> {
     vhost: &'r VhostRoutes,
     out: &'o mut RouteSet,
-    /// How many lists went to `out`: only several can repeat a queue.
-    lists: usize,
-    /// Lists already added, if the message has several keys that could match the same one.
-    added: Option<BTreeSet<*const Hops>>,
-    /// See [`Routed::steps`].
+    /// The number of hop sets added to `out`. Duplicates are possible only if there are several.
+    set_count: usize,
+    /// The hop sets already added. Tracked only if the message has several keys, which could match
+    /// the same set.
+    added_sets: Option<BTreeSet<*const HopSet>>,
+    /// See [`RouteResult::steps`].
     steps: usize,
-    /// How many queues matched, with repetitions.
-    queues: usize,
-    /// Exchanges that the message goes on to.
-    exchanges: SmallVec<[&'r str; 8]>,
+    /// The number of matched queues, including duplicates.
+    queue_matches: usize,
+    pending_exchanges: SmallVec<[&'r str; 8]>,
 }
 
-impl<'r> Sink<'r, '_> {
+impl<'r> RouteSink<'r, '_> {
     /// Counts work. Returns `false` once the limit is exceeded and the caller should stop.
-    pub(crate) fn spend(&mut self, steps: usize) -> bool {
+    pub(crate) fn charge(&mut self, steps: usize) -> bool {
         self.steps += steps;
-        self.steps <= Routed::STEPS_MAX
+        self.steps <= RouteResult::MAX_STEPS
     }
 
     /// Looks up each key, within the limit. Keys from `CC` headers can be of any length.
-    pub(crate) fn each_key(&mut self, keys: &[&str], mut look_up: impl FnMut(&mut Self, &str)) {
+    pub(crate) fn for_each_key(&mut self, keys: &[&str], mut look_up: impl FnMut(&mut Self, &str)) {
         for key in keys {
-            if !self.spend(1 + key.len() / 64) {
+            if !self.charge(1 + key.len() / 64) {
                 return;
             }
             look_up(self, key);
         }
     }
 
-    pub(crate) fn queue_named(&mut self, name: &str) {
+    pub(crate) fn add_queue_by_name(&mut self, name: &str) {
         if let Some(queue) = self.vhost.queues.get(name) {
-            self.lists += 1;
-            self.queues += 1;
+            self.set_count += 1;
+            self.queue_matches += 1;
             self.out.push(super::Target { id: queue.id, durable: queue.durable });
         }
     }
 
-    pub(crate) fn hops(&mut self, hops: &'r Hops) {
-        if self.added.as_mut().is_some_and(|added| !added.insert(hops)) {
+    pub(crate) fn hops(&mut self, hops: &'r HopSet) {
+        if self.added_sets.as_mut().is_some_and(|added_sets| !added_sets.insert(hops)) {
             return;
         }
-        self.lists += 1;
+        self.set_count += 1;
         hops.for_each(|hop| self.push(hop));
     }
 
     pub(crate) fn hop(&mut self, hop: Option<&'r Hop>) {
         if let Some(hop) = hop {
-            self.lists += 1;
+            self.set_count += 1;
             self.push(hop);
         }
     }
@@ -123,31 +134,31 @@ impl<'r> Sink<'r, '_> {
         self.steps += 1;
         match hop {
             Hop::Queue(target) => {
-                self.queues += 1;
+                self.queue_matches += 1;
                 self.out.push(*target);
             }
-            Hop::Exchange(name) => self.exchanges.push(name),
+            Hop::Exchange(name) => self.pending_exchanges.push(name),
         }
     }
 }
 
 /// A set that does not allocate while it is small.
 #[derive(Default)]
-pub(super) struct Seen<T> {
-    few: SmallVec<[T; 8]>,
-    many: BTreeSet<T>,
+pub(super) struct VisitedSet<T> {
+    inline: SmallVec<[T; 8]>,
+    overflow: BTreeSet<T>,
 }
 
-impl<T: Ord> Seen<T> {
+impl<T: Ord> VisitedSet<T> {
     /// Returns whether the item is new.
     pub(super) fn insert(&mut self, item: T) -> bool {
-        if self.few.contains(&item) {
+        if self.inline.contains(&item) {
             false
-        } else if self.few.len() < 8 {
-            self.few.push(item);
+        } else if self.inline.len() < 8 {
+            self.inline.push(item);
             true
         } else {
-            self.many.insert(item)
+            self.overflow.insert(item)
         }
     }
 }

@@ -1,49 +1,47 @@
-//! The whole topology as one string of bytes, to hand it to another node.
+//! The snapshot format used to transfer the complete metadata to another node.
 //!
 //! ```text
-//!  (length of the key u32 · key · length of the value u32 · value)*
+//!  ([key length: u32 LE][key][value length: u32 LE][value])*
 //! ```
 //!
-//! Keys and values are those of the store. Equal states give equal bytes.
+//! Keys and values are the store's records. Equal states produce identical bytes.
 
 use bytes::{Buf, BufMut, BytesMut};
 
 use crate::state::State;
-use crate::store::load;
-use crate::store::record;
-use crate::store::{Failure, Write};
+use crate::store::{StoreError, WriteOp, load, record};
 
-/// Writes a state.
+/// Appends a snapshot of `state` to `out`.
 pub fn write(state: &State, out: &mut BytesMut) {
-    let mut part = |bytes: &[u8]| {
-        out.put_u32_le(u32::try_from(bytes.len()).expect("an object is far below 4 GiB"));
+    let mut write_field = |bytes: &[u8]| {
+        out.put_u32_le(u32::try_from(bytes.len()).expect("records are smaller than 4 GiB"));
         out.put_slice(bytes);
     };
-    record::all_of(state, &mut |record| {
-        if let Write::Put(key, value) = record::put(&record) {
-            part(&key);
-            part(&value);
+    record::visit_all(state, &mut |record| {
+        if let WriteOp::Put(key, value) = record::put(&record) {
+            write_field(&key);
+            write_field(&value);
         }
     });
 }
 
-/// Reads what [`write()`] wrote, in this or an earlier version.
+/// Decodes a snapshot produced by [`write()`].
 ///
 /// # Errors
-/// If it is something else.
-pub fn read(mut bytes: &[u8]) -> Result<State, Failure> {
+/// Fails if the snapshot is truncated or contains an invalid record.
+pub fn read(mut bytes: &[u8]) -> Result<State, StoreError> {
     let mut state = State::new();
     while bytes.has_remaining() {
-        let (key, value) = (part(&mut bytes)?, part(&mut bytes)?);
-        load::insert(&mut state, key, value)?;
+        let (key, value) = (read_field(&mut bytes)?, read_field(&mut bytes)?);
+        load::insert_record(&mut state, key, value)?;
     }
     Ok(state)
 }
 
-fn part<'b>(bytes: &mut &'b [u8]) -> Result<&'b [u8], Failure> {
-    let cut = || Failure { reason: "the topology is cut off".into() };
-    let length = bytes.try_get_u32_le().map_err(|_| cut())? as usize;
-    let (part, rest) = bytes.split_at_checked(length).ok_or_else(cut)?;
+fn read_field<'b>(bytes: &mut &'b [u8]) -> Result<&'b [u8], StoreError> {
+    let truncated = || StoreError { reason: "metadata snapshot is truncated".into() };
+    let length = bytes.try_get_u32_le().map_err(|_| truncated())? as usize;
+    let (field, rest) = bytes.split_at_checked(length).ok_or_else(truncated)?;
     *bytes = rest;
-    Ok(part)
+    Ok(field)
 }

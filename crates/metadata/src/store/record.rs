@@ -1,11 +1,11 @@
-//! The records of the topology: one per object.
+//! The store's record format, with one record per object.
 //!
 //! ```text
-//!  key    [letter: u8] ([length: u16 big-endian][name])*
+//!  key    [tag: u8] ([length: u16 big-endian][name])*
 //!  value  [version: u8 = 1][the object as JSON]
 //! ```
 //!
-//! Letters are in the order in which objects must be read: what others refer to comes first.
+//! Tags sort in load order: an object comes after the objects it refers to.
 
 use std::sync::Arc;
 
@@ -25,9 +25,9 @@ use crate::objects::register::Register;
 use crate::objects::user::User;
 use crate::objects::vhost::Vhost;
 use crate::state::{State, VhostState};
-use crate::store::Write;
+use crate::store::WriteOp;
 
-/// The version that values begin with.
+/// The format version, stored as the first byte of each value.
 pub(super) const VERSION: u8 = 1;
 
 pub(super) const APPLIED: u8 = b'A';
@@ -47,7 +47,7 @@ pub(super) const QUEUE: u8 = b'N';
 pub(super) const BINDING: u8 = b'O';
 pub(super) const LAST_NODE: u8 = b'P';
 pub(super) const NODE: u8 = b'Q';
-pub(super) const DATA_SET: u8 = b'R';
+pub(super) const CLUSTER_ID: u8 = b'R';
 pub(super) const LAST_TOKEN: u8 = b'S';
 pub(super) const LOCK: u8 = b'T';
 pub(super) const REGISTER: u8 = b'U';
@@ -62,7 +62,7 @@ pub(crate) enum Record<'o> {
     LastNode(u16),
     LastIncarnation(u64),
     Node(&'o Node),
-    DataSet(u64),
+    ClusterId(u64),
     LastToken(u64),
     Lock(&'o Lock),
     Register(&'o Register),
@@ -76,49 +76,54 @@ pub(crate) enum Record<'o> {
     Permission(&'o Permission),
     TopicPermission(&'o TopicPermission),
     Parameter(&'o Parameter),
-    /// The flag: an operator policy.
+    /// The flag is set for an operator policy.
     Policy(&'o Policy, bool),
     Exchange(&'o Exchange),
     Queue(&'o Queue),
     Binding(&'o Binding),
 }
 
-pub(crate) fn put(record: &Record<'_>) -> Write {
-    Write::Put(key(record), value(record))
+pub(crate) fn put(record: &Record<'_>) -> WriteOp {
+    WriteOp::Put(encode_key(record), encode_value(record))
 }
 
-pub(crate) fn delete(record: &Record<'_>) -> Write {
-    Write::Delete(key(record))
+pub(crate) fn delete(record: &Record<'_>) -> WriteOp {
+    WriteOp::Delete(encode_key(record))
 }
 
-fn key(record: &Record<'_>) -> Vec<u8> {
+fn encode_key(record: &Record<'_>) -> Vec<u8> {
     match record {
-        Record::LastQueue(_) => join(LAST_QUEUE, &[]),
-        Record::LastIncarnation(_) => join(LAST_INCARNATION, &[]),
-        Record::LastNode(_) => join(LAST_NODE, &[]),
-        Record::Node(node) => join(NODE, &[&node.id.to_string()]),
-        Record::DataSet(_) => join(DATA_SET, &[]),
-        Record::LastToken(_) => join(LAST_TOKEN, &[]),
-        Record::Lock(lock) => join(LOCK, &[&lock.id]),
-        Record::Register(register) => join(REGISTER, &[&register.id]),
-        Record::Journal(journal) => join(JOURNAL, &[&journal.name]),
-        Record::Forgotten(node) => join(FORGOTTEN, &[&node.to_string()]),
-        Record::GlobalParameter(parameter) => join(GLOBAL_PARAMETER, &[&parameter.name]),
-        Record::User(user) => join(USER, &[&user.name]),
-        Record::UserLimit(user, limit, _) => join(USER_LIMIT, &[user, limit.as_str()]),
-        Record::Vhost(vhost) => join(VHOST, &[&vhost.name]),
-        Record::VhostLimit(vhost, limit, _) => join(VHOST_LIMIT, &[vhost, limit.as_str()]),
-        Record::Permission(one) => join(PERMISSION, &[&one.vhost, &one.user]),
-        Record::TopicPermission(one) => {
-            join(TOPIC_PERMISSION, &[&one.vhost, &one.user, &one.exchange])
+        Record::LastQueue(_) => build_key(LAST_QUEUE, &[]),
+        Record::LastIncarnation(_) => build_key(LAST_INCARNATION, &[]),
+        Record::LastNode(_) => build_key(LAST_NODE, &[]),
+        Record::Node(node) => build_key(NODE, &[&node.id.to_string()]),
+        Record::ClusterId(_) => build_key(CLUSTER_ID, &[]),
+        Record::LastToken(_) => build_key(LAST_TOKEN, &[]),
+        Record::Lock(lock) => build_key(LOCK, &[&lock.id]),
+        Record::Register(register) => build_key(REGISTER, &[&register.id]),
+        Record::Journal(journal) => build_key(JOURNAL, &[&journal.name]),
+        Record::Forgotten(node) => build_key(FORGOTTEN, &[&node.to_string()]),
+        Record::GlobalParameter(parameter) => build_key(GLOBAL_PARAMETER, &[&parameter.name]),
+        Record::User(user) => build_key(USER, &[&user.name]),
+        Record::UserLimit(user, limit, _) => build_key(USER_LIMIT, &[user, limit.as_str()]),
+        Record::Vhost(vhost) => build_key(VHOST, &[&vhost.name]),
+        Record::VhostLimit(vhost, limit, _) => build_key(VHOST_LIMIT, &[vhost, limit.as_str()]),
+        Record::Permission(permission) => {
+            build_key(PERMISSION, &[&permission.vhost, &permission.user])
         }
-        Record::Parameter(one) => join(PARAMETER, &[&one.vhost, &one.component, &one.name]),
+        Record::TopicPermission(permission) => build_key(
+            TOPIC_PERMISSION,
+            &[&permission.vhost, &permission.user, &permission.exchange],
+        ),
+        Record::Parameter(parameter) => {
+            build_key(PARAMETER, &[&parameter.vhost, &parameter.component, &parameter.name])
+        }
         Record::Policy(policy, operator) => {
-            let letter = if *operator { OPERATOR_POLICY } else { POLICY };
-            join(letter, &[&policy.vhost, &policy.name])
+            let tag = if *operator { OPERATOR_POLICY } else { POLICY };
+            build_key(tag, &[&policy.vhost, &policy.name])
         }
-        Record::Exchange(exchange) => join(EXCHANGE, &[&exchange.vhost, &exchange.name]),
-        Record::Queue(queue) => join(QUEUE, &[&queue.vhost, &queue.name]),
+        Record::Exchange(exchange) => build_key(EXCHANGE, &[&exchange.vhost, &exchange.name]),
+        Record::Queue(queue) => build_key(QUEUE, &[&queue.vhost, &queue.name]),
         Record::Binding(binding) => {
             let kind = match &binding.destination {
                 Destination::Queue(_) => "q",
@@ -126,13 +131,13 @@ fn key(record: &Record<'_>) -> Vec<u8> {
             };
             let destination = binding.destination.name();
             let properties = binding.properties_key();
-            join(BINDING, &[&binding.vhost, &binding.source, kind, destination, &properties])
+            build_key(BINDING, &[&binding.vhost, &binding.source, kind, destination, &properties])
         }
     }
 }
 
-fn join(letter: u8, names: &[&str]) -> Vec<u8> {
-    let mut key = vec![letter];
+fn build_key(tag: u8, names: &[&str]) -> Vec<u8> {
+    let mut key = vec![tag];
     for name in names {
         let length = u16::try_from(name.len()).unwrap_or(u16::MAX);
         key.extend(length.to_be_bytes());
@@ -141,56 +146,63 @@ fn join(letter: u8, names: &[&str]) -> Vec<u8> {
     key
 }
 
-fn value(record: &Record<'_>) -> Vec<u8> {
+fn encode_value(record: &Record<'_>) -> Vec<u8> {
     let mut out = vec![VERSION];
-    let to = &mut out;
+    let writer = &mut out;
     let result = match record {
-        Record::LastQueue(id) => serde_json::to_writer(to, &id.0),
-        Record::LastIncarnation(number) => serde_json::to_writer(to, number),
-        Record::LastNode(number) => serde_json::to_writer(to, number),
-        Record::Node(node) => serde_json::to_writer(to, node),
-        Record::DataSet(number) | Record::LastToken(number) => serde_json::to_writer(to, number),
-        Record::Lock(lock) => serde_json::to_writer(to, lock),
-        Record::Register(register) => serde_json::to_writer(to, register),
-        Record::Journal(journal) => serde_json::to_writer(to, journal),
-        Record::Forgotten(node) => serde_json::to_writer(to, &node.0),
-        Record::GlobalParameter(parameter) => serde_json::to_writer(to, parameter),
-        Record::User(user) => serde_json::to_writer(to, user),
-        Record::UserLimit(user, limit, value) => serde_json::to_writer(to, &(user, limit, value)),
-        Record::Vhost(vhost) => serde_json::to_writer(to, vhost),
-        Record::VhostLimit(vhost, limit, value) => {
-            serde_json::to_writer(to, &(vhost, limit, value))
+        Record::LastQueue(id) => serde_json::to_writer(writer, &id.0),
+        Record::LastIncarnation(number) => serde_json::to_writer(writer, number),
+        Record::LastNode(number) => serde_json::to_writer(writer, number),
+        Record::Node(node) => serde_json::to_writer(writer, node),
+        Record::ClusterId(number) | Record::LastToken(number) => {
+            serde_json::to_writer(writer, number)
         }
-        Record::Permission(permission) => serde_json::to_writer(to, permission),
-        Record::TopicPermission(permission) => serde_json::to_writer(to, permission),
-        Record::Parameter(parameter) => serde_json::to_writer(to, parameter),
-        Record::Policy(policy, _) => serde_json::to_writer(to, policy),
-        Record::Exchange(exchange) => serde_json::to_writer(to, exchange),
-        Record::Queue(queue) => serde_json::to_writer(to, queue),
-        Record::Binding(binding) => serde_json::to_writer(to, binding),
+        Record::Lock(lock) => serde_json::to_writer(writer, lock),
+        Record::Register(register) => serde_json::to_writer(writer, register),
+        Record::Journal(journal) => serde_json::to_writer(writer, journal),
+        Record::Forgotten(node) => serde_json::to_writer(writer, &node.0),
+        Record::GlobalParameter(parameter) => serde_json::to_writer(writer, parameter),
+        Record::User(user) => serde_json::to_writer(writer, user),
+        Record::UserLimit(user, limit, value) => {
+            serde_json::to_writer(writer, &(user, limit, value))
+        }
+        Record::Vhost(vhost) => serde_json::to_writer(writer, vhost),
+        Record::VhostLimit(vhost, limit, value) => {
+            serde_json::to_writer(writer, &(vhost, limit, value))
+        }
+        Record::Permission(permission) => serde_json::to_writer(writer, permission),
+        Record::TopicPermission(permission) => serde_json::to_writer(writer, permission),
+        Record::Parameter(parameter) => serde_json::to_writer(writer, parameter),
+        Record::Policy(policy, _) => serde_json::to_writer(writer, policy),
+        Record::Exchange(exchange) => serde_json::to_writer(writer, exchange),
+        Record::Queue(queue) => serde_json::to_writer(writer, queue),
+        Record::Binding(binding) => serde_json::to_writer(writer, binding),
     };
-    result.expect("an object has no keys that JSON cannot hold");
+    result.expect("records contain only string map keys");
     out
 }
 
 /// Visits every record of a state.
-pub(crate) fn all_of(state: &State, visit: &mut dyn FnMut(Record<'_>)) {
-    visit(Record::LastQueue(QueueId(state.last_queue)));
-    state.global_parameters.values().for_each(|one| visit(Record::GlobalParameter(one)));
+pub(crate) fn visit_all(state: &State, visit: &mut dyn FnMut(Record<'_>)) {
+    visit(Record::LastQueue(QueueId(state.last_queue_id)));
+    state
+        .global_parameters
+        .values()
+        .for_each(|parameter| visit(Record::GlobalParameter(parameter)));
     state.users.values().for_each(|user| visit(Record::User(user)));
     for ((user, limit), value) in &state.user_limits {
         visit(Record::UserLimit(user, *limit, *value));
     }
-    state.vhosts.values().for_each(|vhost| all_of_vhost(vhost, visit));
+    state.vhosts.values().for_each(|vhost| visit_vhost(vhost, visit));
     if state.last_incarnation > 0 {
         visit(Record::LastIncarnation(state.last_incarnation));
     }
-    if state.last_node > 0 {
-        visit(Record::LastNode(state.last_node));
+    if state.last_node_number > 0 {
+        visit(Record::LastNode(state.last_node_number));
     }
     state.nodes.values().for_each(|node| visit(Record::Node(node)));
-    if state.data_set > 0 {
-        visit(Record::DataSet(state.data_set));
+    if state.cluster_id > 0 {
+        visit(Record::ClusterId(state.cluster_id));
     }
     if state.last_token > 0 {
         visit(Record::LastToken(state.last_token));
@@ -202,20 +214,23 @@ pub(crate) fn all_of(state: &State, visit: &mut dyn FnMut(Record<'_>)) {
 }
 
 /// Visits every record of a vhost.
-pub(crate) fn all_of_vhost(vhost: &Arc<VhostState>, visit: &mut dyn FnMut(Record<'_>)) {
+pub(crate) fn visit_vhost(vhost: &Arc<VhostState>, visit: &mut dyn FnMut(Record<'_>)) {
     visit(Record::Vhost(&vhost.vhost));
     for (limit, value) in &vhost.limits {
         visit(Record::VhostLimit(&vhost.vhost.name, *limit, *value));
     }
-    vhost.permissions.values().for_each(|one| visit(Record::Permission(&one.permission)));
+    vhost.permissions.values().for_each(|compiled| visit(Record::Permission(&compiled.permission)));
     vhost
         .topic_permissions
         .values()
-        .for_each(|one| visit(Record::TopicPermission(&one.permission)));
-    vhost.parameters.values().for_each(|one| visit(Record::Parameter(one)));
-    vhost.policies.values().for_each(|one| visit(Record::Policy(&one.policy, false)));
-    vhost.operator_policies.values().for_each(|one| visit(Record::Policy(&one.policy, true)));
-    vhost.exchanges.values().for_each(|one| visit(Record::Exchange(one)));
-    vhost.queues.values().for_each(|one| visit(Record::Queue(one)));
-    vhost.by_source.iter().for_each(|link| visit(Record::Binding(&link.0)));
+        .for_each(|compiled| visit(Record::TopicPermission(&compiled.permission)));
+    vhost.parameters.values().for_each(|parameter| visit(Record::Parameter(parameter)));
+    vhost.policies.values().for_each(|compiled| visit(Record::Policy(&compiled.policy, false)));
+    vhost
+        .operator_policies
+        .values()
+        .for_each(|compiled| visit(Record::Policy(&compiled.policy, true)));
+    vhost.exchanges.values().for_each(|exchange| visit(Record::Exchange(exchange)));
+    vhost.queues.values().for_each(|queue| visit(Record::Queue(queue)));
+    vhost.by_source.iter().for_each(|entry| visit(Record::Binding(&entry.0)));
 }

@@ -1,280 +1,291 @@
-use super::*;
-use crate::identity::{ADDRESS_MAX, FACTS_MAX, Identity};
 use bytes::Bytes;
 use model::id::NodeId;
 use proptest::prelude::*;
 
-fn party(name: &str, secret: &str) -> Party {
+use super::*;
+use crate::identity::{Identity, MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES};
+
+fn credentials(name: &str, secret: &str) -> Credentials {
     let number = u64::from(name.as_bytes()[0]);
     let identity = Identity {
         name: name.into(),
         id: NodeId(number),
         boot: 1,
         address: format!("{name}:1"),
-        facts: Bytes::from_static(b"facts"),
+        handshake_info: Bytes::from_static(b"facts"),
     };
-    let me = Arc::new(Claim { identity, instance: number + 1000 });
-    Party { secret: Secret::new(secret.as_bytes()), cluster: "test".into(), me }
+    let local = Arc::new(ProcessIdentity { identity, instance: number + 1000 });
+    Credentials { secret: Secret::new(secret.as_bytes()), cluster: "test".into(), local }
 }
 
-type Outcome = Result<Option<Introduced>, HandshakeError>;
+type Outcome = Result<Option<RemotePeer>, HandshakeError>;
 
-const DIALLERS_SESSION: u64 = 11;
-const ACCEPTORS_SESSION: u64 = 22;
+const DIALER_SESSION: u64 = 11;
+const ACCEPTOR_SESSION: u64 = 22;
 
-fn introduced(party: &Party, session: u64) -> Introduced {
-    Introduced { claim: (*party.me).clone(), session }
+fn remote_peer(credentials: &Credentials, session: u64) -> RemotePeer {
+    RemotePeer { process: (*credentials.local).clone(), session }
 }
 
-/// Both sides, what they have said and what came of it.
-struct Pair {
-    dialler: Dialler,
+/// Both sides of a handshake and the bytes in flight between them.
+struct Fixture {
+    dialer: Dialer,
     acceptor: Option<Acceptor>,
     to_acceptor: BytesMut,
-    to_dialler: BytesMut,
+    to_dialer: BytesMut,
 }
 
-impl Pair {
-    fn new(dialler: Party, to: &str, acceptor: Party) -> Self {
+impl Fixture {
+    fn new(dialer: Credentials, to: &str, acceptor: Credentials) -> Self {
         let mut to_acceptor = BytesMut::new();
-        let dialler =
-            Dialler::new(dialler, Some(to.into()), DIALLERS_SESSION, [1; 32], &mut to_acceptor);
+        let dialer =
+            Dialer::new(dialer, Some(to.into()), DIALER_SESSION, [1; 32], &mut to_acceptor);
         let acceptor = Some(Acceptor::new(acceptor, [2; 32]));
-        Self { dialler, acceptor, to_acceptor, to_dialler: BytesMut::new() }
+        Self { dialer, acceptor, to_acceptor, to_dialer: BytesMut::new() }
     }
 
-    /// Lets the acceptor read all that was said to it, `piece` bytes at a time.
-    fn accept(&mut self, piece: usize) -> Outcome {
-        let mut acceptor = self.acceptor.take().expect("it has not welcomed yet");
-        let said = self.to_acceptor.split();
+    /// Feeds the pending bytes to the acceptor in chunks.
+    fn accept(&mut self, chunk_size: usize) -> Outcome {
+        let mut acceptor = self.acceptor.take().expect("handshake is still in progress");
+        let sent = self.to_acceptor.split();
         let mut input = BytesMut::new();
-        for bytes in said.chunks(piece) {
+        for bytes in sent.chunks(chunk_size) {
             input.extend_from_slice(bytes);
-            if let Some(introduced) = acceptor.read(&mut input, &mut self.to_dialler)? {
-                acceptor.welcome(ACCEPTORS_SESSION, &mut self.to_dialler);
-                return Ok(Some(introduced));
+            if let Some(remote_peer) = acceptor.read(&mut input, &mut self.to_dialer)? {
+                acceptor.welcome(ACCEPTOR_SESSION, &mut self.to_dialer);
+                return Ok(Some(remote_peer));
             }
         }
         self.acceptor = Some(acceptor);
         Ok(None)
     }
 
-    fn dial(&mut self, piece: usize) -> Outcome {
-        let said = self.to_dialler.split();
+    fn dial(&mut self, chunk_size: usize) -> Outcome {
+        let sent = self.to_dialer.split();
         let mut input = BytesMut::new();
-        for bytes in said.chunks(piece) {
+        for bytes in sent.chunks(chunk_size) {
             input.extend_from_slice(bytes);
-            if let Some(introduced) = self.dialler.read(&mut input, &mut self.to_acceptor)? {
-                return Ok(Some(introduced));
+            if let Some(remote_peer) = self.dialer.read(&mut input, &mut self.to_acceptor)? {
+                return Ok(Some(remote_peer));
             }
         }
         Ok(None)
     }
 
-    /// What the acceptor and then the dialler make of it.
-    fn run(mut self, piece: usize) -> (Outcome, Outcome) {
-        let mut accepted = self.accept(piece);
+    /// Runs the handshake and returns the acceptor's and the dialer's outcome.
+    fn run(mut self, chunk_size: usize) -> (Outcome, Outcome) {
+        let mut accepted = self.accept(chunk_size);
         if let Ok(None) = accepted {
-            match self.dial(piece) {
+            match self.dial(chunk_size) {
                 Ok(None) => {}
                 other => return (accepted, other),
             }
-            accepted = self.accept(piece);
+            accepted = self.accept(chunk_size);
         }
-        let dialled = self.dial(piece);
-        (accepted, dialled)
+        let dialed = self.dial(chunk_size);
+        (accepted, dialed)
     }
 }
 
-fn check_refused(dialler: Party, to: &str, acceptor: Party, reason: Reason) {
-    let (accepted, dialled) = Pair::new(dialler, to, acceptor).run(7);
-    let Err(HandshakeError::Refuse(refusal)) = accepted else { panic!("{accepted:?}") };
+fn assert_refused(dialer: Credentials, to: &str, acceptor: Credentials, reason: Reason) {
+    let (accepted, dialed) = Fixture::new(dialer, to, acceptor).run(7);
+    let Err(HandshakeError::RefusedLocally(refusal)) = accepted else { panic!("{accepted:?}") };
     assert_eq!(refusal.reason, reason);
-    assert_eq!(dialled, Err(HandshakeError::Refused(refusal)));
+    assert_eq!(dialed, Err(HandshakeError::RefusedByPeer(refusal)));
 }
 
 proptest! {
     #[test]
-    fn both_learn_who_the_other_is(piece in 1..200usize, name in "[a-z]{1,255}", facts in prop::collection::vec(any::<u8>(), 0..2000)) {
-        let (mut one, two) = (party(&name, "s"), party("Two", "s"));
-        let claim = Arc::make_mut(&mut one.me);
-        claim.identity.facts = facts.into();
-        let (accepted, dialled) = Pair::new(one.clone(), "Two", two.clone()).run(piece);
-        prop_assert_eq!(accepted, Ok(Some(introduced(&one, DIALLERS_SESSION))));
-        prop_assert_eq!(dialled, Ok(Some(introduced(&two, ACCEPTORS_SESSION))));
+    fn both_sides_learn_remote_identity(chunk_size in 1..200usize, name in "[a-z]{1,255}", info in prop::collection::vec(any::<u8>(), 0..2000)) {
+        let (mut one, two) = (credentials(&name, "s"), credentials("Two", "s"));
+        let process = Arc::make_mut(&mut one.local);
+        process.identity.handshake_info = info.into();
+        let (accepted, dialed) = Fixture::new(one.clone(), "Two", two.clone()).run(chunk_size);
+        prop_assert_eq!(accepted, Ok(Some(remote_peer(&one, DIALER_SESSION))));
+        prop_assert_eq!(dialed, Ok(Some(remote_peer(&two, ACCEPTOR_SESSION))));
     }
 
     #[test]
-    fn garbage_does_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..400), keep in 0..120usize) {
-        // as it is, and as the rest of what began well
-        let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-        prop_assert_ne!(pair.accept(1000), Err(HandshakeError::NotAPeer));
-        let challenge = pair.to_dialler.split();
+    fn arbitrary_input_never_authenticates(bytes in prop::collection::vec(any::<u8>(), 0..400), keep in 0..120usize) {
+        // Send garbage after a valid prefix, which may be empty.
+        let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+        prop_assert_ne!(fixture.accept(1000), Err(HandshakeError::BadMagic));
+        let challenge = fixture.to_dialer.split();
         let challenge = &challenge[..keep.min(challenge.len())];
-        pair.to_dialler.extend_from_slice(&[challenge, &bytes].concat());
-        prop_assert!(!matches!(pair.dial(13), Ok(Some(_))));
+        fixture.to_dialer.extend_from_slice(&[challenge, &bytes].concat());
+        prop_assert!(!matches!(fixture.dial(13), Ok(Some(_))));
 
-        let pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-        let hello = &pair.to_acceptor[..keep.min(pair.to_acceptor.len())];
+        let fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+        let hello = &fixture.to_acceptor[..keep.min(fixture.to_acceptor.len())];
         let mut input = BytesMut::from(&[hello, &bytes].concat()[..]);
-        let mut acceptor = Acceptor::new(party("two", "s"), [2; 32]);
+        let mut acceptor = Acceptor::new(credentials("two", "s"), [2; 32]);
         prop_assert!(!matches!(acceptor.read(&mut input, &mut BytesMut::new()), Ok(Some(_))));
     }
 
     #[test]
-    fn one_flipped_bit_is_noticed(at in any::<prop::sample::Index>(), bit in 0..8u8, word in 0..4) {
-        let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
+    fn flipped_bit_fails_handshake(at in any::<prop::sample::Index>(), bit in 0..8u8, message in 0..4) {
+        let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
         let flip = |bytes: &mut BytesMut| {
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
         };
-        if word == 0 { flip(&mut pair.to_acceptor) }
-        let accepted = pair.accept(1000);
-        if word == 1 { flip(&mut pair.to_dialler) }
-        let dialled = accepted.and_then(|_| pair.dial(1000));
-        if word == 2 && dialled.is_ok() { flip(&mut pair.to_acceptor) }
-        let accepted = dialled.and_then(|_| pair.accept(1000));
-        if word == 3 && accepted.is_ok() { flip(&mut pair.to_dialler) }
-        let dialled = accepted.and_then(|_| pair.dial(1000));
-        prop_assert!(!matches!(dialled, Ok(Some(_))));
+        if message == 0 { flip(&mut fixture.to_acceptor) }
+        let accepted = fixture.accept(1000);
+        if message == 1 { flip(&mut fixture.to_dialer) }
+        let dialed = accepted.and_then(|_| fixture.dial(1000));
+        if message == 2 && dialed.is_ok() { flip(&mut fixture.to_acceptor) }
+        let accepted = dialed.and_then(|_| fixture.accept(1000));
+        if message == 3 && accepted.is_ok() { flip(&mut fixture.to_dialer) }
+        let dialed = accepted.and_then(|_| fixture.dial(1000));
+        prop_assert!(!matches!(dialed, Ok(Some(_))));
     }
 }
 
 #[test]
-fn a_truncated_handshake_is_waited_for() {
-    let pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-    let mut acceptor = pair.acceptor.unwrap();
-    let hello = pair.to_acceptor;
+fn truncated_hello_needs_more_input() {
+    let fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+    let mut acceptor = fixture.acceptor.unwrap();
+    let hello = fixture.to_acceptor;
     let mut input = BytesMut::new();
     let mut out = BytesMut::new();
     for byte in &hello[..hello.len() - 1] {
         input.put_u8(*byte);
         assert_eq!(acceptor.read(&mut input, &mut out), Ok(None));
     }
-    assert!(out.is_empty(), "nothing is said to who has said nothing");
+    assert!(out.is_empty(), "no output before a complete hello");
 }
 
 #[test]
-fn strangers_are_known_by_their_first_byte_and_cost_little() {
-    let acceptor = || Acceptor::new(party("two", "s"), [2; 32]);
+fn bad_magic_and_length_are_rejected_early() {
+    let acceptor = || Acceptor::new(credentials("two", "s"), [2; 32]);
     let read = |bytes: &[u8]| acceptor().read(&mut BytesMut::from(bytes), &mut BytesMut::new());
-    assert_eq!(read(b"G"), Err(HandshakeError::NotAPeer));
-    assert_eq!(read(b"AMQP\0\0\x09\x01"), Err(HandshakeError::NotAPeer));
-    // a hello that claims more than a hello can be is refused before it has come
-    let claims = |bytes: u32| {
-        let mut said = BytesMut::from(&MAGIC[..]);
-        said.put_u16(VERSION);
-        said.put_u32(bytes);
-        read(&said)
+    assert_eq!(read(b"G"), Err(HandshakeError::BadMagic));
+    assert_eq!(read(b"AMQP\0\0\x09\x01"), Err(HandshakeError::BadMagic));
+    // An oversized hello is rejected from its length prefix alone.
+    let read_with_length = |bytes: u32| {
+        let mut sent = BytesMut::from(&MAGIC[..]);
+        sent.put_u16(VERSION);
+        sent.put_u32(bytes);
+        read(&sent)
     };
-    assert_eq!(claims(u32::MAX), Err(HandshakeError::Malformed("length")));
-    assert_eq!(claims(1025), Err(HandshakeError::Malformed("length")));
-    assert_eq!(claims(0), Err(HandshakeError::Malformed("length")));
-    assert_eq!(claims(1024), Ok(None));
+    assert_eq!(read_with_length(u32::MAX), Err(HandshakeError::Malformed("length")));
+    assert_eq!(read_with_length(1025), Err(HandshakeError::Malformed("length")));
+    assert_eq!(read_with_length(0), Err(HandshakeError::Malformed("length")));
+    assert_eq!(read_with_length(1024), Ok(None));
 }
 
 #[test]
-fn another_secret_is_refused_on_both_sides() {
-    check_refused(party("one", "s"), "two", party("two", "other"), Reason::WrongSecret);
+fn wrong_secret_is_refused() {
+    assert_refused(
+        credentials("one", "s"),
+        "two",
+        credentials("two", "other"),
+        Reason::WrongSecret,
+    );
 }
 
 #[test]
-fn an_acceptor_without_the_secret_is_not_believed() {
-    // it lets anybody in and welcomes them with a proof of its own making
-    let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-    assert_eq!(pair.accept(1000), Ok(None));
-    assert_eq!(pair.dial(1000), Ok(None));
-    let mut impostor = pair.acceptor.take().unwrap();
-    impostor.talk.party.secret = Secret::new(b"guess");
-    impostor.state = AcceptorState::Proven;
-    impostor.welcome(1, &mut pair.to_dialler);
-    let Err(HandshakeError::Refuse(refusal)) = pair.dial(1000) else { panic!("believed") };
+fn dialer_rejects_acceptor_without_secret() {
+    // The impostor skips verification and signs its welcome with the wrong secret.
+    let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+    assert_eq!(fixture.accept(1000), Ok(None));
+    assert_eq!(fixture.dial(1000), Ok(None));
+    let mut impostor = fixture.acceptor.take().unwrap();
+    impostor.codec.credentials.secret = Secret::new(b"guess");
+    impostor.state = AcceptorState::Authenticated;
+    impostor.welcome(1, &mut fixture.to_dialer);
+    let Err(HandshakeError::RefusedLocally(refusal)) = fixture.dial(1000) else {
+        panic!("the impostor was accepted")
+    };
     assert_eq!(refusal.reason, Reason::WrongSecret);
 }
 
 #[test]
-fn a_proof_cannot_be_used_twice() {
-    let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-    let mut hello = pair.to_acceptor.clone();
-    assert_eq!(pair.accept(1000), Ok(None));
-    assert_eq!(pair.dial(1000), Ok(None));
-    let mut proof = pair.to_acceptor;
-    // who has heard all of it says it again, to an acceptor that gives another nonce
-    let mut acceptor = Acceptor::new(party("two", "s"), [3; 32]);
+fn replayed_proof_is_rejected() {
+    let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+    let mut hello = fixture.to_acceptor.clone();
+    assert_eq!(fixture.accept(1000), Ok(None));
+    assert_eq!(fixture.dial(1000), Ok(None));
+    let mut proof = fixture.to_acceptor;
+    // Replay the recorded messages to an acceptor with a different nonce.
+    let mut acceptor = Acceptor::new(credentials("two", "s"), [3; 32]);
     let mut out = BytesMut::new();
     assert_eq!(acceptor.read(&mut hello.clone(), &mut out), Ok(None));
-    let Err(HandshakeError::Refuse(refusal)) = acceptor.read(&mut proof.clone(), &mut out) else {
+    let Err(HandshakeError::RefusedLocally(refusal)) = acceptor.read(&mut proof.clone(), &mut out)
+    else {
         panic!("a replayed proof was accepted")
     };
     assert_eq!(refusal.reason, Reason::WrongSecret);
-    // with the same nonce it would fit: it is the nonce that guards
-    let mut acceptor = Acceptor::new(party("two", "s"), [2; 32]);
+    // With the same nonce the replay succeeds, so the nonce is what prevents it.
+    let mut acceptor = Acceptor::new(credentials("two", "s"), [2; 32]);
     assert_eq!(acceptor.read(&mut hello, &mut out), Ok(None));
     assert!(matches!(acceptor.read(&mut proof, &mut out), Ok(Some(_))));
 }
 
 #[test]
-fn an_echo_proves_nothing() {
-    let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-    assert_eq!(pair.accept(1000), Ok(None));
-    assert_eq!(pair.dial(1000), Ok(None));
-    // its own proof, with the code of a welcome
-    let mut echo = pair.to_acceptor.split();
+fn reflected_proof_is_rejected() {
+    let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+    assert_eq!(fixture.accept(1000), Ok(None));
+    assert_eq!(fixture.dial(1000), Ok(None));
+    // Reflect the dialer's own proof as a welcome.
+    let mut echo = fixture.to_acceptor.split();
     echo[4] = WELCOME;
-    pair.to_dialler = echo;
-    let outcome = pair.dial(1000);
-    let Err(HandshakeError::Refuse(refusal)) = outcome else { panic!("{outcome:?}") };
+    fixture.to_dialer = echo;
+    let outcome = fixture.dial(1000);
+    let Err(HandshakeError::RefusedLocally(refusal)) = outcome else { panic!("{outcome:?}") };
     assert_eq!(refusal.reason, Reason::WrongSecret);
 }
 
 #[test]
-fn the_wrong_ones_are_told_why() {
-    let two = || party("two", "s");
-    let mut other = party("one", "s");
+fn identity_conflicts_report_their_reason() {
+    let two = || credentials("two", "s");
+    let mut other = credentials("one", "s");
     other.cluster = "elsewhere".into();
-    check_refused(other, "two", two(), Reason::OtherCluster);
-    check_refused(party("one", "s"), "three", two(), Reason::WrongName);
-    check_refused(two(), "two", two(), Reason::Oneself);
+    assert_refused(other, "two", two(), Reason::OtherCluster);
+    assert_refused(credentials("one", "s"), "three", two(), Reason::WrongName);
+    assert_refused(two(), "two", two(), Reason::SelfConnection);
     let mut copy = two();
-    Arc::make_mut(&mut copy.me).instance += 1;
-    check_refused(copy.clone(), "two", two(), Reason::DuplicateIdentity);
-    Arc::make_mut(&mut copy.me).identity.id = NodeId(7);
-    check_refused(copy, "two", two(), Reason::NameTaken);
+    Arc::make_mut(&mut copy.local).instance += 1;
+    assert_refused(copy.clone(), "two", two(), Reason::DuplicateIdentity);
+    Arc::make_mut(&mut copy.local).identity.id = NodeId(7);
+    assert_refused(copy, "two", two(), Reason::NameTaken);
 }
 
 #[test]
 fn the_cluster_name_is_not_revealed_before_authentication() {
-    let stranger = Party { cluster: "guess".into(), ..party("one", "wrong") };
-    let node = Party { cluster: "production".into(), ..party("two", "s") };
-    let (mut hello, mut answer) = (BytesMut::new(), BytesMut::new());
-    Dialler::new(stranger, None, 1, [1; NONCE], &mut hello);
-    Acceptor::new(node, [2; NONCE]).read(&mut hello, &mut answer).unwrap_err();
-    let answer = String::from_utf8_lossy(&answer);
-    assert!(answer.contains("guess") && !answer.contains("production"), "{answer}");
+    let unknown = Credentials { cluster: "guess".into(), ..credentials("one", "wrong") };
+    let node = Credentials { cluster: "production".into(), ..credentials("two", "s") };
+    let (mut hello, mut response) = (BytesMut::new(), BytesMut::new());
+    Dialer::new(unknown, None, 1, [1; NONCE_LEN], &mut hello);
+    Acceptor::new(node, [2; NONCE_LEN]).read(&mut hello, &mut response).unwrap_err();
+    let response = String::from_utf8_lossy(&response);
+    assert!(response.contains("guess") && !response.contains("production"), "{response}");
 }
 
 #[test]
-fn another_version_is_refused_in_words() {
-    let mut pair = Pair::new(party("one", "s"), "two", party("two", "s"));
-    pair.to_acceptor[9] = 1;
-    let accepted = pair.accept(1000);
-    let Err(HandshakeError::Refuse(refusal)) = accepted else { panic!("{accepted:?}") };
-    assert_eq!(refusal.to_string(), "wrong version: 1 and 2 do not fit");
-    assert_eq!(pair.dial(1000), Err(HandshakeError::Refused(refusal)));
+fn version_mismatch_reports_both_versions() {
+    let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+    fixture.to_acceptor[9] = 1;
+    let accepted = fixture.accept(1000);
+    let Err(HandshakeError::RefusedLocally(refusal)) = accepted else { panic!("{accepted:?}") };
+    assert_eq!(refusal.to_string(), "wrong version: protocol versions 1 and 2 are incompatible");
+    assert_eq!(fixture.dial(1000), Err(HandshakeError::RefusedByPeer(refusal)));
 }
 
 #[test]
 fn the_largest_identity_and_the_longest_refusal_fit() {
-    let mut one = party("one", "s");
-    let claim = Arc::make_mut(&mut one.me);
-    claim.identity.name = "n".repeat(NAME_MAX).into();
-    claim.identity.address = "a".repeat(ADDRESS_MAX);
-    claim.identity.facts = vec![1; FACTS_MAX].into();
-    let (accepted, dialled) = Pair::new(one.clone(), "two", party("two", "s")).run(50_000);
-    assert!(matches!((accepted, dialled), (Ok(Some(_)), Ok(Some(_)))));
+    let mut one = credentials("one", "s");
+    let process = Arc::make_mut(&mut one.local);
+    process.identity.name = "n".repeat(MAX_NAME_BYTES).into();
+    process.identity.address = "a".repeat(MAX_ADDRESS_BYTES);
+    process.identity.handshake_info = vec![1; MAX_HANDSHAKE_INFO_BYTES].into();
+    let (accepted, dialed) = Fixture::new(one.clone(), "two", credentials("two", "s")).run(50_000);
+    assert!(matches!((accepted, dialed), (Ok(Some(_)), Ok(Some(_)))));
 
     let mut out = BytesMut::new();
     put_refusal(&mut out, &Refusal::new(Reason::NotAdmitted, "ä".repeat(500)));
-    let HandshakeError::Refused(refusal) = refused(&out[5..]) else { panic!("unread") };
+    let HandshakeError::RefusedByPeer(refusal) = decode_refusal(&out[5..]) else {
+        panic!("failed to decode refusal")
+    };
     assert_eq!(refusal, Refusal::new(Reason::NotAdmitted, "ä".repeat(256)));
 }

@@ -1,64 +1,71 @@
-use super::*;
-use crate::identity::Identity;
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use model::id::NodeId;
 use proptest::prelude::*;
-use std::collections::BTreeMap;
 
-const SILENCE: Duration = Duration::from_secs(2);
+use super::*;
+use crate::identity::Identity;
 
-fn claim(id: u64, boot: u64, instance: u64) -> Arc<Claim> {
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn process(id: u64, boot: u64, instance: u64) -> Arc<ProcessIdentity> {
     let (name, address) = ("peer".into(), "peer:1".to_owned());
-    let identity = Identity { name, id: NodeId(id), boot, address, facts: Bytes::new() };
-    Arc::new(Claim { identity, instance })
+    let identity = Identity { name, id: NodeId(id), boot, address, handshake_info: Bytes::new() };
+    Arc::new(ProcessIdentity { identity, instance })
 }
 
-/// A link and the time that it lives in.
-struct Subject {
+/// A link with a simulated clock.
+struct Fixture {
     link: Link,
     now: Instant,
 }
 
-impl Subject {
-    /// One that has just begun its first dial.
+impl Fixture {
+    /// Creates a link with its first dial in progress.
     fn new() -> Self {
         let now = Instant::now();
-        let mut subject = Self { link: Link::new(SILENCE, 0, now), now };
-        assert_eq!(subject.step(Event::Tick), [Output::Dial]);
-        subject
+        let mut fixture = Self { link: Link::new(SILENCE_TIMEOUT, 0, now), now };
+        assert_eq!(fixture.step(Event::Tick), [Effect::Dial]);
+        fixture
     }
 
-    /// One that is up.
-    fn up(claim: &Arc<Claim>) -> Self {
-        let mut subject = Self::new();
-        assert_eq!(subject.connected(Side::In, claim), []);
-        assert_eq!(subject.connected(Side::Out, claim), [Output::Up(Arc::clone(claim))]);
-        subject
+    /// Creates a link that is up.
+    fn up(process: &Arc<ProcessIdentity>) -> Self {
+        let mut fixture = Self::new();
+        assert_eq!(fixture.connect(Side::Inbound, process), []);
+        assert_eq!(fixture.connect(Side::Outbound, process), [Effect::Up(Arc::clone(process))]);
+        fixture
     }
 
-    fn step(&mut self, event: Event) -> Vec<Output> {
-        let mut out = Vec::new();
-        self.link.step(self.now, event, &mut out);
-        out
+    fn step(&mut self, event: Event) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        self.link.step(self.now, event, &mut effects);
+        effects
     }
 
-    fn connected(&mut self, side: Side, claim: &Arc<Claim>) -> Vec<Output> {
-        self.connected_in(1, side, claim)
+    fn connect(&mut self, side: Side, process: &Arc<ProcessIdentity>) -> Vec<Effect> {
+        self.connect_with_session(1, side, process)
     }
 
-    fn connected_in(&mut self, session: u64, side: Side, claim: &Arc<Claim>) -> Vec<Output> {
-        self.link.judge(claim, session).expect("it may come in");
-        self.step(Event::Connected { side, claim: Arc::clone(claim), session })
+    fn connect_with_session(
+        &mut self,
+        session: u64,
+        side: Side,
+        process: &Arc<ProcessIdentity>,
+    ) -> Vec<Effect> {
+        self.link.validate_connection(process, session).expect("connection is valid");
+        self.step(Event::Connected { side, process: Arc::clone(process), session })
     }
 
-    /// Lets time pass, with all ticks in it, until one of them asks for something else than pings.
-    fn pass(&mut self, time: Duration) -> Vec<Output> {
+    /// Advances the clock, stopping at the first tick with an effect other than a ping.
+    fn advance(&mut self, time: Duration) -> Vec<Effect> {
         let end = self.now + time;
         while self.link.wake_at() <= end {
             self.now = self.now.max(self.link.wake_at());
-            let out = self.step(Event::Tick);
-            if out.iter().any(|output| !matches!(output, Output::Ping(_))) {
-                return out;
+            let effects = self.step(Event::Tick);
+            if effects.iter().any(|effect| !matches!(effect, Effect::Ping(_))) {
+                return effects;
             }
         }
         self.now = end;
@@ -68,257 +75,267 @@ impl Subject {
 
 #[test]
 fn a_dead_process_is_down_when_the_redial_is_refused() {
-    let peer = claim(1, 1, 1);
-    let mut subject = Subject::up(&peer);
-    let lost = subject.step(Event::Lost { side: Side::In });
-    assert_eq!(lost, [Output::Close(Side::Out), Output::Dial]);
-    // the other side was closed by the link itself, so its end is nothing new
-    assert_eq!(subject.step(Event::Lost { side: Side::Out }), []);
-    let failed = subject.step(Event::DialFailed(DialFailure::Refused));
-    assert_eq!(failed, [Output::Down(peer, Loss::Refused)]);
-    // then it is tried again, with pauses that double up to a bound
-    let mut pauses = Vec::new();
+    let peer = process(1, 1, 1);
+    let mut fixture = Fixture::up(&peer);
+    let lost = fixture.step(Event::Lost { side: Side::Inbound });
+    assert_eq!(lost, [Effect::Close(Side::Outbound), Effect::Dial]);
+    // The link closed the outbound side itself, so this event is ignored.
+    assert_eq!(fixture.step(Event::Lost { side: Side::Outbound }), []);
+    let failed = fixture.step(Event::DialFailed(DialFailure::Refused));
+    assert_eq!(failed, [Effect::Down(peer, DisconnectReason::Refused)]);
+    // Redials use capped exponential backoff.
+    let mut backoffs = Vec::new();
     for _ in 0..7 {
-        let begin = subject.now;
-        assert_eq!(subject.pass(Duration::from_mins(1)), [Output::Dial]);
-        pauses.push((subject.now - begin).as_millis());
-        assert_eq!(subject.step(Event::DialFailed(DialFailure::Refused)), []);
+        let start = fixture.now;
+        assert_eq!(fixture.advance(Duration::from_mins(1)), [Effect::Dial]);
+        backoffs.push((fixture.now - start).as_millis());
+        assert_eq!(fixture.step(Event::DialFailed(DialFailure::Refused)), []);
     }
-    assert_eq!(pauses, [100, 200, 400, 800, 1600, 2000, 2000]);
+    assert_eq!(backoffs, [100, 200, 400, 800, 1600, 2000, 2000]);
 }
 
 #[test]
-fn a_redial_that_succeeds_is_not_enough() {
-    let peer = claim(1, 1, 1);
-    let mut subject = Subject::up(&peer);
-    subject.step(Event::Lost { side: Side::Out });
-    assert_eq!(subject.connected(Side::Out, &peer), []);
-    // it hears answers to its pings, but is not dialled
-    let mut outputs = Vec::new();
-    while outputs.is_empty() {
-        outputs = subject.pass(SILENCE / 8);
-        subject.link.heard(Side::Out, subject.now);
+fn reconnect_requires_both_directions() {
+    let peer = process(1, 1, 1);
+    let mut fixture = Fixture::up(&peer);
+    fixture.step(Event::Lost { side: Side::Outbound });
+    assert_eq!(fixture.connect(Side::Outbound, &peer), []);
+    // Pongs arrive, but the peer never dials back.
+    let mut effects = Vec::new();
+    while effects.is_empty() {
+        effects = fixture.advance(SILENCE_TIMEOUT / 8);
+        fixture.link.on_received(Side::Outbound, fixture.now);
     }
-    assert_eq!(outputs[0], Output::Down(Arc::clone(&peer), Loss::Gone));
-    assert_eq!(subject.connected(Side::In, &peer), [Output::Up(peer)]);
+    assert_eq!(effects[0], Effect::Down(Arc::clone(&peer), DisconnectReason::Unreachable));
+    assert_eq!(fixture.connect(Side::Inbound, &peer), [Effect::Up(peer)]);
 }
 
 #[test]
-fn a_broken_connection_that_stands_again_is_a_reset() {
-    let peer = claim(1, 1, 1);
-    let mut subject = Subject::up(&peer);
-    subject.step(Event::Lost { side: Side::Out });
-    assert_eq!(subject.connected(Side::In, &peer), []);
-    let up = subject.connected(Side::Out, &peer);
-    assert_eq!(up, [Output::Down(Arc::clone(&peer), Loss::Reset), Output::Up(peer)]);
+fn successful_reconnect_reports_reset() {
+    let peer = process(1, 1, 1);
+    let mut fixture = Fixture::up(&peer);
+    fixture.step(Event::Lost { side: Side::Outbound });
+    assert_eq!(fixture.connect(Side::Inbound, &peer), []);
+    let up = fixture.connect(Side::Outbound, &peer);
+    assert_eq!(up, [Effect::Down(Arc::clone(&peer), DisconnectReason::Reset), Effect::Up(peer)]);
 }
 
 #[test]
-fn a_peer_that_dials_again_has_lost_the_old_connection() {
-    let peer = claim(1, 1, 1);
-    let mut subject = Subject::up(&peer);
-    let again = subject.connected(Side::In, &peer);
-    assert_eq!(again, [Output::Close(Side::Out), Output::Close(Side::In), Output::Dial]);
+fn new_inbound_connection_closes_existing_connections() {
+    let peer = process(1, 1, 1);
+    let mut fixture = Fixture::up(&peer);
+    let effects = fixture.connect(Side::Inbound, &peer);
+    assert_eq!(
+        effects,
+        [Effect::Close(Side::Outbound), Effect::Close(Side::Inbound), Effect::Dial]
+    );
 }
 
 #[test]
-fn a_connection_of_a_former_session_does_not_pair_with_one_of_a_later() {
-    let peer = claim(1, 1, 1);
-    let mut subject = Subject::up(&peer);
-    let session = subject.link.session();
-    subject.step(Event::Lost { side: Side::In });
-    assert_eq!(subject.link.session(), session + 1, "a session has ended");
-    // The peer took the redial, ended its session, closed what it had and dialled: the last is here
-    // before the end of the first.
-    assert_eq!(subject.connected_in(1, Side::Out, &peer), []);
-    let dialled = subject.connected_in(2, Side::In, &peer);
-    assert_eq!(dialled, [Output::Close(Side::Out), Output::Dial]);
-    let judged = subject.link.judge(&peer, 1).map_err(|refusal| refusal.reason);
-    assert_eq!(judged, Err(Reason::Stale));
-    assert_eq!(subject.step(Event::DialFailed(DialFailure::Overtaken)), []);
-    assert_eq!(subject.pass(BACKOFF_MAX), [Output::Dial]);
-    let up = subject.connected_in(2, Side::Out, &peer);
-    assert_eq!(up, [Output::Down(Arc::clone(&peer), Loss::Reset), Output::Up(peer)]);
-    assert_eq!(subject.link.session(), session + 1);
+fn connections_of_different_sessions_do_not_pair() {
+    let peer = process(1, 1, 1);
+    let mut fixture = Fixture::up(&peer);
+    let session = fixture.link.session();
+    fixture.step(Event::Lost { side: Side::Inbound });
+    assert_eq!(fixture.link.session(), session + 1, "a session has ended");
+    // The peer accepts the redial, then ends its session and dials. Its new connection arrives
+    // before the close of the redialed connection.
+    assert_eq!(fixture.connect_with_session(1, Side::Outbound, &peer), []);
+    let effects = fixture.connect_with_session(2, Side::Inbound, &peer);
+    assert_eq!(effects, [Effect::Close(Side::Outbound), Effect::Dial]);
+    let result = fixture.link.validate_connection(&peer, 1).map_err(|refusal| refusal.reason);
+    assert_eq!(result, Err(Reason::StaleSession));
+    assert_eq!(fixture.step(Event::DialFailed(DialFailure::Superseded)), []);
+    assert_eq!(fixture.advance(MAX_BACKOFF), [Effect::Dial]);
+    let up = fixture.connect_with_session(2, Side::Outbound, &peer);
+    assert_eq!(up, [Effect::Down(Arc::clone(&peer), DisconnectReason::Reset), Effect::Up(peer)]);
+    assert_eq!(fixture.link.session(), session + 1);
 }
 
 #[test]
-fn a_later_start_replaces_the_former_at_once() {
-    let (old, new) = (claim(1, 1, 1), claim(1, 2, 2));
-    let mut subject = Subject::up(&old);
-    let arrived = subject.connected(Side::In, &new);
-    let closed = [Output::Close(Side::Out), Output::Close(Side::In)];
-    assert_eq!(arrived[..2], closed);
-    assert_eq!(arrived[2..], [Output::Down(old, Loss::Restarted), Output::Dial]);
-    assert_eq!(subject.connected(Side::Out, &new), [Output::Up(new)]);
+fn later_boot_replaces_connected_process() {
+    let (old, new) = (process(1, 1, 1), process(1, 2, 2));
+    let mut fixture = Fixture::up(&old);
+    let effects = fixture.connect(Side::Inbound, &new);
+    let closed = [Effect::Close(Side::Outbound), Effect::Close(Side::Inbound)];
+    assert_eq!(effects[..2], closed);
+    assert_eq!(effects[2..], [Effect::Down(old, DisconnectReason::Restarted), Effect::Dial]);
+    assert_eq!(fixture.connect(Side::Outbound, &new), [Effect::Up(new)]);
 }
 
 #[test]
-fn another_node_under_the_name_waits_until_the_former_is_gone() {
-    let (old, wiped) = (claim(1, 5, 1), claim(2, 1, 2));
-    let mut subject = Subject::up(&old);
-    let judged =
-        |subject: &Subject, claim: &Claim| subject.link.judge(claim, 1).map_err(|no| no.reason);
-    assert_eq!(judged(&subject, &wiped), Err(Reason::NameTaken));
-    assert_eq!(judged(&subject, &claim(1, 5, 2)), Err(Reason::DuplicateIdentity));
-    assert_eq!(judged(&subject, &claim(1, 4, 2)), Err(Reason::LaterStart));
-    subject.step(Event::Lost { side: Side::In });
-    assert_eq!(subject.connected(Side::In, &wiped), [Output::Down(old, Loss::Restarted)]);
-    assert_eq!(subject.connected(Side::Out, &wiped), [Output::Up(wiped)]);
+fn conflicting_identity_is_refused_until_disconnect() {
+    let (old, wiped) = (process(1, 5, 1), process(2, 1, 2));
+    let mut fixture = Fixture::up(&old);
+    let validate = |fixture: &Fixture, process: &ProcessIdentity| {
+        fixture.link.validate_connection(process, 1).map_err(|refusal| refusal.reason)
+    };
+    assert_eq!(validate(&fixture, &wiped), Err(Reason::NameTaken));
+    assert_eq!(validate(&fixture, &process(1, 5, 2)), Err(Reason::DuplicateIdentity));
+    assert_eq!(validate(&fixture, &process(1, 4, 2)), Err(Reason::StaleBoot));
+    fixture.step(Event::Lost { side: Side::Inbound });
+    assert_eq!(
+        fixture.connect(Side::Inbound, &wiped),
+        [Effect::Down(old, DisconnectReason::Restarted)]
+    );
+    assert_eq!(fixture.connect(Side::Outbound, &wiped), [Effect::Up(wiped)]);
 }
 
 #[test]
-fn silence_of_one_side_is_enough_and_pings_go_out_each_quarter() {
+fn either_side_times_out_after_three_pings() {
     for silent in Side::BOTH {
-        let peer = claim(1, 1, 1);
-        let mut subject = Subject::up(&peer);
-        let begin = subject.now;
+        let peer = process(1, 1, 1);
+        let mut fixture = Fixture::up(&peer);
+        let start = fixture.now;
         let mut pings = 0;
         let down = loop {
-            subject.now = subject.link.wake_at();
-            let out = subject.step(Event::Tick);
-            let speaking = Side::BOTH.into_iter().find(|side| *side != silent).unwrap();
-            subject.link.heard(speaking, subject.now);
-            pings += out.iter().filter(|output| **output == Output::Ping(silent)).count();
-            if let Some(Output::Down(_, why)) = out.last() {
-                break *why;
+            fixture.now = fixture.link.wake_at();
+            let effects = fixture.step(Event::Tick);
+            let active = Side::BOTH.into_iter().find(|side| *side != silent).unwrap();
+            fixture.link.on_received(active, fixture.now);
+            pings += effects.iter().filter(|effect| **effect == Effect::Ping(silent)).count();
+            if let Some(Effect::Down(_, reason)) = effects.last() {
+                break *reason;
             }
         };
-        // at a quarter, a half and three quarters
-        assert_eq!((down, pings), (Loss::Silent, 3));
-        assert_eq!(subject.now - begin, SILENCE);
-        assert_eq!(subject.pass(Duration::from_secs(1)), [Output::Dial]);
+        // Pings are sent at 1/4, 1/2 and 3/4 of the timeout.
+        assert_eq!((down, pings), (DisconnectReason::TimedOut, 3));
+        assert_eq!(fixture.now - start, SILENCE_TIMEOUT);
+        assert_eq!(fixture.advance(Duration::from_secs(1)), [Effect::Dial]);
     }
 }
 
 #[test]
-fn who_hears_the_peer_anyway_does_not_ping() {
-    let mut subject = Subject::up(&claim(1, 1, 1));
+fn incoming_traffic_suppresses_pings() {
+    let mut fixture = Fixture::up(&process(1, 1, 1));
     for _ in 0..20 {
-        // The other one's pings come shortly before its own would go.
-        subject.now = subject.link.wake_at().checked_sub(SILENCE / 20).unwrap();
-        subject.link.heard(Side::In, subject.now);
-        subject.now = subject.link.wake_at();
-        assert_eq!(subject.step(Event::Tick), [Output::Ping(Side::Out)]);
-        subject.link.heard(Side::Out, subject.now);
+        // The peer's ping arrives just before the local ping is due.
+        fixture.now = fixture.link.wake_at().checked_sub(SILENCE_TIMEOUT / 20).unwrap();
+        fixture.link.on_received(Side::Inbound, fixture.now);
+        fixture.now = fixture.link.wake_at();
+        assert_eq!(fixture.step(Event::Tick), [Effect::Ping(Side::Outbound)]);
+        fixture.link.on_received(Side::Outbound, fixture.now);
     }
 }
 
 #[test]
-fn who_was_late_itself_does_not_blame_the_peer() {
-    let peer = claim(1, 1, 1);
-    let mut subject = Subject::up(&peer);
-    // stopped for a minute
-    subject.now += Duration::from_mins(1);
-    assert_eq!(subject.step(Event::Tick), [Output::Ping(Side::Out), Output::Ping(Side::In)]);
-    // and a peer that is dead meanwhile is found out all the same
-    let begin = subject.now;
-    let out = subject.pass(Duration::from_mins(1));
-    assert_eq!(out.last(), Some(&Output::Down(peer, Loss::Silent)));
-    assert_eq!(subject.now - begin, SILENCE);
+fn local_stall_restarts_silence_timeout() {
+    let peer = process(1, 1, 1);
+    let mut fixture = Fixture::up(&peer);
+    // The process stalls for a minute.
+    fixture.now += Duration::from_mins(1);
+    assert_eq!(
+        fixture.step(Event::Tick),
+        [Effect::Ping(Side::Outbound), Effect::Ping(Side::Inbound)]
+    );
+    // A peer that died during the stall is still detected.
+    let start = fixture.now;
+    let effects = fixture.advance(Duration::from_mins(1));
+    assert_eq!(effects.last(), Some(&Effect::Down(peer, DisconnectReason::TimedOut)));
+    assert_eq!(fixture.now - start, SILENCE_TIMEOUT);
 }
 
 #[test]
-fn always_being_late_is_no_excuse() {
-    let mut subject = Subject::up(&claim(1, 1, 1));
+fn repeated_stalls_still_time_out() {
+    let mut fixture = Fixture::up(&process(1, 1, 1));
     let mut ticks = 0;
-    while subject.link.up().is_some() {
-        subject.now = subject.link.wake_at() + SILENCE;
-        subject.step(Event::Tick);
+    while fixture.link.connected_peer().is_some() {
+        fixture.now = fixture.link.wake_at() + SILENCE_TIMEOUT;
+        fixture.step(Event::Tick);
         ticks += 1;
     }
-    assert_eq!(ticks, LATE_MAX + 1);
+    assert_eq!(ticks, MAX_LATE_TICKS + 1);
 }
 
 #[test]
-fn removal_closes_all_and_tells() {
-    let peer = claim(1, 1, 1);
-    let mut subject = Subject::up(&peer);
-    let out = subject.step(Event::Removed);
-    let closed = [Output::Close(Side::Out), Output::Close(Side::In)];
-    assert_eq!(out[..2], closed);
-    assert_eq!(out[2..], [Output::Down(peer, Loss::Removed)]);
+fn removal_closes_connections_and_reports_down() {
+    let peer = process(1, 1, 1);
+    let mut fixture = Fixture::up(&peer);
+    let effects = fixture.step(Event::Removed);
+    let closed = [Effect::Close(Side::Outbound), Effect::Close(Side::Inbound)];
+    assert_eq!(effects[..2], closed);
+    assert_eq!(effects[2..], [Effect::Down(peer, DisconnectReason::Removed)]);
 }
 
 #[test]
-fn the_end_of_one_who_was_lost_without_a_word_is_told_once_it_is_sure() {
-    let (peer, new) = (claim(1, 1, 1), claim(1, 2, 2));
+fn unreachable_peer_is_reported_terminated_once_confirmed() {
+    let (peer, new) = (process(1, 1, 1), process(1, 2, 2));
     let refused = || Event::DialFailed(DialFailure::Refused);
-    let gone = || {
-        let mut subject = Subject::up(&peer);
-        subject.step(Event::Lost { side: Side::In });
-        // A dying process has still taken the connection, or its machine is cut off.
-        let failed = subject.step(Event::DialFailed(DialFailure::Other));
-        assert_eq!(failed, [Output::Down(Arc::clone(&peer), Loss::Gone)]);
-        assert_eq!(subject.pass(BACKOFF_MAX), [Output::Dial]);
-        subject
+    let unreachable_peer = || {
+        let mut fixture = Fixture::up(&peer);
+        fixture.step(Event::Lost { side: Side::Inbound });
+        // A dying process accepted the connection, or the host is partitioned.
+        let failed = fixture.step(Event::DialFailed(DialFailure::Other));
+        assert_eq!(failed, [Effect::Down(Arc::clone(&peer), DisconnectReason::Unreachable)]);
+        assert_eq!(fixture.advance(MAX_BACKOFF), [Effect::Dial]);
+        fixture
     };
-    // Nothing listens there any more.
-    let mut subject = gone();
-    assert_eq!(subject.step(Event::DialFailed(DialFailure::Other)), []);
-    assert_eq!(subject.pass(BACKOFF_MAX), [Output::Dial]);
-    assert_eq!(subject.step(refused()), [Output::Ended(Arc::clone(&peer))]);
-    assert_eq!(subject.pass(BACKOFF_MAX), [Output::Dial]);
-    assert_eq!(subject.step(refused()), [], "it is told once");
-    // Another process has taken its place.
-    let mut subject = gone();
-    assert_eq!(subject.connected(Side::In, &new), [Output::Ended(Arc::clone(&peer))]);
-    assert_eq!(subject.connected(Side::Out, &new), [Output::Up(Arc::clone(&new))]);
-    // Half a connection to the same one proves that it lived then, and no more.
-    let mut subject = gone();
-    assert_eq!(subject.connected(Side::Out, &peer), []);
-    assert_eq!(subject.step(Event::Lost { side: Side::Out }), []);
-    assert_eq!(subject.pass(BACKOFF_MAX), [Output::Dial]);
-    assert_eq!(subject.step(refused()), [Output::Ended(Arc::clone(&peer))]);
-    // The same process is back: there is nothing to tell, not even when it is lost again.
-    let mut subject = gone();
-    assert_eq!(subject.connected(Side::Out, &peer), []);
-    assert_eq!(subject.connected(Side::In, &peer), [Output::Up(Arc::clone(&peer))]);
-    subject.step(Event::Lost { side: Side::In });
-    assert_eq!(subject.step(refused()), [Output::Down(peer, Loss::Refused)]);
+    // The port now refuses connections.
+    let mut fixture = unreachable_peer();
+    assert_eq!(fixture.step(Event::DialFailed(DialFailure::Other)), []);
+    assert_eq!(fixture.advance(MAX_BACKOFF), [Effect::Dial]);
+    assert_eq!(fixture.step(refused()), [Effect::Terminated(Arc::clone(&peer))]);
+    assert_eq!(fixture.advance(MAX_BACKOFF), [Effect::Dial]);
+    assert_eq!(fixture.step(refused()), [], "termination is reported once");
+    // A new process connects.
+    let mut fixture = unreachable_peer();
+    assert_eq!(fixture.connect(Side::Inbound, &new), [Effect::Terminated(Arc::clone(&peer))]);
+    assert_eq!(fixture.connect(Side::Outbound, &new), [Effect::Up(Arc::clone(&new))]);
+    // A one-way connection to the same process does not suppress the report.
+    let mut fixture = unreachable_peer();
+    assert_eq!(fixture.connect(Side::Outbound, &peer), []);
+    assert_eq!(fixture.step(Event::Lost { side: Side::Outbound }), []);
+    assert_eq!(fixture.advance(MAX_BACKOFF), [Effect::Dial]);
+    assert_eq!(fixture.step(refused()), [Effect::Terminated(Arc::clone(&peer))]);
+    // Once the same process is up again, the earlier outage causes no report.
+    let mut fixture = unreachable_peer();
+    assert_eq!(fixture.connect(Side::Outbound, &peer), []);
+    assert_eq!(fixture.connect(Side::Inbound, &peer), [Effect::Up(Arc::clone(&peer))]);
+    fixture.step(Event::Lost { side: Side::Inbound });
+    assert_eq!(fixture.step(refused()), [Effect::Down(peer, DisconnectReason::Refused)]);
 }
 
-/// Two nodes and a bad network between them, in steps of milliseconds.
-struct World {
+/// Two nodes on a faulty network, with time in milliseconds.
+struct Simulation {
     base: Instant,
     now: u64,
-    nodes: [WorldNode; 2],
-    /// What will happen, by time and by the order in which it was caused.
-    queue: BTreeMap<(u64, u64), Happening>,
+    nodes: [SimNode; 2],
+    /// Pending events, keyed by time and insertion order.
+    queue: BTreeMap<(u64, u64), NetworkEvent>,
     counter: u64,
-    /// Nothing arrives.
-    cut: bool,
+    /// Whether all packets are dropped.
+    partitioned: bool,
     delays: Vec<u64>,
 }
 
-struct WorldNode {
+struct SimNode {
     link: Link,
-    claim: Arc<Claim>,
-    /// The connections of both sides, by number; `None` while there is none.
+    process: Arc<ProcessIdentity>,
+    /// The connection ID of each side, if connected.
     sides: [Option<u64>; 2],
-    told_up: bool,
+    reported_up: bool,
 }
 
 #[derive(Debug)]
-enum Happening {
-    /// The dial of a node reaches the other.
-    Reaches {
-        dialler: usize,
+enum NetworkEvent {
+    /// A dial reaches the acceptor.
+    DialArrived {
+        dialer: usize,
         connection: u64,
         session: u64,
     },
-    /// The welcome reaches the dialler, or its patience is over.
+    /// The welcome reaches the dialer.
     Welcome {
-        dialler: usize,
+        dialer: usize,
         connection: u64,
         session: u64,
     },
     TimedOut {
-        dialler: usize,
+        dialer: usize,
         connection: u64,
     },
-    /// The end of a connection is noticed by a node.
-    End {
+    /// A node notices that a connection has closed.
+    Closed {
         node: usize,
         connection: u64,
     },
@@ -332,14 +349,14 @@ enum Happening {
     },
 }
 
-impl World {
+impl Simulation {
     fn new(delays: Vec<u64>) -> Self {
         let base = Instant::now();
-        let node = |id| WorldNode {
-            link: Link::new(SILENCE, 0, base),
-            claim: claim(id, 1, id),
+        let node = |id| SimNode {
+            link: Link::new(SILENCE_TIMEOUT, 0, base),
+            process: process(id, 1, id),
             sides: [None, None],
-            told_up: false,
+            reported_up: false,
         };
         Self {
             base,
@@ -347,20 +364,20 @@ impl World {
             nodes: [node(0), node(1)],
             queue: BTreeMap::new(),
             counter: 0,
-            cut: false,
+            partitioned: false,
             delays,
         }
     }
 
-    fn later(&mut self, happening: Happening) {
+    fn schedule(&mut self, network_event: NetworkEvent) {
         self.counter += 1;
         let delay = self.delays[usize::try_from(self.counter).unwrap() % self.delays.len()];
-        self.at(self.now + delay, happening);
+        self.schedule_at(self.now + delay, network_event);
     }
 
-    fn at(&mut self, time: u64, happening: Happening) {
+    fn schedule_at(&mut self, time: u64, network_event: NetworkEvent) {
         self.counter += 1;
-        self.queue.insert((time, self.counter), happening);
+        self.queue.insert((time, self.counter), network_event);
     }
 
     fn side_of(&self, node: usize, connection: u64) -> Option<Side> {
@@ -371,78 +388,81 @@ impl World {
 
     fn step(&mut self, node: usize, event: Event, new: Option<(Side, u64)>) {
         let now = self.base + Duration::from_millis(self.now);
-        let mut out = Vec::new();
-        self.nodes[node].link.step(now, event, &mut out);
-        for output in &out {
-            if let Output::Close(side) = output {
+        let mut effects = Vec::new();
+        self.nodes[node].link.step(now, event, &mut effects);
+        for effect in &effects {
+            if let Effect::Close(side) = effect {
                 let closed = self.nodes[node].sides[*side as usize].take();
-                let connection = closed.expect("only what stands is closed");
-                self.later(Happening::End { node: 1 - node, connection });
+                let connection = closed.expect("only open connections are closed");
+                self.schedule(NetworkEvent::Closed { node: 1 - node, connection });
             }
         }
         if let Some((side, connection)) = new {
             let before = self.nodes[node].sides[side as usize].replace(connection);
-            assert_eq!(before, None, "what stood there was closed");
+            assert_eq!(before, None, "the previous connection was closed");
         }
-        for output in out {
-            match output {
-                Output::Close(_) => {}
-                Output::Dial => {
+        for effect in effects {
+            match effect {
+                Effect::Close(_) => {}
+                Effect::Dial => {
                     self.counter += 1;
                     let connection = self.counter;
                     let session = self.nodes[node].link.session();
-                    self.later(Happening::Reaches { dialler: node, connection, session });
-                    let patience = self.now + 2000;
-                    self.at(patience, Happening::TimedOut { dialler: node, connection });
+                    self.schedule(NetworkEvent::DialArrived { dialer: node, connection, session });
+                    let deadline = self.now + 2000;
+                    self.schedule_at(deadline, NetworkEvent::TimedOut { dialer: node, connection });
                 }
-                Output::Ping(side) => {
-                    let connection = self.nodes[node].sides[side as usize].expect("it stands");
-                    self.later(Happening::Ping { node: 1 - node, connection });
+                Effect::Ping(side) => {
+                    let connection =
+                        self.nodes[node].sides[side as usize].expect("connection is open");
+                    self.schedule(NetworkEvent::Ping { node: 1 - node, connection });
                 }
-                Output::Up(claim) => {
-                    assert!(!std::mem::replace(&mut self.nodes[node].told_up, true));
-                    assert_eq!(claim, self.nodes[1 - node].claim);
+                Effect::Up(process) => {
+                    assert!(!std::mem::replace(&mut self.nodes[node].reported_up, true));
+                    assert_eq!(process, self.nodes[1 - node].process);
                 }
-                Output::Down(..) => {
-                    assert!(std::mem::take(&mut self.nodes[node].told_up));
+                Effect::Down(..) => {
+                    assert!(std::mem::take(&mut self.nodes[node].reported_up));
                 }
-                Output::Ended(_) => panic!("both processes live"),
+                Effect::Terminated(_) => panic!("neither process terminates"),
             }
         }
     }
 
-    fn happen(&mut self, happening: &Happening, pending: &mut [Option<u64>; 2]) {
-        match *happening {
-            Happening::Reaches { dialler, connection, session } if !self.cut => {
-                let (node, claim) = (1 - dialler, Arc::clone(&self.nodes[dialler].claim));
-                if self.nodes[node].link.judge(&claim, session).is_err() {
-                    self.later(Happening::End { node: dialler, connection });
+    fn deliver(&mut self, network_event: &NetworkEvent, pending: &mut [Option<u64>; 2]) {
+        match *network_event {
+            NetworkEvent::DialArrived { dialer, connection, session } if !self.partitioned => {
+                let (node, process) = (1 - dialer, Arc::clone(&self.nodes[dialer].process));
+                if self.nodes[node].link.validate_connection(&process, session).is_err() {
+                    self.schedule(NetworkEvent::Closed { node: dialer, connection });
                     return;
                 }
-                let event = Event::Connected { side: Side::In, claim, session };
-                self.step(node, event, Some((Side::In, connection)));
+                let event = Event::Connected { side: Side::Inbound, process, session };
+                self.step(node, event, Some((Side::Inbound, connection)));
                 let session = self.nodes[node].link.session();
-                self.later(Happening::Welcome { dialler, connection, session });
+                self.schedule(NetworkEvent::Welcome { dialer, connection, session });
             }
-            Happening::Welcome { dialler, connection, session }
-                if !self.cut && pending[dialler] == Some(connection) =>
+            NetworkEvent::Welcome { dialer, connection, session }
+                if !self.partitioned && pending[dialer] == Some(connection) =>
             {
-                pending[dialler] = None;
-                let claim = Arc::clone(&self.nodes[1 - dialler].claim);
-                if self.nodes[dialler].link.judge(&claim, session).is_err() {
-                    self.step(dialler, Event::DialFailed(DialFailure::Overtaken), None);
-                    self.later(Happening::End { node: 1 - dialler, connection });
+                pending[dialer] = None;
+                let process = Arc::clone(&self.nodes[1 - dialer].process);
+                if self.nodes[dialer].link.validate_connection(&process, session).is_err() {
+                    self.step(dialer, Event::DialFailed(DialFailure::Superseded), None);
+                    self.schedule(NetworkEvent::Closed { node: 1 - dialer, connection });
                     return;
                 }
-                let event = Event::Connected { side: Side::Out, claim, session };
-                self.step(dialler, event, Some((Side::Out, connection)));
+                let event = Event::Connected { side: Side::Outbound, process, session };
+                self.step(dialer, event, Some((Side::Outbound, connection)));
             }
-            Happening::TimedOut { dialler, connection } if pending[dialler] == Some(connection) => {
-                pending[dialler] = None;
-                self.step(dialler, Event::DialFailed(DialFailure::Other), None);
-                self.later(Happening::End { node: 1 - dialler, connection });
+            NetworkEvent::TimedOut { dialer, connection }
+                if pending[dialer] == Some(connection) =>
+            {
+                pending[dialer] = None;
+                self.step(dialer, Event::DialFailed(DialFailure::Other), None);
+                self.schedule(NetworkEvent::Closed { node: 1 - dialer, connection });
             }
-            Happening::End { node, connection } if !self.cut => {
+            NetworkEvent::Closed { node, connection } if !self.partitioned => {
                 if let Some(side) = self.side_of(node, connection) {
                     self.nodes[node].sides[side as usize] = None;
                     self.step(node, Event::Lost { side }, None);
@@ -451,26 +471,26 @@ impl World {
                     self.step(node, Event::DialFailed(DialFailure::Other), None);
                 }
             }
-            Happening::Ping { node, connection } | Happening::Pong { node, connection }
-                if !self.cut =>
+            NetworkEvent::Ping { node, connection } | NetworkEvent::Pong { node, connection }
+                if !self.partitioned =>
             {
                 if let Some(side) = self.side_of(node, connection) {
                     let now = self.base + Duration::from_millis(self.now);
-                    self.nodes[node].link.heard(side, now);
-                    if let Happening::Ping { .. } = happening {
-                        self.later(Happening::Pong { node: 1 - node, connection });
+                    self.nodes[node].link.on_received(side, now);
+                    if let NetworkEvent::Ping { .. } = network_event {
+                        self.schedule(NetworkEvent::Pong { node: 1 - node, connection });
                     }
                 } else if pending[node] != Some(connection) {
-                    // what comes for a closed connection is answered by a reset
-                    self.later(Happening::End { node: 1 - node, connection });
+                    // Data on a closed connection triggers a reset.
+                    self.schedule(NetworkEvent::Closed { node: 1 - node, connection });
                 }
             }
-            // swallowed by the network, or no longer waited for
+            // Dropped by the partition, or obsolete.
             _ => {}
         }
     }
 
-    /// Lets the time pass. `pending`: the dials under way.
+    /// Runs the simulation up to `until`. `pending` holds each node's dial in progress.
     fn run(&mut self, until: u64, pending: &mut [Option<u64>; 2]) {
         loop {
             let ticks = [0, 1].map(|node: usize| {
@@ -484,76 +504,76 @@ impl World {
                 return;
             }
             self.now = tick.min(next);
-            let known = self.counter;
+            let counter_before = self.counter;
             if next <= tick {
-                let (_, happening) = self.queue.pop_first().unwrap();
-                self.happen(&happening, pending);
+                let (_, network_event) = self.queue.pop_first().unwrap();
+                self.deliver(&network_event, pending);
             } else {
                 self.step(usize::from(ticks[1] < ticks[0]), Event::Tick, None);
             }
-            // dials that have begun in this step
-            for ((_, counter), happening) in &self.queue {
-                if let Happening::TimedOut { dialler, connection } = happening
-                    && *counter > known
+            // Record the dials started in this step.
+            for ((_, counter), network_event) in &self.queue {
+                if let NetworkEvent::TimedOut { dialer, connection } = network_event
+                    && *counter > counter_before
                 {
-                    pending[*dialler] = Some(*connection);
+                    pending[*dialer] = Some(*connection);
                 }
             }
         }
     }
 
-    /// A connection that stands breaks: both ends notice, each in its time.
-    fn break_one(&mut self, node: usize, side: Side) {
+    /// Breaks a connection. Each end notices after its own delay.
+    fn break_connection(&mut self, node: usize, side: Side) {
         if let Some(connection) = self.nodes[node].sides[side as usize] {
-            self.later(Happening::End { node, connection });
-            self.later(Happening::End { node: 1 - node, connection });
+            self.schedule(NetworkEvent::Closed { node, connection });
+            self.schedule(NetworkEvent::Closed { node: 1 - node, connection });
         }
     }
 }
 
 #[derive(Debug, Clone)]
-enum Trouble {
+enum Fault {
     Break(usize, bool),
-    Cut,
+    Partition,
     Heal,
 }
 
 proptest! {
-    // Rare orders matter, and a case takes a tenth of a millisecond.
+    // Rare interleavings matter, and a case takes only about 0.1 ms.
     #![proptest_config(ProptestConfig::with_cases(5000))]
 
-    /// Whatever happens, both are up some time after it has stopped, and stay so.
+    /// Once faults stop, both ends eventually come up and stay up.
     #[test]
-    fn two_nodes_find_each_other_again(
+    fn link_recovers_after_faults(
         delays in prop::collection::vec(1..150u64, 1..12),
-        troubles in prop::collection::vec(
+        faults in prop::collection::vec(
             (0..3000u64, prop_oneof![
-                4 => (0..2usize, any::<bool>()).prop_map(|(node, side)| Trouble::Break(node, side)),
-                1 => Just(Trouble::Cut),
-                1 => Just(Trouble::Heal),
+                4 => (0..2usize, any::<bool>()).prop_map(|(node, side)| Fault::Break(node, side)),
+                1 => Just(Fault::Partition),
+                1 => Just(Fault::Heal),
             ]),
             0..30,
         ),
     ) {
-        let mut world = World::new(delays);
+        let mut sim = Simulation::new(delays);
         let mut pending = [None, None];
-        for (pause, trouble) in troubles {
-            world.run(world.now + pause, &mut pending);
-            match trouble {
-                Trouble::Break(node, true) => world.break_one(node, Side::Out),
-                Trouble::Break(node, false) => world.break_one(node, Side::In),
-                Trouble::Cut => world.cut = true,
-                Trouble::Heal => world.cut = false,
+        for (pause, fault) in faults {
+            sim.run(sim.now + pause, &mut pending);
+            match fault {
+                Fault::Break(node, true) => sim.break_connection(node, Side::Outbound),
+                Fault::Break(node, false) => sim.break_connection(node, Side::Inbound),
+                Fault::Partition => sim.partitioned = true,
+                Fault::Heal => sim.partitioned = false,
             }
         }
-        world.cut = false;
-        world.run(world.now + 12_000, &mut pending);
-        prop_assert!(world.nodes.iter().all(|node| node.told_up), "not up after all has healed");
-        let standing = world.nodes.each_ref().map(|node| node.sides);
-        world.run(world.now + 20_000, &mut pending);
-        prop_assert!(world.nodes.iter().all(|node| node.told_up));
-        prop_assert_eq!(standing, world.nodes.each_ref().map(|node| node.sides), "it keeps breaking");
-        prop_assert_eq!(standing[0][0], standing[1][1]);
-        prop_assert_eq!(standing[0][1], standing[1][0]);
+        sim.partitioned = false;
+        sim.run(sim.now + 12_000, &mut pending);
+        prop_assert!(sim.nodes.iter().all(|node| node.reported_up), "link is not up after healing");
+        let connections = sim.nodes.each_ref().map(|node| node.sides);
+        sim.run(sim.now + 20_000, &mut pending);
+        prop_assert!(sim.nodes.iter().all(|node| node.reported_up));
+        prop_assert_eq!(connections, sim.nodes.each_ref().map(|node| node.sides), "link keeps flapping");
+        prop_assert_eq!(connections[0][0], connections[1][1]);
+        prop_assert_eq!(connections[0][1], connections[1][0]);
     }
 }

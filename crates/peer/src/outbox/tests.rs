@@ -1,75 +1,78 @@
 use super::*;
-use crate::frame::HEADER;
+use crate::frame::HEADER_LEN;
 
-fn outbox(bytes_max: usize) -> Outbox {
-    Outbox::new(Arc::default(), bytes_max)
+fn outbox(max_bytes: usize) -> Outbox {
+    Outbox::new(Arc::default(), max_bytes)
 }
 
 #[tokio::test]
-async fn it_takes_until_it_is_full_and_again_when_there_is_room() {
+async fn full_outbox_rejects_until_frames_are_written() {
     let outbox = Arc::new(outbox(200));
-    let payload = Bytes::from(vec![0; 100 - HEADER]);
-    assert_eq!(outbox.message(1, payload.clone()), Ok(()));
-    outbox.room().await;
-    assert_eq!(outbox.message(1, payload.clone()), Ok(()));
-    assert_eq!(outbox.message(1, payload.clone()), Err(NotSent::Full));
-    assert_eq!(outbox.request(1, payload.clone()).unwrap_err(), NotSent::Full);
-    // an answer was asked for, and is taken, as is what its sender bounds
-    outbox.answer(7, Some(payload.clone()));
-    assert_eq!(outbox.bounded_message(1, payload.clone()), Ok(()));
+    let payload = Bytes::from(vec![0; 100 - HEADER_LEN]);
+    assert_eq!(outbox.push_message(1, payload.clone()), Ok(()));
+    outbox.wait_for_capacity().await;
+    assert_eq!(outbox.push_message(1, payload.clone()), Ok(()));
+    assert_eq!(outbox.push_message(1, payload.clone()), Err(SendError::Full));
+    assert_eq!(outbox.push_request(1, payload.clone()).unwrap_err(), SendError::Full);
+    // Responses and forced messages ignore the limit.
+    outbox.push_response(7, Some(payload.clone()));
+    assert_eq!(outbox.force_push_message(1, payload.clone()), Ok(()));
     let waiter = tokio::spawn({
         let outbox = Arc::clone(&outbox);
-        async move { outbox.room().await }
+        async move { outbox.wait_for_capacity().await }
     });
-    let mut taken = VecDeque::new();
-    outbox.take(&mut taken);
-    assert_eq!(taken.iter().map(|frame| frame.kind as u8).collect::<Vec<_>>(), [1, 1, 3, 1]);
-    // what is taken is not written yet
-    assert_eq!(outbox.message(1, payload.clone()), Err(NotSent::Full));
-    outbox.written(201);
+    let mut drained = VecDeque::new();
+    outbox.drain_into(&mut drained);
+    assert_eq!(drained.iter().map(|frame| frame.kind as u8).collect::<Vec<_>>(), [1, 1, 3, 1]);
+    // Drained frames count until they are written.
+    assert_eq!(outbox.push_message(1, payload.clone()), Err(SendError::Full));
+    outbox.on_written(201);
     waiter.await.unwrap();
-    assert_eq!(outbox.message(1, payload), Ok(()));
+    assert_eq!(outbox.push_message(1, payload), Ok(()));
 }
 
 #[tokio::test]
-async fn who_waits_hears_of_the_answer_or_of_the_loss() {
+async fn pending_requests_resolve_on_response_or_close() {
     let outbox = Arc::new(outbox(10));
-    let ask = || outbox.request(1, Bytes::new());
-    let (first, answer) = ask().unwrap();
-    outbox.written(HEADER);
-    outbox.answered(first, Ok(Bytes::from_static(b"yes")));
-    assert_eq!(answer.await, Ok(Ok(Bytes::from_static(b"yes"))));
+    let send_request = || outbox.push_request(1, Bytes::new());
+    let (first, response) = send_request().unwrap();
+    outbox.on_written(HEADER_LEN);
+    outbox.complete_request(first, Ok(Bytes::from_static(b"yes")));
+    assert_eq!(response.await, Ok(Ok(Bytes::from_static(b"yes"))));
 
-    let (second, answer) = ask().unwrap();
-    outbox.written(HEADER);
-    outbox.answered(second, Err(Unanswered));
-    assert_eq!(answer.await, Ok(Err(Unanswered)));
+    let (second, response) = send_request().unwrap();
+    outbox.on_written(HEADER_LEN);
+    outbox.complete_request(second, Err(RequestDropped));
+    assert_eq!(response.await, Ok(Err(RequestDropped)));
 
-    let (third, answer) = ask().unwrap();
+    let (third, response) = send_request().unwrap();
     let waiter = tokio::spawn({
         let outbox = Arc::clone(&outbox);
-        async move { outbox.room().await }
+        async move { outbox.wait_for_capacity().await }
     });
     tokio::task::yield_now().await;
     outbox.close();
-    assert!(answer.await.is_err());
+    assert!(response.await.is_err());
     waiter.await.unwrap();
-    outbox.answered(third, Ok(Bytes::new()));
-    assert_eq!(ask().unwrap_err(), NotSent::NotConnected);
-    assert_eq!(outbox.bounded_message(1, Bytes::new()), Err(NotSent::NotConnected));
-    outbox.answer(1, None);
-    let mut taken = VecDeque::new();
-    outbox.take(&mut taken);
-    assert!(taken.is_empty());
+    outbox.complete_request(third, Ok(Bytes::new()));
+    assert_eq!(send_request().unwrap_err(), SendError::NotConnected);
+    assert_eq!(outbox.force_push_message(1, Bytes::new()), Err(SendError::NotConnected));
+    outbox.push_response(1, None);
+    let mut drained = VecDeque::new();
+    outbox.drain_into(&mut drained);
+    assert!(drained.is_empty());
 }
 
 #[test]
-fn what_cannot_be_a_frame_is_not_taken() {
+fn oversized_payload_is_rejected() {
     let outbox = outbox(1000);
-    let payload = Bytes::from(vec![0; PAYLOAD_MAX + 1]);
-    assert_eq!(outbox.message(1, payload.clone()), Err(NotSent::TooLarge(PAYLOAD_MAX + 1)));
-    outbox.answer(1, Some(payload));
-    let mut taken = VecDeque::new();
-    outbox.take(&mut taken);
-    assert_eq!(taken.iter().map(|frame| frame.kind).collect::<Vec<_>>(), [Kind::Dropped]);
+    let payload = Bytes::from(vec![0; MAX_PAYLOAD_BYTES + 1]);
+    assert_eq!(
+        outbox.push_message(1, payload.clone()),
+        Err(SendError::TooLarge(MAX_PAYLOAD_BYTES + 1))
+    );
+    outbox.push_response(1, Some(payload));
+    let mut drained = VecDeque::new();
+    outbox.drain_into(&mut drained);
+    assert_eq!(drained.iter().map(|frame| frame.kind).collect::<Vec<_>>(), [FrameKind::Dropped]);
 }

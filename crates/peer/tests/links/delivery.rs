@@ -1,18 +1,20 @@
-//! What arrives, in which order, and what waits.
+//! Delivery, ordering and backpressure.
 
-use crate::node::{DEADLINE, Heard, two};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::id::NodeId;
-use peer::frame::PAYLOAD_MAX;
-use peer::links::RequestError;
-use peer::outbox::NotSent;
 use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::id::NodeId;
+use peer::frame::MAX_PAYLOAD_BYTES;
+use peer::links::RequestError;
+use peer::outbox::SendError;
+
+use crate::node::{PeerEvent, TEST_TIMEOUT, connected_nodes};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 
-fn numbered(number: u64, bytes: usize) -> Bytes {
+fn numbered_payload(number: u64, bytes: usize) -> Bytes {
     let mut payload = BytesMut::new();
     payload.put_u64(number);
     payload.resize(bytes.max(8), 7);
@@ -21,21 +23,23 @@ fn numbered(number: u64, bytes: usize) -> Bytes {
 
 #[tokio::test]
 async fn a_hundred_thousand_messages_arrive_in_order() {
-    let (a, b) = two(|options| options).await;
-    // of all sizes: copied, sliced, larger than a read
+    let (a, b) = connected_nodes(|options| options).await;
+    // Cover inlined payloads, vectored payloads and payloads larger than the read buffer.
     let bytes = |number: u64| match number % 1000 {
         0 => 300_000,
         n if n % 100 == 1 => 5000,
         n => usize::try_from(n).unwrap() / 4,
     };
-    let sending = tokio::spawn({
+    let sender = tokio::spawn({
         let links = Arc::clone(&a.links);
         async move {
             for number in 0..100_000 {
                 let channel = u8::try_from(number % 3).unwrap();
-                while let Err(error) = links.send(B, channel, numbered(number, bytes(number))) {
-                    assert_eq!(error, NotSent::Full);
-                    links.room(B).await;
+                while let Err(error) =
+                    links.send(B, channel, numbered_payload(number, bytes(number)))
+                {
+                    assert_eq!(error, SendError::Full);
+                    links.wait_for_capacity(B).await;
                 }
             }
         }
@@ -43,7 +47,9 @@ async fn a_hundred_thousand_messages_arrive_in_order() {
     let mut next = [0, 1, 2];
     let mut received = 0;
     while received < 100_000 {
-        let Heard::Messages(from, channel, messages) = b.ear.next().await else { panic!("else") };
+        let PeerEvent::Messages(from, channel, messages) = b.handler.next().await else {
+            panic!("expected messages")
+        };
         assert_eq!(from, A);
         for mut message in messages {
             let length = message.len();
@@ -55,146 +61,147 @@ async fn a_hundred_thousand_messages_arrive_in_order() {
             received += 1;
         }
     }
-    sending.await.unwrap();
+    sender.await.unwrap();
 }
 
 #[tokio::test]
-async fn requests_keep_their_place_among_the_messages_of_their_channel() {
-    let (a, b) = two(|options| options).await;
-    a.send(B, 1, numbered(0, 8)).unwrap();
-    let first = a.ask(B, 1, numbered(1, 8)).unwrap();
-    a.send(B, 1, numbered(2, 8)).unwrap();
-    let second = a.ask(B, 1, numbered(3, 8)).unwrap();
-    let third = a.ask(B, 1, numbered(4, 8)).unwrap();
+async fn requests_are_ordered_with_channel_messages() {
+    let (a, b) = connected_nodes(|options| options).await;
+    a.send(B, 1, numbered_payload(0, 8)).unwrap();
+    let first = a.send_request(B, 1, numbered_payload(1, 8)).unwrap();
+    a.send(B, 1, numbered_payload(2, 8)).unwrap();
+    let second = a.send_request(B, 1, numbered_payload(3, 8)).unwrap();
+    let third = a.send_request(B, 1, numbered_payload(4, 8)).unwrap();
     let mut order = Vec::new();
     while order.len() < 5 {
-        match b.ear.next().await {
-            Heard::Messages(_, 1, messages) => order.extend(messages),
-            Heard::Request(_, 1, payload) => order.push(payload),
+        match b.handler.next().await {
+            PeerEvent::Messages(_, 1, messages) => order.extend(messages),
+            PeerEvent::Request(_, 1, payload) => order.push(payload),
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(order, (0..5).map(|number| numbered(number, 8)).collect::<Vec<_>>());
-    // answers in another order, one of them by nobody
-    let mut answers = std::mem::take(&mut *b.ear.answers.lock().unwrap());
-    answers.pop_back().unwrap().send(Bytes::from_static(b"third"));
+    assert_eq!(order, (0..5).map(|number| numbered_payload(number, 8)).collect::<Vec<_>>());
+    // Respond out of order and drop one request.
+    let mut responders = std::mem::take(&mut *b.handler.responders.lock().unwrap());
+    responders.pop_back().unwrap().send(Bytes::from_static(b"third"));
     assert_eq!(third.await, Ok(Bytes::from_static(b"third")));
-    drop(answers.pop_back());
+    drop(responders.pop_back());
     assert_eq!(second.await, Err(RequestError::Dropped));
-    answers.pop_back().unwrap().send(Bytes::from_static(b"first"));
+    responders.pop_back().unwrap().send(Bytes::from_static(b"first"));
     assert_eq!(first.await, Ok(Bytes::from_static(b"first")));
 
     let late = a.request(B, 1, Bytes::new(), Duration::from_millis(10)).await;
     assert_eq!(late, Err(RequestError::TimedOut));
-    let (_, answer) = b.ear.request().await;
-    answer.send(Bytes::new());
-    // the late answer is for nobody, and does no harm
-    let asking = tokio::spawn({
+    let (_, responder) = b.handler.expect_request().await;
+    responder.send(Bytes::new());
+    // The late response is ignored.
+    let requester = tokio::spawn({
         let links = Arc::clone(&a.links);
-        async move { links.request(B, 1, Bytes::new(), DEADLINE).await }
+        async move { links.request(B, 1, Bytes::new(), TEST_TIMEOUT).await }
     });
-    b.ear.request().await.1.send(Bytes::from_static(b"yes"));
-    assert_eq!(asking.await.unwrap(), Ok(Bytes::from_static(b"yes")));
+    b.handler.expect_request().await.1.send(Bytes::from_static(b"yes"));
+    assert_eq!(requester.await.unwrap(), Ok(Bytes::from_static(b"yes")));
 }
 
 #[tokio::test]
-async fn both_sides_talk_at_once() {
-    let (a, b) = two(|options| options).await;
-    let talk = async |links: &peer::links::Links, to: NodeId| {
+async fn requests_flow_in_both_directions_concurrently() {
+    let (a, b) = connected_nodes(|options| options).await;
+    let send_requests = async |links: &peer::links::Links, to: NodeId| {
         for number in 0..2000 {
-            links.request(to, 1, numbered(number, 1000), DEADLINE).await.unwrap();
+            links.request(to, 1, numbered_payload(number, 1000), TEST_TIMEOUT).await.unwrap();
         }
     };
-    let answer = async |ear: &crate::node::Ear| {
+    let echo = async |handler: &crate::node::RecordingHandler| {
         for _ in 0..2000 {
-            let (payload, answer) = ear.request().await;
-            answer.send(payload);
+            let (payload, responder) = handler.expect_request().await;
+            responder.send(payload);
         }
     };
-    tokio::join!(talk(&a, B), talk(&b, A), answer(&a.ear), answer(&b.ear));
+    tokio::join!(send_requests(&a, B), send_requests(&b, A), echo(&a.handler), echo(&b.handler));
 }
 
 #[tokio::test]
-async fn what_waits_is_bounded() {
+async fn send_queue_is_bounded() {
     let max = 1_000_000;
-    let (a, b) = two(|mut options| {
-        options.queue_bytes_max = max;
+    let (a, b) = connected_nodes(|mut options| {
+        options.max_queue_bytes = max;
         options
     })
     .await;
-    // This thread runs everything, so nothing is written meanwhile.
-    let payload = numbered(0, 1000);
+    // The runtime is single-threaded, so nothing is written during this loop.
+    let payload = numbered_payload(0, 1000);
     let mut sent = 0;
     while a.send(B, 1, payload.clone()).is_ok() {
         sent += 1;
     }
     assert!((max / 1100..=max / 1000).contains(&sent), "{sent}");
-    assert_eq!(a.send(B, 1, payload.clone()), Err(NotSent::Full));
-    assert_eq!(a.ask(B, 1, payload.clone()).unwrap_err(), NotSent::Full);
-    // a request waits for its turn
-    let asking = tokio::spawn({
+    assert_eq!(a.send(B, 1, payload.clone()), Err(SendError::Full));
+    assert_eq!(a.send_request(B, 1, payload.clone()).unwrap_err(), SendError::Full);
+    // `request` waits for capacity.
+    let requester = tokio::spawn({
         let links = Arc::clone(&a.links);
-        async move { links.request(B, 1, Bytes::new(), DEADLINE).await }
+        async move { links.request(B, 1, Bytes::new(), TEST_TIMEOUT).await }
     });
-    a.room(B).await;
+    a.wait_for_capacity(B).await;
     let mut received = 0;
     loop {
-        match b.ear.next().await {
-            Heard::Messages(_, _, messages) => received += messages.len(),
-            Heard::Request(..) => break,
+        match b.handler.next().await {
+            PeerEvent::Messages(_, _, messages) => received += messages.len(),
+            PeerEvent::Request(..) => break,
             other => panic!("{other:?}"),
         }
     }
     assert_eq!(received, sent);
-    b.ear.answers.lock().unwrap().pop_front().unwrap().send(Bytes::new());
-    assert_eq!(asking.await.unwrap(), Ok(Bytes::new()));
+    b.handler.responders.lock().unwrap().pop_front().unwrap().send(Bytes::new());
+    assert_eq!(requester.await.unwrap(), Ok(Bytes::new()));
 }
 
 #[tokio::test]
-async fn requests_are_not_read_while_too_many_answers_wait() {
-    let (a, b) = two(|mut options| {
-        options.queue_bytes_max = 100_000;
+async fn requests_complete_under_response_backpressure() {
+    let (a, b) = connected_nodes(|mut options| {
+        options.max_queue_bytes = 100_000;
         options
     })
     .await;
-    // 3 questions in one read, and answers of which one is as much as may wait
-    let questions: Vec<_> = (0..300).map(|n| a.ask(B, 1, numbered(n, 8)).unwrap()).collect();
-    let answering = tokio::spawn(async move {
+    // Many requests arrive in one read, and a single response fills the outbox.
+    let requests: Vec<_> =
+        (0..300).map(|n| a.send_request(B, 1, numbered_payload(n, 8)).unwrap()).collect();
+    let server = tokio::spawn(async move {
         for _ in 0..300 {
-            let (payload, answer) = b.ear.request().await;
-            answer.send(numbered(payload.as_ref().get_u64(), 100_000));
+            let (payload, responder) = b.handler.expect_request().await;
+            responder.send(numbered_payload(payload.as_ref().get_u64(), 100_000));
         }
         b
     });
-    for (number, question) in questions.into_iter().enumerate() {
-        assert_eq!(question.await.unwrap(), numbered(number as u64, 100_000));
+    for (number, request) in requests.into_iter().enumerate() {
+        assert_eq!(request.await.unwrap(), numbered_payload(number as u64, 100_000));
     }
-    answering.await.unwrap();
+    server.await.unwrap();
 }
 
 #[tokio::test]
-async fn large_payloads_pass_in_order_and_larger_ones_than_can_be_are_not_taken() {
-    let (a, b) = two(|options| options).await;
-    // Several frames, of which the first ones are parts.
+async fn large_payloads_keep_order_and_oversized_are_rejected() {
+    let (a, b) = connected_nodes(|options| options).await;
+    // Large enough to be fragmented.
     let large: Vec<u8> = (0..20_000_000_u32).map(|n| (n ^ (n >> 8)).to_le_bytes()[0]).collect();
     let large = Bytes::from(large);
     a.send(B, 1, Bytes::from_static(b"before")).unwrap();
     a.send(B, 1, large.clone()).unwrap();
-    a.room(B).await;
+    a.wait_for_capacity(B).await;
     a.send(B, 1, Bytes::from_static(b"behind")).unwrap();
     let mut messages = Vec::new();
     while messages.len() < 3 {
-        let Heard::Messages(_, _, more) = b.ear.next().await else { panic!("no message") };
-        messages.extend(more);
+        let PeerEvent::Messages(_, _, batch) = b.handler.next().await else { panic!("no message") };
+        messages.extend(batch);
     }
     assert!(
         messages == [Bytes::from_static(b"before"), large.clone(), Bytes::from_static(b"behind")]
     );
-    let question = a.ask(B, 1, large.clone()).unwrap();
-    let (payload, answer) = b.ear.request().await;
+    let request = a.send_request(B, 1, large.clone()).unwrap();
+    let (payload, responder) = b.handler.expect_request().await;
     assert!(payload == large);
-    answer.send(payload);
-    assert!(question.await.unwrap() == large);
-    let payload = Bytes::from(vec![0; PAYLOAD_MAX + 1]);
-    assert_eq!(a.send(B, 1, payload), Err(NotSent::TooLarge(PAYLOAD_MAX + 1)));
+    responder.send(payload);
+    assert!(request.await.unwrap() == large);
+    let payload = Bytes::from(vec![0; MAX_PAYLOAD_BYTES + 1]);
+    assert_eq!(a.send(B, 1, payload), Err(SendError::TooLarge(MAX_PAYLOAD_BYTES + 1)));
 }

@@ -1,9 +1,9 @@
-//! Links over real sockets on loopback: what the node hears, and when.
+//! Link tests over loopback sockets.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod delivery;
-mod detector;
+mod failure_detection;
 mod node;
 mod proxy;
-mod secure;
+mod tls;

@@ -1,128 +1,132 @@
-//! A node for tests: notes what it hears, and can be waited on.
+//! A test node that records handler events.
 
-use bytes::Bytes;
-use model::id::NodeId;
-use peer::answer::Answer;
-use peer::handler::{Handler, Loss};
-use peer::identity::Identity;
-use peer::links::Links;
-use peer::options::{Options, QUEUE_BYTES_MAX};
-use peer::refusal::{Reason, Refusal};
-use peer::secret::Secret;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use bytes::Bytes;
+use model::id::NodeId;
+use peer::handler::{DisconnectReason, Handler};
+use peer::identity::Identity;
+use peer::links::Links;
+use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
+use peer::refusal::{Reason, Refusal};
+use peer::responder::Responder;
+use peer::secret::Secret;
 use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 
-/// How long a condition may take. Long, since the machine may be busy; nothing waits for it to pass.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
+/// Generous, because the host may be busy. Passing tests never wait this long.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a node has heard.
+/// A recorded handler call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum PeerEvent {
     Up(Identity),
-    Down(Identity, Loss),
+    Down(Identity, DisconnectReason),
     Messages(NodeId, u8, Vec<Bytes>),
-    /// The payload; the answer waits in `Ear::answers`.
+    /// The responder is stored in `RecordingHandler::responders`.
     Request(NodeId, u8, Bytes),
 }
 
-/// Notes what is heard.
+/// Queues handler calls for tests to await.
 #[derive(Default)]
-pub(crate) struct Ear {
-    heard: Mutex<VecDeque<Heard>>,
-    pub(crate) answers: Mutex<VecDeque<Answer>>,
-    pub(crate) unwanted: Mutex<Option<&'static str>>,
-    /// Why other nodes do not want this one.
-    pub(crate) refused: Mutex<Vec<Reason>>,
-    more: Notify,
+pub(crate) struct RecordingHandler {
+    events: Mutex<VecDeque<PeerEvent>>,
+    pub(crate) responders: Mutex<VecDeque<Responder>>,
+    pub(crate) refuse_with: Mutex<Option<&'static str>>,
+    /// Refusals received from other nodes.
+    pub(crate) refusals: Mutex<Vec<Reason>>,
+    notify: Notify,
 }
 
-impl Ear {
-    fn note(&self, heard: Heard) {
-        self.heard.lock().unwrap().push_back(heard);
-        self.more.notify_one();
+impl RecordingHandler {
+    fn record(&self, event: PeerEvent) {
+        self.events.lock().unwrap().push_back(event);
+        self.notify.notify_one();
     }
 
-    /// The next thing that is heard.
-    pub(crate) async fn next(&self) -> Heard {
+    /// Waits for the next event.
+    pub(crate) async fn next(&self) -> PeerEvent {
         let next = async {
             loop {
-                if let Some(heard) = self.heard.lock().unwrap().pop_front() {
-                    return heard;
+                if let Some(event) = self.events.lock().unwrap().pop_front() {
+                    return event;
                 }
-                self.more.notified().await;
+                self.notify.notified().await;
             }
         };
-        tokio::time::timeout(DEADLINE, next).await.expect("nothing was heard")
+        tokio::time::timeout(TEST_TIMEOUT, next).await.expect("timed out waiting for an event")
     }
 
-    pub(crate) async fn up(&self) -> Identity {
+    pub(crate) async fn expect_up(&self) -> Identity {
         match self.next().await {
-            Heard::Up(identity) => identity,
-            other => panic!("expected up, heard {other:?}"),
+            PeerEvent::Up(identity) => identity,
+            other => panic!("expected up, got {other:?}"),
         }
     }
 
-    pub(crate) async fn down(&self) -> (Identity, Loss) {
+    pub(crate) async fn expect_down(&self) -> (Identity, DisconnectReason) {
         match self.next().await {
-            Heard::Down(identity, why) => (identity, why),
-            other => panic!("expected down, heard {other:?}"),
+            PeerEvent::Down(identity, reason) => (identity, reason),
+            other => panic!("expected down, got {other:?}"),
         }
     }
 
-    pub(crate) async fn request(&self) -> (Bytes, Answer) {
+    pub(crate) async fn expect_request(&self) -> (Bytes, Responder) {
         match self.next().await {
-            Heard::Request(_, _, payload) => {
-                (payload, self.answers.lock().unwrap().pop_front().unwrap())
+            PeerEvent::Request(_, _, payload) => {
+                (payload, self.responders.lock().unwrap().pop_front().unwrap())
             }
-            other => panic!("expected a request, heard {other:?}"),
+            other => panic!("expected a request, got {other:?}"),
         }
     }
 
-    pub(crate) fn silent(&self) -> bool {
-        self.heard.lock().unwrap().is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.events.lock().unwrap().is_empty()
     }
 }
 
-impl Handler for Ear {
+impl Handler for RecordingHandler {
     fn admit(&self, _: &Identity) -> Result<(), Refusal> {
-        let unwanted = *self.unwanted.lock().unwrap();
-        unwanted.map_or(Ok(()), |why| Err(Refusal::new(Reason::NotAdmitted, why)))
+        let refuse_with = *self.refuse_with.lock().unwrap();
+        refuse_with.map_or(Ok(()), |reason| Err(Refusal::new(Reason::NotAdmitted, reason)))
     }
 
-    fn refused(&self, _: &str, refusal: &Refusal) {
-        self.refused.lock().unwrap().push(refusal.reason);
+    fn on_refused(&self, _: &str, refusal: &Refusal) {
+        self.refusals.lock().unwrap().push(refusal.reason);
     }
 
-    fn up(&self, peer: &Identity) {
-        self.note(Heard::Up(peer.clone()));
+    fn on_up(&self, peer: &Identity) {
+        self.record(PeerEvent::Up(peer.clone()));
     }
 
-    fn down(&self, peer: &Identity, why: Loss) {
-        self.note(Heard::Down(peer.clone(), why));
+    fn on_down(&self, peer: &Identity, reason: DisconnectReason) {
+        self.record(PeerEvent::Down(peer.clone(), reason));
     }
 
-    fn messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
-        self.note(Heard::Messages(from, channel, std::mem::take(messages)));
+    fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
+        self.record(PeerEvent::Messages(from, channel, std::mem::take(messages)));
     }
 
-    fn request(&self, from: NodeId, channel: u8, payload: Bytes, answer: Answer) {
-        self.answers.lock().unwrap().push_back(answer);
-        self.note(Heard::Request(from, channel, payload));
+    fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder) {
+        self.responders.lock().unwrap().push_back(responder);
+        self.record(PeerEvent::Request(from, channel, payload));
     }
 
-    fn failed(&self, error: String) {
+    fn on_panic(&self, error: String) {
         panic!("{error}");
     }
 }
 
-/// A port that is taken and not listened on, until a node does: dials to it are refused.
-pub(crate) struct Place(#[expect(dead_code, reason = "held")] TcpSocket, pub(crate) SocketAddr);
+/// A bound port that refuses connections until a node listens on it.
+pub(crate) struct ReservedPort(
+    #[expect(dead_code, reason = "keeps the port bound")] TcpSocket,
+    pub(crate) SocketAddr,
+);
 
-impl Place {
+impl ReservedPort {
     pub(crate) fn new() -> Self {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_reuseaddr(true).unwrap();
@@ -134,7 +138,7 @@ impl Place {
 
 pub(crate) struct Node {
     pub(crate) links: Arc<Links>,
-    pub(crate) ear: Arc<Ear>,
+    pub(crate) handler: Arc<RecordingHandler>,
 }
 
 impl std::ops::Deref for Node {
@@ -145,53 +149,53 @@ impl std::ops::Deref for Node {
     }
 }
 
-pub(crate) fn options(name: &str, id: u64, boot: u64, place: &Place) -> Options {
-    let me = Identity {
+pub(crate) fn options(name: &str, id: u64, boot: u64, port: &ReservedPort) -> Options {
+    let identity = Identity {
         name: name.into(),
         id: NodeId(id),
         boot,
         address: String::new(),
-        facts: Bytes::from(format!("facts of {name}")),
+        handshake_info: Bytes::from(format!("facts of {name}")),
     };
     Options {
-        me,
+        identity,
         cluster: "test".into(),
         secret: Secret::new(b"secret"),
-        listen: place.1,
+        listen: port.1,
         peers: Vec::new(),
-        silence_timeout: DEADLINE,
-        queue_bytes_max: QUEUE_BYTES_MAX,
+        silence_timeout: TEST_TIMEOUT,
+        max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
         tls: None,
     }
 }
 
-pub(crate) trait With: Sized {
-    fn peer(self, name: &str, address: SocketAddr) -> Self;
-    fn silence(self, timeout: Duration) -> Self;
+pub(crate) trait OptionsExt: Sized {
+    fn with_peer(self, name: &str, address: SocketAddr) -> Self;
+    fn with_silence_timeout(self, timeout: Duration) -> Self;
     async fn start(self) -> Node;
 }
 
-impl With for Options {
-    fn peer(mut self, name: &str, address: SocketAddr) -> Self {
+impl OptionsExt for Options {
+    fn with_peer(mut self, name: &str, address: SocketAddr) -> Self {
         self.peers.push((name.into(), address.to_string()));
         self
     }
 
-    fn silence(mut self, timeout: Duration) -> Self {
+    fn with_silence_timeout(mut self, timeout: Duration) -> Self {
         self.silence_timeout = timeout;
         self
     }
 
     async fn start(self) -> Node {
-        let ear = Arc::new(Ear::default());
-        let links = Links::start(self, Arc::clone(&ear) as Arc<dyn Handler>).await.unwrap();
-        Node { links, ear }
+        let handler = Arc::new(RecordingHandler::default());
+        let links = Links::start(self, Arc::clone(&handler) as Arc<dyn Handler>).await.unwrap();
+        Node { links, handler }
     }
 }
 
-/// Waits until the node's state says so.
-pub(crate) async fn until<T>(mut condition: impl FnMut() -> Option<T>) -> T {
-    let looking = async {
+/// Polls `condition` until it returns `Some`.
+pub(crate) async fn wait_until<T>(mut condition: impl FnMut() -> Option<T>) -> T {
+    let poll = async {
         loop {
             if let Some(found) = condition() {
                 return found;
@@ -199,25 +203,25 @@ pub(crate) async fn until<T>(mut condition: impl FnMut() -> Option<T>) -> T {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, looking).await.expect("the condition has not come true")
+    tokio::time::timeout(TEST_TIMEOUT, poll).await.expect("timed out waiting for the condition")
 }
 
-/// Why the node is not connected to this peer.
-pub(crate) async fn error(node: &Node, name: &str, part: &str) {
-    until(|| {
+/// Waits until the last dial error for peer `name` contains `expected`.
+pub(crate) async fn wait_for_dial_error(node: &Node, name: &str, expected: &str) {
+    wait_until(|| {
         let peers = node.peers();
         let error = peers.iter().find(|peer| &*peer.name == name)?.error.clone()?;
-        error.contains(part).then_some(())
+        error.contains(expected).then_some(())
     })
     .await;
 }
 
-/// Two nodes that are up.
-pub(crate) async fn two(change: impl Fn(Options) -> Options) -> (Node, Node) {
-    let (place_a, place_b) = (Place::new(), Place::new());
-    let a = change(options("a", 1, 1, &place_a).peer("b", place_b.1)).start().await;
-    let b = change(options("b", 2, 1, &place_b).peer("a", place_a.1)).start().await;
-    assert_eq!(a.ear.up().await, *b.me());
-    assert_eq!(b.ear.up().await, *a.me());
+/// Starts two nodes and waits for their link to come up.
+pub(crate) async fn connected_nodes(configure: impl Fn(Options) -> Options) -> (Node, Node) {
+    let (port_a, port_b) = (ReservedPort::new(), ReservedPort::new());
+    let a = configure(options("a", 1, 1, &port_a).with_peer("b", port_b.1)).start().await;
+    let b = configure(options("b", 2, 1, &port_b).with_peer("a", port_a.1)).start().await;
+    assert_eq!(a.handler.expect_up().await, *b.local_identity());
+    assert_eq!(b.handler.expect_up().await, *a.local_identity());
     (a, b)
 }

@@ -1,4 +1,9 @@
-//! A broker with queues of one consumer and no memory: whatever is published is delivered at once.
+//! A mock broker that stores nothing and forwards each publish to the queue's single consumer.
+
+use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
 
 use amq_protocol::protocol::channel::{self, AMQPMethod as Channel};
 use amq_protocol::protocol::confirm::{AMQPMethod as Confirm, SelectOk};
@@ -8,34 +13,30 @@ use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use basic::AMQPMethod as Basic;
 use bytes::{Buf as _, BytesMut};
-use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
 use wire::ack::{self, Settlement};
 use wire::deliver::{self, Deliver};
-use wire::frame::{self, Kind};
-use wire::output::Output;
-use wire::publish::{self, WholePublish};
+use wire::frame::{self, FrameKind};
+use wire::output::OutputBuffer;
+use wire::publish::{self, CompletePublish};
 use wire::{content, method};
 
-/// What the broker does wrong, with the hundredth message of each publisher.
+/// A fault to inject. Most faults affect each publisher's 100th message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     None,
     Lose,
-    Double,
-    /// Delivers it after the next one.
-    Swap,
-    /// Neither delivers nor confirms it.
+    Duplicate,
+    /// Delivers the message after its successor.
+    Reorder,
+    /// Neither delivers nor confirms the message.
     NoConfirm,
     Close,
     WrongConfirm,
-    /// Reads nothing any more once a message has come.
-    Deaf,
+    /// Stops reading after the first message.
+    StopReading,
 }
 
-pub(crate) struct Broker {
+pub(crate) struct MockBroker {
     port: u16,
 }
 
@@ -44,17 +45,17 @@ struct Consumers {
     queues: BTreeMap<String, (TcpStream, u64)>,
 }
 
-impl Broker {
+impl MockBroker {
     pub(crate) fn start(fault: Fault) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let consumers = Arc::new(Mutex::new(Consumers::default()));
-        // ends with the process: the listener has no other way to be told
+        // This thread runs until the process exits.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let (Ok(stream), consumers) = (stream, Arc::clone(&consumers)) else { return };
                 std::thread::spawn(move || {
-                    // a client that goes away is not this thread's business
+                    // Ignore client disconnects.
                     drop(Session { fault, stream, consumers, confirms: false, count: 0 }.serve());
                 });
             }
@@ -77,8 +78,8 @@ struct Session {
 
 impl Session {
     fn serve(mut self) -> std::io::Result<()> {
-        let mut greeting = [0; frame::PROTOCOL_HEADER_LEN];
-        self.stream.read_exact(&mut greeting)?;
+        let mut protocol_header = [0; frame::PROTOCOL_HEADER_LEN];
+        self.stream.read_exact(&mut protocol_header)?;
         let mut properties = FieldTable::default();
         properties.insert("product".into(), AMQPValue::LongString("fake".into()));
         properties.insert("version".into(), AMQPValue::LongString("1".into()));
@@ -89,82 +90,83 @@ impl Session {
             mechanisms: "PLAIN".into(),
             locales: "en_US".into(),
         };
-        self.answer(0, &AMQPClass::Connection(Connection::Start(start)))?;
+        self.send_method(0, &AMQPClass::Connection(Connection::Start(start)))?;
         let mut buffer = BytesMut::new();
         let mut bytes = vec![0; 256 * 1024];
-        let mut held: Vec<WholePublish> = Vec::new();
-        let mut large: Option<content::Assembly> = None;
-        let mut begun: Option<Vec<u8>> = None;
+        let mut delayed: Vec<CompletePublish> = Vec::new();
+        let mut partial: Option<content::MessageAssembler> = None;
+        let mut publish_method: Option<Vec<u8>> = None;
         loop {
             let length = self.stream.read(&mut bytes)?;
             if length == 0 {
                 return Ok(());
             }
             buffer.extend_from_slice(&bytes[..length]);
-            let mut publishes = std::mem::take(&mut held);
-            let confirmed = publishes.len() as u64;
+            let mut publishes = std::mem::take(&mut delayed);
+            let delayed_count = publishes.len() as u64;
             loop {
-                if begun.is_none()
-                    && let Some(whole) = publish::decode_whole(&mut buffer, 0)
+                if publish_method.is_none()
+                    && let Some(decoded) = publish::decode_complete(&mut buffer, 0)
                 {
-                    publishes.push(whole);
+                    publishes.push(decoded);
                     continue;
                 }
                 let Some(frame) = frame::decode(&mut buffer, 0).unwrap() else { break };
                 match frame.kind {
-                    Kind::Method if method::ids(&frame.payload) == Some(publish::IDS) => {
-                        begun = Some(frame.payload.to_vec());
+                    FrameKind::Method if method::ids(&frame.payload) == Some(publish::IDS) => {
+                        publish_method = Some(frame.payload.to_vec());
                     }
-                    Kind::Method => {
+                    FrameKind::Method => {
                         if ack::parse(&frame.payload).is_none() {
                             self.on_method(frame.channel, &frame.payload)?;
                         }
                     }
-                    Kind::Header => {
-                        let method = publish::parse(begun.as_deref().unwrap()).unwrap();
+                    FrameKind::Header => {
+                        let method = publish::parse(publish_method.as_deref().unwrap()).unwrap();
                         let header = content::ContentHeader::parse(&frame.payload).unwrap();
-                        large = Some(content::Assembly::new(&method, &header));
+                        partial = Some(content::MessageAssembler::new(&method, &header));
                     }
-                    Kind::Body => {
-                        let mut assembly = large.take().unwrap();
+                    FrameKind::Body => {
+                        let mut assembly = partial.take().unwrap();
                         assembly.push(&frame.payload).unwrap();
                         if assembly.is_complete() {
-                            begun = None;
-                            publishes.push(WholePublish {
+                            publish_method = None;
+                            publishes.push(CompletePublish {
                                 channel: 1,
                                 mandatory: false,
                                 immediate: false,
                                 message: assembly.finish(),
                             });
                         } else {
-                            large = Some(assembly);
+                            partial = Some(assembly);
                         }
                     }
-                    Kind::Heartbeat => {}
+                    FrameKind::Heartbeat => {}
                 }
             }
             if !publishes.is_empty() {
-                held = self.on_publishes(publishes, confirmed)?;
+                delayed = self.on_publishes(publishes, delayed_count)?;
             }
         }
     }
 
-    /// Delivers and confirms; gives back what is held until the next message comes.
+    /// Delivers and confirms messages. Returns those to delay until the next publish.
     fn on_publishes(
         &mut self,
-        mut publishes: Vec<WholePublish>,
-        held: u64,
-    ) -> std::io::Result<Vec<WholePublish>> {
-        let first = self.count + 1 - held;
+        mut publishes: Vec<CompletePublish>,
+        delayed_count: u64,
+    ) -> std::io::Result<Vec<CompletePublish>> {
+        let first = self.count + 1 - delayed_count;
         self.count = first - 1 + publishes.len() as u64;
         let mut confirms = BytesMut::new();
         let mut confirm = |delivery_tag, multiple| {
             ack::write(&mut confirms, 1, Settlement::Ack { delivery_tag, multiple });
         };
-        let at =
-            usize::try_from(100_u64.wrapping_sub(first)).ok().filter(|at| *at < publishes.len());
-        let mut back = Vec::new();
-        match (self.fault, at) {
+        let index = usize::try_from(100_u64.wrapping_sub(first))
+            .ok()
+            .filter(|index| *index < publishes.len());
+        let mut delayed = Vec::new();
+        match (self.fault, index) {
             (Fault::Close, Some(_)) => {
                 let close = connection::Close {
                     reply_code: 541,
@@ -172,38 +174,40 @@ impl Session {
                     class_id: 0,
                     method_id: 0,
                 };
-                self.answer(0, &AMQPClass::Connection(Connection::Close(close)))?;
+                self.send_method(0, &AMQPClass::Connection(Connection::Close(close)))?;
             }
             (Fault::WrongConfirm, _) => confirm(9999, false),
-            (Fault::Deaf, _) => loop {
+            (Fault::StopReading, _) => loop {
                 std::thread::park();
             },
-            (Fault::NoConfirm, Some(at)) => {
+            (Fault::NoConfirm, Some(index)) => {
                 (first..100).for_each(|tag| confirm(tag, false));
                 (101..=self.count).for_each(|tag| confirm(tag, false));
-                publishes.remove(at);
+                publishes.remove(index);
             }
             (Fault::NoConfirm, None) => (first..=self.count).for_each(|tag| confirm(tag, false)),
-            (Fault::Lose, Some(at)) => {
-                publishes.remove(at);
+            (Fault::Lose, Some(index)) => {
+                publishes.remove(index);
             }
-            (Fault::Double, Some(at)) => publishes.insert(at, publishes[at].clone()),
-            (Fault::Swap, Some(at)) if at + 1 < publishes.len() => publishes.swap(at, at + 1),
-            (Fault::Swap, Some(at)) => back = publishes.split_off(at),
+            (Fault::Duplicate, Some(index)) => publishes.insert(index, publishes[index].clone()),
+            (Fault::Reorder, Some(index)) if index + 1 < publishes.len() => {
+                publishes.swap(index, index + 1)
+            }
+            (Fault::Reorder, Some(index)) => delayed = publishes.split_off(index),
             _ => confirm(self.count, true),
         }
         if self.confirms {
             self.stream.write_all(&confirms)?;
         }
         let mut consumers = self.consumers.lock().unwrap();
-        let mut outputs: BTreeMap<String, Output> = BTreeMap::new();
-        for whole in &publishes {
-            let queue = whole.message.routing_key();
+        let mut outputs: BTreeMap<String, OutputBuffer> = BTreeMap::new();
+        for decoded in &publishes {
+            let queue = decoded.message.routing_key();
             let Some((_, tag)) = consumers.queues.get_mut(queue) else { continue };
             *tag += 1;
             let deliver = Deliver { consumer_tag: "perf", delivery_tag: *tag, redelivered: false };
             let output = outputs.entry(queue.to_owned()).or_default();
-            deliver::write_deliver(output, 1, &deliver, &whole.message, 131_072);
+            deliver::write_deliver(output, 1, &deliver, &decoded.message, 131_072);
         }
         for (queue, mut output) in outputs {
             let (stream, _) = consumers.queues.get_mut(&queue).unwrap();
@@ -213,11 +217,11 @@ impl Session {
                 output.advance(length);
             }
         }
-        Ok(back)
+        Ok(delayed)
     }
 
     fn on_method(&mut self, channel: u16, payload: &[u8]) -> std::io::Result<()> {
-        let answer = match method::parse(payload).unwrap() {
+        let reply = match method::parse(payload).unwrap() {
             AMQPClass::Connection(Connection::StartOk(_)) => {
                 let (channel_max, frame_max, heartbeat) = (2047, 131_072, 60);
                 let tune = connection::Tune { channel_max, frame_max, heartbeat };
@@ -259,10 +263,10 @@ impl Session {
             }
             _ => return Ok(()),
         };
-        self.answer(channel, &answer)
+        self.send_method(channel, &reply)
     }
 
-    fn answer(&mut self, channel: u16, class: &AMQPClass) -> std::io::Result<()> {
+    fn send_method(&mut self, channel: u16, class: &AMQPClass) -> std::io::Result<()> {
         let mut out = BytesMut::new();
         method::write_method(&mut out, channel, class);
         self.stream.write_all(&out)

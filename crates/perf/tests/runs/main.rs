@@ -1,36 +1,40 @@
-//! Whole runs against a broker made for the purpose, which keeps or breaks its promises as told.
+//! Complete runs against a mock broker with fault injection.
 
-#![expect(clippy::unwrap_used, reason = "tests: a surprise is to end them")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod broker;
 
-use broker::{Broker, Fault};
+use broker::{Fault, MockBroker};
 use clap::Parser as _;
 use perf::options::CommandLine;
 use perf::report::Report;
 
 fn run(fault: Fault, options: &str) -> Result<Report, String> {
-    let broker = Broker::start(fault);
+    let broker = MockBroker::start(fault);
     let line = format!("leveret-perf --quiet --uri {} {options}", broker.uri());
     let options = CommandLine::try_parse_from(line.split_whitespace()).unwrap().options;
     perf::run::run(options)
-        .map(|outcome| Report::of(&outcome))
+        .map(|outcome| Report::from_outcome(&outcome))
         .map_err(|error| format!("{error:#}"))
 }
 
-fn check(fault: Fault, options: &str, found: [u64; 3]) {
+fn assert_verification(fault: Fault, options: &str, expected: [u64; 3]) {
     let report = run(fault, options).unwrap();
     let verify = report.verify.as_ref().unwrap();
-    assert_eq!([verify.lost, verify.duplicated, verify.reordered], found, "{fault:?}");
-    assert_eq!(report.is_good(), found == [0; 3]);
+    assert_eq!([verify.lost, verify.duplicated, verify.reordered], expected, "{fault:?}");
+    assert_eq!(report.is_success(), expected == [0; 3]);
 }
 
 #[test]
-fn an_honest_broker_passes() {
-    check(Fault::None, "--messages 20000 --verify", [0; 3]);
-    check(Fault::None, "--messages 20000 --verify --confirms 100 --ack-every 10", [0; 3]);
-    check(Fault::None, "--messages 300 --verify --size 300000 --confirms 3", [0; 3]);
-    check(
+fn correct_broker_passes_verification() {
+    assert_verification(Fault::None, "--messages 20000 --verify", [0; 3]);
+    assert_verification(
+        Fault::None,
+        "--messages 20000 --verify --confirms 100 --ack-every 10",
+        [0; 3],
+    );
+    assert_verification(Fault::None, "--messages 300 --verify --size 300000 --confirms 3", [0; 3]);
+    assert_verification(
         Fault::None,
         "--messages 20000 --verify --publishers 3 --consumers 3 --queues 3 --confirms 7 --batch 2",
         [0; 3],
@@ -49,34 +53,34 @@ fn counts_and_confirms_are_reported() {
 }
 
 #[test]
-fn broken_promises_are_found() {
-    check(Fault::Lose, "--messages 1000 --verify --stall 0.3", [1, 0, 0]);
-    check(Fault::Double, "--messages 1000 --verify", [0, 1, 0]);
-    check(Fault::Swap, "--messages 1000 --verify --batch 10", [0, 0, 1]);
+fn detects_loss_duplication_and_reordering() {
+    assert_verification(Fault::Lose, "--messages 1000 --verify --stall 0.3", [1, 0, 0]);
+    assert_verification(Fault::Duplicate, "--messages 1000 --verify", [0, 1, 0]);
+    assert_verification(Fault::Reorder, "--messages 1000 --verify --batch 10", [0, 0, 1]);
 }
 
 #[test]
-fn without_confirms_nothing_is_promised() {
+fn unconfirmed_message_is_not_counted_as_lost() {
     let options = "--messages 1000 --verify --confirms 1000 --stall 0.3";
     let report = run(Fault::NoConfirm, options).unwrap();
     assert_eq!(report.confirms.as_ref().unwrap().unconfirmed, 1);
     assert_eq!(report.verify.as_ref().unwrap().lost, 0);
-    assert!(!report.is_good());
+    assert!(!report.is_success());
 }
 
 #[test]
-fn what_cannot_be_written_is_no_success() {
-    // more than sockets hold
+fn unwritten_messages_fail_the_run() {
+    // The messages exceed the socket buffers.
     let options = "--consumers 0 --messages 2 --size 30000000 --stall 0.3";
-    let report = run(Fault::Deaf, options).unwrap();
-    assert!(report.published < 2 && report.stalled && !report.is_good(), "{report}");
-    // only what was written can be unconfirmed
-    let report = run(Fault::Deaf, &format!("{options} --confirms 2")).unwrap();
+    let report = run(Fault::StopReading, options).unwrap();
+    assert!(report.published < 2 && report.stalled && !report.is_success(), "{report}");
+    // Only written messages count as unconfirmed.
+    let report = run(Fault::StopReading, &format!("{options} --confirms 2")).unwrap();
     assert_eq!(report.confirms.unwrap().unconfirmed, report.published);
 }
 
 #[test]
-fn errors_of_the_broker_end_the_run() {
+fn broker_errors_end_the_run() {
     let error = run(Fault::Close, "--messages 1000 --verify").unwrap_err();
     assert_eq!(error, "publisher 1: the broker closed the connection: 541 INTERNAL_ERROR - fake");
     let error = run(Fault::WrongConfirm, "--messages 10 --confirms 5").unwrap_err();
@@ -84,7 +88,7 @@ fn errors_of_the_broker_end_the_run() {
 }
 
 #[test]
-fn a_missing_broker_is_an_error() {
+fn unreachable_broker_is_an_error() {
     let line = "leveret-perf --uri amqp://127.0.0.1:1 --messages 1";
     let options = CommandLine::try_parse_from(line.split(' ')).unwrap().options;
     let error = perf::run::run(options).unwrap_err();

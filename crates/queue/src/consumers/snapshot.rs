@@ -1,252 +1,259 @@
-//! The consumers as bytes.
+//! Snapshot encoding of consumers.
 //!
 //! ```text
-//!  subscriptions ever · number of consumers · for each, in the order of ids:
-//!      id · flags, terms · joined · unsent · held since · number held, runs · number overdue, names
-//!      standing credit and its state, if the consumer has any
-//!  number of priorities · for each, highest first: number in the rotation, ids in their order
-//!  active, if there is one (a flag, and whether it is draining)
+//!  next join order · consumer count · per consumer, by ID:
+//!      ID · flags, subscription · join order · unsent bytes · unsettled since
+//!      unsettled count, runs · overdue count, sequence numbers
+//!      standing credit and its state, if any
+//!  priority count · per priority, highest first: rotation length, IDs in rotation order
+//!  flags (active, draining) · ID of the active consumer, if any
 //! ```
 //!
-//! Slots and what can be counted again are left out. Grants are left out because there are none
-//! between commands.
+//! Slots and derived counters are omitted, as are grants, which are 0 between commands.
 
 use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
 
-use super::{Consumer, Consumers, Single};
+use super::{Consumer, Consumers, SingleActivePolicy};
 use crate::command::Subscription;
 use crate::credit::Credit;
-use crate::malformed::Malformed;
+use crate::error::DecodeError;
 use crate::message::NEVER;
-use crate::reader::{self, Reader};
-use crate::runs;
+use crate::run_length;
 use crate::unsettled::Unsettled;
+use crate::varint::{self, Reader};
 
-const GRANTED: u8 = 1;
+const REQUIRES_GRANTS: u8 = 1;
 const NO_ACK: u8 = 1 << 1;
 const EXCLUSIVE: u8 = 1 << 2;
 const CANCELLED: u8 = 1 << 3;
-const DEMANDED: u8 = 1 << 4;
+const DEMAND_SENT: u8 = 1 << 4;
 const TIMEOUT: u8 = 1 << 5;
-const HOLDS: u8 = 1 << 6;
+const UNSETTLED_SINCE: u8 = 1 << 6;
 const CREDIT: u8 = 1 << 7;
 
 const ACTIVE: u8 = 1;
 const DRAINING: u8 = 1 << 1;
 
-/// A window and the delivery that fills it are less.
-const UNSENT_MAX: u64 = 1 << 34;
+/// Exceeds the largest window plus the largest delivery.
+const MAX_UNSENT_BYTES: u64 = 1 << 34;
 
 impl Consumers {
-    /// Writes all.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        reader::put(out, self.joined);
-        reader::put_len(out, self.by_id.len());
+        varint::put(out, self.next_join_order);
+        varint::put_len(out, self.by_id.len());
         for consumer in self.iter() {
             consumer.encode(out);
         }
-        reader::put_len(out, self.groups.len());
+        varint::put_len(out, self.groups.len());
         for group in &self.groups {
-            reader::put_len(out, group.ring.len());
+            varint::put_len(out, group.ring.len());
             for slot in &group.ring {
-                reader::put(out, self.at(*slot).terms.consumer.0);
+                varint::put(out, self.at(*slot).subscription.consumer.0);
             }
         }
         match self.active() {
             Some(active) => {
                 out.push(if self.draining { ACTIVE | DRAINING } else { ACTIVE });
-                reader::put(out, active.0);
+                varint::put(out, active.0);
             }
             None => out.push(0),
         }
     }
 
-    /// Reads what [`Consumers::encode`] wrote. They hold `unsettled` messages or fewer.
+    /// Decodes consumers that hold at most `max_unsettled` messages in total.
     pub(crate) fn decode(
-        single: Option<Single>,
-        mut unsettled: u64,
+        single_active: Option<SingleActivePolicy>,
+        mut max_unsettled: u64,
         reader: &mut Reader<'_>,
-    ) -> Result<Self, Malformed> {
-        let mut consumers = Self { single, ..Self::default() };
-        let joined: u64 = reader.take()?;
-        if joined > u64::from(u32::MAX) << 16 {
-            return Err(Malformed::Value("there were too many subscriptions"));
+    ) -> Result<Self, DecodeError> {
+        let mut consumers = Self { single_active, ..Self::default() };
+        let next_join_order: u64 = reader.take()?;
+        if next_join_order > u64::from(u32::MAX) << 16 {
+            return Err(DecodeError::Value("subscription counter out of range"));
         }
         let mut last = None;
         for _ in 0..reader.take()? {
-            let consumer = Consumer::decode(unsettled, reader)?;
-            unsettled -= consumer.assigned() as u64;
-            if last >= Some(consumer.terms.consumer) || consumer.joined >= joined {
-                return Err(Malformed::Value("consumers are not in order"));
+            let consumer = Consumer::decode(max_unsettled, reader)?;
+            max_unsettled -= consumer.assigned_count() as u64;
+            if last >= Some(consumer.subscription.consumer)
+                || consumer.join_order >= next_join_order
+            {
+                return Err(DecodeError::Value("consumers are not in order"));
             }
-            last = Some(consumer.terms.consumer);
-            consumers.put_back(consumer);
+            last = Some(consumer.subscription.consumer);
+            consumers.restore(consumer);
         }
-        consumers.joined = joined;
+        consumers.next_join_order = next_join_order;
         if reader.take()? != consumers.groups.len() as u64 {
-            return Err(Malformed::Value("there are more or fewer priorities than there are"));
+            return Err(DecodeError::Value("priority group count does not match the consumers"));
         }
-        for place in 0..consumers.groups.len() {
+        for index in 0..consumers.groups.len() {
             for _ in 0..reader.take()? {
                 let slot = consumers.find(ConsumerId(reader.take()?));
-                let slot = slot.ok_or(Malformed::Value("nobody's turn"))?;
-                let priority = consumers.groups[place].priority;
+                let slot = slot.ok_or(DecodeError::Value("unknown consumer in the rotation"))?;
+                let priority = consumers.groups[index].priority;
                 let consumer = consumers.at_mut(slot);
-                if consumer.in_rotation || consumer.terms.priority != priority {
-                    return Err(Malformed::Value("a consumer has two turns"));
+                if consumer.in_rotation || consumer.subscription.priority != priority {
+                    return Err(DecodeError::Value(
+                        "duplicate or misplaced consumer in the rotation",
+                    ));
                 }
                 consumer.in_rotation = true;
-                consumers.groups[place].ring.push_back(slot);
+                consumers.groups[index].ring.push_back(slot);
             }
         }
         let flags = reader.flags(ACTIVE | DRAINING)?;
         if flags & ACTIVE != 0 {
             let slot = consumers.find(ConsumerId(reader.take()?));
-            let active = slot.filter(|slot| single.is_some() && consumers.is_eligible(*slot));
-            consumers.active = Some(active.ok_or(Malformed::Value("the active one may not be"))?);
+            let active =
+                slot.filter(|slot| single_active.is_some() && consumers.is_eligible(*slot));
+            consumers.active =
+                Some(active.ok_or(DecodeError::Value("invalid single active consumer"))?);
             consumers.draining = flags & DRAINING != 0;
         } else if flags != 0 {
-            return Err(Malformed::Flags(flags));
+            return Err(DecodeError::Flags(flags));
         }
-        let turns = |slot| consumers.at(slot).in_rotation == consumers.is_able(slot);
-        if !consumers.slots().all(turns) {
-            return Err(Malformed::Value("turns are not with those who are able"));
+        let is_consistent = |slot| consumers.at(slot).in_rotation == consumers.can_receive(slot);
+        if !consumers.slots().all(is_consistent) {
+            return Err(DecodeError::Value("rotation does not match the consumer states"));
         }
         Ok(consumers)
     }
 
-    fn put_back(&mut self, consumer: Consumer) {
-        let (cancelled, demanded) = (consumer.cancelled, consumer.demanded);
-        let slot = self.insert(consumer.terms);
-        *self.at_mut(slot) = Consumer { cancelled: false, demanded: false, ..consumer };
+    fn restore(&mut self, consumer: Consumer) {
+        let (cancelled, demand_sent) = (consumer.cancelled, consumer.demand_sent);
+        let slot = self.insert(consumer.subscription);
+        *self.at_mut(slot) = Consumer { cancelled: false, demand_sent: false, ..consumer };
         if cancelled {
             self.cancel(slot);
-        } else if demanded {
-            self.undemanded -= 1;
+        } else if demand_sent {
+            self.awaiting_demand -= 1;
         }
-        self.at_mut(slot).demanded = demanded;
+        self.at_mut(slot).demand_sent = demand_sent;
     }
 }
 
 impl Consumer {
     fn encode(&self, out: &mut Vec<u8>) {
-        let terms = &self.terms;
+        let subscription = &self.subscription;
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        reader::put(out, terms.consumer.0);
+        varint::put(out, subscription.consumer.0);
         out.push(
-            flag(terms.granted, GRANTED)
-                | flag(terms.no_ack, NO_ACK)
-                | flag(terms.exclusive, EXCLUSIVE)
+            flag(subscription.requires_grants, REQUIRES_GRANTS)
+                | flag(subscription.no_ack, NO_ACK)
+                | flag(subscription.exclusive, EXCLUSIVE)
                 | flag(self.cancelled, CANCELLED)
-                | flag(self.demanded, DEMANDED)
-                | flag(terms.timeout.is_some(), TIMEOUT)
-                | flag(terms.credit_bytes > 0, CREDIT)
-                | flag(self.holds_since != NEVER, HOLDS),
+                | flag(self.demand_sent, DEMAND_SENT)
+                | flag(subscription.timeout.is_some(), TIMEOUT)
+                | flag(subscription.credit_bytes > 0, CREDIT)
+                | flag(self.unsettled_since != NEVER, UNSETTLED_SINCE),
         );
-        reader::put(out, terms.prefetch.into());
-        reader::put_signed(out, terms.priority.into());
-        reader::put(out, terms.window_bytes.into());
-        if let Some(timeout) = terms.timeout {
-            reader::put(out, timeout.0);
+        varint::put(out, subscription.prefetch.into());
+        varint::put_signed(out, subscription.priority.into());
+        varint::put(out, subscription.window_bytes.into());
+        if let Some(timeout) = subscription.timeout {
+            varint::put(out, timeout.0);
         }
-        reader::put(out, self.joined);
-        reader::put(out, self.unsent);
-        if self.holds_since != NEVER {
-            reader::put(out, self.holds_since.0);
+        varint::put(out, self.join_order);
+        varint::put(out, self.unsent_bytes);
+        if self.unsettled_since != NEVER {
+            varint::put(out, self.unsettled_since.0);
         }
-        self.held.encode(out);
-        reader::put_len(out, self.overdue.len());
-        let mut before = 0;
+        self.unsettled.encode(out);
+        varint::put_len(out, self.overdue.len());
+        let mut previous = 0;
         for seq in &self.overdue {
-            reader::put_from(out, before, seq.0);
-            before = seq.0;
+            varint::put_delta(out, previous, seq.0);
+            previous = seq.0;
         }
-        if terms.credit_bytes > 0 {
-            reader::put(out, terms.credit_bytes.into());
+        if subscription.credit_bytes > 0 {
+            varint::put(out, subscription.credit_bytes.into());
             self.credit.encode(out);
         }
     }
 
-    fn decode(unsettled: u64, reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+    fn decode(max_unsettled: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let consumer = ConsumerId(reader.take()?);
         let flags = reader.byte()?;
         let has = |flag| flags & flag != 0;
-        let mut terms = Subscription {
+        let mut subscription = Subscription {
             consumer,
-            granted: has(GRANTED),
+            requires_grants: has(REQUIRES_GRANTS),
             no_ack: has(NO_ACK),
             exclusive: has(EXCLUSIVE),
-            prefetch: reader.small()?,
+            prefetch: reader.take_as()?,
             priority: i32::try_from(reader.signed()?)
-                .map_err(|_| Malformed::Value("a priority is too large"))?,
-            window_bytes: reader.small()?,
+                .map_err(|_| DecodeError::Value("consumer priority out of range"))?,
+            window_bytes: reader.take_as()?,
             credit_bytes: 0,
             timeout: has(TIMEOUT).then(|| reader.millis()).transpose()?,
         };
-        let joined = reader.take()?;
-        let unsent = reader.take()?;
-        let holds_since = if has(HOLDS) { reader.timestamp()? } else { NEVER };
-        let held = Unsettled::decode(unsettled, reader)?;
+        let join_order = reader.take()?;
+        let unsent_bytes = reader.take()?;
+        let unsettled_since = if has(UNSETTLED_SINCE) { reader.timestamp()? } else { NEVER };
+        let unsettled = Unsettled::decode(max_unsettled, reader)?;
         let mut overdue = BTreeSet::new();
-        let mut before = 0;
+        let mut previous = 0;
         for _ in 0..reader.take()? {
-            before = reader.take_from(before)?;
-            overdue.insert(Seq(before));
+            previous = reader.take_delta(previous)?;
+            overdue.insert(Seq(previous));
         }
         let cancelled = has(CANCELLED);
         let mut credit = Credit::default();
         if has(CREDIT) {
-            terms.credit_bytes = reader.small::<u32>()?.max(1);
-            credit = Credit::decode(unsettled - held.len() as u64, reader)?;
+            subscription.credit_bytes = reader.take_as::<u32>()?.max(1);
+            credit = Credit::decode(max_unsettled - unsettled.len() as u64, reader)?;
         }
-        if unsent > UNSENT_MAX {
-            return Err(Malformed::Value("a consumer is sent more than its window"));
+        if unsent_bytes > MAX_UNSENT_BYTES {
+            return Err(DecodeError::Value("unsent bytes of a consumer out of range"));
         }
-        if cancelled && (held.is_empty() || !overdue.is_empty()) {
-            return Err(Malformed::Value("a cancelled consumer is here without a reason"));
+        if cancelled && (unsettled.is_empty() || !overdue.is_empty()) {
+            return Err(DecodeError::Value(
+                "cancelled consumer has overdue or no unsettled messages",
+            ));
         }
-        if has(DEMANDED) && (terms.no_ack || !terms.granted) {
-            return Err(Malformed::Value("a consumer without grants is asked for some"));
+        if has(DEMAND_SENT) && (subscription.no_ack || !subscription.requires_grants) {
+            return Err(DecodeError::Value("demand flag on a consumer that requires no grants"));
         }
         Ok(Self {
-            terms,
-            joined,
-            held,
+            subscription,
+            join_order,
+            unsettled,
             grant: 0,
-            demanded: has(DEMANDED),
-            unsent,
+            demand_sent: has(DEMAND_SENT),
+            unsent_bytes,
             credit,
             cancelled,
             overdue,
-            holds_since,
+            unsettled_since,
             in_rotation: false,
         })
     }
 }
 
 impl Unsettled {
-    /// Writes all, in the order of delivery.
+    /// Encodes the messages in delivery order.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        reader::put_len(out, self.len());
-        runs::put(out, 0, self.deliveries());
+        varint::put_len(out, self.len());
+        run_length::encode(out, 0, self.deliveries());
     }
 
-    /// Reads what [`Unsettled::encode`] wrote, if it is not more than `most`.
-    pub(crate) fn decode(most: u64, reader: &mut Reader<'_>) -> Result<Self, Malformed> {
+    /// Decodes at most `max_count` messages, failing if there are more.
+    pub(crate) fn decode(max_count: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let count = reader.take()?;
-        if count > most {
-            return Err(Malformed::Value("more is held than is unsettled"));
+        if count > max_count {
+            return Err(DecodeError::Value("holder exceeds the total unsettled count"));
         }
-        let mut held = Self::default();
-        runs::take(reader, 0, count, |(message, since)| {
-            if since == NEVER || held.find(message.seq).is_some() {
-                return Err(Malformed::Value("a message is held twice"));
+        let mut unsettled = Self::default();
+        run_length::decode(reader, 0, count, |(message, delivered_at)| {
+            if delivered_at == NEVER || unsettled.find(message.seq).is_some() {
+                return Err(DecodeError::Value("duplicate or invalid unsettled message"));
             }
-            held.insert(message, since);
+            unsettled.insert(message, delivered_at);
             Ok(())
         })?;
-        Ok(held)
+        Ok(unsettled)
     }
 }

@@ -1,4 +1,4 @@
-//! When messages arrived and when they were delivered, for monitoring.
+//! Arrival and delivery times, for monitoring.
 
 use model::id::Seq;
 use model::time::Timestamp;
@@ -12,8 +12,8 @@ impl Queue {
     #[inline]
     pub fn record_arrival(&mut self, seq: Seq, at: Timestamp) {
         if self.arrivals.needs_mark(at) {
-            let dead = self.deaths().next().map(|(seq, _)| seq);
-            let oldest = self.oldest().into_iter().chain(dead).min().unwrap_or(seq);
+            let oldest_dead_letter = self.dead_letters().next().map(|(seq, _)| seq);
+            let oldest = self.oldest().into_iter().chain(oldest_dead_letter).min().unwrap_or(seq);
             self.arrivals.mark(seq, at, oldest);
         }
     }
@@ -36,6 +36,6 @@ impl Queue {
     }
 
     fn holders(&self) -> impl Iterator<Item = &Unsettled> {
-        self.consumers.iter().map(|consumer| &consumer.held).chain([&self.got])
+        self.consumers.iter().map(|consumer| &consumer.unsettled).chain([&self.unsettled_gets])
     }
 }

@@ -4,7 +4,7 @@ use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
 
 use super::Queue;
-use crate::consumers::Slot;
+use crate::consumers::ConsumerSlot;
 use crate::effect::Effect;
 use crate::message::Message;
 
@@ -12,8 +12,8 @@ use crate::message::Message;
 const SHORT_TTL: Millis = Millis(1_000);
 
 impl Queue {
-    /// The size (see [`crate::head::Head::size`]) of the message that `basic.get` would return
-    /// now; 0 if there is none. Like a command, it may expire messages.
+    /// The size (see [`crate::meta::MessageMeta::size`]) of the message that `basic.get` would
+    /// return now, or 0 if there is none. Like a command, this call may expire messages.
     pub fn next_size(&mut self, now: Timestamp, effects: &mut Vec<Effect>) -> u64 {
         self.catch_up(now, effects);
         self.ready.nth(0).map_or(0, |message| message.size())
@@ -30,32 +30,32 @@ impl Queue {
     pub(super) fn assign(
         &mut self,
         now: Timestamp,
-        slot: Slot,
+        slot: ConsumerSlot,
         message: Message,
         effects: &mut Vec<Effect>,
     ) {
         let consumer = self.consumers.at_mut(slot);
-        if consumer.terms.granted && !consumer.terms.no_ack {
+        if consumer.subscription.requires_grants && !consumer.subscription.no_ack {
             consumer.grant -= 1;
         }
         if consumer.credit.waiting().is_empty() {
-            if consumer.unsent == 0 {
+            if consumer.unsent_bytes == 0 {
                 consumer.credit.progress_at = now;
             }
             if consumer.has_credit_for(&message) {
                 return self.deliver(now, slot, message, effects);
             }
         }
-        if let Some(timeout) = consumer.terms.timeout.or(self.settings.consumer_timeout) {
+        if let Some(timeout) = consumer.subscription.timeout.or(self.settings.consumer_timeout) {
             self.next_timeout = self.next_timeout.min(now + timeout);
         }
-        self.unsettled += 1;
+        self.unsettled_count += 1;
         self.unsettled_bytes += u64::from(message.bytes);
         consumer.credit.push(message);
         self.deliver_waiting(now, slot, None, effects);
     }
 
-    pub(super) fn credit(
+    pub(super) fn grant_credit(
         &mut self,
         now: Timestamp,
         consumer: ConsumerId,
@@ -71,7 +71,7 @@ impl Queue {
     pub(super) fn deliver_waiting(
         &mut self,
         now: Timestamp,
-        slot: Slot,
+        slot: ConsumerSlot,
         granted: Option<Seq>,
         effects: &mut Vec<Effect>,
     ) {
@@ -80,39 +80,40 @@ impl Queue {
             let Some(&message) = consumer.credit.waiting().front() else { return };
             let is_granted = consumer.credit.request.is_some_and(|(last, _)| granted == Some(last));
             if !is_granted && !consumer.has_credit_for(&message) {
-                let (batch, id) = (consumer.terms.window_bytes.into(), consumer.terms.consumer);
-                if let Some((last, bytes)) = consumer.credit.open_request(batch) {
+                let (batch_bytes, id) =
+                    (consumer.subscription.window_bytes.into(), consumer.subscription.consumer);
+                if let Some((last, bytes)) = consumer.credit.open_request(batch_bytes) {
                     effects.push(Effect::CreditRequest { consumer: id, last, bytes });
                 }
                 return;
             }
             consumer.credit.pop();
-            self.no_longer_held(&message);
+            self.untrack_unsettled(&message);
             self.deliver(now, slot, message, effects);
         }
     }
 
-    /// Returns a consumer's waiting messages to their places. The client never saw them, so they
-    /// have not failed. They are flagged as redelivered because another consumer may already have
-    /// received younger messages.
-    pub(super) fn unassign(&mut self, slot: Slot) {
+    /// Requeues the messages that wait for a consumer's credit at their original positions. The
+    /// client never saw them, so they do not count as failed. They are flagged as redelivered
+    /// because another consumer may already have received newer messages.
+    pub(super) fn unassign(&mut self, slot: ConsumerSlot) {
         while let Some(message) = self.consumers.at_mut(slot).credit.pop() {
-            self.no_longer_held(&message);
-            self.ready.put_in_place(Message { delivered: true, ..message });
+            self.untrack_unsettled(&message);
+            self.ready.requeue_in_place(Message { delivered: true, ..message });
         }
     }
 
-    /// Keeps a full window from causing drops. If `arrival` has a short TTL or exceeds a length
-    /// limit, ready messages go to reading consumers beyond their windows. Returns a consumer for
-    /// `arrival` itself if it still needs one.
+    /// Prevents drops caused by a briefly full window. If `incoming` has a short TTL or exceeds a
+    /// length limit, ready messages are assigned beyond the windows of consumers that are still
+    /// reading. Returns a consumer for `incoming` itself if it still needs one.
     pub(super) fn absorb_burst(
         &mut self,
         now: Timestamp,
-        arrival: &Message,
+        incoming: &Message,
         effects: &mut Vec<Effect>,
-    ) -> Option<Slot> {
+    ) -> Option<ConsumerSlot> {
         while self.consumers.next().is_none()
-            && (arrival.expires_at <= now + SHORT_TTL || self.is_over(Some(arrival)))
+            && (incoming.expires_at <= now + SHORT_TTL || self.exceeds_limits(Some(incoming)))
         {
             let slot = self.consumers.next_for_burst(now)?;
             let Some(message) = self.ready.pop() else { return Some(slot) };

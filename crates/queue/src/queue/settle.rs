@@ -1,17 +1,17 @@
-//! What becomes of messages that consumers hold: settled, taken back, timed out.
+//! Settlement, requeueing and consumer timeouts.
 
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
 use super::{Queue, release};
 use crate::command::{Detach, Outcome};
-use crate::consumers::Slot;
-use crate::effect::{Effect, Reason};
+use crate::consumers::ConsumerSlot;
+use crate::effect::{DeadLetterReason, Effect};
 use crate::message::{Message, NEVER};
-use crate::settings::Style;
+use crate::settings::QueueType;
 
 impl Queue {
-    #[expect(clippy::too_many_arguments, reason = "they are the fields of one command")]
+    #[expect(clippy::too_many_arguments, reason = "mirrors the fields of Command::Settle")]
     pub(super) fn settle(
         &mut self,
         now: Timestamp,
@@ -22,183 +22,188 @@ impl Queue {
         more: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let before = self.unsettled;
+        let unsettled_before = self.unsettled_count;
         let slot = match consumer {
             Some(id) => match self.consumers.find(id) {
                 Some(slot) => Some(slot),
-                None => return self.settled(now, more, effects),
+                None => return self.finish_settlement(now, more, effects),
             },
             None => None,
         };
-        let held = match slot {
-            Some(slot) => &mut self.consumers.at_mut(slot).held,
-            None => &mut self.got,
+        let unsettled = match slot {
+            Some(slot) => &mut self.consumers.at_mut(slot).unsettled,
+            None => &mut self.unsettled_gets,
         };
         if outcome == Outcome::Accept {
             let (mut messages, mut bytes) = (0, 0);
-            held.take(first, last, |message| {
+            unsettled.take(first, last, |message| {
                 messages += 1;
                 bytes += u64::from(message.bytes);
                 release(effects, message.seq);
             });
-            self.unsettled -= messages;
+            self.unsettled_count -= messages;
             self.unsettled_bytes -= bytes;
         } else {
-            let mut returning = std::mem::take(&mut self.returning);
-            held.take(first, last, |message| returning.push(*message));
+            let mut requeued = std::mem::take(&mut self.requeue_buffer);
+            unsettled.take(first, last, |message| requeued.push(*message));
             let failed = matches!(outcome, Outcome::Retry | Outcome::Lost);
-            for message in returning.drain(..) {
-                self.no_longer_held(&message);
+            for message in requeued.drain(..) {
+                self.untrack_unsettled(&message);
                 if outcome == Outcome::Discard {
-                    self.drop(message, Reason::Rejected, effects);
+                    self.discard(message, DeadLetterReason::Rejected, effects);
                 } else {
-                    self.take_back(now, message, failed, effects);
+                    self.requeue(now, message, failed, effects);
                 }
             }
-            self.returning = returning;
+            self.requeue_buffer = requeued;
         }
         match slot {
-            Some(slot) => self.relieved(now, slot, first, last, effects),
-            None if self.settings.style == Style::Quorum && self.unsettled < before => {
-                self.used(now);
+            Some(slot) => self.on_consumer_settled(now, slot, first, last, effects),
+            None if self.settings.queue_type == QueueType::Quorum
+                && self.unsettled_count < unsettled_before =>
+            {
+                self.mark_used(now);
             }
             None => {}
         }
-        self.settled(now, more, effects);
+        self.finish_settlement(now, more, effects);
     }
 
     /// Requeues everything that the consumers in `slots` hold, and the gets of `detach`. Each
     /// holder's messages keep their delivery order; holders are merged oldest message first.
-    pub(super) fn take_back_all(
+    pub(super) fn requeue_detached(
         &mut self,
         now: Timestamp,
-        slots: &[Slot],
+        slots: &[ConsumerSlot],
         detach: &Detach,
         effects: &mut Vec<Effect>,
     ) {
-        let mut returning = Vec::new();
+        let mut requeued = Vec::new();
         for &slot in slots {
             let consumer = self.consumers.at_mut(slot);
-            returning.extend(with_merge_keys(std::mem::take(&mut consumer.held).deliveries()));
-            consumer.holds_since = NEVER;
+            requeued.extend(with_merge_keys(std::mem::take(&mut consumer.unsettled).deliveries()));
+            consumer.unsettled_since = NEVER;
         }
         if !detach.gets.is_empty() {
-            let gets = self.got.deliveries().filter(|(got, _)| detach.gets.contains(&got.seq));
-            returning.extend(with_merge_keys(gets));
+            let gets = self
+                .unsettled_gets
+                .deliveries()
+                .filter(|(message, _)| detach.gets.contains(&message.seq));
+            requeued.extend(with_merge_keys(gets));
             for &seq in &detach.gets {
-                self.got.take(seq, seq, |_| {});
+                self.unsettled_gets.take(seq, seq, |_| {});
             }
         }
-        if returning.is_empty() {
+        if requeued.is_empty() {
             return;
         }
-        returning.sort_by_key(|(key, _)| *key);
-        for (_, message) in returning {
-            self.no_longer_held(&message);
-            self.take_back(now, message, detach.failed, effects);
+        requeued.sort_by_key(|(key, _)| *key);
+        for (_, message) in requeued {
+            self.untrack_unsettled(&message);
+            self.requeue(now, message, detach.failed, effects);
         }
-        if self.settings.style == Style::Quorum {
-            self.used(now);
+        if self.settings.queue_type == QueueType::Quorum {
+            self.mark_used(now);
             if !detach.failed {
-                self.ready.sort_returned();
+                self.ready.sort_requeued();
             }
         }
     }
 
-    /// Takes from consumers what they have held for too long; with a classic queue, everything.
-    pub(super) fn time_out(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
+    /// Requeues messages that exceeded the consumer timeout. A classic queue requeues all messages
+    /// of an affected consumer.
+    pub(super) fn check_consumer_timeouts(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         if now < self.next_timeout {
             return;
         }
         self.next_timeout = NEVER;
         let mut timed_out = false;
         for slot in self.consumers.slots().collect::<Vec<_>>() {
-            let default = self.settings.consumer_timeout;
+            let default_timeout = self.settings.consumer_timeout;
             let consumer = self.consumers.at_mut(slot);
-            let Some(timeout) = consumer.terms.timeout.or(default) else { continue };
-            if !consumer.terms.no_ack && !consumer.credit.waiting().is_empty() {
+            let Some(timeout) = consumer.subscription.timeout.or(default_timeout) else { continue };
+            if !consumer.subscription.no_ack && !consumer.credit.waiting().is_empty() {
                 // A stalled connection never grants credit: the first message times out as if
                 // it had been delivered.
                 let since = consumer.credit.progress_at;
                 if since + timeout > now {
                     self.next_timeout = self.next_timeout.min(since + timeout);
                 } else if let Some(message) = consumer.credit.pop() {
-                    consumer.held.insert(message, since);
-                    consumer.holds_since = consumer.holds_since.min(since);
+                    consumer.unsettled.insert(message, since);
+                    consumer.unsettled_since = consumer.unsettled_since.min(since);
                 }
             }
-            if consumer.held.is_empty() {
+            if consumer.unsettled.is_empty() {
                 continue;
             }
-            if consumer.holds_since + timeout <= now {
-                // It is only a lower bound as long as messages come and go.
-                consumer.holds_since = consumer.held.oldest_since();
+            if consumer.unsettled_since + timeout <= now {
+                // The cached time is only a lower bound, because settlements do not advance it.
+                consumer.unsettled_since = consumer.unsettled.min_delivered_at();
             }
-            if consumer.holds_since + timeout > now {
-                self.next_timeout = self.next_timeout.min(consumer.holds_since + timeout);
+            if consumer.unsettled_since + timeout > now {
+                self.next_timeout = self.next_timeout.min(consumer.unsettled_since + timeout);
                 continue;
             }
             timed_out = true;
-            let late = match self.settings.style {
-                Style::Classic => NEVER,
-                Style::Quorum => Timestamp(now.0.saturating_sub(timeout.0)),
+            let cutoff = match self.settings.queue_type {
+                QueueType::Classic => NEVER,
+                QueueType::Quorum => Timestamp(now.0.saturating_sub(timeout.0)),
             };
-            let late = consumer.held.held_since(late);
+            let overdue = consumer.unsettled.delivered_up_to(cutoff);
             if !consumer.cancelled {
-                consumer.overdue.extend(&late);
+                consumer.overdue.extend(&overdue);
             }
-            let (id, returned) = (consumer.terms.consumer, late.len() as u64);
+            let (id, returned) = (consumer.subscription.consumer, overdue.len() as u64);
             effects.push(Effect::TimedOut { consumer: id, returned });
-            self.take_back_late(now, slot, &late, effects);
+            self.requeue_overdue(now, slot, &overdue, effects);
             self.unassign(slot);
             let consumer = self.consumers.at(slot);
-            if !consumer.held.is_empty() {
-                self.next_timeout = self.next_timeout.min(consumer.holds_since + timeout);
+            if !consumer.unsettled.is_empty() {
+                self.next_timeout = self.next_timeout.min(consumer.unsettled_since + timeout);
             }
-            self.consumers.refresh(slot);
-            self.forget_idle(now, slot);
+            self.consumers.update_rotation(slot);
+            self.remove_if_drained(now, slot);
         }
         if timed_out {
-            self.elect(effects);
+            self.elect_active(effects);
         }
     }
 
-    /// Takes back what a consumer has held for too long.
-    fn take_back_late(
+    fn requeue_overdue(
         &mut self,
         now: Timestamp,
-        slot: Slot,
-        late: &[Seq],
+        slot: ConsumerSlot,
+        overdue: &[Seq],
         effects: &mut Vec<Effect>,
     ) {
-        let failed = self.settings.style == Style::Classic;
-        let mut returning = std::mem::take(&mut self.returning);
+        let failed = self.settings.queue_type == QueueType::Classic;
+        let mut requeued = std::mem::take(&mut self.requeue_buffer);
         let consumer = self.consumers.at_mut(slot);
-        for seq in late {
-            consumer.held.take(*seq, *seq, |message| returning.push(*message));
+        for seq in overdue {
+            consumer.unsettled.take(*seq, *seq, |message| requeued.push(*message));
         }
-        consumer.holds_since = consumer.held.oldest_since();
-        for message in returning.drain(..) {
-            self.no_longer_held(&message);
-            self.take_back(now, message, failed, effects);
+        consumer.unsettled_since = consumer.unsettled.min_delivered_at();
+        for message in requeued.drain(..) {
+            self.untrack_unsettled(&message);
+            self.requeue(now, message, failed, effects);
         }
-        self.returning = returning;
+        self.requeue_buffer = requeued;
     }
 
-    /// Follows up on what a consumer settled: it may be able to take more.
-    fn relieved(
+    /// Updates a consumer after a settlement, which may have unblocked or drained it.
+    fn on_consumer_settled(
         &mut self,
         now: Timestamp,
-        slot: Slot,
+        slot: ConsumerSlot,
         first: Seq,
         last: Seq,
         effects: &mut Vec<Effect>,
     ) {
         let consumer = self.consumers.at_mut(slot);
-        if consumer.held.is_empty() {
-            consumer.holds_since = NEVER;
+        if consumer.unsettled.is_empty() {
+            consumer.unsettled_since = NEVER;
             if consumer.cancelled {
-                return self.forget_idle(now, slot);
+                return self.remove_if_drained(now, slot);
             }
         }
         let mut recovered = false;
@@ -206,27 +211,29 @@ impl Queue {
             consumer.settle_overdue(first, last);
             recovered = consumer.overdue.is_empty();
         }
-        if recovered || self.consumers.awaits_election() {
-            self.elect(effects);
+        if recovered || self.consumers.needs_election() {
+            self.elect_active(effects);
         }
-        self.consumers.refresh(slot);
+        self.consumers.update_rotation(slot);
     }
 
-    fn settled(&mut self, now: Timestamp, more: bool, effects: &mut Vec<Effect>) {
+    fn finish_settlement(&mut self, now: Timestamp, more: bool, effects: &mut Vec<Effect>) {
         if more {
-            self.held_back = true;
-        } else if self.held_back || !self.ready.is_empty() || self.delayed.deadline() <= now {
+            self.dispatch_deferred = true;
+        } else if self.dispatch_deferred || !self.ready.is_empty() || self.delayed.deadline() <= now
+        {
             self.catch_up(now, effects);
         }
     }
 
-    pub(super) fn no_longer_held(&mut self, message: &Message) {
-        self.unsettled -= 1;
+    pub(super) fn untrack_unsettled(&mut self, message: &Message) {
+        self.unsettled_count -= 1;
         self.unsettled_bytes -= u64::from(message.bytes);
     }
 
-    /// Puts a message back, at once or later, unless it `failed` more often than allowed.
-    fn take_back(
+    /// Requeues a message, possibly after a retry delay, or discards it if it exceeds the delivery
+    /// limit.
+    fn requeue(
         &mut self,
         now: Timestamp,
         mut message: Message,
@@ -239,17 +246,17 @@ impl Queue {
             message.delivery_count = message.delivery_count.saturating_add(1);
             if let Some(limit) = self.settings.delivery_limit {
                 if message.delivery_count > limit {
-                    return self.drop(message, Reason::DeliveryLimit, effects);
+                    return self.discard(message, DeadLetterReason::DeliveryLimit, effects);
                 }
-                if self.settings.style == Style::Classic {
-                    effects.push(Effect::Noted { seq: message.seq });
+                if self.settings.queue_type == QueueType::Classic {
+                    effects.push(Effect::MetaChanged { seq: message.seq });
                 }
             }
         }
         let retry = self.settings.delayed_retry;
         match retry.and_then(|retry| retry.delay(failed, message.delivery_count)) {
             Some(delay) => self.delayed.push(message, now + delay),
-            None => self.ready.put_back(message),
+            None => self.ready.requeue(message),
         }
     }
 }

@@ -1,152 +1,160 @@
-//! The whole state as bytes.
+//! Snapshot encoding of a queue.
 //!
 //! ```text
-//!  version · flags · settings · newest, highest delivered, if there are · used at · next timeout
-//!  number unsettled · arrival times · ready messages · delayed ones · consumers
-//!  what was taken by `basic.get` · dead messages that are kept, if there are
+//!  version · flags · settings · [last seq] · [highest delivered] · last used at · [next timeout]
+//!  unsettled count · arrival times · ready messages · delayed messages · consumers
+//!  unsettled `basic.get` messages · [pending dead letters]
 //! ```
 //!
-//! It is exact: a machine that is read goes on just as the one that was written, and writes the
-//! same bytes. What machines with the same history may differ in (where things are in memory, spare
-//! room) is left out, so theirs are equal too.
+//! Fields in brackets are present only if their flag is set.
+//!
+//! A decoded queue behaves exactly like the original and encodes to the same bytes. Memory layout
+//! and spare capacity are omitted, so replicas with the same history produce identical snapshots.
 
 use model::id::Seq;
 
 use super::Queue;
-use crate::arrivals::Arrivals;
+use crate::arrivals::ArrivalIndex;
 use crate::consumers::Consumers;
-use crate::dead::Dead;
-use crate::delayed::Delayed;
-use crate::malformed::Malformed;
+use crate::dead_letters::PendingDeadLetters;
+use crate::delayed::DelayedMessages;
+use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
-use crate::reader::{self, Reader};
-use crate::settings::{Settings, Style};
-use crate::store::Ready;
+use crate::ready::ReadyMessages;
+use crate::settings::{QueueType, Settings};
 use crate::unsettled::Unsettled;
+use crate::varint::{self, Reader};
 
 const VERSION: u8 = 1;
 
-const NEWEST: u8 = 1;
+const LAST_SEQ: u8 = 1;
 const HIGHEST_DELIVERED: u8 = 1 << 1;
-const HELD_BACK: u8 = 1 << 2;
+const DISPATCH_DEFERRED: u8 = 1 << 2;
 const EXPIRED: u8 = 1 << 3;
 const TIMEOUT: u8 = 1 << 4;
-const DEAD: u8 = 1 << 5;
-const KNOWN: u8 = (1 << 6) - 1;
+const DEAD_LETTERS: u8 = 1 << 5;
+const KNOWN_FLAGS: u8 = (1 << 6) - 1;
 
 impl Queue {
-    /// Appends the state to `out`. Machines with the same history write the same bytes, and after
-    /// the same commands so does one that was read from them by [`Queue::decode`].
+    /// Appends a snapshot to `out`. The bytes depend only on the command history, even if the queue
+    /// passed through [`Queue::decode`] in between.
     ///
-    /// A message of a long backlog takes about three bytes, or next to none if it is like the one
-    /// before; one with a deadline or a failed delivery takes some more.
+    /// A message in a long backlog takes about three bytes, or almost none if its metadata equals
+    /// its predecessor's. A TTL or a failed delivery adds a few bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
         out.push(VERSION);
         out.push(
-            flag(self.newest.is_some(), NEWEST)
+            flag(self.last_seq.is_some(), LAST_SEQ)
                 | flag(self.highest_delivered.is_some(), HIGHEST_DELIVERED)
-                | flag(self.held_back, HELD_BACK)
+                | flag(self.dispatch_deferred, DISPATCH_DEFERRED)
                 | flag(self.expired, EXPIRED)
                 | flag(self.next_timeout != NEVER, TIMEOUT)
-                | flag(!self.dead.is_empty(), DEAD),
+                | flag(!self.dead_letters.is_empty(), DEAD_LETTERS),
         );
         let settings = self.settings.encode();
-        reader::put_len(out, settings.len());
+        varint::put_len(out, settings.len());
         out.extend(settings);
-        for seq in [self.newest, self.highest_delivered].into_iter().flatten() {
-            reader::put(out, seq.0);
+        for seq in [self.last_seq, self.highest_delivered].into_iter().flatten() {
+            varint::put(out, seq.0);
         }
-        reader::put(out, self.used_at.0);
+        varint::put(out, self.last_used_at.0);
         if self.next_timeout != NEVER {
-            reader::put(out, self.next_timeout.0);
+            varint::put(out, self.next_timeout.0);
         }
-        reader::put(out, self.unsettled);
+        varint::put(out, self.unsettled_count);
         self.arrivals.encode(out);
         self.ready.encode(out);
         self.delayed.encode(out);
         self.consumers.encode(out);
-        self.got.encode(out);
-        if !self.dead.is_empty() {
-            self.dead.encode(out);
+        self.unsettled_gets.encode(out);
+        if !self.dead_letters.is_empty() {
+            self.dead_letters.encode(out);
         }
     }
 
-    /// Reads what [`Queue::encode`] wrote.
+    /// Decodes a snapshot written by [`Queue::encode`].
     ///
     /// # Errors
-    /// If `bytes` are anything else.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+    /// Returns an error if the snapshot is truncated, inconsistent or of an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let reader = &mut Reader::new(bytes);
         let version = reader.byte()?;
         if version != VERSION {
-            return Err(Malformed::Version(version));
+            return Err(DecodeError::Version(version));
         }
-        let flags = reader.flags(KNOWN)?;
+        let flags = reader.flags(KNOWN_FLAGS)?;
         let has = |flag| flags & flag != 0;
-        let settings_len = reader.small()?;
+        let settings_len = reader.take_as()?;
         let settings = Settings::decode(reader.bytes(settings_len)?)?;
-        if settings != settings.clone().understood() {
-            return Err(Malformed::Value("settings that the style does not know"));
+        if settings != settings.clone().normalize() {
+            return Err(DecodeError::Value("settings are not valid for the queue type"));
         }
-        let newest = has(NEWEST).then(|| reader.take()).transpose()?.map(Seq);
-        if newest == Some(Seq(u64::MAX)) {
-            return Err(Malformed::Value("there is no name for another message"));
+        let last_seq = has(LAST_SEQ).then(|| reader.take()).transpose()?.map(Seq);
+        if last_seq == Some(Seq(u64::MAX)) {
+            return Err(DecodeError::Value("sequence numbers are exhausted"));
         }
         let highest_delivered = has(HIGHEST_DELIVERED).then(|| reader.take()).transpose()?.map(Seq);
-        let used_at = reader.timestamp()?;
+        let last_used_at = reader.timestamp()?;
         let next_timeout = if has(TIMEOUT) { reader.timestamp()? } else { NEVER };
-        let unsettled = reader.take()?;
-        let arrivals = Arrivals::decode(reader)?;
-        let ready = Ready::decode(settings.style, reader)?;
-        let delayed = Delayed::decode(reader)?;
-        let consumers = Consumers::decode(Self::single(&settings), unsettled, reader)?;
-        let got = Unsettled::decode(unsettled, reader)?;
-        let dead = if has(DEAD) { Dead::decode(reader)? } else { Dead::default() };
-        if has(DEAD) && dead.is_empty() {
-            return Err(Malformed::Value("no message is dead"));
+        let unsettled_count = reader.take()?;
+        let arrivals = ArrivalIndex::decode(reader)?;
+        let ready = ReadyMessages::decode(settings.queue_type, reader)?;
+        let delayed = DelayedMessages::decode(reader)?;
+        let consumers =
+            Consumers::decode(Self::single_active_policy(&settings), unsettled_count, reader)?;
+        let unsettled_gets = Unsettled::decode(unsettled_count, reader)?;
+        let dead_letters = if has(DEAD_LETTERS) {
+            PendingDeadLetters::decode(reader)?
+        } else {
+            PendingDeadLetters::default()
+        };
+        if has(DEAD_LETTERS) && dead_letters.is_empty() {
+            return Err(DecodeError::Value("empty dead letter section"));
         }
-        reader.end()?;
+        reader.finish()?;
         let mut queue = Self {
-            newest,
+            last_seq,
             highest_delivered,
-            held_back: has(HELD_BACK),
+            dispatch_deferred: has(DISPATCH_DEFERRED),
             expired: has(EXPIRED),
             next_timeout,
             ready,
             arrivals,
             delayed,
-            dead,
+            dead_letters,
             consumers,
-            got,
-            unsettled,
-            ..Self::new(settings, used_at)
+            unsettled_gets,
+            unsettled_count,
+            ..Self::new(settings, last_used_at)
         };
-        let held = queue.held();
-        if held.len() as u64 != unsettled {
-            return Err(Malformed::Value("more is unsettled than is held"));
+        let unsettled_messages = queue.unsettled_messages();
+        if unsettled_messages.len() as u64 != unsettled_count {
+            return Err(DecodeError::Value("unsettled count does not match the holders"));
         }
-        queue.unsettled_bytes = held.iter().map(|message| u64::from(message.bytes)).sum();
-        if queue.settings.style == Style::Classic && !queue.delayed.is_empty() {
-            return Err(Malformed::Value("a classic queue delays nothing"));
+        queue.unsettled_bytes =
+            unsettled_messages.iter().map(|message| u64::from(message.bytes)).sum();
+        if queue.settings.queue_type == QueueType::Classic && !queue.delayed.is_empty() {
+            return Err(DecodeError::Value("classic queue has delayed messages"));
         }
-        let mut elsewhere = held;
-        elsewhere.extend(queue.delayed.iter());
-        elsewhere.sort_unstable_by_key(|message| message.seq);
-        queue.ready.checks(&elsewhere, newest)?;
+        let mut not_ready = unsettled_messages;
+        not_ready.extend(queue.delayed.iter());
+        not_ready.sort_unstable_by_key(|message| message.seq);
+        queue.ready.validate(&not_ready, last_seq)?;
         let is_live = |seq| {
             queue.ready.find(seq).is_some()
-                || elsewhere.binary_search_by_key(&seq, |message| message.seq).is_ok()
+                || not_ready.binary_search_by_key(&seq, |message| message.seq).is_ok()
         };
-        if queue.deaths().any(|(seq, _)| Some(seq) > newest || is_live(seq)) {
-            return Err(Malformed::Value("a dead letter is also live, or was never enqueued"));
+        if queue.dead_letters().any(|(seq, _)| Some(seq) > last_seq || is_live(seq)) {
+            return Err(DecodeError::Value("a dead letter is also live, or was never enqueued"));
         }
         Ok(queue)
     }
 
-    /// All that is unsettled.
-    fn held(&self) -> Vec<Message> {
-        let holders = self.consumers.iter().map(|consumer| &consumer.held).chain([&self.got]);
+    /// All unsettled messages, including those that wait for credit.
+    fn unsettled_messages(&self) -> Vec<Message> {
+        let holders =
+            self.consumers.iter().map(|consumer| &consumer.unsettled).chain([&self.unsettled_gets]);
         let waiting = self.consumers.iter().flat_map(|consumer| consumer.credit.waiting().iter());
         holders
             .flat_map(Unsettled::deliveries)

@@ -1,15 +1,18 @@
-//! Delayed retry, and the other rules of time that quorum queues have for themselves.
+//! Delayed retry and other timing rules specific to quorum queues.
 
 use model::id::ConsumerId;
 use model::time::{Millis, Timestamp};
 use queue::command::{Command, Outcome, Reply, Subscription};
-use queue::effect::{Effect, Reason};
-use queue::settings::{DelayedRetry, Overflow, Retried, Settings};
+use queue::effect::{DeadLetterReason, Effect};
+use queue::settings::{DelayedRetry, Overflow, RetryType, Settings};
 
-use crate::rig::{Rig, active, classic, dead, deliver, quorum, redeliver, release, terms};
+use crate::fixture::{
+    Fixture, active_changed, classic, dead_lettered, deliver, quorum, redeliver, release,
+    subscription,
+};
 
-fn retry(which: Retried) -> Settings {
-    let delayed_retry = Some(DelayedRetry { which, min: Millis(100), max: Millis(250) });
+fn retry_settings(retry_type: RetryType) -> Settings {
+    let delayed_retry = Some(DelayedRetry { retry_type, min: Millis(100), max: Millis(250) });
     Settings { delayed_retry, ..quorum() }
 }
 
@@ -18,228 +21,249 @@ fn timed_out(consumer: u64, returned: u64) -> Effect {
 }
 
 #[test]
-fn what_failed_waits_the_longer_the_more_often_it_failed() {
-    let mut rig = Rig::new(retry(Retried::Failed));
-    rig.publish();
-    rig.consume_prefetch(1, 1);
+fn retry_delay_grows_with_delivery_count() {
+    let mut fixture = Fixture::new(retry_settings(RetryType::Failed));
+    fixture.publish();
+    fixture.consume_prefetch(1, 1);
     for (count, delay) in [(1, 100), (2, 200), (3, 250), (4, 250)] {
-        assert_eq!(rig.settle(1, 1, Outcome::Retry), []);
-        assert_eq!((rig.counts(), rig.queue.delayed(), rig.queue.delayed_bytes()), ((0, 0), 1, 10));
-        assert_eq!(rig.queue.next_deadline(), Some(Timestamp(rig.now + delay)));
-        assert_eq!(rig.pass(delay - 1), []);
-        assert_eq!(rig.pass(1), [redeliver(1, 1, count)]);
-        assert_eq!((rig.queue.delayed(), rig.queue.delayed_bytes()), (0, 0));
+        assert_eq!(fixture.settle(1, 1, Outcome::Retry), []);
+        assert_eq!(
+            (fixture.counts(), fixture.queue.delayed_count(), fixture.queue.delayed_bytes()),
+            ((0, 0), 1, 10)
+        );
+        assert_eq!(fixture.queue.next_deadline(), Some(Timestamp(fixture.now + delay)));
+        assert_eq!(fixture.advance(delay - 1), []);
+        assert_eq!(fixture.advance(1), [redeliver(1, 1, count)]);
+        assert_eq!((fixture.queue.delayed_count(), fixture.queue.delayed_bytes()), (0, 0));
     }
-    assert_eq!(rig.settle(1, 1, Outcome::Return), [redeliver(1, 1, 4)], "it did not fail");
-    assert_eq!(rig.gone(1), [], "it is lost, which is a failure");
-    assert_eq!(rig.queue.delayed(), 1);
+    assert_eq!(
+        fixture.settle(1, 1, Outcome::Return),
+        [redeliver(1, 1, 4)],
+        "Return is not delayed"
+    );
+    assert_eq!(fixture.disconnect(1), [], "a disconnect counts as a failure");
+    assert_eq!(fixture.queue.delayed_count(), 1);
 }
 
 #[test]
-fn what_did_not_fail_waits_if_told_so() {
-    let mut rig = Rig::new(retry(Retried::Returned));
-    rig.publish();
-    rig.consume(Subscription { prefetch: 1, timeout: Some(Millis(500)), ..terms(1) });
-    assert_eq!(rig.settle(1, 1, Outcome::Retry), [redeliver(1, 1, 1)]);
-    assert_eq!(rig.settle(1, 1, Outcome::Return), []);
-    assert_eq!(rig.pass(100), [redeliver(1, 1, 1)]);
-    assert_eq!(rig.pass(500), [timed_out(1, 1)]);
-    assert_eq!(rig.queue.delayed(), 1);
+fn retry_type_selects_delayed_requeues() {
+    let mut fixture = Fixture::new(retry_settings(RetryType::Returned));
+    fixture.publish();
+    fixture.consume(Subscription { prefetch: 1, timeout: Some(Millis(500)), ..subscription(1) });
+    assert_eq!(fixture.settle(1, 1, Outcome::Retry), [redeliver(1, 1, 1)]);
+    assert_eq!(fixture.settle(1, 1, Outcome::Return), []);
+    assert_eq!(fixture.advance(100), [redeliver(1, 1, 1)]);
+    assert_eq!(fixture.advance(500), [timed_out(1, 1)]);
+    assert_eq!(fixture.queue.delayed_count(), 1);
 
-    let mut rig = Rig::new(retry(Retried::All));
-    rig.publish_many(2);
-    rig.consume_prefetch(1, 2);
-    assert_eq!(rig.settle(1, 2, Outcome::Return), []);
-    assert_eq!(rig.settle(1, 1, Outcome::Retry), []);
-    assert_eq!(rig.pass(100), [redeliver(1, 1, 1), redeliver(1, 2, 0)], "in order of name");
+    let mut fixture = Fixture::new(retry_settings(RetryType::All));
+    fixture.publish_many(2);
+    fixture.consume_prefetch(1, 2);
+    assert_eq!(fixture.settle(1, 2, Outcome::Return), []);
+    assert_eq!(fixture.settle(1, 1, Outcome::Retry), []);
+    assert_eq!(fixture.advance(100), [redeliver(1, 1, 1), redeliver(1, 2, 0)], "in seq order");
 }
 
 #[test]
-fn what_is_due_comes_first_in_the_order_of_time() {
-    let mut rig = Rig::new(retry(Retried::All));
-    rig.publish_many(3);
-    rig.consume_prefetch(1, 3);
-    rig.settle(1, 3, Outcome::Return);
-    rig.now += 1;
-    rig.settle_run(1, 1, 2, Outcome::Return);
-    rig.cancel(1);
-    rig.publish_priority(31);
-    assert_eq!(rig.pass(200), []);
-    assert_eq!(rig.consume(terms(2)).len(), 4);
-    let order: Vec<u64> = rig.queue.holdings(ConsumerId(2)).map(|held| held.seq.0).collect();
+fn due_messages_are_delivered_first_by_due_time() {
+    let mut fixture = Fixture::new(retry_settings(RetryType::All));
+    fixture.publish_many(3);
+    fixture.consume_prefetch(1, 3);
+    fixture.settle(1, 3, Outcome::Return);
+    fixture.now += 1;
+    fixture.settle_range(1, 1, 2, Outcome::Return);
+    fixture.cancel(1);
+    fixture.publish_priority(31);
+    assert_eq!(fixture.advance(200), []);
+    assert_eq!(fixture.consume(subscription(2)).len(), 4);
+    let order: Vec<u64> =
+        fixture.queue.unsettled_deliveries(ConsumerId(2)).map(|delivery| delivery.seq.0).collect();
     assert_eq!(order, [3, 1, 2, 4]);
 }
 
 #[test]
-fn what_is_due_comes_back_even_if_no_tick_came() {
-    let mut rig = Rig::new(retry(Retried::All));
-    rig.publish();
-    rig.consume(terms(1));
-    rig.settle(1, 1, Outcome::Return);
-    rig.now += 100;
-    assert_eq!(rig.publish(), [redeliver(1, 1, 0), deliver(1, 2)]);
-    rig.settle_run(1, 1, 2, Outcome::Return);
-    rig.now += 100;
-    assert_eq!(rig.settle(1, 1, Outcome::Accept), [redeliver(1, 1, 0), redeliver(1, 2, 0)]);
+fn due_messages_are_requeued_without_tick() {
+    let mut fixture = Fixture::new(retry_settings(RetryType::All));
+    fixture.publish();
+    fixture.consume(subscription(1));
+    fixture.settle(1, 1, Outcome::Return);
+    fixture.now += 100;
+    assert_eq!(fixture.publish(), [redeliver(1, 1, 0), deliver(1, 2)]);
+    fixture.settle_range(1, 1, 2, Outcome::Return);
+    fixture.now += 100;
+    assert_eq!(fixture.settle(1, 1, Outcome::Accept), [redeliver(1, 1, 0), redeliver(1, 2, 0)]);
 }
 
 #[test]
-fn too_many_failures_end_a_message_at_once() {
-    let settings = Settings { delivery_limit: Some(1), dead_letter: true, ..retry(Retried::All) };
-    let mut rig = Rig::new(settings);
-    rig.publish();
-    rig.consume(terms(1));
-    assert_eq!(rig.settle(1, 1, Outcome::Retry), []);
-    assert_eq!(rig.pass(100), [redeliver(1, 1, 1)]);
-    assert_eq!(rig.settle(1, 1, Outcome::Retry), [dead(1, Reason::DeliveryLimit)]);
+fn delivery_limit_applies_before_delay() {
+    let settings =
+        Settings { delivery_limit: Some(1), dead_letter: true, ..retry_settings(RetryType::All) };
+    let mut fixture = Fixture::new(settings);
+    fixture.publish();
+    fixture.consume(subscription(1));
+    assert_eq!(fixture.settle(1, 1, Outcome::Retry), []);
+    assert_eq!(fixture.advance(100), [redeliver(1, 1, 1)]);
+    assert_eq!(
+        fixture.settle(1, 1, Outcome::Retry),
+        [dead_lettered(1, DeadLetterReason::DeliveryLimit)]
+    );
 }
 
 #[test]
-fn a_delayed_message_expires_when_it_is_due() {
-    let mut rig = Rig::new(Settings { dead_letter: true, ..retry(Retried::All) });
-    rig.publish_ttl(50);
-    rig.consume(terms(1));
-    rig.settle(1, 1, Outcome::Return);
-    assert_eq!(rig.pass(99), []);
-    assert_eq!(rig.pass(1), [dead(1, Reason::Expired)]);
+fn delayed_message_expires_only_when_due() {
+    let mut fixture =
+        Fixture::new(Settings { dead_letter: true, ..retry_settings(RetryType::All) });
+    fixture.publish_ttl(50);
+    fixture.consume(subscription(1));
+    fixture.settle(1, 1, Outcome::Return);
+    assert_eq!(fixture.advance(99), []);
+    assert_eq!(fixture.advance(1), [dead_lettered(1, DeadLetterReason::Expired)]);
 }
 
 #[test]
-fn delayed_messages_count_for_the_limits() {
-    let limited = |overflow| Settings { max_length: Some(2), overflow, ..retry(Retried::All) };
+fn delayed_messages_count_towards_length_limits() {
+    let limited =
+        |overflow| Settings { max_length: Some(2), overflow, ..retry_settings(RetryType::All) };
     for overflow in [Overflow::DropHead, Overflow::RejectPublish] {
-        let mut rig = Rig::new(limited(overflow));
-        rig.publish_many(2);
-        rig.consume_prefetch(1, 2);
-        rig.settle_run(1, 1, 2, Outcome::Return);
-        rig.cancel(1);
-        let effects = rig.publish();
+        let mut fixture = Fixture::new(limited(overflow));
+        fixture.publish_many(2);
+        fixture.consume_prefetch(1, 2);
+        fixture.settle_range(1, 1, 2, Outcome::Return);
+        fixture.cancel(1);
+        let effects = fixture.publish();
         match overflow {
             Overflow::DropHead => assert_eq!(effects, [release(3, 3)], "nothing else is ready"),
-            _ => assert_eq!((rig.reply, effects), (Reply::Rejected, vec![])),
+            _ => assert_eq!((fixture.reply, effects), (Reply::Rejected, vec![])),
         }
-        assert_eq!((rig.counts(), rig.queue.delayed()), ((0, 0), 2));
-        rig.configure(Settings { max_length: Some(1), ..limited(overflow) });
-        assert_eq!(rig.queue.delayed(), 2, "only what is ready is dropped");
+        assert_eq!((fixture.counts(), fixture.queue.delayed_count()), ((0, 0), 2));
+        fixture.configure(Settings { max_length: Some(1), ..limited(overflow) });
+        assert_eq!(fixture.queue.delayed_count(), 2, "only ready messages are dropped");
     }
-    let mut rig = Rig::new(Settings { max_length_bytes: Some(25), ..retry(Retried::All) });
-    rig.publish_many(2);
-    rig.consume_prefetch(1, 2);
-    rig.settle_run(1, 1, 2, Outcome::Return);
-    rig.cancel(1);
-    assert_eq!(rig.publish(), [release(3, 3)]);
+    let mut fixture =
+        Fixture::new(Settings { max_length_bytes: Some(25), ..retry_settings(RetryType::All) });
+    fixture.publish_many(2);
+    fixture.consume_prefetch(1, 2);
+    fixture.settle_range(1, 1, 2, Outcome::Return);
+    fixture.cancel(1);
+    assert_eq!(fixture.publish(), [release(3, 3)]);
 }
 
 #[test]
-fn purging_removes_delayed_messages_too_and_deleting_counts_them() {
-    let mut rig = Rig::new(retry(Retried::All));
-    rig.publish_many(4);
-    rig.consume_prefetch(1, 2);
-    rig.settle(1, 2, Outcome::Return);
-    rig.cancel(1);
+fn purge_and_delete_include_delayed_messages() {
+    let mut fixture = Fixture::new(retry_settings(RetryType::All));
+    fixture.publish_many(4);
+    fixture.consume_prefetch(1, 2);
+    fixture.settle(1, 2, Outcome::Return);
+    fixture.cancel(1);
     let if_empty = Command::Delete { if_unused: false, if_empty: true };
-    let purged = rig.apply(Command::Purge);
-    let unsettled = rig.queue.unsettled();
-    assert_eq!((rig.reply, unsettled), (Reply::Count(2), 2));
+    let purged = fixture.apply(Command::Purge);
+    let unsettled = fixture.queue.unsettled_count();
+    assert_eq!((fixture.reply, unsettled), (Reply::Count(2), 2));
     assert_eq!(purged, [release(2, 2), release(4, 4)]);
-    rig.settle_run(1, 1, 3, Outcome::Return);
-    rig.apply(if_empty);
-    assert_eq!(rig.reply, Reply::NotEmpty);
-    rig.apply(Command::Delete { if_unused: true, if_empty: false });
-    assert_eq!((rig.reply, rig.queue.delayed()), (Reply::Count(2), 0));
-    assert_eq!(rig.queue.next_deadline(), None);
+    fixture.settle_range(1, 1, 3, Outcome::Return);
+    fixture.apply(if_empty);
+    assert_eq!(fixture.reply, Reply::NotEmpty);
+    fixture.apply(Command::Delete { if_unused: true, if_empty: false });
+    assert_eq!((fixture.reply, fixture.queue.delayed_count()), (Reply::Count(2), 0));
+    assert_eq!(fixture.queue.next_deadline(), None);
 }
 
 #[test]
-fn classic_queues_delay_nothing() {
-    let delayed_retry = retry(Retried::All).delayed_retry;
-    let mut rig = Rig::new(Settings { delayed_retry, ..classic() });
-    rig.publish();
-    rig.consume(terms(1));
-    assert_eq!(rig.settle(1, 1, Outcome::Return), [redeliver(1, 1, 0)]);
+fn classic_queue_ignores_delayed_retry() {
+    let delayed_retry = retry_settings(RetryType::All).delayed_retry;
+    let mut fixture = Fixture::new(Settings { delayed_retry, ..classic() });
+    fixture.publish();
+    fixture.consume(subscription(1));
+    assert_eq!(fixture.settle(1, 1, Outcome::Return), [redeliver(1, 1, 0)]);
 }
 
 #[test]
-fn delays_that_are_turned_off_end_for_new_returns_only() {
-    let mut rig = Rig::new(retry(Retried::All));
-    rig.publish_many(2);
-    rig.consume(terms(1));
-    rig.settle(1, 1, Outcome::Return);
-    rig.configure(quorum());
-    assert_eq!(rig.settle(1, 2, Outcome::Return), [redeliver(1, 2, 0)]);
-    assert_eq!(rig.pass(99), []);
-    assert_eq!(rig.pass(1), [redeliver(1, 1, 0)]);
+fn disabling_delayed_retry_keeps_existing_delays() {
+    let mut fixture = Fixture::new(retry_settings(RetryType::All));
+    fixture.publish_many(2);
+    fixture.consume(subscription(1));
+    fixture.settle(1, 1, Outcome::Return);
+    fixture.configure(quorum());
+    assert_eq!(fixture.settle(1, 2, Outcome::Return), [redeliver(1, 2, 0)]);
+    assert_eq!(fixture.advance(99), []);
+    assert_eq!(fixture.advance(1), [redeliver(1, 1, 0)]);
 }
 
 #[test]
-fn only_what_is_late_leaves_a_consumer_of_a_quorum_queue() {
+fn quorum_timeout_requeues_only_overdue_messages() {
     let settings = Settings { consumer_timeout: Some(Millis(100)), ..quorum() };
-    let mut rig = Rig::new(settings);
-    rig.consume(terms(1));
-    rig.publish();
-    rig.pass(60);
-    rig.publish();
-    assert_eq!(rig.pass(40), [timed_out(1, 1)]);
-    assert_eq!((rig.counts(), rig.queue.held_by(ConsumerId(1))), ((1, 1), 1));
-    assert_eq!(rig.settle(1, 2, Outcome::Accept), [release(2, 2)], "the other one is still its");
-    assert_eq!(rig.publish(), [], "but it gets nothing");
-    assert_eq!(rig.settle(1, 1, Outcome::Accept), [redeliver(1, 1, 0), deliver(1, 3)]);
-    // Late again, one after the other.
-    rig.pass(10);
-    rig.publish();
-    assert_eq!(rig.pass(200), [timed_out(1, 2), timed_out(1, 1)]);
-    assert_eq!(rig.settle_run(1, 1, 3, Outcome::Accept), []);
-    assert_eq!(rig.settle(1, 4, Outcome::Return).len(), 3);
+    let mut fixture = Fixture::new(settings);
+    fixture.consume(subscription(1));
+    fixture.publish();
+    fixture.advance(60);
+    fixture.publish();
+    assert_eq!(fixture.advance(40), [timed_out(1, 1)]);
+    assert_eq!((fixture.counts(), fixture.queue.unsettled_count_for(ConsumerId(1))), ((1, 1), 1));
+    assert_eq!(fixture.settle(1, 2, Outcome::Accept), [release(2, 2)], "message 2 is not overdue");
+    assert_eq!(fixture.publish(), [], "the consumer is still blocked");
+    assert_eq!(fixture.settle(1, 1, Outcome::Accept), [redeliver(1, 1, 0), deliver(1, 3)]);
+    // Deliveries made at different times time out separately.
+    fixture.advance(10);
+    fixture.publish();
+    assert_eq!(fixture.advance(200), [timed_out(1, 2), timed_out(1, 1)]);
+    assert_eq!(fixture.settle_range(1, 1, 3, Outcome::Accept), []);
+    assert_eq!(fixture.settle(1, 4, Outcome::Return).len(), 3);
 }
 
 #[test]
-fn a_single_active_consumer_that_is_late_hands_over_and_may_come_back() {
-    let mut rig = Rig::new(Settings {
+fn timed_out_active_consumer_is_replaced_and_can_resume() {
+    let mut fixture = Fixture::new(Settings {
         single_active_consumer: true,
         consumer_timeout: Some(Millis(100)),
         ..quorum()
     });
-    rig.consume(terms(1));
-    rig.publish();
-    rig.consume(terms(2));
-    assert_eq!(rig.pass(100), [timed_out(1, 1), active(Some(2)), redeliver(2, 1, 0)]);
-    assert_eq!(rig.pass(100), [timed_out(2, 1), active(None)]);
-    assert_eq!(rig.settle(1, 1, Outcome::Accept), [active(Some(1)), redeliver(1, 1, 0)]);
-    assert_eq!(rig.settle(2, 1, Outcome::Accept), [], "the first one stays active");
+    fixture.consume(subscription(1));
+    fixture.publish();
+    fixture.consume(subscription(2));
+    assert_eq!(
+        fixture.advance(100),
+        [timed_out(1, 1), active_changed(Some(2)), redeliver(2, 1, 0)]
+    );
+    assert_eq!(fixture.advance(100), [timed_out(2, 1), active_changed(None)]);
+    assert_eq!(
+        fixture.settle(1, 1, Outcome::Accept),
+        [active_changed(Some(1)), redeliver(1, 1, 0)]
+    );
+    assert_eq!(fixture.settle(2, 1, Outcome::Accept), [], "consumer 1 stays active");
 }
 
 #[test]
-fn a_quorum_queue_does_not_expire_while_something_may_be_settled() {
-    for (settings, waits) in [(quorum(), true), (classic(), false)] {
-        let mut rig = Rig::new(Settings { expires: Some(Millis(1_000)), ..settings });
-        rig.publish_many(2);
-        rig.consume_prefetch(1, 1);
-        rig.cancel(1);
-        if waits {
-            assert_eq!(rig.pass(5_000), []);
-            rig.settle(1, 1, Outcome::Accept);
-            assert_eq!(rig.pass(999), []);
-            assert_eq!(rig.pass(1), [Effect::Expired]);
-            rig.get();
-            assert_eq!(rig.pass(5_000), []);
-            rig.settle_command(None, 2, 2, Outcome::Accept, false);
-            assert_eq!(rig.pass(999), []);
-            assert_eq!(rig.pass(1), [Effect::Expired]);
+fn unsettled_messages_postpone_quorum_queue_expiry() {
+    for (settings, postpones_expiry) in [(quorum(), true), (classic(), false)] {
+        let mut fixture = Fixture::new(Settings { expires: Some(Millis(1_000)), ..settings });
+        fixture.publish_many(2);
+        fixture.consume_prefetch(1, 1);
+        fixture.cancel(1);
+        if postpones_expiry {
+            assert_eq!(fixture.advance(5_000), []);
+            fixture.settle(1, 1, Outcome::Accept);
+            assert_eq!(fixture.advance(999), []);
+            assert_eq!(fixture.advance(1), [Effect::Expired]);
+            fixture.get();
+            assert_eq!(fixture.advance(5_000), []);
+            fixture.settle_command(None, 2, 2, Outcome::Accept, false);
+            assert_eq!(fixture.advance(999), []);
+            assert_eq!(fixture.advance(1), [Effect::Expired]);
         } else {
-            assert_eq!(rig.pass(1_000), [Effect::Expired]);
+            assert_eq!(fixture.advance(1_000), [Effect::Expired]);
         }
     }
 }
 
 #[test]
-fn what_a_lost_node_held_comes_back_without_having_failed() {
-    let mut rig = Rig::new(Settings { delivery_limit: Some(0), ..quorum() });
-    rig.publish_many(2);
-    rig.consume(terms(1));
-    rig.consume(terms(2));
-    // As the driver does it: the consumer ends first, so that nothing goes to it again.
-    assert_eq!(rig.cancel(1), []);
-    let back = [redeliver(2, 1, 0), redeliver(2, 2, 0)];
-    assert_eq!(rig.settle_run(1, 0, u64::MAX, Outcome::Return), back);
-    assert_eq!(rig.queue.consumers(), 1);
+fn node_loss_requeues_without_failure() {
+    let mut fixture = Fixture::new(Settings { delivery_limit: Some(0), ..quorum() });
+    fixture.publish_many(2);
+    fixture.consume(subscription(1));
+    fixture.consume(subscription(2));
+    // Cancel first, so that the messages are not redelivered to the same consumer.
+    assert_eq!(fixture.cancel(1), []);
+    let expected = [redeliver(2, 1, 0), redeliver(2, 2, 0)];
+    assert_eq!(fixture.settle_range(1, 0, u64::MAX, Outcome::Return), expected);
+    assert_eq!(fixture.queue.consumer_count(), 1);
 }

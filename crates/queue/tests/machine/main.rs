@@ -1,14 +1,14 @@
-//! Tests of the queue machine through its public interface.
+//! Tests of the queue state machine through its public API.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod ages;
-mod cases;
 mod credit;
+mod dead_letters;
 mod delays;
-mod kept;
+mod fixture;
 mod model;
-mod random;
+mod proptests;
+mod regressions;
 mod requeue;
-mod rig;
 mod rules;

@@ -1,60 +1,59 @@
-//! The queue again, as plainly as possible: one list of messages, one list of consumers, and every
-//! question answered by looking at all of them.
+//! A naive reference model of the queue: one list of messages, one list of consumers and linear
+//! scans.
 //!
-//! It follows the words of `features.md` rather than the machine's data structures, and says
-//! nothing about speed. What it leaves out: merging of releases.
+//! The model follows the specified behaviour, not the data structures of the state machine. It does
+//! not merge releases or implement byte credit.
 
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
-use queue::command::{Arrival, Command, Detach, Outcome, Reply, Subscription};
-use queue::effect::{Effect, Reason};
-use queue::head::Head;
-use queue::settings::{Overflow, Retried, Settings, Style};
+use queue::command::{Command, Detach, NewMessage, Outcome, Reply, Subscription};
+use queue::effect::{DeadLetterReason, Effect};
+use queue::meta::MessageMeta;
+use queue::settings::{Overflow, QueueType, RetryType, Settings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum MessageState {
     Ready,
-    /// Ready in a quorum queue, having come back: how many came back before it.
-    Returned(u64),
-    /// Back in a quorum queue, and ready then.
+    /// Ready after a requeue to a quorum queue, with its position in requeue order.
+    Requeued(u64),
+    /// Waiting for a delayed retry until the given time.
     Delayed(Timestamp),
-    /// Handed out, to whom and when.
-    Held(Option<ConsumerId>, Timestamp),
+    /// Delivered, with the holder and the delivery time.
+    Unsettled(Option<ConsumerId>, Timestamp),
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Message {
     pub(crate) seq: Seq,
-    pub(crate) head: Head,
-    pub(crate) place: Place,
-    /// Which delivery it was when it was last handed out, and whether not its first.
+    pub(crate) meta: MessageMeta,
+    pub(crate) state: MessageState,
+    /// Ordinal and `redelivered` flag of the latest delivery.
     pub(crate) delivery: (u64, bool),
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Consumer {
-    pub(crate) terms: Subscription,
-    joined: u64,
+    pub(crate) subscription: Subscription,
+    join_order: u64,
     grant: u32,
-    demanded: bool,
-    unsent: u64,
+    demand_sent: bool,
+    unsent_bytes: u64,
     pub(crate) cancelled: bool,
     overdue: Vec<Seq>,
-    /// When it last began to be able, or was served: the lowest is next.
-    turn: Option<u64>,
+    /// Counter value when the consumer was last served or unblocked. The lowest is served next.
+    rotation_order: Option<u64>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Model {
     pub(crate) settings: Settings,
     pub(crate) messages: Vec<Message>,
-    /// What is dead and kept.
-    pub(crate) dead: Vec<Message>,
+    pub(crate) dead_letters: Vec<Message>,
     pub(crate) consumers: Vec<Consumer>,
     pub(crate) active: Option<ConsumerId>,
     draining: bool,
-    pub(crate) held_back: bool,
-    used_at: Timestamp,
+    pub(crate) dispatch_deferred: bool,
+    last_used_at: Timestamp,
     expired: bool,
     counter: u64,
     now: Timestamp,
@@ -63,16 +62,16 @@ pub(crate) struct Model {
 
 impl Model {
     pub(crate) fn new(settings: Settings, now: Timestamp) -> Self {
-        let settings = Self::understood(settings);
+        let settings = Self::normalize(settings);
         Self {
             settings,
             messages: Vec::new(),
-            dead: Vec::new(),
+            dead_letters: Vec::new(),
             consumers: Vec::new(),
             active: None,
             draining: false,
-            held_back: false,
-            used_at: now,
+            dispatch_deferred: false,
+            last_used_at: now,
             expired: false,
             counter: 0,
             now,
@@ -80,60 +79,65 @@ impl Model {
         }
     }
 
-    /// Quorum queues do not know `reject-publish-dlx`, classic ones no delayed retry. At-least-once
-    /// dead-lettering needs a quorum queue with an exchange and `reject-publish`.
-    fn understood(mut settings: Settings) -> Settings {
-        if settings.style == Style::Classic {
+    /// Quorum queues do not support `reject-publish-dlx`, and classic queues do not support delayed
+    /// retry. At-least-once dead-lettering needs a quorum queue with an exchange and
+    /// `reject-publish`.
+    fn normalize(mut settings: Settings) -> Settings {
+        if settings.queue_type == QueueType::Classic {
             settings.delayed_retry = None;
         }
-        if settings.style == Style::Quorum && settings.overflow == Overflow::RejectPublishDlx {
+        if settings.queue_type == QueueType::Quorum
+            && settings.overflow == Overflow::RejectPublishDlx
+        {
             settings.overflow = Overflow::DropHead;
         }
         let refuses = settings.overflow == Overflow::RejectPublish;
-        if settings.style == Style::Classic || !refuses || !settings.dead_letter {
+        if settings.queue_type == QueueType::Classic || !refuses || !settings.dead_letter {
             settings.at_least_once = false;
         }
         settings
     }
 
     pub(crate) fn ready(&self) -> impl Iterator<Item = &Message> {
-        let is_ready = |place| matches!(place, Place::Ready | Place::Returned(_));
-        self.messages.iter().filter(move |message| is_ready(message.place))
+        let is_ready = |state| matches!(state, MessageState::Ready | MessageState::Requeued(_));
+        self.messages.iter().filter(move |message| is_ready(message.state))
     }
 
     pub(crate) fn delayed(&self) -> impl Iterator<Item = &Message> {
-        self.messages.iter().filter(|message| matches!(message.place, Place::Delayed(_)))
+        self.messages.iter().filter(|message| matches!(message.state, MessageState::Delayed(_)))
     }
 
-    pub(crate) fn held(&self) -> impl Iterator<Item = &Message> {
-        self.messages.iter().filter(|message| matches!(message.place, Place::Held(..)))
+    pub(crate) fn unsettled(&self) -> impl Iterator<Item = &Message> {
+        self.messages.iter().filter(|message| matches!(message.state, MessageState::Unsettled(..)))
     }
 
     pub(crate) fn held_by(&self, holder: Option<ConsumerId>) -> impl Iterator<Item = &Message> {
-        let holds = move |place| matches!(place, Place::Held(by, _) if by == holder);
-        self.messages.iter().filter(move |message| holds(message.place))
+        let holds =
+            move |state| matches!(state, MessageState::Unsettled(owner, _) if owner == holder);
+        self.messages.iter().filter(move |message| holds(message.state))
     }
 
-    pub(crate) fn live(&self) -> usize {
+    pub(crate) fn live_count(&self) -> usize {
         self.consumers.iter().filter(|consumer| !consumer.cancelled).count()
     }
 
     fn find(&self, id: ConsumerId) -> Option<usize> {
-        self.consumers.iter().position(|consumer| consumer.terms.consumer == id)
+        self.consumers.iter().position(|consumer| consumer.subscription.consumer == id)
     }
 
-    /// The heads of the levels, best first; what came back to a quorum queue is a level of its own.
+    /// The first message of each level, highest priority first. Requeued messages of a quorum queue
+    /// form a level above all others.
     fn heads(&self) -> Vec<Seq> {
         let mut heads = Vec::new();
-        let returned = |message: &&Message| matches!(message.place, Place::Returned(_));
-        let order = |message: &&Message| match message.place {
-            Place::Returned(order) => order,
+        let is_requeued = |message: &&Message| matches!(message.state, MessageState::Requeued(_));
+        let order = |message: &&Message| match message.state {
+            MessageState::Requeued(order) => order,
             _ => unreachable!(),
         };
-        heads.extend(self.ready().filter(returned).min_by_key(order).map(|message| message.seq));
+        heads.extend(self.ready().filter(is_requeued).min_by_key(order).map(|message| message.seq));
         for priority in (0..=255).rev() {
-            let level = self.ready().filter(|message| !returned(message));
-            let level = level.filter(|message| message.head.priority == priority);
+            let level = self.ready().filter(|message| !is_requeued(message));
+            let level = level.filter(|message| message.meta.priority == priority);
             heads.extend(level.map(|message| message.seq).min());
         }
         heads
@@ -144,15 +148,15 @@ impl Model {
     }
 
     fn remove(&mut self, seq: Seq) -> Message {
-        let place = self.messages.iter().position(|message| message.seq == seq).unwrap();
-        self.messages.remove(place)
+        let index = self.messages.iter().position(|message| message.seq == seq).unwrap();
+        self.messages.remove(index)
     }
 
-    fn drop(&mut self, seq: Seq, reason: Reason) {
+    fn discard(&mut self, seq: Seq, reason: DeadLetterReason) {
         let message = self.remove(seq);
         if self.settings.dead_letter {
-            self.dead.push(Message {
-                head: Head::dead_letter(message.head.bytes, message.head.properties, reason),
+            self.dead_letters.push(Message {
+                meta: MessageMeta::dead_letter(message.meta.bytes, message.meta.properties, reason),
                 ..message
             });
             self.expired = false;
@@ -169,183 +173,188 @@ impl Model {
             let now = self.now;
             let heads = self.heads();
             let expired = heads.into_iter().find(|seq| {
-                self.message(*seq).head.expires_at.is_some_and(|expires_at| expires_at <= now)
+                self.message(*seq).meta.expires_at.is_some_and(|expires_at| expires_at <= now)
             });
             match expired {
-                Some(seq) => self.drop(seq, Reason::Expired),
+                Some(seq) => self.discard(seq, DeadLetterReason::Expired),
                 None => return,
             }
         }
     }
 
-    fn over(&self, more: u64, more_bytes: u64) -> bool {
-        let dead = self.dead.iter().filter(|_| self.settings.at_least_once);
+    fn exceeds_limits(&self, extra_count: u64, extra_bytes: u64) -> bool {
+        let dead = self.dead_letters.iter().filter(|_| self.settings.at_least_once);
         let counted: Vec<_> = self.ready().chain(self.delayed()).chain(dead).collect();
-        let count = counted.len() as u64 + more;
-        let bytes = counted.iter().map(|message| u64::from(message.head.bytes)).sum::<u64>();
+        let count = counted.len() as u64 + extra_count;
+        let bytes = counted.iter().map(|message| u64::from(message.meta.bytes)).sum::<u64>();
         self.settings.max_length.is_some_and(|max| count > max)
-            || self.settings.max_length_bytes.is_some_and(|max| bytes + more_bytes > max)
+            || self.settings.max_length_bytes.is_some_and(|max| bytes + extra_bytes > max)
     }
 
     fn drop_excess(&mut self) {
-        while self.settings.overflow == Overflow::DropHead && self.over(0, 0) {
+        while self.settings.overflow == Overflow::DropHead && self.exceeds_limits(0, 0) {
             let heads = self.heads();
             if heads.is_empty() {
                 return;
             }
-            let came_back = matches!(self.message(heads[0]).place, Place::Returned(_));
-            let head = if came_back { heads[0] } else { *heads.last().unwrap() };
-            self.drop(head, Reason::MaxLen);
+            let is_requeued = matches!(self.message(heads[0]).state, MessageState::Requeued(_));
+            let head = if is_requeued { heads[0] } else { *heads.last().unwrap() };
+            self.discard(head, DeadLetterReason::MaxLen);
         }
     }
 
-    fn is_open(&self, consumer: &Consumer) -> bool {
-        let single = self.settings.single_active_consumer;
-        let window = u64::from(consumer.terms.window_bytes);
+    fn is_unblocked(&self, consumer: &Consumer) -> bool {
+        let single_active = self.settings.single_active_consumer;
+        let window = u64::from(consumer.subscription.window_bytes);
         !consumer.cancelled
             && consumer.overdue.is_empty()
-            && (window == 0 || consumer.unsent < window)
-            && (!single || (self.active == Some(consumer.terms.consumer) && !self.draining))
+            && (window == 0 || consumer.unsent_bytes < window)
+            && (!single_active
+                || (self.active == Some(consumer.subscription.consumer) && !self.draining))
     }
 
-    fn is_able(&self, consumer: &Consumer) -> bool {
-        let terms = consumer.terms;
-        let holds = self.held_by(Some(terms.consumer)).count();
-        let room = match terms {
+    fn can_receive(&self, consumer: &Consumer) -> bool {
+        let subscription = consumer.subscription;
+        let unsettled_count = self.held_by(Some(subscription.consumer)).count();
+        let has_capacity = match subscription {
             Subscription { no_ack: true, .. } => true,
-            Subscription { granted: true, .. } => consumer.grant > 0,
-            _ => terms.prefetch == 0 || holds < usize::from(terms.prefetch),
+            Subscription { requires_grants: true, .. } => consumer.grant > 0,
+            _ => subscription.prefetch == 0 || unsettled_count < usize::from(subscription.prefetch),
         };
-        room && self.is_open(consumer)
+        has_capacity && self.is_unblocked(consumer)
     }
 
-    /// Lets consumers join or leave the turns, in the order of their ids.
-    fn refresh(&mut self) {
+    /// Updates which consumers are in the rotation, in ID order.
+    fn update_rotation(&mut self) {
         let mut order: Vec<usize> = (0..self.consumers.len()).collect();
-        order.sort_by_key(|place| self.consumers[*place].terms.consumer);
-        for place in order {
-            let able = self.is_able(&self.consumers[place]);
-            if !able {
-                self.consumers[place].turn = None;
-            } else if self.consumers[place].turn.is_none() {
+        order.sort_by_key(|index| self.consumers[*index].subscription.consumer);
+        for index in order {
+            let can_receive = self.can_receive(&self.consumers[index]);
+            if !can_receive {
+                self.consumers[index].rotation_order = None;
+            } else if self.consumers[index].rotation_order.is_none() {
                 self.counter += 1;
-                self.consumers[place].turn = Some(self.counter);
+                self.consumers[index].rotation_order = Some(self.counter);
             }
         }
     }
 
     fn next(&self) -> Option<usize> {
-        (0..self.consumers.len()).filter(|place| self.consumers[*place].turn.is_some()).min_by_key(
-            |place| {
-                let consumer = &self.consumers[*place];
-                (-i64::from(consumer.terms.priority), consumer.turn)
-            },
-        )
+        (0..self.consumers.len())
+            .filter(|index| self.consumers[*index].rotation_order.is_some())
+            .min_by_key(|index| {
+                let consumer = &self.consumers[*index];
+                (-i64::from(consumer.subscription.priority), consumer.rotation_order)
+            })
     }
 
-    fn deliver(&mut self, place: usize, seq: Seq) {
+    fn deliver(&mut self, index: usize, seq: Seq) {
         let now = self.now;
-        let terms = self.consumers[place].terms;
-        let consumer = terms.consumer;
-        let head = self.message(seq).head;
+        let subscription = self.consumers[index].subscription;
+        let consumer = subscription.consumer;
+        let meta = self.message(seq).meta;
         self.effects.push(Effect::Deliver {
             consumer,
             seq,
-            redelivered: head.delivered,
-            delivery_count: head.delivery_count,
+            redelivered: meta.delivered,
+            delivery_count: meta.delivery_count,
         });
-        if terms.window_bytes > 0 {
-            self.consumers[place].unsent += u64::from(head.bytes) + 64;
+        if subscription.window_bytes > 0 {
+            self.consumers[index].unsent_bytes += u64::from(meta.bytes) + 64;
         }
-        if terms.no_ack {
+        if subscription.no_ack {
             self.remove(seq);
             self.effects.push(Effect::Release { first: seq, last: seq });
         } else {
-            let delivery = (self.counter, head.delivered);
+            let delivery = (self.counter, meta.delivered);
             let message = self.message(seq);
             message.delivery = delivery;
-            message.head.delivered = true;
-            message.place = Place::Held(Some(consumer), now);
-            if terms.granted {
-                self.consumers[place].grant -= 1;
+            message.meta.delivered = true;
+            message.state = MessageState::Unsettled(Some(consumer), now);
+            if subscription.requires_grants {
+                self.consumers[index].grant -= 1;
             }
         }
         self.counter += 1;
-        self.consumers[place].turn = Some(self.counter);
-        self.refresh();
+        self.consumers[index].rotation_order = Some(self.counter);
+        self.update_rotation();
     }
 
     fn dispatch(&mut self) {
-        while let Some(place) = self.next() {
+        while let Some(index) = self.next() {
             self.expire();
             let Some(seq) = self.heads().first().copied() else { return };
-            self.deliver(place, seq);
+            self.deliver(index, seq);
         }
     }
 
-    fn demand(&mut self) {
+    fn signal_demand(&mut self) {
         if self.ready().next().is_none() {
             return;
         }
         let mut order: Vec<usize> = (0..self.consumers.len()).collect();
-        order.sort_by_key(|place| self.consumers[*place].terms.consumer);
-        for place in order {
-            let consumer = &self.consumers[place];
-            let granted = consumer.terms.granted && !consumer.terms.no_ack;
-            if granted && !consumer.demanded && self.is_open(consumer) {
-                self.effects.push(Effect::Demand { consumer: consumer.terms.consumer });
-                self.consumers[place].demanded = true;
+        order.sort_by_key(|index| self.consumers[*index].subscription.consumer);
+        for index in order {
+            let consumer = &self.consumers[index];
+            let granted = consumer.subscription.requires_grants && !consumer.subscription.no_ack;
+            if granted && !consumer.demand_sent && self.is_unblocked(consumer) {
+                self.effects.push(Effect::Demand { consumer: consumer.subscription.consumer });
+                self.consumers[index].demand_sent = true;
             }
         }
     }
 
     fn catch_up(&mut self) {
-        self.held_back = false;
+        self.dispatch_deferred = false;
         let mut due: Vec<(Timestamp, Seq)> = self
             .delayed()
-            .filter_map(|message| match message.place {
-                Place::Delayed(due) if due <= self.now => Some((due, message.seq)),
+            .filter_map(|message| match message.state {
+                MessageState::Delayed(due) if due <= self.now => Some((due, message.seq)),
                 _ => None,
             })
             .collect();
         due.sort_unstable();
         for (_, seq) in due {
             self.counter += 1;
-            self.message(seq).place = Place::Returned(self.counter);
+            self.message(seq).state = MessageState::Requeued(self.counter);
         }
         self.expire();
-        if self.settings.style == Style::Classic {
+        if self.settings.queue_type == QueueType::Classic {
             self.drop_excess();
         }
         self.dispatch();
-        if self.settings.style == Style::Quorum {
+        if self.settings.queue_type == QueueType::Quorum {
             self.drop_excess();
         }
         self.expire();
-        self.demand();
+        self.signal_demand();
     }
 
-    fn elect(&mut self) {
+    fn elect_active(&mut self) {
         if !self.settings.single_active_consumer {
             self.active = None;
             self.draining = false;
-            return self.refresh();
+            return self.update_rotation();
         }
-        let quorum = self.settings.style == Style::Quorum;
-        let able: Vec<&Consumer> = self
+        let quorum = self.settings.queue_type == QueueType::Quorum;
+        let eligible: Vec<&Consumer> = self
             .consumers
             .iter()
             .filter(|consumer| !consumer.cancelled && consumer.overdue.is_empty())
             .collect();
-        let rank = |consumer: &&Consumer| (-i64::from(consumer.terms.priority), consumer.joined);
-        let best = able.iter().copied().min_by_key(rank);
-        let incumbent =
-            able.iter().copied().find(|consumer| Some(consumer.terms.consumer) == self.active);
+        let rank = |consumer: &&Consumer| {
+            (-i64::from(consumer.subscription.priority), consumer.join_order)
+        };
+        let best = eligible.iter().copied().min_by_key(rank);
+        let incumbent = eligible
+            .iter()
+            .copied()
+            .find(|consumer| Some(consumer.subscription.consumer) == self.active);
         let (next, draining) = match (incumbent, best) {
             (Some(incumbent), Some(best))
-                if quorum && best.terms.priority > incumbent.terms.priority =>
+                if quorum && best.subscription.priority > incumbent.subscription.priority =>
             {
-                match self.held_by(Some(incumbent.terms.consumer)).count() {
+                match self.held_by(Some(incumbent.subscription.consumer)).count() {
                     0 => (Some(best), false),
                     _ => (Some(incumbent), true),
                 }
@@ -353,104 +362,107 @@ impl Model {
             (Some(incumbent), _) => (Some(incumbent), false),
             (None, best) => (best, false),
         };
-        let next = next.map(|consumer| consumer.terms.consumer);
+        let next = next.map(|consumer| consumer.subscription.consumer);
         if next != self.active {
             self.effects.push(Effect::ActiveChanged { consumer: next });
         }
         self.active = next;
         self.draining = draining;
-        self.refresh();
+        self.update_rotation();
     }
 
-    fn take_back(&mut self, seq: Seq, failed: bool) {
+    fn requeue(&mut self, seq: Seq, failed: bool) {
         let limit = self.settings.delivery_limit;
         let message = self.message(seq);
         if failed {
-            message.head.delivery_count += 1;
-            if limit.is_some_and(|limit| message.head.delivery_count > limit) {
-                return self.drop(seq, Reason::DeliveryLimit);
+            message.meta.delivery_count += 1;
+            if limit.is_some_and(|limit| message.meta.delivery_count > limit) {
+                return self.discard(seq, DeadLetterReason::DeliveryLimit);
             }
-            if limit.is_some() && self.settings.style == Style::Classic {
-                self.effects.push(Effect::Noted { seq });
+            if limit.is_some() && self.settings.queue_type == QueueType::Classic {
+                self.effects.push(Effect::MetaChanged { seq });
             }
         }
         self.counter += 1;
         let order = self.counter;
-        let quorum = self.settings.style == Style::Quorum;
+        let quorum = self.settings.queue_type == QueueType::Quorum;
         if let Some(retry) = self.settings.delayed_retry {
-            let waits = match retry.which {
-                Retried::Failed => failed,
-                Retried::Returned => !failed,
-                Retried::All => true,
+            let is_delayed = match retry.retry_type {
+                RetryType::Failed => failed,
+                RetryType::Returned => !failed,
+                RetryType::All => true,
             };
-            if waits {
-                let times = u64::from(self.message(seq).head.delivery_count).max(1);
-                let delay = retry.max.0.min(retry.min.0 * times);
-                self.message(seq).place = Place::Delayed(self.now + Millis(delay));
+            if is_delayed {
+                let failures = u64::from(self.message(seq).meta.delivery_count).max(1);
+                let delay = retry.max.0.min(retry.min.0 * failures);
+                self.message(seq).state = MessageState::Delayed(self.now + Millis(delay));
                 return;
             }
         }
-        self.message(seq).place = if quorum { Place::Returned(order) } else { Place::Ready };
+        self.message(seq).state =
+            if quorum { MessageState::Requeued(order) } else { MessageState::Ready };
     }
 
-    fn forget_idle(&mut self) {
+    fn remove_drained(&mut self) {
         let before = self.consumers.len();
-        let holders: Vec<_> = self.held().map(|message| message.place).collect();
+        let holders: Vec<_> = self.unsettled().map(|message| message.state).collect();
         self.consumers.retain(|consumer| {
-            let holds = |place: &Place| matches!(place, Place::Held(by, _) if *by == Some(consumer.terms.consumer));
+            let holds = |state: &MessageState| matches!(state, MessageState::Unsettled(owner, _) if *owner == Some(consumer.subscription.consumer));
             !consumer.cancelled || holders.iter().any(holds)
         });
-        if self.consumers.len() < before && self.settings.style == Style::Quorum {
-            self.used();
+        if self.consumers.len() < before && self.settings.queue_type == QueueType::Quorum {
+            self.mark_used();
         }
     }
 
-    /// Nobody consumes; with a quorum queue, nobody holds anything either.
+    /// No consumers, no pending dead letters and, for a quorum queue, no unsettled messages.
     fn is_unused(&self) -> bool {
-        let quorum = self.settings.style == Style::Quorum;
-        self.dead.is_empty() && self.live() == 0 && !(quorum && self.held().next().is_some())
+        let quorum = self.settings.queue_type == QueueType::Quorum;
+        self.dead_letters.is_empty()
+            && self.live_count() == 0
+            && !(quorum && self.unsettled().next().is_some())
     }
 
-    fn used(&mut self) {
-        self.used_at = self.now;
+    fn mark_used(&mut self) {
+        self.last_used_at = self.now;
         self.expired = false;
     }
 
-    /// When something is due at the latest.
+    /// The latest acceptable time for the next tick.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let heads = self.heads();
         let heads = self.messages.iter().filter(|message| heads.contains(&message.seq));
-        let expiry = heads.filter_map(|message| message.head.expires_at);
-        let timeouts = self.held().filter_map(|message| match message.place {
-            Place::Held(Some(consumer), since) => Some(since + self.timeout(consumer)?),
+        let expiry = heads.filter_map(|message| message.meta.expires_at);
+        let timeouts = self.unsettled().filter_map(|message| match message.state {
+            MessageState::Unsettled(Some(consumer), since) => Some(since + self.timeout(consumer)?),
             _ => None,
         });
         let idle = self.settings.expires.filter(|_| self.is_unused() && !self.expired);
-        let delayed = self.messages.iter().filter_map(|message| match message.place {
-            Place::Delayed(due) => Some(due),
+        let delayed = self.messages.iter().filter_map(|message| match message.state {
+            MessageState::Delayed(due) => Some(due),
             _ => None,
         });
         expiry
             .chain(delayed)
             .chain(timeouts)
-            .chain(idle.map(|expires| self.used_at + expires))
+            .chain(idle.map(|expires| self.last_used_at + expires))
             .min()
     }
 
     fn timeout(&self, consumer: ConsumerId) -> Option<Millis> {
         let consumer = &self.consumers[self.find(consumer)?];
-        consumer.terms.timeout.or(self.settings.consumer_timeout)
+        consumer.subscription.timeout.or(self.settings.consumer_timeout)
     }
 
-    /// A restart: everything is ready in the order of arrival, nobody consumes.
+    /// Simulates a restart: consumers are dropped and all messages are ready in enqueue order.
     pub(crate) fn restart(&mut self, now: Timestamp) {
         let fresh = Self::new(self.settings.clone(), now);
         let before = std::mem::replace(self, fresh);
         let mut messages = before.messages;
-        self.dead = before.dead;
+        self.dead_letters = before.dead_letters;
         messages.sort_unstable_by_key(|message| message.seq);
         for message in &mut messages {
-            message.place = Place::Ready;
+            message.state = MessageState::Ready;
         }
         self.messages = messages;
     }
@@ -458,36 +470,37 @@ impl Model {
     pub(crate) fn apply(&mut self, now: Timestamp, command: Command) -> Reply {
         self.now = now;
         self.effects.clear();
-        let due = |message: &Message| matches!(message.place, Place::Delayed(due) if due <= now);
-        let is_behind = self.held_back || self.delayed().any(due);
-        if is_behind && !matches!(command, Command::Settle { .. }) {
+        let due =
+            |message: &Message| matches!(message.state, MessageState::Delayed(due) if due <= now);
+        let needs_catch_up = self.dispatch_deferred || self.delayed().any(due);
+        if needs_catch_up && !matches!(command, Command::Settle { .. }) {
             self.catch_up();
         }
         match command {
-            Command::Enqueue(arrival) => self.enqueue(arrival),
-            Command::Consume(terms) => self.consume(terms),
+            Command::Enqueue(incoming) => self.enqueue(incoming),
+            Command::Consume(subscription) => self.consume(subscription),
             Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
             Command::Cancel { consumer } => self.cancel(|id| id == consumer),
             Command::Detach(detach) => self.detach(&detach),
-            Command::Limit { consumer } => {
-                let place = self.find(consumer).filter(|place| {
-                    let Consumer { terms, cancelled, .. } = &self.consumers[*place];
-                    !cancelled && !terms.no_ack && !terms.granted
+            Command::RequireGrants { consumer } => {
+                let index = self.find(consumer).filter(|index| {
+                    let Consumer { subscription, cancelled, .. } = &self.consumers[*index];
+                    !cancelled && !subscription.no_ack && !subscription.requires_grants
                 });
-                if let Some(place) = place {
-                    self.consumers[place].terms.granted = true;
-                    self.refresh();
+                if let Some(index) = index {
+                    self.consumers[index].subscription.requires_grants = true;
+                    self.update_rotation();
                     self.catch_up();
                 }
                 Reply::Done
             }
             Command::Grant { consumer, count } => self.grant(consumer, count),
             Command::Sent { consumer, messages, bytes } => {
-                if let Some(place) = self.find(consumer) {
-                    let weight = bytes + u64::from(messages) * 64;
-                    let consumer = &mut self.consumers[place];
-                    consumer.unsent = consumer.unsent.saturating_sub(weight);
-                    self.refresh();
+                if let Some(index) = self.find(consumer) {
+                    let size = bytes + u64::from(messages) * 64;
+                    let consumer = &mut self.consumers[index];
+                    consumer.unsent_bytes = consumer.unsent_bytes.saturating_sub(size);
+                    self.update_rotation();
                     self.catch_up();
                 }
                 Reply::Done
@@ -497,19 +510,19 @@ impl Model {
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(consumer, first, last, outcome, more)
             }
-            Command::Bury { seq } => {
-                if let Some(place) = self.dead.iter().position(|dead| dead.seq == seq) {
-                    self.dead.remove(place);
+            Command::AckDeadLetter { seq } => {
+                if let Some(index) = self.dead_letters.iter().position(|dead| dead.seq == seq) {
+                    self.dead_letters.remove(index);
                     self.effects.push(Effect::Release { first: seq, last: seq });
                 }
                 Reply::Done
             }
             Command::Purge => {
-                if !self.dead.is_empty() {
+                if !self.dead_letters.is_empty() {
                     self.effects.push(Effect::DeadLettersPurged);
                 }
-                self.dead.sort_unstable_by_key(|message| message.seq);
-                for Message { seq, .. } in self.dead.drain(..) {
+                self.dead_letters.sort_unstable_by_key(|message| message.seq);
+                for Message { seq, .. } in self.dead_letters.drain(..) {
                     self.effects.push(Effect::Release { first: seq, last: seq });
                 }
                 let waiting = self.ready().chain(self.delayed());
@@ -524,85 +537,85 @@ impl Model {
             Command::Delete { if_unused, if_empty } => self.delete(if_unused, if_empty),
             Command::Configure(settings) => {
                 if settings.expires != self.settings.expires {
-                    self.used();
+                    self.mark_used();
                 }
-                let style = self.settings.style;
-                self.settings = Self::understood(Settings { style, ..settings });
-                self.elect();
+                let queue_type = self.settings.queue_type;
+                self.settings = Self::normalize(Settings { queue_type, ..settings });
+                self.elect_active();
                 self.catch_up();
                 Reply::Done
             }
             Command::Touch => {
-                self.used();
+                self.mark_used();
                 Reply::Done
             }
             Command::Tick => self.tick(),
         }
     }
 
-    fn enqueue(&mut self, arrival: Arrival) -> Reply {
+    fn enqueue(&mut self, incoming: NewMessage) -> Reply {
         self.expire();
-        let refused =
-            self.settings.overflow != Overflow::DropHead && self.over(1, arrival.bytes.into());
+        let refused = self.settings.overflow != Overflow::DropHead
+            && self.exceeds_limits(1, incoming.bytes.into());
         let forwards =
             self.settings.overflow == Overflow::RejectPublishDlx && self.settings.dead_letter;
         if refused && !forwards {
             return Reply::Rejected;
         }
-        let head = Head {
-            properties: queue::head::SizeClass::default(),
-            bytes: arrival.bytes,
-            priority: self.settings.level(arrival.priority),
-            expires_at: self.settings.ttl(arrival.ttl).map(|ttl| self.now + ttl),
+        let meta = MessageMeta {
+            properties: queue::meta::SizeClass::default(),
+            bytes: incoming.bytes,
+            priority: self.settings.priority_level(incoming.priority),
+            expires_at: self.settings.effective_ttl(incoming.ttl).map(|ttl| self.now + ttl),
             delivery_count: 0,
             delivered: false,
-            dead: None,
+            dead_letter_reason: None,
         };
-        let alone = self.ready().next().is_none();
+        let was_empty = self.ready().next().is_none();
         self.messages.push(Message {
-            seq: arrival.seq,
-            head,
-            place: Place::Ready,
+            seq: incoming.seq,
+            meta,
+            state: MessageState::Ready,
             delivery: (0, false),
         });
         if refused {
-            self.drop(arrival.seq, Reason::MaxLen);
+            self.discard(incoming.seq, DeadLetterReason::MaxLen);
             return Reply::Rejected;
         }
-        if alone && let Some(place) = self.next() {
-            self.deliver(place, arrival.seq);
+        if was_empty && let Some(index) = self.next() {
+            self.deliver(index, incoming.seq);
             return Reply::Enqueued;
         }
         self.drop_excess();
         self.expire();
-        self.demand();
+        self.signal_demand();
         Reply::Enqueued
     }
 
-    fn consume(&mut self, terms: Subscription) -> Reply {
-        if self.find(terms.consumer).is_some() {
+    fn consume(&mut self, subscription: Subscription) -> Reply {
+        if self.find(subscription.consumer).is_some() {
             return Reply::Done;
         }
-        let mut live = self.consumers.iter().filter(|consumer| !consumer.cancelled);
-        let single = self.settings.single_active_consumer;
-        if live.clone().any(|consumer| consumer.terms.exclusive)
-            || (terms.exclusive && (single || live.next().is_some()))
+        let mut live_consumers = self.consumers.iter().filter(|consumer| !consumer.cancelled);
+        let single_active = self.settings.single_active_consumer;
+        if live_consumers.clone().any(|consumer| consumer.subscription.exclusive)
+            || (subscription.exclusive && (single_active || live_consumers.next().is_some()))
         {
             return Reply::ExclusiveUse;
         }
-        self.used();
+        self.mark_used();
         self.counter += 1;
         self.consumers.push(Consumer {
-            terms,
-            joined: self.counter,
+            subscription,
+            join_order: self.counter,
             grant: 0,
-            demanded: false,
-            unsent: 0,
+            demand_sent: false,
+            unsent_bytes: 0,
             cancelled: false,
             overdue: Vec::new(),
-            turn: None,
+            rotation_order: None,
         });
-        self.elect();
+        self.elect_active();
         self.catch_up();
         Reply::Done
     }
@@ -618,17 +631,17 @@ impl Model {
             };
             let holders = detach.consumers.iter().copied().map(Some).chain([None]);
             let Some(seq) = holders.filter_map(next_of).min() else { break };
-            self.take_back(seq, detach.failed);
+            self.requeue(seq, detach.failed);
             requeued = true;
         }
-        if requeued && self.settings.style == Style::Quorum {
-            self.used();
+        if requeued && self.settings.queue_type == QueueType::Quorum {
+            self.mark_used();
         }
         if requeued && !detach.failed {
             let mut messages: Vec<&mut Message> = self.messages.iter_mut().collect();
-            messages.sort_by_key(|message| (u8::MAX - message.head.priority, message.seq));
+            messages.sort_by_key(|message| (u8::MAX - message.meta.priority, message.seq));
             for message in messages {
-                if let Place::Returned(order) = &mut message.place {
+                if let MessageState::Requeued(order) = &mut message.state {
                     self.counter += 1;
                     *order = self.counter;
                 }
@@ -637,16 +650,18 @@ impl Model {
         self.cancel(|id| detach.consumers.contains(&id))
     }
 
-    fn cancel(&mut self, which: impl Fn(ConsumerId) -> bool) -> Reply {
-        let mut ends = false;
-        for consumer in self.consumers.iter_mut().filter(|one| which(one.terms.consumer)) {
-            ends |= !std::mem::replace(&mut consumer.cancelled, true);
+    fn cancel(&mut self, is_selected: impl Fn(ConsumerId) -> bool) -> Reply {
+        let mut any_cancelled = false;
+        for consumer in
+            self.consumers.iter_mut().filter(|consumer| is_selected(consumer.subscription.consumer))
+        {
+            any_cancelled |= !std::mem::replace(&mut consumer.cancelled, true);
             consumer.overdue.clear();
         }
-        self.elect();
-        self.forget_idle();
-        if ends && self.live() == 0 {
-            self.used();
+        self.elect_active();
+        self.remove_drained();
+        if any_cancelled && self.live_count() == 0 {
+            self.mark_used();
             if self.settings.auto_delete {
                 self.effects.push(Effect::LastConsumerGone);
             }
@@ -656,34 +671,34 @@ impl Model {
     }
 
     fn grant(&mut self, id: ConsumerId, count: u32) -> Reply {
-        let place = self.find(id).filter(|place| !self.consumers[*place].cancelled);
-        let Some(place) = place else {
+        let index = self.find(id).filter(|index| !self.consumers[*index].cancelled);
+        let Some(index) = index else {
             if count > 0 {
                 self.effects.push(Effect::GrantUnused { consumer: id, count });
             }
             return Reply::Done;
         };
-        self.consumers[place].grant += count;
-        self.consumers[place].demanded = false;
-        self.refresh();
+        self.consumers[index].grant += count;
+        self.consumers[index].demand_sent = false;
+        self.update_rotation();
         self.dispatch();
-        let unused = std::mem::take(&mut self.consumers[place].grant);
+        let unused = std::mem::take(&mut self.consumers[index].grant);
         if unused > 0 {
             self.effects.push(Effect::GrantUnused { consumer: id, count: unused });
         }
-        self.refresh();
+        self.update_rotation();
         self.catch_up();
         Reply::Done
     }
 
     fn get(&mut self, no_ack: bool) -> Reply {
-        if self.settings.single_active_consumer && self.settings.style == Style::Quorum {
-            return Reply::SingleActive;
+        if self.settings.single_active_consumer && self.settings.queue_type == QueueType::Quorum {
+            return Reply::SingleActiveConsumer;
         }
-        self.used();
+        self.mark_used();
         self.expire();
         let Some(seq) = self.heads().first().copied() else { return Reply::Empty };
-        let Head { delivered: redelivered, delivery_count, .. } = self.message(seq).head;
+        let MessageMeta { delivered: redelivered, delivery_count, .. } = self.message(seq).meta;
         if no_ack {
             self.remove(seq);
             self.effects.push(Effect::Release { first: seq, last: seq });
@@ -692,12 +707,12 @@ impl Model {
             let (now, delivery) = (self.now, (self.counter, redelivered));
             let message = self.message(seq);
             message.delivery = delivery;
-            message.head.delivered = true;
-            message.place = Place::Held(None, now);
+            message.meta.delivered = true;
+            message.state = MessageState::Unsettled(None, now);
         }
         self.expire();
         let remaining = self.ready().count() as u64;
-        Reply::Got { seq, redelivered, delivery_count, remaining }
+        Reply::GetOk { seq, redelivered, delivery_count, remaining }
     }
 
     fn settle(
@@ -708,11 +723,11 @@ impl Model {
         outcome: Outcome,
         more: bool,
     ) -> Reply {
-        let held = self.held_by(id).map(|message| message.seq);
-        let mut seqs: Vec<Seq> = held.filter(|seq| *seq >= first && *seq <= last).collect();
+        let unsettled = self.held_by(id).map(|message| message.seq);
+        let mut seqs: Vec<Seq> = unsettled.filter(|seq| *seq >= first && *seq <= last).collect();
         seqs.sort_unstable();
-        if id.is_none() && !seqs.is_empty() && self.settings.style == Style::Quorum {
-            self.used();
+        if id.is_none() && !seqs.is_empty() && self.settings.queue_type == QueueType::Quorum {
+            self.mark_used();
         }
         for seq in seqs {
             match outcome {
@@ -720,18 +735,18 @@ impl Model {
                     self.remove(seq);
                     self.effects.push(Effect::Release { first: seq, last: seq });
                 }
-                Outcome::Return => self.take_back(seq, false),
-                Outcome::Retry | Outcome::Lost => self.take_back(seq, true),
-                Outcome::Discard => self.drop(seq, Reason::Rejected),
+                Outcome::Return => self.requeue(seq, false),
+                Outcome::Retry | Outcome::Lost => self.requeue(seq, true),
+                Outcome::Discard => self.discard(seq, DeadLetterReason::Rejected),
             }
         }
-        if let Some(place) = id.and_then(|id| self.find(id)) {
-            self.consumers[place].overdue.retain(|seq| *seq < first || *seq > last);
+        if let Some(index) = id.and_then(|id| self.find(id)) {
+            self.consumers[index].overdue.retain(|seq| *seq < first || *seq > last);
         }
-        self.forget_idle();
-        self.elect();
+        self.remove_drained();
+        self.elect_active();
         if more {
-            self.held_back = true;
+            self.dispatch_deferred = true;
         } else {
             self.catch_up();
         }
@@ -743,14 +758,15 @@ impl Model {
         if if_empty && count > 0 {
             return Reply::NotEmpty;
         }
-        if if_unused && self.live() > 0 {
+        if if_unused && self.live_count() > 0 {
             return Reply::InUse;
         }
-        let live = self.consumers.iter().filter(|consumer| !consumer.cancelled);
-        let mut live: Vec<ConsumerId> = live.map(|consumer| consumer.terms.consumer).collect();
-        live.sort_unstable();
+        let live_consumers = self.consumers.iter().filter(|consumer| !consumer.cancelled);
+        let mut live_consumers: Vec<ConsumerId> =
+            live_consumers.map(|consumer| consumer.subscription.consumer).collect();
+        live_consumers.sort_unstable();
         let cancelled = |consumer| Effect::ConsumerCancelled { consumer };
-        self.effects.extend(live.into_iter().map(cancelled));
+        self.effects.extend(live_consumers.into_iter().map(cancelled));
         self.messages.clear();
         self.consumers.clear();
         self.active = None;
@@ -760,37 +776,37 @@ impl Model {
 
     fn tick(&mut self) -> Reply {
         let mut ids: Vec<ConsumerId> =
-            self.consumers.iter().map(|consumer| consumer.terms.consumer).collect();
+            self.consumers.iter().map(|consumer| consumer.subscription.consumer).collect();
         ids.sort_unstable();
         let mut timed_out = false;
         for id in ids {
             let Some(timeout) = self.timeout(id) else { continue };
             let now = self.now;
-            let late = |message: &Message| matches!(message.place, Place::Held(_, since) if since + timeout <= now);
-            if !self.held_by(Some(id)).any(late) {
+            let is_overdue = |message: &Message| matches!(message.state, MessageState::Unsettled(_, since) if since + timeout <= now);
+            if !self.held_by(Some(id)).any(is_overdue) {
                 continue;
             }
             timed_out = true;
-            let classic = self.settings.style == Style::Classic;
-            let taken = self.held_by(Some(id)).filter(|message| classic || late(message));
+            let classic = self.settings.queue_type == QueueType::Classic;
+            let taken = self.held_by(Some(id)).filter(|message| classic || is_overdue(message));
             let mut seqs: Vec<Seq> = taken.map(|message| message.seq).collect();
             seqs.sort_unstable();
             self.effects.push(Effect::TimedOut { consumer: id, returned: seqs.len() as u64 });
-            let place = self.find(id).unwrap();
-            if !self.consumers[place].cancelled {
-                self.consumers[place].overdue.extend(&seqs);
+            let index = self.find(id).unwrap();
+            if !self.consumers[index].cancelled {
+                self.consumers[index].overdue.extend(&seqs);
             }
             for seq in seqs {
-                self.take_back(seq, classic);
+                self.requeue(seq, classic);
             }
         }
         if timed_out {
-            self.forget_idle();
-            self.elect();
+            self.remove_drained();
+            self.elect_active();
         }
         self.catch_up();
         let idle = self.settings.expires.filter(|_| self.is_unused() && !self.expired);
-        if idle.is_some_and(|expires| self.used_at + expires <= self.now) {
+        if idle.is_some_and(|expires| self.last_used_at + expires <= self.now) {
             self.expired = true;
             self.effects.push(Effect::Expired);
         }

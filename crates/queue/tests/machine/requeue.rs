@@ -6,7 +6,7 @@ use queue::effect::Effect;
 use queue::queue::Queue;
 use queue::settings::Settings;
 
-use crate::rig::{Rig, classic, detach, quorum, terms};
+use crate::fixture::{Fixture, classic, detach, quorum, subscription};
 
 fn delivered(effects: &[Effect]) -> Vec<u64> {
     let seq = |effect: &Effect| match effect {
@@ -19,14 +19,14 @@ fn delivered(effects: &[Effect]) -> Vec<u64> {
 #[test]
 fn messages_of_several_consumers_and_gets_are_redelivered_in_queue_order() {
     for settings in [classic(), quorum()] {
-        let mut rig = Rig::new(settings);
-        rig.consume_prefetch(1, 2);
-        rig.consume_prefetch(2, 2);
-        rig.publish_many(5);
-        rig.get();
-        rig.cancel(2);
-        rig.consume_prefetch(3, 0);
-        assert_eq!(delivered(&rig.apply(detach(&[1, 2], &[5], true))), [1, 2, 3, 4, 5]);
+        let mut fixture = Fixture::new(settings);
+        fixture.consume_prefetch(1, 2);
+        fixture.consume_prefetch(2, 2);
+        fixture.publish_many(5);
+        fixture.get();
+        fixture.cancel(2);
+        fixture.consume_prefetch(3, 0);
+        assert_eq!(delivered(&fixture.apply(detach(&[1, 2], &[5], true))), [1, 2, 3, 4, 5]);
     }
 }
 
@@ -34,29 +34,29 @@ fn messages_of_several_consumers_and_gets_are_redelivered_in_queue_order() {
 fn consumers_that_detach_together_count_as_one_failed_delivery() {
     for settings in [classic(), quorum()] {
         let delivery_limit = Some(1);
-        let mut rig =
-            Rig::new(Settings { single_active_consumer: true, delivery_limit, ..settings });
+        let mut fixture =
+            Fixture::new(Settings { single_active_consumer: true, delivery_limit, ..settings });
         for consumer in 1..=3 {
-            rig.consume_prefetch(consumer, 2);
+            fixture.consume_prefetch(consumer, 2);
         }
-        rig.consume_prefetch(4, 0);
-        rig.publish_many(4);
-        assert_eq!(delivered(&rig.apply(detach(&[1, 2, 3], &[], true))), [1, 2, 3, 4]);
+        fixture.consume_prefetch(4, 0);
+        fixture.publish_many(4);
+        assert_eq!(delivered(&fixture.apply(detach(&[1, 2, 3], &[], true))), [1, 2, 3, 4]);
     }
 }
 
 #[test]
-fn losing_nodes_one_after_another_keeps_the_messages_and_their_order() {
+fn successive_node_losses_preserve_messages_and_order() {
     for settings in [classic(), quorum()] {
         let delivery_limit = Some(0);
-        let mut rig =
-            Rig::new(Settings { single_active_consumer: true, delivery_limit, ..settings });
+        let mut fixture =
+            Fixture::new(Settings { single_active_consumer: true, delivery_limit, ..settings });
         for (consumer, prefetch) in [(1, 3), (2, 1), (3, 0)] {
-            rig.consume_prefetch(consumer, prefetch);
+            fixture.consume_prefetch(consumer, prefetch);
         }
-        rig.publish_many(4);
-        assert_eq!(delivered(&rig.unreachable(1)), [1]);
-        assert_eq!(delivered(&rig.unreachable(2)), [1, 2, 3, 4]);
+        fixture.publish_many(4);
+        assert_eq!(delivered(&fixture.lose_node(1)), [1]);
+        assert_eq!(delivered(&fixture.lose_node(2)), [1, 2, 3, 4]);
     }
 }
 
@@ -64,41 +64,41 @@ fn losing_nodes_one_after_another_keeps_the_messages_and_their_order() {
 fn a_requeued_high_priority_message_stays_ahead() {
     for settings in [classic(), quorum()] {
         for failed in [false, true] {
-            let mut rig = Rig::new(Settings { max_priority: Some(9), ..settings.clone() });
-            rig.publish_priority(1);
-            rig.publish_priority(9);
-            rig.consume_prefetch(1, 0);
-            rig.apply(detach(&[1], &[], failed));
-            assert_eq!(rig.order(), [2, 1]);
+            let mut fixture = Fixture::new(Settings { max_priority: Some(9), ..settings.clone() });
+            fixture.publish_priority(1);
+            fixture.publish_priority(9);
+            fixture.consume_prefetch(1, 0);
+            fixture.apply(detach(&[1], &[], failed));
+            assert_eq!(fixture.ready_order(), [2, 1]);
         }
     }
 }
 
 #[test]
-fn every_requeue_raises_the_acquired_count_and_snapshots_keep_it() {
-    let mut rig = Rig::new(quorum());
-    rig.publish();
-    rig.consume_prefetch(1, 0);
+fn acquired_count_tracks_requeues_and_survives_snapshot() {
+    let mut fixture = Fixture::new(quorum());
+    fixture.publish();
+    fixture.consume_prefetch(1, 0);
     for (count, outcome) in [(0, Outcome::Return), (1, Outcome::Retry)] {
-        assert_eq!(rig.queue.acquired_count(Some(ConsumerId(1)), Seq(1)), count);
-        rig.settle(1, 1, outcome);
+        assert_eq!(fixture.queue.acquired_count(Some(ConsumerId(1)), Seq(1)), count);
+        fixture.settle(1, 1, outcome);
     }
-    rig.unreachable(1);
+    fixture.lose_node(1);
     let mut snapshot = Vec::new();
-    rig.queue.encode(&mut snapshot);
-    rig.queue = Queue::decode(&snapshot).unwrap();
-    rig.get();
-    assert_eq!(rig.queue.acquired_count(None, Seq(1)), 3);
+    fixture.queue.encode(&mut snapshot);
+    fixture.queue = Queue::decode(&snapshot).unwrap();
+    fixture.get();
+    assert_eq!(fixture.queue.acquired_count(None, Seq(1)), 3);
 }
 
 #[test]
 fn the_waiting_consumer_with_the_highest_priority_becomes_active() {
     for settings in [classic(), quorum()] {
-        let mut rig = Rig::new(Settings { single_active_consumer: true, ..settings });
+        let mut fixture = Fixture::new(Settings { single_active_consumer: true, ..settings });
         for (consumer, priority) in [(1, 9), (2, 1), (3, 5), (4, 5)] {
-            rig.consume(Subscription { priority, ..terms(consumer) });
+            fixture.consume(Subscription { priority, ..subscription(consumer) });
         }
-        rig.gone(1);
-        assert_eq!(rig.queue.active(), Some(ConsumerId(3)));
+        fixture.disconnect(1);
+        assert_eq!(fixture.queue.active_consumer(), Some(ConsumerId(3)));
     }
 }

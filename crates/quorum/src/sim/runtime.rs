@@ -1,19 +1,21 @@
-//! Tokio, with chance, watch channels and stalls of the simulation.
+//! The openraft runtime used in simulations.
 
-use super::stall::stalling;
-use super::watch::Watch;
+use std::time::Duration;
+
 use openraft::OptionalSend;
 use openraft::rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use std::time::Duration;
 
-/// See the module head.
+use super::stall::with_stalls;
+use super::watch::Watch;
+
+/// Tokio with seeded randomness, deterministic watch channels and injected stalls.
 #[derive(Debug)]
-pub(crate) struct Runtime(TokioRuntime);
+pub(crate) struct SimRuntime(TokioRuntime);
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for SimRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -32,7 +34,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(stalling(future))
+        TokioRuntime::spawn(with_stalls(future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -62,7 +64,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        SmallRng::seed_from_u64(super::next())
+        SmallRng::seed_from_u64(super::next_seed())
     }
 
     fn new(threads: usize) -> Self {

@@ -1,14 +1,13 @@
-//! A watch channel: the newest value, for all who want to know. Who waits is woken in the order of
-//! waiting. It can what tokio's can, as far as it is used here.
+//! A deterministic subset of `tokio::sync::watch` that wakes receivers in FIFO order.
 
-use openraft::OptionalSend;
-use openraft::OptionalSync;
-use openraft::rt::watch::{RecvError, SendError};
-use openraft::rt::{WatchReceiver, WatchSender};
-use parking_lot::{RwLock, RwLockReadGuard};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use openraft::rt::watch::{RecvError, SendError};
+use openraft::rt::{WatchReceiver, WatchSender};
+use openraft::{OptionalSend, OptionalSync};
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
 #[derive(Debug)]
@@ -21,21 +20,21 @@ struct Shared<T> {
 }
 
 impl<T> Shared<T> {
-    fn touch(&self) {
+    fn notify_changed(&self) {
         self.version.fetch_add(1, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 }
 
-/// Gives values.
+/// The sending half of a watch channel.
 #[derive(Debug)]
 pub struct Sender<T>(Arc<Shared<T>>);
 
-/// Sees them.
+/// The receiving half of a watch channel.
 #[derive(Debug)]
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    seen: u64,
+    seen_version: u64,
 }
 
 impl<T: Default> Default for Sender<T> {
@@ -62,7 +61,7 @@ impl<T> Drop for Sender<T> {
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         self.shared.receivers.fetch_add(1, Ordering::SeqCst);
-        Self { shared: Arc::clone(&self.shared), seen: self.seen }
+        Self { shared: Arc::clone(&self.shared), seen_version: self.seen_version }
     }
 }
 
@@ -73,7 +72,7 @@ impl<T> Drop for Receiver<T> {
 }
 
 impl<T> Sender<T> {
-    /// A channel without receivers.
+    /// Creates a channel without receivers.
     pub fn new(value: T) -> Self {
         Self(Arc::new(Shared {
             value: RwLock::new(value),
@@ -84,49 +83,48 @@ impl<T> Sender<T> {
         }))
     }
 
-    /// A receiver that has seen the present value.
+    /// Creates a receiver with the current value marked as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         self.0.receivers.fetch_add(1, Ordering::SeqCst);
-        let seen = self.0.version.load(Ordering::SeqCst);
-        Receiver { shared: Arc::clone(&self.0), seen }
+        let seen_version = self.0.version.load(Ordering::SeqCst);
+        Receiver { shared: Arc::clone(&self.0), seen_version }
     }
 
-    /// The value.
     pub fn borrow(&self) -> RwLockReadGuard<'_, T> {
         self.0.value.read()
     }
 
-    /// Changes the value.
+    /// Modifies the value and notifies the receivers.
     pub fn send_modify(&self, modify: impl FnOnce(&mut T)) {
         modify(&mut self.0.value.write());
-        self.0.touch();
+        self.0.notify_changed();
     }
 
-    /// Replaces the value, whether or not anybody sees it.
+    /// Replaces the value, even without receivers, and returns the previous value.
     pub fn send_replace(&self, value: T) -> T {
         let old = std::mem::replace(&mut *self.0.value.write(), value);
-        self.0.touch();
+        self.0.notify_changed();
         old
     }
 }
 
 impl<T> Receiver<T> {
-    /// The value, which does not count as seen by this.
+    /// Returns the current value without marking it as seen.
     pub fn borrow(&self) -> RwLockReadGuard<'_, T> {
         self.shared.value.read()
     }
 
-    /// Waits for a value that was not seen.
+    /// Waits for an unseen value.
     ///
     /// # Errors
-    /// If all senders are gone.
+    /// Fails if all senders have been dropped.
     pub async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             let mut notified = pin!(self.shared.changed.notified());
             notified.as_mut().enable();
             let version = self.shared.version.load(Ordering::SeqCst);
-            if version != self.seen {
-                self.seen = version;
+            if version != self.seen_version {
+                self.seen_version = version;
                 return Ok(());
             }
             if self.shared.senders.load(Ordering::SeqCst) == 0 {
@@ -136,17 +134,17 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Waits for a value that is so.
+    /// Waits for a value that satisfies `predicate`.
     ///
     /// # Errors
-    /// If all senders are gone before.
+    /// Fails if all senders are dropped first.
     pub async fn wait_for(
         &mut self,
-        mut is_so: impl FnMut(&T) -> bool,
+        mut predicate: impl FnMut(&T) -> bool,
     ) -> Result<RwLockReadGuard<'_, T>, RecvError> {
         loop {
-            self.seen = self.shared.version.load(Ordering::SeqCst);
-            if is_so(&self.shared.value.read()) {
+            self.seen_version = self.shared.version.load(Ordering::SeqCst);
+            if predicate(&self.shared.value.read()) {
                 break;
             }
             self.changed().await?;
@@ -155,7 +153,7 @@ impl<T> Receiver<T> {
     }
 }
 
-/// The channel as openraft wants to see it.
+/// Implements openraft's `Watch` trait with this channel.
 #[derive(Debug)]
 pub struct Watch;
 
@@ -177,7 +175,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
             return Err(SendError(value));
         }
         *self.0.value.write() = value;
-        self.0.touch();
+        self.0.notify_changed();
         Ok(())
     }
 
@@ -187,7 +185,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
     {
         let modified = modify(&mut self.0.value.write());
         if modified {
-            self.0.touch();
+            self.0.notify_changed();
         }
         modified
     }
@@ -211,7 +209,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<Watch, T> for Receiver<T> {
     }
 
     fn borrow_and_update(&mut self) -> RwLockReadGuard<'_, T> {
-        self.seen = self.shared.version.load(Ordering::SeqCst);
+        self.seen_version = self.shared.version.load(Ordering::SeqCst);
         self.shared.value.read()
     }
 }

@@ -1,138 +1,147 @@
-//! What a node does in the elections of a group: it stands, or has given its vote to somebody.
+//! Tracks a node's part in a group's elections, driven by saved votes and vote responses.
 //!
-//! An election of its own is over as soon as its outcome is sure, and the supervisor hears of that
-//! at once: it is won, somebody else leads, or so many refuse that no majority is left. Only if
-//! nobody says anything does time decide. Votes saved and answers of other nodes drive it.
+//! A campaign ends as soon as the outcome is certain: this node won, another node leads, or too
+//! many voters rejected it. The supervisor is notified immediately, so the timeout matters only if
+//! responses are missing.
 
-use crate::group::GroupId;
-use crate::supervisor::Alarm;
-use crate::supervisor::plan::can_win;
-use crate::types::{Types, Vote};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
 use model::id::NodeId;
 use openraft::Instant;
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How long an election may go without an outcome before this node stands, or lets somebody stand,
-/// once more. It doubles each time up to eight times as long: if disks take longer than that, it
-/// must not be begun again for ever.
-const ELECTION_WAIT: Duration = Duration::from_millis(1500);
-const DOUBLINGS_MAX: u32 = 3;
-/// So many elections may be lost before a node pauses. The first is lost if the others' logs were
-/// longer than they said, the second if two stood at the same time.
-const LOSSES_FREE: u32 = 3;
-/// The first pause, which doubles with each loss, and the longest.
-const REST_MIN: Duration = Duration::from_millis(50);
-const REST_MAX: Duration = Duration::from_secs(2);
+use crate::group::GroupId;
+use crate::supervisor::Wakeup;
+use crate::supervisor::plan::can_win;
+use crate::types::{Types, Vote};
 
-/// See the module head.
+/// How long an undecided election blocks the next one. Doubles with each timeout, up to a factor of
+/// eight, so that slow disks cannot cause endless retries.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(1500);
+const MAX_TIMEOUT_DOUBLINGS: u32 = 3;
+/// Consecutive losses at which backoff begins. Two are expected: one because the other logs grew
+/// after the probe, and one from a split vote.
+const LOSSES_BEFORE_BACKOFF: u32 = 3;
+/// Bounds of the backoff, which doubles with each further loss.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// This node's current campaign or granted vote in one group.
 #[derive(Debug)]
 pub(crate) struct Ballot {
     state: Mutex<State>,
     group: GroupId,
-    alarm: Arc<Alarm>,
-    /// Something about the election, or about who leads, has changed.
+    wakeup: Arc<Wakeup>,
+    /// Notified when the election state or the role changes.
     pub(crate) changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    own: Option<Own>,
-    /// To whom the vote was given, who has not won yet, and when.
-    given: Option<(NodeId, InstantOf<Types>)>,
-    /// How many elections in a row were lost.
+    campaign: Option<Campaign>,
+    /// The candidate that this node voted for and when, until the election is decided.
+    granted: Option<(NodeId, InstantOf<Types>)>,
+    /// Consecutive elections lost.
     losses: u32,
-    /// How many in a row had no outcome in time.
-    overdue: u32,
-    /// This node does not stand before.
-    rest: Option<InstantOf<Types>>,
+    /// Consecutive elections that timed out.
+    timeouts: u32,
+    backoff_until: Option<InstantOf<Types>>,
 }
 
-/// An election in which this node stands.
+/// An election in which this node is a candidate.
 #[derive(Debug)]
-struct Own {
+struct Campaign {
     /// 0 until the vote is cast.
     term: u64,
-    since: InstantOf<Types>,
-    /// The sets of voters of which each has to agree by a majority. None: not known.
+    started_at: InstantOf<Types>,
+    /// The voter sets, each of which must grant a majority. Empty if unknown.
     voters: Vec<BTreeSet<NodeId>>,
-    refused: BTreeSet<NodeId>,
+    rejected_by: BTreeSet<NodeId>,
 }
 
 impl Ballot {
-    /// One that rings when an election is lost.
-    pub(crate) fn new(group: GroupId, alarm: Arc<Alarm>) -> Self {
+    /// `wakeup` is triggered whenever an election is lost.
+    pub(crate) fn new(group: GroupId, wakeup: Arc<Wakeup>) -> Self {
         let (state, changed) = Default::default();
-        Self { state, group, alarm, changed }
+        Self { state, group, wakeup, changed }
     }
 
-    /// This node is about to stand.
-    pub(crate) fn open(&self, voters: Vec<BTreeSet<NodeId>>) {
+    /// Records that this node is about to campaign.
+    pub(crate) fn start_campaign(&self, voters: Vec<BTreeSet<NodeId>>) {
         let mut state = self.state.lock();
-        if state.own.is_some() {
-            state.overdue += 1;
+        if state.campaign.is_some() {
+            state.timeouts += 1;
         }
-        let refused = BTreeSet::new();
-        state.own = Some(Own { term: 0, since: Types::now(), voters, refused });
+        let rejected_by = BTreeSet::new();
+        state.campaign = Some(Campaign { term: 0, started_at: Types::now(), voters, rejected_by });
     }
 
-    /// A vote of this node is being saved.
-    pub(crate) fn on_vote(&self, me: NodeId, vote: &Vote) {
+    /// Updates the state for a vote that this node is saving.
+    pub(crate) fn on_vote(&self, local_id: NodeId, vote: &Vote) {
         let mut state = self.state.lock();
         let (term, node) = (vote.leader_id.term, NodeId(vote.leader_id.voted_for));
-        state.given = None;
+        state.granted = None;
         if vote.committed {
             *state = State::default();
-        } else if node != me {
-            state.own = None;
-            state.given = Some((node, Types::now()));
-        } else if let Some(own) = state.own.as_mut().filter(|own| own.term == 0) {
-            own.term = term;
+        } else if node != local_id {
+            state.campaign = None;
+            state.granted = Some((node, Types::now()));
+        } else if let Some(campaign) = state.campaign.as_mut().filter(|campaign| campaign.term == 0)
+        {
+            campaign.term = term;
         } else {
-            let (voters, refused) = (Vec::new(), BTreeSet::new());
-            state.own = Some(Own { term, since: Types::now(), voters, refused });
+            let (voters, rejected_by) = (Vec::new(), BTreeSet::new());
+            state.campaign = Some(Campaign { term, started_at: Types::now(), voters, rejected_by });
         }
         drop(state);
         self.changed.notify_one();
     }
 
-    /// A node does not give its vote in a term, or cannot be asked.
-    pub(crate) fn on_refused(&self, term: u64, node: NodeId) {
+    /// Records that `node` rejected the vote request for `term` or was unreachable.
+    pub(crate) fn on_rejected(&self, term: u64, node: NodeId) {
         let mut state = self.state.lock();
-        let Some(own) = state.own.as_mut().filter(|own| own.term == term) else { return };
-        own.refused.insert(node);
-        if can_win(&own.voters, &own.refused) {
+        let Some(campaign) = state.campaign.as_mut().filter(|campaign| campaign.term == term)
+        else {
+            return;
+        };
+        campaign.rejected_by.insert(node);
+        if can_win(&campaign.voters, &campaign.rejected_by) {
             return;
         }
-        state.own = None;
+        state.campaign = None;
         state.losses += 1;
-        if let Some(more) = state.losses.checked_sub(LOSSES_FREE) {
-            let rest = REST_MIN.saturating_mul(1 << more.min(16)).min(REST_MAX);
-            state.rest = Some(Types::now() + rest);
+        if let Some(exponent) = state.losses.checked_sub(LOSSES_BEFORE_BACKOFF) {
+            let backoff = MIN_BACKOFF.saturating_mul(1 << exponent.min(16)).min(MAX_BACKOFF);
+            state.backoff_until = Some(Types::now() + backoff);
         }
         drop(state);
         self.changed.notify_one();
-        self.alarm.ring_for(self.group);
+        self.wakeup.check_group(self.group);
     }
 
-    /// Whether this node stands, and may still win.
-    pub(crate) fn stands(&self) -> bool {
-        self.state.lock().own.is_some()
+    /// Returns whether this node is campaigning and can still win.
+    pub(crate) fn is_candidate(&self) -> bool {
+        self.state.lock().campaign.is_some()
     }
 
-    /// Whether an election has to be waited for, or its loss be digested. `is_up` tells whether a
-    /// node is connected: a candidate that is not wins nothing.
+    /// Returns whether an election or a backoff is in progress. A vote granted to a candidate that
+    /// is down according to `is_up` is ignored.
     pub(crate) fn is_busy(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
         let state = self.state.lock();
-        let wait = ELECTION_WAIT * (1 << state.overdue.min(DOUBLINGS_MAX));
-        let own = state.own.as_ref().is_some_and(|own| own.since.elapsed() < wait);
-        let given = state.given.is_some_and(|(node, at)| is_up(node) && at.elapsed() < wait);
-        own || given || state.rest.is_some_and(|until| Types::now() < until)
+        let timeout = ELECTION_TIMEOUT * (1 << state.timeouts.min(MAX_TIMEOUT_DOUBLINGS));
+        let is_campaigning = state
+            .campaign
+            .as_ref()
+            .is_some_and(|is_campaigning| is_campaigning.started_at.elapsed() < timeout);
+        let has_voted = state
+            .granted
+            .is_some_and(|(node, granted_at)| is_up(node) && granted_at.elapsed() < timeout);
+        is_campaigning || has_voted || state.backoff_until.is_some_and(|until| Types::now() < until)
     }
 }
 
@@ -141,80 +150,79 @@ mod tests {
     use super::*;
     use crate::types::vote;
 
-    const ME: NodeId = NodeId(1);
+    const LOCAL: NodeId = NodeId(1);
 
     fn voters() -> Vec<BTreeSet<NodeId>> {
         vec![(1..=3).map(NodeId).collect()]
     }
 
-    fn busy(ballot: &Ballot) -> bool {
+    fn is_busy(ballot: &Ballot) -> bool {
         ballot.is_busy(|_| true)
     }
 
-    /// A ballot in which this node stands in a term.
-    fn standing(term: u64) -> Ballot {
+    fn candidate_ballot(term: u64) -> Ballot {
         let ballot = Ballot::new(GroupId(1), Arc::default());
-        stand(&ballot, term);
+        campaign_in(&ballot, term);
         ballot
     }
 
-    fn stand(ballot: &Ballot, term: u64) {
-        ballot.open(voters());
-        ballot.on_vote(ME, &vote(term, ME.0, false));
+    fn campaign_in(ballot: &Ballot, term: u64) {
+        ballot.start_campaign(voters());
+        ballot.on_vote(LOCAL, &vote(term, LOCAL.0, false));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_election_is_over_when_no_majority_is_left() {
-        let ballot = standing(5);
-        assert!(ballot.stands() && busy(&ballot));
-        ballot.on_refused(5, NodeId(2));
-        assert!(ballot.stands(), "the third may agree");
-        ballot.on_refused(4, NodeId(3));
-        assert!(ballot.stands(), "that was about another election");
-        ballot.on_refused(5, NodeId(3));
-        assert!(!ballot.stands() && !busy(&ballot));
+    async fn campaign_ends_when_majority_is_impossible() {
+        let ballot = candidate_ballot(5);
+        assert!(ballot.is_candidate() && is_busy(&ballot));
+        ballot.on_rejected(5, NodeId(2));
+        assert!(ballot.is_candidate(), "node 3 may still grant its vote");
+        ballot.on_rejected(4, NodeId(3));
+        assert!(ballot.is_candidate(), "the rejection was for another term");
+        ballot.on_rejected(5, NodeId(3));
+        assert!(!ballot.is_candidate() && !is_busy(&ballot));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_loses_again_and_again_rests() {
+    async fn repeated_losses_cause_backoff() {
         let ballot = Ballot::new(GroupId(1), Arc::default());
         for term in 1..=3 {
-            stand(&ballot, term);
-            ballot.on_refused(term, NodeId(2));
-            ballot.on_refused(term, NodeId(3));
-            assert_eq!(busy(&ballot), term == 3);
+            campaign_in(&ballot, term);
+            ballot.on_rejected(term, NodeId(2));
+            ballot.on_rejected(term, NodeId(3));
+            assert_eq!(is_busy(&ballot), term == 3);
         }
-        tokio::time::advance(REST_MIN).await;
-        assert!(!busy(&ballot));
-        ballot.on_vote(ME, &vote(9, 2, true));
-        stand(&ballot, 10);
-        ballot.on_refused(10, NodeId(2));
-        ballot.on_refused(10, NodeId(3));
-        assert!(!busy(&ballot), "somebody led meanwhile");
+        tokio::time::advance(MIN_BACKOFF).await;
+        assert!(!is_busy(&ballot));
+        ballot.on_vote(LOCAL, &vote(9, 2, true));
+        campaign_in(&ballot, 10);
+        ballot.on_rejected(10, NodeId(2));
+        ballot.on_rejected(10, NodeId(3));
+        assert!(!is_busy(&ballot), "an elected leader resets the loss count");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_an_answer_time_decides_and_each_time_takes_longer() {
-        let ballot = standing(5);
+    async fn election_timeout_doubles_up_to_limit() {
+        let ballot = candidate_ballot(5);
         for factor in [2, 4, 8, 16, 16] {
-            tokio::time::advance(ELECTION_WAIT * factor / 4).await;
-            assert!(busy(&ballot));
-            tokio::time::advance(ELECTION_WAIT * factor / 4).await;
-            assert!(!busy(&ballot));
-            stand(&ballot, 5);
+            tokio::time::advance(ELECTION_TIMEOUT * factor / 4).await;
+            assert!(is_busy(&ballot));
+            tokio::time::advance(ELECTION_TIMEOUT * factor / 4).await;
+            assert!(!is_busy(&ballot));
+            campaign_in(&ballot, 5);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_vote_binds_while_its_candidate_lives() {
-        let ballot = standing(5);
-        ballot.on_vote(ME, &vote(6, 2, false));
-        assert!(!ballot.stands() && busy(&ballot));
+    async fn granted_vote_blocks_campaign_while_candidate_is_up() {
+        let ballot = candidate_ballot(5);
+        ballot.on_vote(LOCAL, &vote(6, 2, false));
+        assert!(!ballot.is_candidate() && is_busy(&ballot));
         assert!(!ballot.is_busy(|node| node != NodeId(2)));
-        tokio::time::advance(ELECTION_WAIT).await;
-        assert!(!busy(&ballot));
-        ballot.on_vote(ME, &vote(7, 2, false));
-        ballot.on_vote(ME, &vote(7, 2, true));
-        assert!(!busy(&ballot), "it has won");
+        tokio::time::advance(ELECTION_TIMEOUT).await;
+        assert!(!is_busy(&ballot));
+        ballot.on_vote(LOCAL, &vote(7, 2, false));
+        ballot.on_vote(LOCAL, &vote(7, 2, true));
+        assert!(!is_busy(&ballot), "the candidate has won");
     }
 }

@@ -1,110 +1,113 @@
-//! Who should lead a group that nobody leads: the decision, pure.
+//! Pure logic that picks the candidate for a leaderless group.
 //!
-//! A node stands for election only if a majority of the voters, itself included, says that it has
-//! lost the leader itself, and if it is the best of those: the one with the highest last entry;
-//! among equals one that stands already; else a hash of group and node decides, which spreads the
-//! groups over the survivors. All survivors ask, and come to the same result, so they do not stand
-//! at the same time. It stands above every term that any of them knows: nobody has voted there.
-//! If the best does not win for a while, the next one stands too.
+//! A node campaigns only if a majority of voters, itself included, report having no leader, and it
+//! ranks first among them. Voters are ranked by last log ID, then by whether they are already
+//! campaigning, then by a hash of group and node that spreads leaders over the survivors.
+//!
+//! All survivors compute the same ranking, which avoids split votes. The candidate uses a term
+//! above every reported term, in which none of them has voted. If it does not win in time, the next
+//! node in the ranking campaigns too.
 
-use crate::group::GroupId;
-use crate::types::LogId;
-use model::id::NodeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// What a node says about a group.
+use model::id::NodeId;
+
+use crate::group::GroupId;
+use crate::types::LogId;
+
+/// A node's view of the leader of one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Word {
-    /// It has no such group.
+pub(crate) enum LeaderProbeReply {
+    /// The group is not started on the node, or has failed.
     Unknown,
-    /// It leads it, in this term.
-    Leads { term: u64 },
-    /// It hears this leader, in this term.
-    Hears { leader: NodeId, term: u64 },
-    /// It hears no leader. The newest term that it knows, its last entry, and whether it stands for
-    /// election.
-    Lost { term: u64, last: Option<LogId>, stands: bool },
+    /// The node is the leader.
+    Leader { term: u64 },
+    /// The node is in contact with `leader`.
+    Following { leader: NodeId, term: u64 },
+    /// The node has no leader. `term` is its latest term and `last` its last log entry.
+    Leaderless { term: u64, last: Option<LogId>, is_candidate: bool },
 }
 
-/// What to do about a group.
+/// The supervisor's next step for a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Plan {
-    /// Stand for election, in a term above this one.
-    Elect { above: u64 },
-    /// Somebody leads it.
+    /// Start an election in a term greater than `above_term`.
+    Campaign { above_term: u64 },
+    /// A leader was found.
     Follow { leader: NodeId, term: u64 },
-    /// Another one should stand.
+    /// A better candidate should campaign.
     Defer,
-    /// Too few have lost the leader. Ask again later.
+    /// Too few voters have lost the leader; probe again later.
     Wait,
 }
 
-/// How long the best one has before the next one stands, and that one before the third.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Time given to each higher-ranked candidate before this node campaigns.
+const DEFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A node that asks about a group that it believes leaderless.
+/// The local state of a node that considers a group leaderless.
 #[derive(Debug, Clone)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct ElectionPlanner<'a> {
     pub(crate) group: GroupId,
-    pub(crate) me: NodeId,
+    pub(crate) local_id: NodeId,
     pub(crate) term: u64,
     pub(crate) last: Option<LogId>,
     pub(crate) voters: &'a [NodeId],
-    /// How long others have been let go first.
-    pub(crate) waited: Duration,
+    /// How long this node has been deferring to better candidates.
+    pub(crate) deferred_for: Duration,
 }
 
-impl Asker<'_> {
-    /// Decides by the words of other voters; those who did not answer are missing.
-    pub(crate) fn decide(&self, words: &[(NodeId, Word)]) -> Plan {
+impl ElectionPlanner<'_> {
+    /// Decides based on the replies of the other voters that responded.
+    pub(crate) fn decide(&self, replies: &[(NodeId, LeaderProbeReply)]) -> Plan {
         #[cfg(feature = "sim")]
-        if crate::sim::breaks(crate::sim::Broken::NoWord) {
-            return Plan::Elect { above: 0 };
+        if crate::sim::is_injected(crate::sim::InjectedBug::NoLeaderCheck) {
+            return Plan::Campaign { above_term: 0 };
         }
-        let mut above = self.term;
-        let mut lost = vec![(self.last, false, weight(self.group, self.me), self.me)];
-        for &(node, word) in words.iter().filter(|(node, _)| self.voters.contains(node)) {
-            match word {
-                Word::Leads { term } if term >= self.term => {
+        let mut above_term = self.term;
+        let mut candidates =
+            vec![(self.last, false, tie_breaker(self.group, self.local_id), self.local_id)];
+        for &(node, reply) in replies.iter().filter(|(node, _)| self.voters.contains(node)) {
+            match reply {
+                LeaderProbeReply::Leader { term } if term >= self.term => {
                     return Plan::Follow { leader: node, term };
                 }
-                // A leader of an older term does not know yet that it is none.
-                Word::Leads { .. } | Word::Unknown => {}
-                Word::Hears { term, .. } => above = above.max(term),
-                Word::Lost { term, last, stands } => {
-                    above = above.max(term);
-                    lost.push((last, stands, weight(self.group, node), node));
+                // A leader of an older term has not yet learned that it was deposed.
+                LeaderProbeReply::Leader { .. } | LeaderProbeReply::Unknown => {}
+                LeaderProbeReply::Following { term, .. } => above_term = above_term.max(term),
+                LeaderProbeReply::Leaderless { term, last, is_candidate } => {
+                    above_term = above_term.max(term);
+                    candidates.push((last, is_candidate, tie_breaker(self.group, node), node));
                 }
             }
         }
-        if lost.len() <= self.voters.len() / 2 {
+        if candidates.len() <= self.voters.len() / 2 {
             return Plan::Wait;
         }
-        lost.sort_unstable_by(|one, other| other.cmp(one));
-        let rank = lost.iter().position(|(_, _, _, node)| *node == self.me);
-        let rank = u32::try_from(rank.expect("it is among them")).unwrap_or(u32::MAX);
-        if self.waited >= PATIENCE.saturating_mul(rank) {
-            Plan::Elect { above }
+        candidates.sort_unstable_by(|left, right| right.cmp(left));
+        let rank = candidates.iter().position(|(_, _, _, node)| *node == self.local_id);
+        let rank = u32::try_from(rank.expect("the local node is a candidate")).unwrap_or(u32::MAX);
+        if self.deferred_for >= DEFER_TIMEOUT.saturating_mul(rank) {
+            Plan::Campaign { above_term }
         } else {
             Plan::Defer
         }
     }
 }
 
-/// Whether a candidate can still win, given who has refused: each set of voters has to agree by a
-/// majority. Of no sets nothing is known.
-pub(crate) fn can_win(voters: &[BTreeSet<NodeId>], refused: &BTreeSet<NodeId>) -> bool {
-    is_majority(voters, |node| !refused.contains(&node))
+/// Returns whether a majority of each voter set is still possible. Always true if the sets are
+/// unknown (empty).
+pub(crate) fn can_win(voters: &[BTreeSet<NodeId>], rejected_by: &BTreeSet<NodeId>) -> bool {
+    is_majority(voters, |node| !rejected_by.contains(&node))
 }
 
-/// Whether a majority of each set of voters is so.
-pub(crate) fn is_majority(voters: &[BTreeSet<NodeId>], is_so: impl Fn(NodeId) -> bool) -> bool {
-    voters.iter().all(|set| set.iter().filter(|node| is_so(**node)).count() > set.len() / 2)
+/// Returns whether a majority of each voter set satisfies `predicate`.
+pub(crate) fn is_majority(voters: &[BTreeSet<NodeId>], predicate: impl Fn(NodeId) -> bool) -> bool {
+    voters.iter().all(|set| set.iter().filter(|node| predicate(**node)).count() > set.len() / 2)
 }
 
-/// Spreads groups over nodes, the same on each.
-pub(crate) fn weight(group: GroupId, node: NodeId) -> u64 {
+/// A hash, identical on all nodes, that spreads leaders evenly.
+pub(crate) fn tie_breaker(group: GroupId, node: NodeId) -> u64 {
     let mut mixed = group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node.0;
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -113,74 +116,82 @@ pub(crate) fn weight(group: GroupId, node: NodeId) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::log_id;
     use proptest::prelude::*;
 
+    use super::*;
+    use crate::types::log_id;
+
     const VOTERS: &[NodeId] = &[NodeId(1), NodeId(2), NodeId(3)];
-    const ELECT: Plan = Plan::Elect { above: 4 };
+    const CAMPAIGN: Plan = Plan::Campaign { above_term: 4 };
 
-    fn asker(me: u64, last: (u64, u64)) -> Asker<'static> {
+    fn planner(local_id: u64, last: (u64, u64)) -> ElectionPlanner<'static> {
         let last = Some(log_id(last.0, last.1));
-        let waited = Duration::ZERO;
-        Asker { group: GroupId(9), me: NodeId(me), term: 4, last, voters: VOTERS, waited }
+        let deferred_for = Duration::ZERO;
+        ElectionPlanner {
+            group: GroupId(9),
+            local_id: NodeId(local_id),
+            term: 4,
+            last,
+            voters: VOTERS,
+            deferred_for,
+        }
     }
 
-    fn lost(node: u64, last: (u64, u64)) -> (NodeId, Word) {
+    fn leaderless(node: u64, last: (u64, u64)) -> (NodeId, LeaderProbeReply) {
         let last = Some(log_id(last.0, last.1));
-        (NodeId(node), Word::Lost { term: 4, last, stands: false })
+        (NodeId(node), LeaderProbeReply::Leaderless { term: 4, last, is_candidate: false })
     }
 
     #[test]
-    fn a_majority_must_have_lost_the_leader() {
-        let hears = Word::Hears { leader: NodeId(3), term: 4 };
-        assert_eq!(asker(1, (4, 9)).decide(&[]), Plan::Wait);
-        assert_eq!(asker(1, (4, 9)).decide(&[(NodeId(2), hears)]), Plan::Wait);
-        assert_eq!(asker(1, (4, 9)).decide(&[lost(2, (4, 8))]), ELECT);
-        // A stranger's word does not count.
-        assert_eq!(asker(1, (4, 9)).decide(&[lost(7, (4, 8))]), Plan::Wait);
+    fn campaign_requires_leaderless_majority() {
+        let following = LeaderProbeReply::Following { leader: NodeId(3), term: 4 };
+        assert_eq!(planner(1, (4, 9)).decide(&[]), Plan::Wait);
+        assert_eq!(planner(1, (4, 9)).decide(&[(NodeId(2), following)]), Plan::Wait);
+        assert_eq!(planner(1, (4, 9)).decide(&[leaderless(2, (4, 8))]), CAMPAIGN);
+        // Replies from non-voters are ignored.
+        assert_eq!(planner(1, (4, 9)).decide(&[leaderless(7, (4, 8))]), Plan::Wait);
     }
 
     #[test]
-    fn the_longer_log_leads_and_a_newer_term_beats_length() {
-        assert_eq!(asker(1, (4, 9)).decide(&[lost(2, (4, 10))]), Plan::Defer);
-        assert_eq!(asker(1, (4, 9)).decide(&[lost(2, (3, 100))]), ELECT);
+    fn most_up_to_date_log_campaigns() {
+        assert_eq!(planner(1, (4, 9)).decide(&[leaderless(2, (4, 10))]), Plan::Defer);
+        assert_eq!(planner(1, (4, 9)).decide(&[leaderless(2, (3, 100))]), CAMPAIGN);
     }
 
     #[test]
-    fn a_leader_that_is_found_is_followed_unless_it_is_of_the_past() {
-        let leads = |term| (NodeId(3), Word::Leads { term });
+    fn follows_leader_unless_term_is_stale() {
+        let leader = |term| (NodeId(3), LeaderProbeReply::Leader { term });
         let follow = Plan::Follow { leader: NodeId(3), term: 4 };
-        assert_eq!(asker(1, (4, 9)).decide(&[lost(2, (4, 9)), leads(4)]), follow);
-        assert_eq!(asker(1, (4, 9)).decide(&[lost(2, (4, 8)), leads(3)]), ELECT);
+        assert_eq!(planner(1, (4, 9)).decide(&[leaderless(2, (4, 9)), leader(4)]), follow);
+        assert_eq!(planner(1, (4, 9)).decide(&[leaderless(2, (4, 8)), leader(3)]), CAMPAIGN);
     }
 
     #[test]
-    fn the_next_best_stands_when_the_best_does_not_win() {
-        let mut second = asker(1, (4, 9));
-        second.waited = PATIENCE;
-        assert_eq!(second.decide(&[lost(2, (4, 10))]), ELECT);
-        assert_eq!(second.decide(&[lost(2, (4, 10)), lost(3, (4, 11))]), Plan::Defer);
+    fn runner_up_campaigns_after_timeout() {
+        let mut second = planner(1, (4, 9));
+        second.deferred_for = DEFER_TIMEOUT;
+        assert_eq!(second.decide(&[leaderless(2, (4, 10))]), CAMPAIGN);
+        assert_eq!(second.decide(&[leaderless(2, (4, 10)), leaderless(3, (4, 11))]), Plan::Defer);
     }
 
     #[test]
-    fn of_equals_the_one_that_stands_goes_on_and_a_longer_log_does_not_wait_for_it() {
-        let stands = |node, index| {
+    fn existing_candidate_wins_only_ties() {
+        let candidate = |node, index| {
             let last = Some(log_id(4, index));
-            (NodeId(node), Word::Lost { term: 5, last, stands: true })
+            (NodeId(node), LeaderProbeReply::Leaderless { term: 5, last, is_candidate: true })
         };
-        for (me, other) in [(1, 2), (2, 1)] {
-            assert_eq!(asker(me, (4, 9)).decide(&[stands(other, 9)]), Plan::Defer);
-            let elect = Plan::Elect { above: 5 };
-            assert_eq!(asker(me, (4, 9)).decide(&[stands(other, 8)]), elect);
+        for (local_id, other) in [(1, 2), (2, 1)] {
+            assert_eq!(planner(local_id, (4, 9)).decide(&[candidate(other, 9)]), Plan::Defer);
+            let campaign = Plan::Campaign { above_term: 5 };
+            assert_eq!(planner(local_id, (4, 9)).decide(&[candidate(other, 8)]), campaign);
         }
     }
 
     #[test]
-    fn terms_in_which_somebody_has_voted_are_left_behind() {
-        let hears = (NodeId(3), Word::Hears { leader: NodeId(2), term: 7 });
-        let plan = asker(1, (4, 9)).decide(&[lost(2, (4, 8)), hears]);
-        assert_eq!(plan, Plan::Elect { above: 7 });
+    fn campaign_exceeds_all_reported_terms() {
+        let following = (NodeId(3), LeaderProbeReply::Following { leader: NodeId(2), term: 7 });
+        let plan = planner(1, (4, 9)).decide(&[leaderless(2, (4, 8)), following]);
+        assert_eq!(plan, Plan::Campaign { above_term: 7 });
     }
 
     #[test]
@@ -189,27 +200,27 @@ mod tests {
         let joint = [set(&[1, 2, 3]), set(&[1, 4, 5])];
         assert!(can_win(&joint, &set(&[2, 4])));
         assert!(!can_win(&joint, &set(&[4, 5])));
-        assert!(can_win(&[], &set(&[1, 2, 3])), "nothing is known");
+        assert!(can_win(&[], &set(&[1, 2, 3])), "the voters are unknown");
     }
 
     proptest! {
         #[test]
-        fn exactly_one_of_those_who_hear_each_other_stands(
+        fn exactly_one_connected_voter_campaigns(
             group: u64,
             lasts in proptest::collection::vec((0_u64..3, 0_u64..3), 3),
         ) {
             let last = |node: usize| Some(log_id(lasts[node].0, lasts[node].1));
-            let standing = (0..3).filter(|me| {
-                let asker = Asker {
-                    group: GroupId(group), me: VOTERS[*me], term: 4, last: last(*me),
-                    voters: VOTERS, waited: Duration::ZERO,
+            let candidates = (0..3).filter(|local_id| {
+                let planner = ElectionPlanner {
+                    group: GroupId(group), local_id: VOTERS[*local_id], term: 4, last: last(*local_id),
+                    voters: VOTERS, deferred_for: Duration::ZERO,
                 };
-                let others = (0..3).filter(|other| other != me);
-                let word = |other| Word::Lost { term: 4, last: last(other), stands: false };
-                let words: Vec<_> = others.map(|other| (VOTERS[other], word(other))).collect();
-                matches!(asker.decide(&words), Plan::Elect { .. })
+                let others = (0..3).filter(|other| other != local_id);
+                let reply = |other| LeaderProbeReply::Leaderless { term: 4, last: last(other), is_candidate: false };
+                let replies: Vec<_> = others.map(|other| (VOTERS[other], reply(other))).collect();
+                matches!(planner.decide(&replies), Plan::Campaign { .. })
             });
-            prop_assert_eq!(standing.count(), 1);
+            prop_assert_eq!(candidates.count(), 1);
         }
     }
 }

@@ -1,19 +1,21 @@
-//! Messages come back as they were, and nothing that arrives makes a decoder panic.
+//! Round-trip and robustness tests for the wire format.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use openraft::raft::StreamAppendError;
+use proptest::prelude::*;
 
 use crate::group::GroupId;
 use crate::rpc::{Message, Request, decode_vote_response, encode_vote_response};
 use crate::types::{
-    AppendRequest, Data, Entry, Membership, Payload, TransferRequest, VoteRequest, VoteResponse,
-    log_id, vote,
+    AppendRequest, Entry, Membership, Payload, ProposalData, TransferRequest, VoteRequest,
+    VoteResponse, log_id, vote,
 };
-use bytes::Bytes;
-use openraft::raft::StreamAppendError;
-use proptest::prelude::*;
-use std::collections::BTreeSet;
 
 fn entries() -> impl Strategy<Value = Vec<Entry>> {
     let normal = proptest::collection::vec(any::<u8>(), 0..300)
-        .prop_map(|bytes| Payload::Normal(Data(Bytes::from(bytes))));
+        .prop_map(|bytes| Payload::Normal(ProposalData(Bytes::from(bytes))));
     let membership = proptest::collection::btree_set(any::<u64>(), 1..6).prop_map(|nodes| {
         let voters: BTreeSet<u64> = nodes.iter().copied().skip(nodes.len() / 2).collect();
         let nodes: Vec<(u64, ())> = nodes.into_iter().map(|node| (node, ())).collect();
@@ -28,24 +30,24 @@ fn entries() -> impl Strategy<Value = Vec<Entry>> {
 
 proptest! {
     #[test]
-    fn appends_come_back(entries in entries(), session: u64, number: u64, prev: Option<(u64, u64)>) {
+    fn appends_round_trip(entries in entries(), session: u64, seq: u64, prev: Option<(u64, u64)>) {
         let request = AppendRequest {
             vote: vote(9, session, true),
             prev_log_id: prev.map(|(term, index)| log_id(term, index)),
             entries,
             leader_commit: prev.map(|(term, index)| log_id(index, term)),
         };
-        let group = GroupId(number);
-        let message = Message::Append { group, session, number, request: request.clone() };
-        let Message::Append { group, session: s, number: n, request: back } =
-            Message::decode(message.encode()).unwrap() else { panic!("another kind") };
-        prop_assert_eq!((group, s, n), (GroupId(number), session, number));
-        prop_assert_eq!(format!("{request:?}"), format!("{back:?}"));
-        prop_assert_eq!(request.entries, back.entries);
+        let group = GroupId(seq);
+        let message = Message::Append { group, session, seq, request: request.clone() };
+        let Message::Append { group, session: s, seq: n, request: decoded } =
+            Message::decode(message.encode()).unwrap() else { panic!("expected an append") };
+        prop_assert_eq!((group, s, n), (GroupId(seq), session, seq));
+        prop_assert_eq!(format!("{request:?}"), format!("{decoded:?}"));
+        prop_assert_eq!(request.entries, decoded.entries);
     }
 
     #[test]
-    fn damaged_bytes_are_refused_or_decoded(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         drop(Message::decode(bytes.clone()));
         drop(Request::decode(bytes.clone()));
@@ -53,11 +55,11 @@ proptest! {
     }
 
     #[test]
-    fn cut_messages_are_refused(entries in entries(), cut: prop::sample::Index) {
+    fn truncated_messages_are_rejected(entries in entries(), cut: prop::sample::Index) {
         let request = AppendRequest {
             vote: vote(1, 2, true), prev_log_id: None, entries, leader_commit: None,
         };
-        let message = Message::Append { group: GroupId(1), session: 2, number: 3, request };
+        let message = Message::Append { group: GroupId(1), session: 2, seq: 3, request };
         let bytes = message.encode();
         let cut = cut.index(bytes.len());
         prop_assert!(Message::decode(bytes.slice(..cut)).is_err());
@@ -65,7 +67,7 @@ proptest! {
 }
 
 #[test]
-fn answers_come_back() {
+fn append_responses_round_trip() {
     let results = [
         Ok(None),
         Ok(Some(log_id(3, 4))),
@@ -74,10 +76,10 @@ fn answers_come_back() {
     ];
     for result in results {
         let group = GroupId(1);
-        let message = Message::Appended { group, session: 2, number: 3, result: result.clone() };
+        let message = Message::AppendResponse { group, session: 2, seq: 3, result: result.clone() };
         match Message::decode(message.encode()).unwrap() {
-            Message::Appended { session: 2, number: 3, result: back, .. } => {
-                assert_eq!(back, result);
+            Message::AppendResponse { session: 2, seq: 3, result: decoded, .. } => {
+                assert_eq!(decoded, result);
             }
             other => panic!("{other:?}"),
         }
@@ -85,7 +87,7 @@ fn answers_come_back() {
 }
 
 #[test]
-fn requests_come_back() {
+fn requests_round_trip() {
     let vote_request =
         VoteRequest { vote: vote(1, 2, false), last_log_id: None, leadership_transfer: true };
     let transfer = TransferRequest::new(vote(3, 4, true), 5, Some(log_id(6, 7)));
@@ -93,7 +95,7 @@ fn requests_come_back() {
         Request::Vote { group: GroupId(1), request: vote_request.clone() },
         Request::PreVote { group: GroupId(2), request: vote_request },
         Request::Transfer { group: GroupId(3), request: transfer },
-        Request::Ask { groups: vec![(GroupId(4), None), (GroupId(5), Some(log_id(6, 7)))] },
+        Request::LeaderProbe { groups: vec![(GroupId(4), None), (GroupId(5), Some(log_id(6, 7)))] },
     ];
     for request in requests {
         assert_eq!(Request::decode(request.encode()), Ok(request));

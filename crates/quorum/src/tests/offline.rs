@@ -1,43 +1,45 @@
-//! A group whose other members are lost for good, founded anew by the one that is left.
+//! Offline forced shrink to the sole surviving member.
 
-use crate::offline::{Dormant, Part};
-use crate::recovered::Recovered;
-use crate::tests::support::{Cluster, GROUP, node};
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use model::id::Seq;
-use std::collections::BTreeSet;
+
+use crate::offline::{OfflineLog, ReplayItem};
+use crate::recovered::RecoveredLog;
+use crate::tests::support::{Cluster, GROUP, node};
 
 fn groups() -> BTreeSet<crate::group::GroupId> {
     BTreeSet::from([GROUP])
 }
 
-/// All but node 3 are lost, and it founds the group anew so many times.
-async fn check(checkpoint_entries: u64, times: usize) {
+/// Crashes all nodes, force-shrinks the log of node 3 `rounds` times and restarts that node.
+async fn check_force_shrink(snapshot_entries: u64, rounds: usize) {
     let mut cluster = Cluster::new(3);
-    cluster.checkpoint_entries = checkpoint_entries;
-    cluster.keep_nothing();
-    let leader = cluster.group().await;
+    cluster.snapshot_entries = snapshot_entries;
+    cluster.minimize_retention();
+    let leader = cluster.create_group().await;
     for number in 0..50 {
         cluster.propose(leader, format!("one {number}"));
-        // One at a time, so that there are checkpoints between them.
-        cluster.all_have(&cluster.ids(), number + 1).await;
+        // Commit one entry at a time so that snapshots are taken in between.
+        cluster.wait_for_entries(&cluster.ids(), number + 1).await;
     }
-    let before = cluster.got(node(3)).entries;
+    let before = cluster.recorded(node(3)).entries;
     for id in cluster.ids() {
         cluster.kill(id).await;
     }
-    let log = cluster.grave(node(3));
-    let mut words = Vec::new();
-    for time in 0..times {
-        let dormant = Dormant::new(GROUP.stream(), log.recovered(GROUP.stream())).unwrap();
-        let (mut next, mut checkpoints) = (None, 0);
-        let take = |part| {
-            match part {
-                Part::Checkpoint(index, _) => {
-                    checkpoints += 1;
+    let log = cluster.crashed_journal(node(3));
+    let mut markers = Vec::new();
+    for round in 0..rounds {
+        let offline_log = OfflineLog::new(GROUP.stream(), log.recovered(GROUP.stream())).unwrap();
+        let (mut next, mut snapshots) = (None, 0);
+        let visit = |item| {
+            match item {
+                ReplayItem::Snapshot(index, _) => {
+                    snapshots += 1;
                     next = Some(index + 1);
                 }
-                Part::Entries(entries) => {
+                ReplayItem::Entries(entries) => {
                     for entry in entries {
                         assert_eq!(entry.index, next.unwrap_or(0));
                         next = Some(entry.index + 1);
@@ -46,39 +48,46 @@ async fn check(checkpoint_entries: u64, times: usize) {
             }
             Ok(())
         };
-        dormant.replay(&*log, take).unwrap();
-        assert_eq!(next, Some(dormant.end().index + 1));
-        assert_eq!(checkpoints > 0, checkpoint_entries < 50);
-        words.push(Bytes::from(format!("anew {time}")));
-        crate::log::Log::submit(&*log, dormant.refound(node(3), words.last().cloned()));
+        offline_log.replay(&*log, visit).unwrap();
+        assert_eq!(next, Some(offline_log.end().index + 1));
+        assert_eq!(snapshots > 0, snapshot_entries < 50);
+        markers.push(Bytes::from(format!("marker {round}")));
+        crate::log::RaftJournal::submit(
+            &*log,
+            offline_log.force_shrink(node(3), markers.last().cloned()),
+        );
         log.sync();
-        let again = Dormant::new(GROUP.stream(), log.recovered(GROUP.stream())).unwrap();
-        assert!(again.end().term > dormant.end().term, "nobody has led in it");
+        let reopened = OfflineLog::new(GROUP.stream(), log.recovered(GROUP.stream())).unwrap();
+        assert!(reopened.end().term > offline_log.end().term, "each shrink starts a new term");
     }
-    cluster.revive(node(3), &groups()).await;
-    cluster.leader(node(3)).await;
+    cluster.restart(node(3), &groups()).await;
+    cluster.wait_for_leader(node(3)).await;
     cluster.propose(node(3), "alone");
-    let all = 50 + times + 1;
-    let got = cluster.member(node(3)).until("alone", |got| got.entries.len() == all).await;
-    assert_eq!(got.entries[..50], before);
-    let rest: Vec<Bytes> = got.entries[50..].iter().map(|(_, payload)| payload.clone()).collect();
-    assert_eq!(rest, [words, vec![Bytes::from_static(b"alone")]].concat());
-    assert_eq!(got.voters, [node(3)]);
+    let total = 50 + rounds + 1;
+    let recorded = cluster
+        .recorder(node(3))
+        .wait_until("all entries", |recorded| recorded.entries.len() == total)
+        .await;
+    assert_eq!(recorded.entries[..50], before);
+    let rest: Vec<Bytes> =
+        recorded.entries[50..].iter().map(|(_, payload)| payload.clone()).collect();
+    assert_eq!(rest, [markers, vec![Bytes::from_static(b"alone")]].concat());
+    assert_eq!(recorded.voters, [node(3)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_goes_on_alone_with_all_that_it_has() {
-    check(u64::MAX, 1).await;
-    check(7, 1).await;
+async fn force_shrink_keeps_all_entries() {
+    check_force_shrink(u64::MAX, 1).await;
+    check_force_shrink(7, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn founding_anew_can_be_repeated() {
-    check(7, 3).await;
+async fn force_shrink_can_be_repeated() {
+    check_force_shrink(7, 3).await;
 }
 
 #[test]
-fn a_member_without_entries_founds_nothing() {
-    let empty = Dormant::new(GROUP.stream(), Recovered::new(Seq(0)));
-    assert_eq!(empty.unwrap_err(), "it has no entries");
+fn empty_log_is_rejected() {
+    let empty = OfflineLog::new(GROUP.stream(), RecoveredLog::new(Seq(0)));
+    assert_eq!(empty.unwrap_err(), "the Raft log has no entries");
 }

@@ -1,42 +1,43 @@
-//! openraft's own tests of a log store and a state machine.
+//! Runs openraft's storage conformance suite.
 
-use crate::checkpoint::Image;
-use crate::group::GroupId;
-use crate::grouplog::storage::Store;
-use crate::grouplog::{Disk, GroupLog};
-use crate::machine::{Builder, Machine};
-use crate::recovered::Recovered;
-use crate::seat::Seat;
-use crate::supervisor::ballot::Ballot;
-use crate::tail::Tail;
-use crate::tests::support::LIMITS;
-use crate::tests::support::{MemoryLog, Recorder};
-use crate::types::{Flushed, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id};
+use std::io;
+use std::sync::Arc;
+
 use futures_util::{Stream, StreamExt};
-use journal::op::{Class, Lsn};
+use journal::op::{Lsn, PutClass};
 use model::id::{NodeId, Seq, StreamId};
 use openraft::StorageError;
 use openraft::storage::{EntryResponder, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
-use std::io;
-use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
-struct Stores;
+use crate::cache_budget::EntryCacheBudget;
+use crate::group::GroupId;
+use crate::group_log::storage::LogStore;
+use crate::group_log::{GroupLog, SharedStorage};
+use crate::recovered::RecoveredLog;
+use crate::snapshot::SnapshotPayload;
+use crate::state_machine_adapter::{SnapshotBuilder, StateMachineAdapter};
+use crate::state_machine_handle::StateMachineHandle;
+use crate::supervisor::ballot::Ballot;
+use crate::tests::support::{LIMITS, MemoryJournal, Recorder};
+use crate::types::{FlushCallback, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id};
 
-/// The suite applies entries that it never appended, which a group never does: they are appended
-/// first.
-struct Appending {
-    store: Store,
-    machine: Machine,
+struct TestStoreBuilder;
+
+/// Appends entries before applying them. Unlike a real group, the suite applies entries that are
+/// not in the log.
+struct AppendingAdapter {
+    store: LogStore,
+    adapter: StateMachineAdapter,
 }
 
-impl RaftStateMachine<Types> for Appending {
-    type SnapshotData = Image;
-    type SnapshotBuilder = Builder;
+impl RaftStateMachine<Types> for AppendingAdapter {
+    type SnapshotData = SnapshotPayload;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        self.machine.applied_state().await
+        self.adapter.applied_state().await
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
@@ -51,65 +52,77 @@ impl RaftStateMachine<Types> for Appending {
                 if last.map_or(0, |last| last + 1) < index {
                     self.store.purge(log_id(0, index - 1)).await?;
                 }
-                self.store.append([entry.clone()], Flushed::noop()).await?;
+                self.store.append([entry.clone()], FlushCallback::noop()).await?;
             }
         }
-        self.machine.apply(futures_util::stream::iter(entries)).await
+        self.adapter.apply(futures_util::stream::iter(entries)).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        self.machine.get_snapshot_builder().await
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        self.adapter.get_snapshot_builder().await
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, image: Image) -> io::Result<()> {
-        let image =
-            Image::Arrived { state: image.state().clone(), bodies: Vec::new(), stored: Lsn(0) };
-        self.machine.install_snapshot(meta, image).await
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        payload: SnapshotPayload,
+    ) -> io::Result<()> {
+        let payload = SnapshotPayload::Received {
+            state: payload.state().clone(),
+            bodies: Vec::new(),
+            last_lsn: Lsn(0),
+        };
+        self.adapter.install_snapshot(meta, payload).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        self.machine.get_current_snapshot().await
+        self.adapter.get_current_snapshot().await
     }
 }
 
-impl StoreBuilder<Types, Store, Appending, ()> for Stores {
-    async fn build(&self) -> Result<((), Store, Appending), StorageError<Types>> {
-        let log = MemoryLog::new();
+impl StoreBuilder<Types, LogStore, AppendingAdapter, ()> for TestStoreBuilder {
+    async fn build(&self) -> Result<((), LogStore, AppendingAdapter), StorageError<Types>> {
+        let log = MemoryJournal::new();
         let watermark = log.watermark();
-        let disk = Disk { log, watermark, tail: Arc::new(Tail::new(1 << 20)), limits: LIMITS };
-        // The suite's members are not ours to check.
-        let seat = Arc::new(Seat::new(
+        let storage = SharedStorage {
+            log,
+            watermark,
+            budget: Arc::new(EntryCacheBudget::new(1 << 20)),
+            limits: LIMITS,
+        };
+        // The suite applies entries with gaps.
+        let state_machine = Arc::new(StateMachineHandle::new(
             NodeId(0),
             Recorder::lenient(),
             0,
             Ballot::new(GroupId(21), Arc::default()),
         ));
-        // Nor may what it applies be seen in the log.
+        // Applied entries go to a second stream so that they do not appear in the log under test.
         let open = |stream| {
-            let (disk, seat) = (disk.clone(), Arc::clone(&seat));
+            let (storage, state_machine) = (storage.clone(), Arc::clone(&state_machine));
             Arc::new(GroupLog::new(
                 StreamId(stream),
-                Class::Bulk,
-                disk,
-                seat,
-                Recovered::new(Seq(0)),
+                PutClass::Bulk,
+                storage,
+                state_machine,
+                RecoveredLog::new(Seq(0)),
             ))
         };
         let (log, applied) = (open(20), open(21));
-        let machine = Machine::new(
+        let adapter = StateMachineAdapter::new(
             GroupId(21),
             0,
             Arc::clone(&applied),
-            seat,
+            state_machine,
             Arc::default(),
             mpsc::unbounded_channel().0,
             oneshot::channel().0,
         );
-        Ok(((), Store(log), Appending { store: Store(applied), machine }))
+        Ok(((), LogStore(log), AppendingAdapter { store: LogStore(applied), adapter }))
     }
 }
 
 #[tokio::test]
-async fn the_store_passes_the_suite_of_openraft() {
-    Suite::test_all(Stores).await.unwrap();
+async fn passes_openraft_storage_suite() {
+    Suite::test_all(TestStoreBuilder).await.unwrap();
 }

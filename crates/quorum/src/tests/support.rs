@@ -1,56 +1,58 @@
-//! Nodes in one process: journals and a network in memory, members that remember what they got.
+//! In-process test cluster with in-memory journals, an in-memory network and recording state
+//! machines.
 
-use crate::founding::Founding;
-use crate::group::GroupId;
-use crate::grouplog::Limits;
-use crate::host::{Care, Host, Options};
-use crate::log::{Log, Then};
-use crate::member::{
-    Body, BodyPlace, Boxed, Committed, Member, NotConnected, RequestError, Role, Transport,
-};
-use crate::records::Records;
-use crate::recovered::Recovered;
-use crate::rest::Rest;
-use crate::watermark::Watermark;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use journal::error::ReadError;
-use journal::op::{Class, Lsn, Op, Payload};
-use model::id::{NodeId, Seq, StreamId};
-use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use journal::error::ReadError;
+use journal::op::{Lsn, Op, Payload, PutClass};
+use model::id::{NodeId, Seq, StreamId};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// How long anything may take before a test gives up.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+use crate::api::{
+    BodyRecord, BodySource, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role,
+    StateMachine, Transport,
+};
+use crate::bootstrap::Bootstrap;
+use crate::group::GroupId;
+use crate::group_log::LogLimits;
+use crate::hibernation_policy::HibernationPolicy;
+use crate::host::{FailureDetection, Host, Options};
+use crate::log::{RaftJournal, ReadCallback};
+use crate::records::GroupRecords;
+use crate::recovered::RecoveredLog;
+use crate::watermark::Watermark;
 
-/// A journal in memory. What was not synced is lost by a crash.
-pub(crate) struct MemoryLog {
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// An in-memory journal that loses unsynced operations on a crash.
+pub(crate) struct MemoryJournal {
     watermark: Arc<Watermark>,
-    state: Mutex<LogState>,
+    state: Mutex<JournalState>,
 }
 
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a fault of its own")]
-struct LogState {
+#[expect(clippy::struct_excessive_bools, reason = "the faults are independent")]
+struct JournalState {
     records: BTreeMap<(StreamId, Seq), (Vec<u8>, Bytes)>,
     highest: BTreeMap<StreamId, Seq>,
-    waiting: Vec<(Lsn, Vec<Op>)>,
-    next: u64,
-    /// Whether nothing is synced for now.
-    held: bool,
-    /// Whether there is no room for bulk puts, and those that wait for it.
+    unsynced: Vec<(Lsn, Vec<Op>)>,
+    last_lsn: u64,
+    /// Syncs are suspended.
+    stalled: bool,
+    /// The disk is full, so bulk puts go to `blocked`.
     full: bool,
-    homeless: Vec<(Lsn, Op)>,
-    /// Whether nothing can be read.
+    blocked: Vec<(Lsn, Op)>,
     unreadable: bool,
-    dead: bool,
+    crashed: bool,
 }
 
-impl MemoryLog {
+impl MemoryJournal {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self { watermark: Arc::default(), state: Mutex::default() })
     }
@@ -59,21 +61,21 @@ impl MemoryLog {
         Arc::clone(&self.watermark)
     }
 
-    /// Lets everything wait for the disk, or no longer.
-    pub(crate) fn hold(&self, held: bool) {
-        self.state.lock().held = held;
-        if !held {
+    /// Suspends or resumes syncing.
+    pub(crate) fn set_stalled(&self, stalled: bool) {
+        self.state.lock().stalled = stalled;
+        if !stalled {
             self.sync();
         }
     }
 
-    /// Lets bulk puts wait for room, while all else goes past them, or no longer.
-    pub(crate) fn fill(&self, full: bool) {
+    /// Simulates a full disk, on which bulk puts block and other operations overtake them.
+    pub(crate) fn set_full(&self, full: bool) {
         let mut state = self.state.lock();
         state.full = full;
-        let homeless = if full { Vec::new() } else { std::mem::take(&mut state.homeless) };
-        let last = homeless.last().map(|(lsn, _)| *lsn);
-        for (_, op) in homeless {
+        let blocked = if full { Vec::new() } else { std::mem::take(&mut state.blocked) };
+        let last = blocked.last().map(|(lsn, _)| *lsn);
+        for (_, op) in blocked {
             state.apply(op);
         }
         drop(state);
@@ -82,58 +84,58 @@ impl MemoryLog {
         }
     }
 
-    /// Bytes of what waits for the disk.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn unsynced_bytes(&self) -> usize {
         let bytes = |op: &Op| match op {
             Op::Put { payload: Payload::Bytes(bytes), .. } => bytes.len(),
             _ => 0,
         };
-        self.state.lock().waiting.iter().flat_map(|(_, ops)| ops).map(bytes).sum()
+        self.state.lock().unsynced.iter().flat_map(|(_, ops)| ops).map(bytes).sum()
     }
 
-    /// Lets every read fail, or none.
-    pub(crate) fn hide(&self, hidden: bool) {
-        self.state.lock().unreadable = hidden;
+    /// Makes every read fail while set.
+    pub(crate) fn set_unreadable(&self, unreadable: bool) {
+        self.state.lock().unreadable = unreadable;
     }
 
     pub(crate) fn sync(&self) {
         let mut state = self.state.lock();
-        let Some((last, _)) = state.waiting.last() else { return };
+        let Some((last, _)) = state.unsynced.last() else { return };
         let last = *last;
-        for (lsn, ops) in std::mem::take(&mut state.waiting) {
+        for (lsn, ops) in std::mem::take(&mut state.unsynced) {
             for op in ops {
-                if state.full && matches!(op, Op::Put { class: Class::Bulk, .. }) {
-                    state.homeless.push((lsn, op));
+                if state.full && matches!(op, Op::Put { class: PutClass::Bulk, .. }) {
+                    state.blocked.push((lsn, op));
                 } else {
                     state.apply(op);
                 }
             }
         }
-        let durable = state.homeless.first().map_or(last, |(lsn, _)| Lsn(lsn.0 - 1));
+        let durable = state.blocked.first().map_or(last, |(lsn, _)| Lsn(lsn.0 - 1));
         drop(state);
-        self.watermark.advance_vital(last);
+        self.watermark.advance_reserved(last);
         self.watermark.advance(durable);
     }
 
-    /// The machine dies; what was synced is in the log that it gives.
+    /// Simulates a crash and returns a new journal with the synced records.
     pub(crate) fn crash(&self) -> Arc<Self> {
         let mut state = self.state.lock();
-        state.dead = true;
-        let after = LogState {
+        state.crashed = true;
+        let surviving = JournalState {
             records: state.records.clone(),
             highest: state.highest.clone(),
-            ..LogState::default()
+            ..JournalState::default()
         };
         drop(state);
-        self.watermark.fail(&io::Error::other("the machine died"));
-        Arc::new(Self { watermark: Arc::default(), state: Mutex::new(after) })
+        self.watermark.fail(&io::Error::other("simulated crash"));
+        Arc::new(Self { watermark: Arc::default(), state: Mutex::new(surviving) })
     }
 
-    pub(crate) fn recovered(&self, stream: StreamId) -> Recovered {
+    pub(crate) fn recovered(&self, stream: StreamId) -> RecoveredLog {
         let state = self.state.lock();
-        let mut recovered = Recovered::new(state.highest.get(&stream).copied().unwrap_or(Seq(0)));
-        for ((_, seq), (head, payload)) in state.stream(stream) {
-            recovered.note(*seq, head, u32::try_from(payload.len()).unwrap());
+        let mut recovered =
+            RecoveredLog::new(state.highest.get(&stream).copied().unwrap_or(Seq(0)));
+        for ((_, seq), (header, payload)) in state.stream(stream) {
+            recovered.add_record(*seq, header, u32::try_from(payload.len()).unwrap());
         }
         recovered
     }
@@ -144,7 +146,7 @@ impl MemoryLog {
     }
 }
 
-impl LogState {
+impl JournalState {
     fn stream(
         &self,
         stream: StreamId,
@@ -154,26 +156,29 @@ impl LogState {
 
     fn apply(&mut self, op: Op) {
         match op {
-            Op::Put { stream, seq, class, head, payload } => {
+            Op::Put { stream, seq, class, meta, payload } => {
                 let highest = self.highest.entry(stream).or_insert(Seq(0));
-                let late = *highest >= seq;
-                assert!(!late || class == Class::Bulk, "positions ascend: {seq} after {highest}");
+                let out_of_order = *highest >= seq;
+                assert!(
+                    !out_of_order || class == PutClass::Bulk,
+                    "positions must ascend: {seq} after {highest}"
+                );
                 *highest = seq.max(*highest);
-                let Payload::Bytes(bytes) = payload else { panic!("groups put bytes") };
-                self.records.insert((stream, seq), (head.as_slice().to_vec(), bytes));
+                let Payload::Bytes(bytes) = payload else { panic!("expected a byte payload") };
+                self.records.insert((stream, seq), (meta.as_slice().to_vec(), bytes));
             }
-            Op::Note { stream, seq, bytes } => {
-                if let Some((head, _)) = self.records.get_mut(&(stream, seq)) {
-                    *head = bytes.as_slice().to_vec();
+            Op::UpdateMeta { stream, seq, meta } => {
+                if let Some((header, _)) = self.records.get_mut(&(stream, seq)) {
+                    *header = meta.as_slice().to_vec();
                 }
             }
             Op::Release { stream, first, last } => {
-                let gone: Vec<_> = self
+                let released: Vec<_> = self
                     .records
                     .range((stream, first)..=(stream, last))
                     .map(|(key, _)| *key)
                     .collect();
-                for key in gone {
+                for key in released {
                     self.records.remove(&key);
                 }
             }
@@ -182,18 +187,18 @@ impl LogState {
     }
 }
 
-impl Log for MemoryLog {
+impl RaftJournal for MemoryJournal {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         let mut state = self.state.lock();
-        state.next += 1;
-        let lsn = Lsn(state.next);
-        if state.dead {
+        state.last_lsn += 1;
+        let lsn = Lsn(state.last_lsn);
+        if state.crashed {
             return lsn;
         }
-        state.waiting.push((lsn, ops));
-        let held = state.held;
+        state.unsynced.push((lsn, ops));
+        let stalled = state.stalled;
         drop(state);
-        if !held {
+        if !stalled {
             self.sync();
         }
         lsn
@@ -207,18 +212,23 @@ impl Log for MemoryLog {
         }
     }
 
-    /// At once: a clock that is paused does not wait for other threads.
-    fn read_later(self: Arc<Self>, stream: StreamId, seqs: Vec<Seq>, then: Then) {
+    /// Reads inline, because a paused Tokio clock does not wait for other threads.
+    fn read_in_background(
+        self: Arc<Self>,
+        stream: StreamId,
+        seqs: Vec<Seq>,
+        callback: ReadCallback,
+    ) {
         let mut out = Vec::new();
         self.read(stream, &seqs, &mut out);
-        then(out);
+        callback(out);
     }
 }
 
-/// What a member got.
+/// The calls observed by a [`Recorder`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Got {
-    /// Proposals with their index; a hash stands for long ones.
+pub(crate) struct Recorded {
+    /// Index and [`digest`] of each applied proposal.
     pub(crate) entries: Vec<(u64, Bytes)>,
     pub(crate) last: Option<u64>,
     pub(crate) role: Option<Role>,
@@ -227,21 +237,21 @@ pub(crate) struct Got {
     pub(crate) learners: Vec<NodeId>,
     pub(crate) purged: u64,
     pub(crate) installs: u32,
-    pub(crate) bodies: Vec<Body>,
-    /// Live entries: where their bodies lie.
-    pub(crate) places: BTreeMap<u64, Seq>,
+    pub(crate) bodies: Vec<BodyRecord>,
+    /// Journal position of each live entry, by index.
+    pub(crate) positions: BTreeMap<u64, Seq>,
     pub(crate) failed: Option<String>,
 }
 
-/// A member that remembers all proposals, short ones in full.
+/// A state machine that records every call.
 pub(crate) struct Recorder {
-    pub(crate) got: watch::Sender<Got>,
-    pub(crate) records: Mutex<Option<Records>>,
-    /// Whether entries may come with gaps.
+    pub(crate) recorded: watch::Sender<Recorded>,
+    pub(crate) records: Mutex<Option<GroupRecords>>,
+    /// Whether index gaps are allowed.
     lenient: bool,
 }
 
-/// What is remembered of a payload.
+/// Returns short payloads unchanged, and the length and hash of long payloads.
 pub(crate) fn digest(payload: &Bytes) -> Bytes {
     if payload.len() <= 64 {
         return payload.clone();
@@ -253,212 +263,231 @@ pub(crate) fn digest(payload: &Bytes) -> Bytes {
 
 impl Recorder {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self::with(false))
+        Arc::new(Self::with_leniency(false))
     }
 
-    /// One that takes entries with gaps.
+    /// Creates a recorder that allows index gaps.
     pub(crate) fn lenient() -> Arc<Self> {
-        Arc::new(Self::with(true))
+        Arc::new(Self::with_leniency(true))
     }
 
-    fn with(lenient: bool) -> Self {
-        Self { got: watch::Sender::new(Got::default()), records: Mutex::default(), lenient }
-    }
-
-    pub(crate) async fn until(&self, what: &str, is_so: impl FnMut(&Got) -> bool) -> Got {
-        let mut got = self.got.subscribe();
-        let waited = tokio::time::timeout(PATIENCE, got.wait_for(is_so)).await;
-        if let Ok(got) = waited {
-            return got.expect("the recorder lives").clone();
+    fn with_leniency(lenient: bool) -> Self {
+        Self {
+            recorded: watch::Sender::new(Recorded::default()),
+            records: Mutex::default(),
+            lenient,
         }
-        let got = self.got.borrow();
-        let (count, last, role) = (got.entries.len(), got.last, &got.roles);
-        panic!("never {what}: {count} entries, last {last:?}, roles {role:?}")
+    }
+
+    pub(crate) async fn wait_until(
+        &self,
+        description: &str,
+        predicate: impl FnMut(&Recorded) -> bool,
+    ) -> Recorded {
+        let mut recorded = self.recorded.subscribe();
+        let result = tokio::time::timeout(TEST_TIMEOUT, recorded.wait_for(predicate)).await;
+        if let Ok(recorded) = result {
+            return recorded.expect("the recorder owns the sender").clone();
+        }
+        let recorded = self.recorded.borrow();
+        let (count, last, role) = (recorded.entries.len(), recorded.last, &recorded.roles);
+        panic!(
+            "timed out waiting for {description}: {count} entries, last {last:?}, roles {role:?}"
+        )
     }
 }
 
-impl Member for Recorder {
-    fn opened(&self, records: Records) {
+impl StateMachine for Recorder {
+    fn on_open(&self, records: GroupRecords) {
         *self.records.lock() = Some(records);
     }
 
-    fn committed(&self, entries: Vec<Committed>) {
-        self.got.send_modify(|got| {
+    fn apply(&self, entries: Vec<CommittedEntry>) {
+        self.recorded.send_modify(|recorded| {
             for entry in entries {
-                let expected = got.last.map_or(0, |last| last + 1);
-                assert!(self.lenient || entry.index == expected, "entries come in order");
-                got.last = Some(entry.index);
+                let expected = recorded.last.map_or(0, |last| last + 1);
+                assert!(
+                    self.lenient || entry.index == expected,
+                    "entries must be applied in order"
+                );
+                recorded.last = Some(entry.index);
                 if !entry.payload.is_empty() {
-                    got.entries.push((entry.index, digest(&entry.payload)));
-                    got.places.insert(entry.index, entry.position);
+                    recorded.entries.push((entry.index, digest(&entry.payload)));
+                    recorded.positions.insert(entry.index, entry.position);
                 }
             }
         });
     }
 
-    fn role(&self, role: Role) {
-        self.got.send_modify(|got| {
-            got.role = Some(role);
-            got.roles.push(role);
+    fn on_role_change(&self, role: Role) {
+        self.recorded.send_modify(|recorded| {
+            recorded.role = Some(role);
+            recorded.roles.push(role);
         });
     }
 
-    fn checkpoint(&self, answer: oneshot::Sender<Bytes>) {
-        let got = self.got.borrow();
+    fn snapshot(&self, response: oneshot::Sender<Bytes>) {
+        let recorded = self.recorded.borrow();
         let mut bytes = BytesMut::new();
-        for (index, entry) in &got.entries {
+        for (index, entry) in &recorded.entries {
             bytes.put_u64_le(*index);
             bytes.put_u32_le(u32::try_from(entry.len()).unwrap());
             bytes.put_slice(entry);
         }
-        drop(answer.send(bytes.freeze()));
+        drop(response.send(bytes.freeze()));
     }
 
-    fn install(&self, index: u64, mut state: Bytes, bodies: Vec<Body>, done: oneshot::Sender<()>) {
-        self.got.send_modify(|got| {
-            got.entries.clear();
+    fn install_snapshot(
+        &self,
+        index: u64,
+        mut state: Bytes,
+        bodies: Vec<BodyRecord>,
+        done: oneshot::Sender<()>,
+    ) {
+        self.recorded.send_modify(|recorded| {
+            recorded.entries.clear();
             while state.has_remaining() {
                 let (index, length) = (state.get_u64_le(), state.get_u32_le());
-                got.entries.push((index, state.split_to(length as usize)));
+                recorded.entries.push((index, state.split_to(length as usize)));
             }
-            got.last = Some(index);
-            got.installs += 1;
-            got.places = bodies
+            recorded.last = Some(index);
+            recorded.installs += 1;
+            recorded.positions = bodies
                 .iter()
                 .map(|body| match *body {
-                    Body::Entry { index, position } => (index, position),
-                    Body::Carried { name, position } => (name, position),
+                    BodyRecord::Entry { index, position } => (index, position),
+                    BodyRecord::Standalone { key, position } => (key, position),
                 })
                 .collect();
-            got.bodies = bodies;
+            recorded.bodies = bodies;
         });
         done.send(()).ok();
     }
 
-    fn export(&self, state: &Bytes) -> Vec<(u64, BodyPlace)> {
-        // Every entry's body, whole; half of them as bytes at hand.
+    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)> {
+        // Export every entry in full, half of them from memory.
         let mut state = state.clone();
-        let got = self.got.borrow();
+        let recorded = self.recorded.borrow();
         let mut out = Vec::new();
         while state.has_remaining() {
             let (index, length) = (state.get_u64_le(), state.get_u32_le());
             let entry = state.split_to(length as usize);
             if let Some(position) =
-                got.places.get(&index).filter(|_| entry.len() == length as usize)
+                recorded.positions.get(&index).filter(|_| entry.len() == length as usize)
             {
-                let place = if index % 2 == 0 && entry.len() <= 64 {
-                    BodyPlace::Bytes(entry)
+                let source = if index % 2 == 0 && entry.len() <= 64 {
+                    BodySource::Bytes(entry)
                 } else {
-                    BodyPlace::Record { position: *position, offset: 0, length: u32::MAX }
+                    BodySource::Record { position: *position, offset: 0, length: u32::MAX }
                 };
-                out.push((index, place));
+                out.push((index, source));
             }
         }
         out
     }
 
-    fn purged(&self, upto: u64) {
-        self.got.send_modify(|got| got.purged = upto);
+    fn on_purged(&self, up_to: u64) {
+        self.recorded.send_modify(|recorded| recorded.purged = up_to);
     }
 
-    fn members(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
-        self.got.send_modify(|got| (got.voters, got.learners) = (voters, learners));
+    fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+        self.recorded
+            .send_modify(|recorded| (recorded.voters, recorded.learners) = (voters, learners));
     }
 
-    fn failed(&self, error: String) {
-        self.got.send_modify(|got| got.failed = Some(error));
+    fn on_failure(&self, error: String) {
+        self.recorded.send_modify(|recorded| recorded.failed = Some(error));
     }
 }
 
-/// The network: one queue per ordered pair of nodes.
+/// An in-memory network with one queue per ordered pair of nodes.
 #[derive(Default)]
-pub(crate) struct Net {
-    state: Mutex<NetState>,
+pub(crate) struct Network {
+    state: Mutex<NetworkState>,
 }
 
 #[derive(Default)]
-struct NetState {
+struct NetworkState {
     hosts: BTreeMap<NodeId, Host>,
     queues: BTreeMap<(NodeId, NodeId), mpsc::UnboundedSender<(Instant, Bytes)>>,
     requests: u64,
     messages: u64,
-    /// How long everything takes from one node to another.
+    /// One-way latency.
     delay: Duration,
-    /// From which node to which one there is no room for more appends.
-    crowded: BTreeSet<(NodeId, NodeId)>,
-    /// Nodes whose messages are lost although they are connected.
-    mute: BTreeSet<NodeId>,
+    /// Links (from, to) without capacity for more appends.
+    congested: BTreeSet<(NodeId, NodeId)>,
+    /// Nodes whose outgoing messages are silently dropped.
+    muted: BTreeSet<NodeId>,
 }
 
 /// One node's end of the network.
-pub(crate) struct Port {
-    me: NodeId,
-    net: Weak<Net>,
+pub(crate) struct MemoryTransport {
+    local_id: NodeId,
+    net: Weak<Network>,
 }
 
-impl Net {
-    pub(crate) fn is_connected(&self, one: NodeId, other: NodeId) -> bool {
-        self.state.lock().queues.contains_key(&(one, other))
+impl Network {
+    pub(crate) fn is_connected(&self, node_id: NodeId, other: NodeId) -> bool {
+        self.state.lock().queues.contains_key(&(node_id, other))
     }
 
-    /// How many messages were sent so far.
+    /// Number of messages sent so far.
     pub(crate) fn messages(&self) -> u64 {
         self.state.lock().messages
     }
 
-    /// How many requests were sent so far.
+    /// Number of requests sent so far.
     pub(crate) fn requests(&self) -> u64 {
         self.state.lock().requests
     }
 
-    /// From now on what a node sends is lost. It hears that as little as the others do.
+    /// Drops all messages from a node without reporting a disconnect.
     pub(crate) fn mute(&self, id: NodeId) {
-        self.state.lock().mute.insert(id);
+        self.state.lock().muted.insert(id);
     }
 
-    /// From now on nothing more of what can wait goes from one node to another, or it does again.
-    pub(crate) fn crowd(&self, from: NodeId, to: NodeId, crowded: bool) {
+    /// Makes a link report no send capacity while set.
+    pub(crate) fn set_congested(&self, from: NodeId, to: NodeId, congested: bool) {
         let mut state = self.state.lock();
-        if crowded {
-            state.crowded.insert((from, to));
+        if congested {
+            state.congested.insert((from, to));
         } else {
-            state.crowded.remove(&(from, to));
+            state.congested.remove(&(from, to));
         }
     }
 
-    /// A node is heard again.
     pub(crate) fn unmute(&self, id: NodeId) {
-        self.state.lock().mute.remove(&id);
+        self.state.lock().muted.remove(&id);
     }
 
-    /// From now on everything takes so long from one node to another.
+    /// Sets the one-way latency of all links.
     pub(crate) fn delay(&self, delay: Duration) {
         self.state.lock().delay = delay;
     }
 
-    /// Connects two nodes, if they are not.
-    pub(crate) fn connect(&self, one: NodeId, other: NodeId) {
-        if self.is_connected(one, other) {
+    /// Connects two nodes unless they are already connected.
+    pub(crate) fn connect(&self, node_id: NodeId, other: NodeId) {
+        if self.is_connected(node_id, other) {
             return;
         }
         let mut ups = Vec::new();
-        let mut starts = Vec::new();
+        let mut receivers = Vec::new();
         let mut state = self.state.lock();
-        for (from, to) in [(one, other), (other, one)] {
+        for (from, to) in [(node_id, other), (other, node_id)] {
             let (Some(_), Some(host)) = (state.hosts.get(&from), state.hosts.get(&to)) else {
                 return;
             };
             let host = host.clone();
             let (sender, receiver) = mpsc::unbounded_channel::<(Instant, Bytes)>();
             ups.push((host.clone(), from));
-            starts.push((host, from, receiver));
+            receivers.push((host, from, receiver));
             state.queues.insert((from, to), sender);
         }
         drop(state);
         for (host, from) in ups {
             host.on_up(from);
         }
-        for (host, from, mut receiver) in starts {
+        for (host, from, mut receiver) in receivers {
             tokio::spawn(async move {
                 let mut batch = Vec::new();
                 while receiver.recv_many(&mut batch, 64).await > 0 {
@@ -473,11 +502,11 @@ impl Net {
         }
     }
 
-    /// Cuts two nodes from each other; what is under way is lost.
-    pub(crate) fn cut(&self, one: NodeId, other: NodeId) {
+    /// Disconnects two nodes and notifies both hosts.
+    pub(crate) fn disconnect(&self, node_id: NodeId, other: NodeId) {
         let mut downs = Vec::new();
         let mut state = self.state.lock();
-        for (from, to) in [(one, other), (other, one)] {
+        for (from, to) in [(node_id, other), (other, node_id)] {
             if state.queues.remove(&(from, to)).is_some() {
                 downs.extend(state.hosts.get(&to).map(|host| (host.clone(), from)));
             }
@@ -489,28 +518,30 @@ impl Net {
     }
 }
 
-impl Transport for Port {
+impl Transport for MemoryTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
         let net = self.net.upgrade().ok_or(NotConnected)?;
         let mut state = net.state.lock();
         state.messages += 1;
-        if state.mute.contains(&self.me) {
+        if state.muted.contains(&self.local_id) {
             return Ok(());
         }
         let due = Instant::now() + state.delay;
-        let queue = state.queues.get(&(self.me, to)).ok_or(NotConnected)?;
+        let queue = state.queues.get(&(self.local_id, to)).ok_or(NotConnected)?;
         queue.send((due, payload)).map_err(|_| NotConnected)
     }
 
-    fn has_room(&self, to: NodeId) -> bool {
-        self.net.upgrade().is_none_or(|net| !net.state.lock().crowded.contains(&(self.me, to)))
+    fn has_capacity(&self, to: NodeId) -> bool {
+        self.net
+            .upgrade()
+            .is_none_or(|net| !net.state.lock().congested.contains(&(self.local_id, to)))
     }
 
-    fn room(&self, to: NodeId) -> Boxed<()> {
-        let way = (self.me, to);
+    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()> {
+        let link = (self.local_id, to);
         let net = self.net.clone();
         Box::pin(async move {
-            while net.upgrade().is_some_and(|net| net.state.lock().crowded.contains(&way)) {
+            while net.upgrade().is_some_and(|net| net.state.lock().congested.contains(&link)) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         })
@@ -520,30 +551,30 @@ impl Transport for Port {
         &self,
         to: NodeId,
         payload: Bytes,
-        within: Duration,
-    ) -> Boxed<Result<Bytes, RequestError>> {
-        let (net, me) = (self.net.clone(), self.me);
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
+        let (net, local_id) = (self.net.clone(), self.local_id);
         Box::pin(async move {
             let net = net.upgrade().ok_or(RequestError::NotConnected)?;
             let (host, delay) = {
                 let mut state = net.state.lock();
-                if !state.queues.contains_key(&(me, to)) {
+                if !state.queues.contains_key(&(local_id, to)) {
                     return Err(RequestError::NotConnected);
                 }
                 state.requests += 1;
                 let host = state.hosts.get(&to).cloned().ok_or(RequestError::NotConnected)?;
                 (host, state.delay)
             };
-            let (sender, answer) = oneshot::channel();
-            let answered = async move {
-                under_way(delay).await;
-                host.on_request(me, payload, Box::new(move |bytes| drop(sender.send(bytes))));
-                let answer = answer.await;
-                under_way(delay).await;
-                answer
+            let (sender, response) = oneshot::channel();
+            let round_trip = async move {
+                simulate_latency(delay).await;
+                host.on_request(local_id, payload, Box::new(move |bytes| drop(sender.send(bytes))));
+                let response = response.await;
+                simulate_latency(delay).await;
+                response
             };
-            match tokio::time::timeout(within, answered).await {
-                Ok(Ok(_)) if !net.is_connected(me, to) => Err(RequestError::NotConnected),
+            match tokio::time::timeout(timeout, round_trip).await {
+                Ok(Ok(_)) if !net.is_connected(local_id, to) => Err(RequestError::NotConnected),
                 Ok(Ok(bytes)) => Ok(bytes),
                 Ok(Err(_)) => Err(RequestError::Refused("dropped".into())),
                 Err(_) => Err(RequestError::TimedOut),
@@ -552,50 +583,54 @@ impl Transport for Port {
     }
 }
 
-async fn under_way(delay: Duration) {
+async fn simulate_latency(delay: Duration) {
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
 }
 
-/// A network without other nodes.
-pub(crate) struct Lonely;
+/// A transport without any connected node.
+pub(crate) struct DisconnectedTransport;
 
-impl Transport for Lonely {
+impl Transport for DisconnectedTransport {
     fn send(&self, _: NodeId, _: Bytes) -> Result<(), NotConnected> {
         Err(NotConnected)
     }
 
-    fn has_room(&self, _: NodeId) -> bool {
+    fn has_capacity(&self, _: NodeId) -> bool {
         true
     }
 
-    fn room(&self, _: NodeId) -> Boxed<()> {
+    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
         Box::pin(std::future::ready(()))
     }
 
-    fn request(&self, _: NodeId, _: Bytes, _: Duration) -> Boxed<Result<Bytes, RequestError>> {
+    fn request(
+        &self,
+        _: NodeId,
+        _: Bytes,
+        _: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
         Box::pin(std::future::ready(Err(RequestError::NotConnected)))
     }
 }
 
-/// A node.
+/// A host with its journal and state machines.
 pub(crate) struct Node {
-    pub(crate) log: Arc<MemoryLog>,
+    pub(crate) log: Arc<MemoryJournal>,
     pub(crate) host: Host,
-    pub(crate) members: BTreeMap<GroupId, Arc<Recorder>>,
+    pub(crate) recorders: BTreeMap<GroupId, Arc<Recorder>>,
 }
 
-/// Some nodes.
+/// A set of in-process nodes.
 pub(crate) struct Cluster {
-    pub(crate) net: Arc<Net>,
+    pub(crate) net: Arc<Network>,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
-    pub(crate) care: Care,
-    /// What is on the disks of nodes that died.
-    graves: BTreeMap<NodeId, Arc<MemoryLog>>,
-    pub(crate) checkpoint_entries: u64,
-    keep_entries: u64,
-    pub(crate) rest: Rest,
+    pub(crate) detection: FailureDetection,
+    crashed_journals: BTreeMap<NodeId, Arc<MemoryJournal>>,
+    pub(crate) snapshot_entries: u64,
+    retain_entries: u64,
+    pub(crate) hibernation: HibernationPolicy,
 }
 
 pub(crate) fn node(number: u64) -> NodeId {
@@ -604,92 +639,90 @@ pub(crate) fn node(number: u64) -> NodeId {
 
 pub(crate) const GROUP: GroupId = GroupId(77);
 
-pub(crate) const LIMITS: Limits = Limits {
-    checkpoint_entries: u64::MAX,
-    checkpoint_bytes: u64::MAX,
-    keep_entries: 0,
-    keep_bytes: 0,
+pub(crate) const LIMITS: LogLimits = LogLimits {
+    snapshot_entries: u64::MAX,
+    snapshot_bytes: u64::MAX,
+    retain_entries: 0,
+    retain_bytes: 0,
 };
 
 impl Cluster {
-    /// Connected nodes, numbered from 1, without groups.
+    /// Creates connected nodes, numbered from 1, without groups.
     pub(crate) fn new(count: u64) -> Self {
         let mut cluster = Self {
             net: Arc::default(),
             nodes: BTreeMap::new(),
-            care: Care::Supervised,
-            graves: BTreeMap::new(),
-            checkpoint_entries: u64::MAX,
-            keep_entries: 1000,
-            rest: Rest { after: None, awake_max: usize::MAX },
+            detection: FailureDetection::Supervised,
+            crashed_journals: BTreeMap::new(),
+            snapshot_entries: u64::MAX,
+            retain_entries: 1000,
+            hibernation: HibernationPolicy { idle_timeout: None, max_awake: usize::MAX },
         };
         for number in 1..=count {
-            cluster.boot(node(number), MemoryLog::new());
+            cluster.boot(node(number), MemoryJournal::new());
         }
         cluster
     }
 
-    fn boot(&mut self, id: NodeId, log: Arc<MemoryLog>) {
-        let port = Port { me: id, net: Arc::downgrade(&self.net) };
-        let shared: Arc<dyn Log> = Arc::clone(&log) as _;
+    fn boot(&mut self, id: NodeId, log: Arc<MemoryJournal>) {
+        let port = MemoryTransport { local_id: id, net: Arc::downgrade(&self.net) };
+        let shared: Arc<dyn RaftJournal> = Arc::clone(&log) as _;
         let options = Options {
-            checkpoint_entries: self.checkpoint_entries,
-            keep_entries: self.keep_entries,
-            rest: self.rest,
+            snapshot_entries: self.snapshot_entries,
+            retain_entries: self.retain_entries,
+            hibernation: self.hibernation,
             ..Options::new(id)
         };
         let host = Host::new(options, shared, log.watermark(), Arc::new(port));
         self.net.state.lock().hosts.insert(id, host.clone());
-        self.nodes.insert(id, Node { log, host, members: BTreeMap::new() });
+        self.nodes.insert(id, Node { log, host, recorders: BTreeMap::new() });
         let others: Vec<NodeId> = self.nodes.keys().copied().filter(|other| *other != id).collect();
         for other in others {
             self.net.connect(id, other);
         }
     }
 
-    /// Logs keep nothing that is in a checkpoint. Before there are groups.
-    pub(crate) fn keep_nothing(&mut self) {
-        self.keep_entries = 1;
+    /// Retains only one entry before each snapshot. Call before starting groups.
+    pub(crate) fn minimize_retention(&mut self) {
+        self.retain_entries = 1;
         self.restart_hosts();
     }
 
-    /// Groups sleep when they were idle for so long. Before there are groups.
-    pub(crate) fn rest_after(&mut self, after: Duration) {
-        self.rest.after = Some(after);
+    /// Enables hibernation. Call before starting groups.
+    pub(crate) fn hibernate_after(&mut self, idle_timeout: Duration) {
+        self.hibernation.idle_timeout = Some(idle_timeout);
         self.restart_hosts();
     }
 
-    /// Whether the group sleeps on a node.
-    pub(crate) fn sleeps(&self, id: NodeId) -> bool {
-        self.host(id).status(GROUP).is_some_and(|status| status.is_asleep)
+    pub(crate) fn is_hibernating(&self, id: NodeId) -> bool {
+        self.host(id).status(GROUP).is_some_and(|status| status.is_hibernating)
     }
 
-    /// Waits until the group sleeps on these nodes.
-    pub(crate) async fn asleep(&self, ids: &[NodeId]) {
-        let asleep = async {
-            while !ids.iter().all(|id| self.sleeps(*id)) {
+    pub(crate) async fn wait_for_hibernation(&self, ids: &[NodeId]) {
+        let wait = async {
+            while !ids.iter().all(|id| self.is_hibernating(*id)) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        if tokio::time::timeout(PATIENCE, asleep).await.is_err() {
+        if tokio::time::timeout(TEST_TIMEOUT, wait).await.is_err() {
             let states = ids.iter().map(|id| self.host(*id).status(GROUP));
-            panic!("awake: {:?}", states.collect::<Vec<_>>());
+            panic!("timed out waiting for hibernation: {:?}", states.collect::<Vec<_>>());
         }
     }
 
-    /// New hosts, with the options as they are now. Before there are groups.
+    /// Recreates all hosts with the current options. Call before starting groups.
     pub(crate) fn restart_hosts(&mut self) {
         let ids = self.ids();
         for id in &ids {
             let others: Vec<NodeId> = ids.iter().copied().filter(|other| other != id).collect();
             for other in others {
-                self.net.cut(*id, other);
+                self.net.disconnect(*id, other);
             }
         }
         self.nodes.clear();
         self.net.state.lock().hosts.clear();
         for id in ids {
-            self.boot(id, MemoryLog::new());
+            self.boot(id, MemoryJournal::new());
         }
     }
 
@@ -697,29 +730,30 @@ impl Cluster {
         self.nodes.keys().copied().collect()
     }
 
-    /// Starts a group on a node with what its log holds.
+    /// Starts a group on a node from that node's journal.
     pub(crate) async fn start(&mut self, id: NodeId, group: GroupId) {
-        self.start_as(id, group, None).await;
+        self.start_with(id, group, None).await;
     }
 
-    /// The same of one that begins by a record, with all nodes.
-    pub(crate) async fn begin(&mut self, id: NodeId, is_led: bool) {
+    /// Bootstraps [`GROUP`] on a node, with nodes 1 to 3 as initial members.
+    pub(crate) async fn bootstrap(&mut self, id: NodeId, has_leader: bool) {
         let members = (1..=3).map(node).collect();
-        self.start_as(id, GROUP, Some(Founding { members, is_led })).await;
+        self.start_with(id, GROUP, Some(Bootstrap { members, has_leader })).await;
     }
 
-    async fn start_as(&mut self, id: NodeId, group: GroupId, founding: Option<Founding>) {
-        let care = self.care;
+    async fn start_with(&mut self, id: NodeId, group: GroupId, bootstrap: Option<Bootstrap>) {
+        let detection = self.detection;
         let node = self.nodes.get_mut(&id).unwrap();
         let recorder = Recorder::new();
         let mut recovered = node.log.recovered(group.stream());
-        recovered.founding = founding;
-        let member: Arc<dyn Member> = Arc::clone(&recorder) as _;
-        node.host.start(group, care, member, recovered).await.unwrap();
-        node.members.insert(group, recorder);
+        recovered.bootstrap = bootstrap;
+        let machine: Arc<dyn StateMachine> = Arc::clone(&recorder) as _;
+        node.host.start(group, detection, machine, recovered).await.unwrap();
+        node.recorders.insert(group, recorder);
     }
 
-    /// Many groups on all nodes, led by the first, of which everybody knows.
+    /// Creates groups on all nodes, led by the first node, and waits until every node has applied
+    /// the membership.
     pub(crate) async fn groups(&mut self, groups: &[GroupId]) {
         let ids = self.ids();
         for group in groups {
@@ -729,110 +763,114 @@ impl Cluster {
             self.nodes[&ids[0]].host.initialise(*group, &ids).await.unwrap();
         }
         for group in groups {
-            assert_eq!(self.some_leader(*group, &ids).await, ids[0]);
+            assert_eq!(self.wait_for_any_leader(*group, &ids).await, ids[0]);
             for id in &ids {
-                let founded = |got: &Got| got.voters.len() == ids.len();
-                self.nodes[id].members[group].until("founded", founded).await;
+                let is_initialized = |recorded: &Recorded| recorded.voters.len() == ids.len();
+                self.nodes[id].recorders[group]
+                    .wait_until("initial membership", is_initialized)
+                    .await;
             }
         }
     }
 
-    /// A group on all nodes, led by the first.
-    pub(crate) async fn group(&mut self) -> NodeId {
+    /// Creates [`GROUP`] on all nodes and returns its leader, the first node.
+    pub(crate) async fn create_group(&mut self) -> NodeId {
         let ids = self.ids();
         for id in &ids {
             self.start(*id, GROUP).await;
         }
         self.nodes[&ids[0]].host.initialise(GROUP, &ids).await.unwrap();
-        self.leader(ids[0]).await;
+        self.wait_for_leader(ids[0]).await;
         ids[0]
     }
 
-    pub(crate) fn member(&self, id: NodeId) -> &Recorder {
-        &self.nodes[&id].members[&GROUP]
+    pub(crate) fn recorder(&self, id: NodeId) -> &Recorder {
+        &self.nodes[&id].recorders[&GROUP]
     }
 
     pub(crate) fn host(&self, id: NodeId) -> &Host {
         &self.nodes[&id].host
     }
 
-    pub(crate) fn got(&self, id: NodeId) -> Got {
-        self.member(id).got.borrow().clone()
+    pub(crate) fn recorded(&self, id: NodeId) -> Recorded {
+        self.recorder(id).recorded.borrow().clone()
     }
 
-    /// Waits until a node leads.
-    pub(crate) async fn leader(&self, id: NodeId) -> u64 {
-        let leads = |got: &Got| matches!(got.role, Some(Role::Leader { .. }));
-        let got = self.member(id).until("leader", leads).await;
-        match got.role {
+    /// Waits until node `id` is the leader and returns its term.
+    pub(crate) async fn wait_for_leader(&self, id: NodeId) -> u64 {
+        let is_leader = |recorded: &Recorded| matches!(recorded.role, Some(Role::Leader { .. }));
+        let recorded = self.recorder(id).wait_until("leadership", is_leader).await;
+        match recorded.role {
             Some(Role::Leader { term }) => term,
             _ => unreachable!(),
         }
     }
 
-    /// Waits until one of the nodes leads a group; tells which.
-    pub(crate) async fn some_leader(&self, group: GroupId, ids: &[NodeId]) -> NodeId {
-        let leads = |got: &Got| matches!(got.role, Some(Role::Leader { .. }));
+    /// Waits until one of `ids` leads `group` and returns that node.
+    pub(crate) async fn wait_for_any_leader(&self, group: GroupId, ids: &[NodeId]) -> NodeId {
+        let is_leader = |recorded: &Recorded| matches!(recorded.role, Some(Role::Leader { .. }));
         let wait = |id: NodeId| {
-            let member = &self.nodes[&id].members[&group];
+            let recorder = &self.nodes[&id].recorders[&group];
             Box::pin(async move {
-                member.until("somebody leads", leads).await;
+                recorder.wait_until("a leader", is_leader).await;
                 id
             })
         };
         futures_util::future::select_all(ids.iter().map(|id| wait(*id))).await.0
     }
 
-    /// Proposes on a node, which must lead.
+    /// Proposes on node `id`, which must be the leader.
     pub(crate) fn propose(&self, id: NodeId, payload: impl Into<Bytes>) {
         self.host(id).propose(GROUP, payload.into()).unwrap();
     }
 
-    /// Waits until nodes have so many proposals, the same.
-    pub(crate) async fn all_have(&self, ids: &[NodeId], count: usize) {
-        let mut first: Option<Got> = None;
+    /// Waits until the nodes have applied `count` proposals and asserts that they are identical.
+    pub(crate) async fn wait_for_entries(&self, ids: &[NodeId], count: usize) {
+        let mut first: Option<Recorded> = None;
         for id in ids {
-            let got = self.member(*id).until("all entries", |got| got.entries.len() >= count).await;
-            assert_eq!(got.entries.len(), count, "node {id}");
-            let first = first.get_or_insert_with(|| got.clone());
-            assert!(first.entries == got.entries, "nodes {} and {id} differ", ids[0]);
+            let recorded = self
+                .recorder(*id)
+                .wait_until("all entries", |recorded| recorded.entries.len() >= count)
+                .await;
+            assert_eq!(recorded.entries.len(), count, "node {id}");
+            let first = first.get_or_insert_with(|| recorded.clone());
+            assert!(first.entries == recorded.entries, "nodes {} and {id} differ", ids[0]);
         }
     }
 
-    /// The machine of a node dies.
+    /// Crashes a node, losing its unsynced writes.
     pub(crate) async fn kill(&mut self, id: NodeId) {
         let others: Vec<NodeId> = self.ids().into_iter().filter(|other| *other != id).collect();
         let node = self.nodes.remove(&id).unwrap();
         let log = node.log.crash();
         for other in others {
-            self.net.cut(id, other);
+            self.net.disconnect(id, other);
         }
         self.net.state.lock().hosts.remove(&id);
-        for group in node.members.keys() {
+        for group in node.recorders.keys() {
             node.host.stop(*group).await;
         }
-        self.graves.insert(id, log);
+        self.crashed_journals.insert(id, log);
     }
 
-    /// A node ends in good order; this was its log.
-    pub(crate) async fn close(&mut self, id: NodeId) -> Arc<MemoryLog> {
+    /// Shuts a node down cleanly and returns its journal.
+    pub(crate) async fn close(&mut self, id: NodeId) -> Arc<MemoryJournal> {
         let node = self.nodes.remove(&id).unwrap();
         node.host.close().await;
         self.net.state.lock().hosts.remove(&id);
         for other in self.ids() {
-            self.net.cut(id, other);
+            self.net.disconnect(id, other);
         }
         node.log
     }
 
-    /// What is on the disk of a node whose machine died.
-    pub(crate) fn grave(&self, id: NodeId) -> Arc<MemoryLog> {
-        Arc::clone(&self.graves[&id])
+    pub(crate) fn crashed_journal(&self, id: NodeId) -> Arc<MemoryJournal> {
+        Arc::clone(&self.crashed_journals[&id])
     }
 
-    /// A node whose machine died comes back, with its groups.
-    pub(crate) async fn revive(&mut self, id: NodeId, groups: &BTreeSet<GroupId>) {
-        let log = self.graves.remove(&id).unwrap();
+    /// Restarts a crashed node and starts `groups` on it.
+    pub(crate) async fn restart(&mut self, id: NodeId, groups: &BTreeSet<GroupId>) {
+        let log = self.crashed_journals.remove(&id).unwrap();
         self.boot(id, log);
         for group in groups {
             self.start(id, *group).await;

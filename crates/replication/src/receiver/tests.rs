@@ -1,4 +1,4 @@
-//! The replica's side alone. Both sides together are in `sender::tests`.
+//! Tests of the receiver in isolation. `sender::tests` covers both sides together.
 
 use bytes::Bytes;
 
@@ -6,114 +6,117 @@ use super::*;
 
 const JOURNAL: JournalUid = JournalUid(7);
 
-fn piece(offset: u64) -> Request {
-    Request::Piece { file: 1, offset, bytes: Bytes::from_static(b"piece") }
+fn chunk(offset: u64) -> Request {
+    Request::Chunk { stream: 1, offset, bytes: Bytes::from_static(b"piece") }
 }
 
 fn batch(position: u64) -> Request {
     Request::Batch { position, bytes: Bytes::from_static(b"batch") }
 }
 
-fn whole() -> Request {
-    Request::Whole { age: Age::new(3).unwrap() }
+fn sync_done() -> Request {
+    Request::SyncDone { sequence: ActivationSequence::new(3).unwrap() }
 }
 
-fn hear(receiver: &mut Receiver, number: u64, request: Request) -> Vec<Effect> {
+fn receive(receiver: &mut Receiver, number: u64, request: Request) -> Vec<Effect> {
     let mut out = Vec::new();
-    receiver.heard(Downward::Request(Number(number), request), &mut out);
+    receiver.on_message(ActiveMessage::Request(RequestNumber(number), request), &mut out);
     out
 }
 
 /// A receiver that may overwrite its copy.
-fn copying() -> Receiver {
+fn syncing_receiver() -> Receiver {
     let mut out = Vec::new();
     let mut receiver = Receiver::new(JOURNAL, &mut out);
-    receiver.heard(Downward::Accepted, &mut out);
-    receiver.copy(&mut out);
-    assert_eq!(out, [Effect::Send(Upward::Register { journal: JOURNAL }), Effect::Accepted]);
+    receiver.on_message(ActiveMessage::Accepted, &mut out);
+    receiver.start_sync(&mut out);
+    assert_eq!(out, [Effect::Send(BackupMessage::Register { journal: JOURNAL }), Effect::Accepted]);
     receiver
 }
 
-fn durable(receiver: &mut Receiver, number: u64) -> Vec<Effect> {
+fn mark_durable(receiver: &mut Receiver, number: u64) -> Vec<Effect> {
     let mut out = Vec::new();
-    receiver.durable(Number(number), &mut out);
+    receiver.on_durable(RequestNumber(number), &mut out);
     out
 }
 
-fn answer(number: u64) -> Effect {
-    Effect::Send(Upward::Durable(Number(number)))
+fn ack(number: u64) -> Effect {
+    Effect::Send(BackupMessage::Durable(RequestNumber(number)))
 }
 
-/// BA-8: nothing is overwritten before the state file says so.
 #[test]
 fn nothing_is_stored_before_the_copy_is_marked() {
     let mut out = Vec::new();
     let mut receiver = Receiver::new(JOURNAL, &mut out);
-    receiver.heard(Downward::Accepted, &mut out);
-    assert_eq!(hear(&mut receiver, 1, piece(0)), []);
-    assert_eq!(hear(&mut receiver, 2, batch(9)), []);
+    receiver.on_message(ActiveMessage::Accepted, &mut out);
+    assert_eq!(receive(&mut receiver, 1, chunk(0)), []);
+    assert_eq!(receive(&mut receiver, 2, batch(9)), []);
     let mut out = Vec::new();
-    receiver.copy(&mut out);
-    let stored = [Effect::Store(Number(1), piece(0)), Effect::Store(Number(2), batch(9))];
+    receiver.start_sync(&mut out);
+    let stored =
+        [Effect::Store(RequestNumber(1), chunk(0)), Effect::Store(RequestNumber(2), batch(9))];
     assert_eq!(out, stored);
 }
 
-/// BR-1: an answer follows the sync, and one sync answers many.
+/// Requests are acknowledged only after a sync, and cumulatively.
 #[test]
-fn answers_follow_the_disk() {
-    let mut receiver = copying();
+fn acks_follow_durability() {
+    let mut receiver = syncing_receiver();
     for number in 1..=3 {
         assert_eq!(
-            hear(&mut receiver, number, piece(number)),
-            [Effect::Store(Number(number), piece(number))]
+            receive(&mut receiver, number, chunk(number)),
+            [Effect::Store(RequestNumber(number), chunk(number))]
         );
     }
-    assert_eq!(durable(&mut receiver, 2), [answer(2)]);
-    assert_eq!(durable(&mut receiver, 2), []);
-    // A4 of the copy: whole only when all of it is durable.
-    assert_eq!(hear(&mut receiver, 4, whole()), []);
-    assert_eq!(durable(&mut receiver, 3), [answer(4), Effect::SyncDone(Age::new(3).unwrap())]);
+    assert_eq!(mark_durable(&mut receiver, 2), [ack(2)]);
+    assert_eq!(mark_durable(&mut receiver, 2), []);
+    // The sync completes only when all chunks are durable.
+    assert_eq!(receive(&mut receiver, 4, sync_done()), []);
+    assert_eq!(
+        mark_durable(&mut receiver, 3),
+        [ack(4), Effect::SyncDone(ActivationSequence::new(3).unwrap())]
+    );
     let mut out = Vec::new();
-    receiver.in_sync(&mut out);
-    assert_eq!(out, [Effect::Send(Upward::InSync)]);
+    receiver.send_in_sync(&mut out);
+    assert_eq!(out, [Effect::Send(BackupMessage::InSync)]);
 }
 
 #[test]
-fn holes_end_the_connection() {
-    let ended = [Effect::Ended(End::Senseless)];
-    assert_eq!(hear(&mut copying(), 2, piece(0)), ended, "a number is missing");
-    let mut receiver = copying();
-    hear(&mut receiver, 1, batch(5));
-    assert_eq!(hear(&mut receiver, 1, batch(6)), ended, "a number comes twice");
-    let mut receiver = copying();
-    hear(&mut receiver, 1, batch(5));
-    assert_eq!(hear(&mut receiver, 2, batch(7)), ended, "a batch is missing");
-    assert_eq!(hear(&mut receiver, 3, batch(8)), [], "once");
-    let mut receiver = copying();
-    hear(&mut receiver, 1, whole());
-    assert_eq!(hear(&mut receiver, 2, piece(0)), ended, "a piece after the whole");
-    let mut receiver = copying();
-    hear(&mut receiver, 1, whole());
-    assert_eq!(hear(&mut receiver, 2, whole()), ended, "whole twice");
+fn out_of_order_requests_end_the_connection() {
+    let ended = [Effect::Ended(EndReason::ProtocolViolation)];
+    assert_eq!(receive(&mut syncing_receiver(), 2, chunk(0)), ended, "a number is missing");
+    let mut receiver = syncing_receiver();
+    receive(&mut receiver, 1, batch(5));
+    assert_eq!(receive(&mut receiver, 1, batch(6)), ended, "duplicate request number");
+    let mut receiver = syncing_receiver();
+    receive(&mut receiver, 1, batch(5));
+    assert_eq!(receive(&mut receiver, 2, batch(7)), ended, "a batch is missing");
+    assert_eq!(receive(&mut receiver, 3, batch(8)), [], "the end is reported once");
+    let mut receiver = syncing_receiver();
+    receive(&mut receiver, 1, sync_done());
+    assert_eq!(receive(&mut receiver, 2, chunk(0)), ended, "chunk after SyncDone");
+    let mut receiver = syncing_receiver();
+    receive(&mut receiver, 1, sync_done());
+    assert_eq!(receive(&mut receiver, 2, sync_done()), ended, "duplicate SyncDone");
 }
 
 #[test]
-fn a_refusal_is_passed_on() {
+fn refusal_is_reported() {
     let mut out = Vec::new();
     let mut receiver = Receiver::new(JOURNAL, &mut out);
     out.clear();
-    receiver.heard(Downward::Refused, &mut out);
-    receiver.closed(&mut out);
+    receiver.on_message(ActiveMessage::Refused, &mut out);
+    receiver.on_closed(&mut out);
     assert_eq!(out, [Effect::NotAccepted]);
 }
 
 #[test]
-fn the_end_is_told_once() {
-    let mut receiver = copying();
+fn end_is_reported_once() {
+    let mut receiver = syncing_receiver();
     let mut out = Vec::new();
-    receiver.heard(Downward::StopCalled, &mut out);
-    receiver.heard(Downward::HandedOver, &mut out);
-    receiver.closed(&mut out);
-    receiver.heard(Downward::Accepted, &mut out);
-    assert_eq!(out, [Effect::StopCalled, Effect::HandedOver]);
+    receiver.on_message(ActiveMessage::Stopping, &mut out);
+    receiver.on_message(ActiveMessage::SwitchedOver, &mut out);
+    receiver.on_closed(&mut out);
+    receiver.on_message(ActiveMessage::Accepted, &mut out);
+    assert_eq!(out, [Effect::Stopping, Effect::SwitchedOver]);
 }

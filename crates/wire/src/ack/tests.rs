@@ -1,13 +1,14 @@
-use super::*;
-use crate::frame;
-use crate::method::write_method;
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{self, AMQPMethod};
 use proptest::prelude::*;
 
+use super::*;
+use crate::frame;
+use crate::method::write_method;
+
 fn settlements() -> impl Strategy<Value = Settlement> {
     (any::<u64>(), any::<bool>(), any::<bool>(), 0..3_u8).prop_map(
-        |(delivery_tag, multiple, requeue, which)| match which {
+        |(delivery_tag, multiple, requeue, variant)| match variant {
             0 => Settlement::Ack { delivery_tag, multiple },
             1 => Settlement::Nack { delivery_tag, multiple, requeue },
             _ => Settlement::Reject { delivery_tag, requeue },
@@ -24,7 +25,7 @@ fn golden_bytes() {
 
 proptest! {
     #[test]
-    fn settlements_are_what_amq_protocol_writes(
+    fn settlements_match_amq_protocol(
         settlement in settlements(), channel in any::<u16>(),
     ) {
         let method = match settlement {
@@ -38,11 +39,11 @@ proptest! {
                 AMQPMethod::Reject(basic::Reject { delivery_tag, requeue })
             }
         };
-        let (mut ours, mut theirs) = (BytesMut::new(), BytesMut::new());
-        write(&mut ours, channel, settlement);
-        write_method(&mut theirs, channel, &AMQPClass::Basic(method));
-        prop_assert_eq!(&ours, &theirs);
-        let payload = frame::decode(&mut ours, 0).unwrap().unwrap().payload;
+        let (mut actual, mut reference) = (BytesMut::new(), BytesMut::new());
+        write(&mut actual, channel, settlement);
+        write_method(&mut reference, channel, &AMQPClass::Basic(method));
+        prop_assert_eq!(&actual, &reference);
+        let payload = frame::decode(&mut actual, 0).unwrap().unwrap().payload;
         prop_assert_eq!(parse(&payload), Some(settlement));
         prop_assert_eq!(parse(&payload[..12]), None);
     }

@@ -1,11 +1,12 @@
-use super::*;
-use crate::testing::{basic_properties, encode_properties, mutate};
 use amq_protocol::protocol::basic::parse_properties;
 use amq_protocol::types::ShortString;
 use proptest::prelude::*;
 
+use super::*;
+use crate::testing::{basic_properties, encode_properties, mutate};
+
 fn check_error(bytes: &[u8], text: &str) {
-    assert_eq!(Properties::scan(bytes).unwrap_err().to_string(), text);
+    assert_eq!(Properties::parse(bytes).unwrap_err().to_string(), text);
 }
 
 #[test]
@@ -25,13 +26,13 @@ fn errors_name_the_cause() {
 #[test]
 fn binary_ids_are_kept() {
     let bytes = [0x04, 0, 3, 0xff, 0, 0xfe];
-    let properties = Properties::scan(&bytes).unwrap();
+    let properties = Properties::parse(&bytes).unwrap();
     assert_eq!(properties.correlation_id, Some(&[0xff, 0, 0xfe][..]));
     assert_eq!(properties.encode(), bytes);
 }
 
 #[test]
-fn recipients_are_read() {
+fn recipients_reads_string_arrays() {
     let headers = b"\x02CCA\x00\x00\x00\x07S\x00\x00\x00\x01aV\x03BCCS\x00\x00\x00\x01b";
     let properties = Properties { headers: Some(headers), ..Properties::default() };
     assert_eq!(properties.recipients("CC"), Ok(vec![&b"a"[..]]));
@@ -40,69 +41,68 @@ fn recipients_are_read() {
     assert_eq!(Properties::default().recipients("CC"), Ok(vec![]));
 }
 
-#[expect(clippy::ref_option, reason = "amq-protocol returns it so")]
-fn text(field: &Option<ShortString>) -> Option<&[u8]> {
+#[expect(clippy::ref_option, reason = "matches the getters of amq-protocol")]
+fn as_bytes(field: &Option<ShortString>) -> Option<&[u8]> {
     field.as_ref().map(|text| text.as_str().as_bytes())
 }
 
 proptest! {
-    /// The scan finds what `amq-protocol` finds, and writing gives the same bytes.
+    /// Parsing agrees with `amq-protocol`, and encoding reproduces the input.
     #[test]
-    fn round_trip(theirs in basic_properties()) {
-        let bytes = encode_properties(&theirs);
-        let ours = Properties::scan(&bytes).unwrap();
-        prop_assert_eq!(&ours.encode(), &bytes);
-        prop_assert_eq!(Properties::headers_of(&bytes), ours.headers);
-        prop_assert_eq!(ours.content_type, text(theirs.content_type()));
-        prop_assert_eq!(ours.content_encoding, text(theirs.content_encoding()));
-        prop_assert_eq!(ours.correlation_id, text(theirs.correlation_id()));
-        prop_assert_eq!(ours.reply_to, text(theirs.reply_to()));
-        prop_assert_eq!(ours.expiration, text(theirs.expiration()));
-        prop_assert_eq!(ours.message_id, text(theirs.message_id()));
-        prop_assert_eq!(ours.kind, text(theirs.kind()));
-        prop_assert_eq!(ours.user_id, text(theirs.user_id()));
-        prop_assert_eq!(ours.app_id, text(theirs.app_id()));
-        prop_assert_eq!(ours.cluster_id, text(theirs.cluster_id()));
-        prop_assert_eq!(ours.delivery_mode, *theirs.delivery_mode());
-        prop_assert_eq!(ours.priority, *theirs.priority());
-        prop_assert_eq!(ours.timestamp, *theirs.timestamp());
-        let headers = ours.headers.map(|entries| table::parse(entries).unwrap());
-        prop_assert_eq!(&headers, theirs.headers());
+    fn round_trip(reference in basic_properties()) {
+        let bytes = encode_properties(&reference);
+        let actual = Properties::parse(&bytes).unwrap();
+        prop_assert_eq!(&actual.encode(), &bytes);
+        prop_assert_eq!(Properties::find_headers(&bytes), actual.headers);
+        prop_assert_eq!(actual.content_type, as_bytes(reference.content_type()));
+        prop_assert_eq!(actual.content_encoding, as_bytes(reference.content_encoding()));
+        prop_assert_eq!(actual.correlation_id, as_bytes(reference.correlation_id()));
+        prop_assert_eq!(actual.reply_to, as_bytes(reference.reply_to()));
+        prop_assert_eq!(actual.expiration, as_bytes(reference.expiration()));
+        prop_assert_eq!(actual.message_id, as_bytes(reference.message_id()));
+        prop_assert_eq!(actual.kind, as_bytes(reference.kind()));
+        prop_assert_eq!(actual.user_id, as_bytes(reference.user_id()));
+        prop_assert_eq!(actual.app_id, as_bytes(reference.app_id()));
+        prop_assert_eq!(actual.cluster_id, as_bytes(reference.cluster_id()));
+        prop_assert_eq!(actual.delivery_mode, *reference.delivery_mode());
+        prop_assert_eq!(actual.priority, *reference.priority());
+        prop_assert_eq!(actual.timestamp, *reference.timestamp());
+        let headers = actual.headers.map(|entries| table::parse(entries).unwrap());
+        prop_assert_eq!(&headers, reference.headers());
     }
 
-    /// A changed property is the only change.
     #[test]
-    fn one_change(theirs in basic_properties(), reply_to in "[a-z]{0,20}") {
-        let bytes = encode_properties(&theirs);
+    fn modification_preserves_other_properties(reference in basic_properties(), reply_to in "[a-z]{0,20}") {
+        let bytes = encode_properties(&reference);
         let changed = Properties {
             reply_to: Some(reply_to.as_bytes()),
             expiration: None,
-            ..Properties::scan(&bytes).unwrap()
+            ..Properties::parse(&bytes).unwrap()
         };
         let changed = changed.encode();
-        let read = Properties::scan(&changed).unwrap();
-        prop_assert_eq!(read.reply_to, Some(reply_to.as_bytes()));
-        prop_assert_eq!(read.expiration, None);
-        let before = Properties::scan(&bytes).unwrap();
-        let back = Properties { reply_to: before.reply_to, expiration: before.expiration, ..read };
-        prop_assert_eq!(back.encode(), bytes);
+        let parsed = Properties::parse(&changed).unwrap();
+        prop_assert_eq!(parsed.reply_to, Some(reply_to.as_bytes()));
+        prop_assert_eq!(parsed.expiration, None);
+        let original = Properties::parse(&bytes).unwrap();
+        let restored = Properties { reply_to: original.reply_to, expiration: original.expiration, ..parsed };
+        prop_assert_eq!(restored.encode(), bytes);
     }
 
-    /// Broken bytes do not panic; whatever `amq-protocol` reads whole, the scan reads.
+    /// Also checks that every input accepted by `amq-protocol` is accepted here.
     #[test]
-    fn no_input_panics(
-        theirs in basic_properties(),
+    fn corrupt_input_does_not_panic(
+        reference in basic_properties(),
         changes in prop::collection::vec(any::<(u16, u8)>(), 0..6),
     ) {
-        let mut bytes = encode_properties(&theirs);
+        let mut bytes = encode_properties(&reference);
         mutate(&mut bytes, &changes);
-        let scanned = Properties::scan(&bytes);
+        let parsed = Properties::parse(&bytes);
         if let Ok(([], _)) = parse_properties(&bytes[..]) {
-            prop_assert!(scanned.is_ok());
+            prop_assert!(parsed.is_ok());
         }
-        if let Ok(properties) = scanned {
-            let again = properties.encode();
-            prop_assert_eq!(Properties::scan(&again).unwrap(), properties);
+        if let Ok(properties) = parsed {
+            let reencoded = properties.encode();
+            prop_assert_eq!(Properties::parse(&reencoded).unwrap(), properties);
         }
     }
 }

@@ -1,18 +1,19 @@
-use super::*;
-use crate::content::{Assembly, ContentHeader};
-use crate::testing::{body, frame_max, message, mutate, short};
 use amq_protocol::frame::{AMQPContentHeader, AMQPFrame, gen_frame};
-use amq_protocol::protocol::basic::{self, parse_properties};
-use amq_protocol::protocol::{AMQPClass, basic::AMQPMethod};
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::basic::{self, AMQPMethod, parse_properties};
 use proptest::prelude::*;
 
-fn same(left: &Message, right: &Message) -> bool {
+use super::*;
+use crate::content::{ContentHeader, MessageAssembler};
+use crate::testing::{body, frame_max, message, mutate, short_string};
+
+fn messages_equal(left: &Message, right: &Message) -> bool {
     left.route() == right.route()
         && left.properties() == right.properties()
         && left.body() == right.body()
 }
 
-fn written(channel: u16, mandatory: bool, message: &Message, frame_max: u32) -> BytesMut {
+fn encode_publish(channel: u16, mandatory: bool, message: &Message, frame_max: u32) -> BytesMut {
     let mut out = BytesMut::new();
     write(
         &mut out,
@@ -27,21 +28,21 @@ fn written(channel: u16, mandatory: bool, message: &Message, frame_max: u32) -> 
     out
 }
 
-/// The slow way: frame by frame.
-fn assembled(mut bytes: BytesMut, frame_max: u32) -> (u16, bool, Message) {
+/// Decodes a publish frame by frame.
+fn decode_slow(mut bytes: BytesMut, frame_max: u32) -> (u16, bool, Message) {
     let mut next = || frame::decode(&mut bytes, frame_max).unwrap().unwrap();
     let method = next();
     let publish = parse(&method.payload).unwrap();
     let header = next();
     let content = ContentHeader::parse(&header.payload).unwrap();
-    let mut assembly = Assembly::new(&publish, &content);
-    while !assembly.is_complete() {
-        let piece = next();
-        assert_eq!(piece.kind, Kind::Body);
-        assembly.push(&piece.payload).unwrap();
+    let mut assembler = MessageAssembler::new(&publish, &content);
+    while !assembler.is_complete() {
+        let chunk = next();
+        assert_eq!(chunk.kind, FrameKind::Body);
+        assembler.push(&chunk.payload).unwrap();
     }
     let (channel, mandatory) = (method.channel, publish.mandatory);
-    let message = assembly.finish();
+    let message = assembler.finish();
     assert!(bytes.is_empty());
     (channel, mandatory, message)
 }
@@ -55,33 +56,33 @@ fn golden_bytes() {
         &[3, 0, 1, 0, 0, 0, 2, b'h', b'i', 0xCE],
     ]
     .concat();
-    assert_eq!(written(1, true, &message, 0), expected);
+    assert_eq!(encode_publish(1, true, &message, 0), expected);
 }
 
 #[test]
-fn whatever_is_not_one_whole_publish_is_left_alone() {
+fn fast_path_skips_incomplete_or_invalid_publish() {
     let message = Message::from_parts("e", "k", &[0, 0], b"body");
-    let whole = written(1, false, &message, 0);
-    for cut in 0..whole.len() {
-        let mut buffer = BytesMut::from(&whole[..cut]);
-        assert!(decode_whole(&mut buffer, 0).is_none(), "cut at {cut}");
-        assert_eq!(buffer, whole[..cut]);
+    let complete = encode_publish(1, false, &message, 0);
+    for cut in 0..complete.len() {
+        let mut buffer = BytesMut::from(&complete[..cut]);
+        assert!(decode_complete(&mut buffer, 0).is_none(), "cut at {cut}");
+        assert_eq!(buffer, complete[..cut]);
     }
-    let with = |at: usize, byte: u8| {
-        let mut buffer = whole.clone();
+    let decodes_with = |at: usize, byte: u8| {
+        let mut buffer = complete.clone();
         buffer[at] = byte;
-        decode_whole(&mut buffer, 0).is_some()
+        decode_complete(&mut buffer, 0).is_some()
     };
     let method_len = 7 + 11 + 1;
-    assert!(with(0, 1), "nothing changed");
-    assert!(!with(2, 2), "method of another channel");
-    assert!(!with(10, 41), "another method");
-    assert!(!with(14, 0xff), "exchange is not UTF-8");
-    assert!(!with(method_len, 3), "no header frame");
-    assert!(!with(method_len + 8, 50), "header of another class");
-    assert!(!with(method_len + 10, 1), "weight");
-    assert!(!with(method_len + 18, 5), "body size");
-    assert!(decode_whole(&mut whole.clone(), 8).is_none(), "longer than frame_max");
+    assert!(decodes_with(0, 1), "nothing changed");
+    assert!(!decodes_with(2, 2), "method of another channel");
+    assert!(!decodes_with(10, 41), "another method");
+    assert!(!decodes_with(14, 0xff), "exchange is not UTF-8");
+    assert!(!decodes_with(method_len, 3), "no header frame");
+    assert!(!decodes_with(method_len + 8, 50), "header of another class");
+    assert!(!decodes_with(method_len + 10, 1), "weight");
+    assert!(!decodes_with(method_len + 18, 5), "body size");
+    assert!(decode_complete(&mut complete.clone(), 8).is_none(), "longer than frame_max");
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn wrong_arguments_are_syntax_errors() {
 }
 
 proptest! {
-    /// Both ways of reading give what was written, and `amq-protocol` writes the same bytes.
+    /// Both decoding paths round-trip, and the encoding matches `amq-protocol`.
     #[test]
     fn round_trip(
         message in message(),
@@ -104,21 +105,21 @@ proptest! {
         mandatory in any::<bool>(),
         frame_max in frame_max(),
     ) {
-        // header frames are never split, so frame_max is only the body's here
-        let bytes = written(channel, mandatory, &message, frame_max);
-        let (to, required, slow) = assembled(bytes.clone(), 0);
-        prop_assert_eq!((to, required), (channel, mandatory));
-        prop_assert!(same(&slow, &message));
-        let one_piece = message.body().len() <= content::piece_max(frame_max);
+        // Header frames are never split, so `frame_max` applies only to the body.
+        let bytes = encode_publish(channel, mandatory, &message, frame_max);
+        let (slow_channel, slow_mandatory, slow) = decode_slow(bytes.clone(), 0);
+        prop_assert_eq!((slow_channel, slow_mandatory), (channel, mandatory));
+        prop_assert!(messages_equal(&slow, &message));
+        let fits_one_frame = message.body().len() <= content::max_payload_len(frame_max);
         let mut buffer = bytes.clone();
-        match decode_whole(&mut buffer, 0) {
+        match decode_complete(&mut buffer, 0) {
             Some(fast) => {
-                prop_assert!(one_piece && buffer.is_empty());
+                prop_assert!(fits_one_frame && buffer.is_empty());
                 prop_assert_eq!((fast.channel, fast.mandatory), (channel, mandatory));
                 prop_assert!(!fast.immediate);
-                prop_assert!(same(&fast.message, &message));
+                prop_assert!(messages_equal(&fast.message, &message));
             }
-            None => prop_assert!(!one_piece),
+            None => prop_assert!(!fits_one_frame),
         }
         let properties = parse_properties(message.properties()).unwrap().1;
         let method = AMQPClass::Basic(AMQPMethod::Publish(basic::Publish {
@@ -136,30 +137,30 @@ proptest! {
             AMQPFrame::Method(channel, method),
             AMQPFrame::Header(channel, header),
         ];
-        for piece in message.body().chunks(content::piece_max(frame_max)) {
-            frames.push(AMQPFrame::Body(channel, piece.to_vec()));
+        for chunk in message.body().chunks(content::max_payload_len(frame_max)) {
+            frames.push(AMQPFrame::Body(channel, chunk.to_vec()));
         }
-        let mut theirs = Vec::new();
+        let mut reference = Vec::new();
         for frame in &frames {
-            theirs = gen_frame(frame)(theirs.into()).unwrap().write;
+            reference = gen_frame(frame)(reference.into()).unwrap().write;
         }
-        prop_assert_eq!(&bytes[..], &theirs[..]);
+        prop_assert_eq!(&bytes[..], &reference[..]);
     }
 
-    /// On broken bytes the fast way never takes what the slow way would refuse.
+    /// Also checks that the fast path accepts nothing that the slow path rejects.
     #[test]
-    fn no_input_panics(
-        (exchange, key, body) in (short(), short(), body()),
+    fn corrupt_input_does_not_panic(
+        (exchange, key, body) in (short_string(), short_string(), body()),
         changes in prop::collection::vec(any::<(u16, u8)>(), 0..6),
     ) {
         let message = Message::from_parts(&exchange, &key, &[0x10, 0, 1], &body);
-        let mut bytes = written(1, false, &message, 0).to_vec();
+        let mut bytes = encode_publish(1, false, &message, 0).to_vec();
         mutate(&mut bytes, &changes);
         let mut buffer = BytesMut::from(&bytes[..]);
-        if let Some(whole) = decode_whole(&mut buffer, 0) {
-            let taken = bytes.len() - buffer.len();
-            let (_, _, slow) = assembled(BytesMut::from(&bytes[..taken]), 0);
-            prop_assert!(same(&slow, &whole.message));
+        if let Some(complete) = decode_complete(&mut buffer, 0) {
+            let consumed = bytes.len() - buffer.len();
+            let (_, _, slow) = decode_slow(BytesMut::from(&bytes[..consumed]), 0);
+            prop_assert!(messages_equal(&slow, &complete.message));
         } else {
             prop_assert_eq!(&buffer[..], &bytes[..]);
         }

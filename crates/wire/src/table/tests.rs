@@ -1,10 +1,11 @@
-use super::*;
-use crate::testing::{field_table, mutate};
 use amq_protocol::types::AMQPValue;
 use proptest::prelude::*;
 
+use super::*;
+use crate::testing::{field_table, mutate};
+
 fn nested(tag: u8, depth: usize) -> Vec<u8> {
-    // the outermost entries are level 1
+    // The outermost entries are at depth 1.
     let mut inner: Vec<u8> = Vec::new();
     for level in 0..depth - 1 {
         let array_below = tag == b'A' && level + 1 < depth - 1;
@@ -18,7 +19,7 @@ fn nested(tag: u8, depth: usize) -> Vec<u8> {
 }
 
 #[test]
-fn every_type_of_the_dialect_is_read() {
+fn parses_every_type_tag() {
     let check = |value: &[u8], expected: AMQPValue| {
         let entries = [&[1, b'k'], value].concat();
         let table = parse(&entries).unwrap();
@@ -53,18 +54,18 @@ fn errors_name_the_cause() {
     check(b"\x01k\x00", "field table holds a value of unknown type '\\x00'");
     check(b"\x05k", "field table malformed");
     check(b"\x01kS\x00\x00\x01\x00a", "field table malformed");
-    check(&nested(b'F', DEPTH_MAX + 1), "field table nested deeper than 64");
+    check(&nested(b'F', MAX_DEPTH + 1), "field table nested deeper than 64");
 }
 
-/// The deepest tables that are let through fit a small stack, ten thousand levels do no harm.
+/// The maximum depth fits a small stack, and 10,000 levels are rejected without overflowing it.
 #[test]
 fn depth_is_bounded() {
     let deep = std::thread::Builder::new().stack_size(512 * 1024).spawn(|| {
         for tag in [b'F', b'A'] {
-            assert_eq!(check(&nested(tag, 10_000)), Err(TableError::TooDeep));
-            assert_eq!(parse(&nested(tag, DEPTH_MAX + 1)).err(), Some(TableError::TooDeep));
-            let table = parse(&nested(tag, DEPTH_MAX)).unwrap();
-            assert_eq!(encode(&table)[4..], nested(tag, DEPTH_MAX));
+            assert_eq!(validate(&nested(tag, 10_000)), Err(TableError::TooDeep));
+            assert_eq!(parse(&nested(tag, MAX_DEPTH + 1)).err(), Some(TableError::TooDeep));
+            let table = parse(&nested(tag, MAX_DEPTH)).unwrap();
+            assert_eq!(encode(&table)[4..], nested(tag, MAX_DEPTH));
         }
     });
     deep.unwrap().join().unwrap();
@@ -74,24 +75,24 @@ fn depth_is_bounded() {
 fn entries_are_found_and_removed() {
     let table = b"\x02CCA\x00\x00\x00\x0cS\x00\x00\x00\x01aS\x00\x00\x00\x01b\x03BCCV\x01ni\x00\x00\x00\x07";
     let items: Vec<_> =
-        get(table, "CC").unwrap().items().unwrap().filter_map(|item| item.string()).collect();
+        get(table, "CC").unwrap().items().unwrap().filter_map(|item| item.as_string()).collect();
     assert_eq!(items, [b"a", b"b"]);
-    assert_eq!(get(table, "n").unwrap().integer(), Some(7));
+    assert_eq!(get(table, "n").unwrap().as_integer(), Some(7));
     assert_eq!(get(table, "BCC").unwrap().type_name(), "void");
     assert_eq!(get(table, "no"), None);
-    let kept = without(table, "BCC");
+    let kept = without_key(table, "BCC");
     assert_eq!(
         kept,
         b"\x02CCA\x00\x00\x00\x0cS\x00\x00\x00\x01aS\x00\x00\x00\x01b\x01ni\x00\x00\x00\x07"
     );
-    assert_eq!(without(&kept, "CC"), b"\x01ni\x00\x00\x00\x07");
+    assert_eq!(without_key(&kept, "CC"), b"\x01ni\x00\x00\x00\x07");
 }
 
 #[test]
-fn names_that_are_not_utf8_are_preserved_and_do_not_hide_other_fields() {
+fn non_utf8_names_are_preserved_and_parsed() {
     let table = b"\x04caf\xe9A\0\0\0\x08F\0\0\0\x03\x01\xffV\x01nb\x07";
-    assert_eq!(get(table, "n").unwrap().integer(), Some(7));
-    assert_eq!(without(table, "n"), table[..table.len() - 4]);
+    assert_eq!(get(table, "n").unwrap().as_integer(), Some(7));
+    assert_eq!(without_key(table, "n"), table[..table.len() - 4]);
     let parsed = parse(table).unwrap();
     assert!(parsed.contains_key("n") && parsed.contains_key("caf\u{1a}"));
 }
@@ -102,33 +103,33 @@ proptest! {
         let encoded = encode(&table);
         let length = u32::from_be_bytes(encoded[..4].try_into().unwrap());
         prop_assert_eq!(length as usize, encoded.len() - 4);
-        prop_assert_eq!(check(&encoded[4..]), Ok(()));
+        prop_assert_eq!(validate(&encoded[4..]), Ok(()));
         prop_assert_eq!(entries(&encoded[4..]).count(), table.inner().len());
         prop_assert_eq!(parse(&encoded[4..]).unwrap(), table);
     }
 
-    /// What the check lets through, the parser reads; nothing panics.
+    /// Every table that passes validation can be parsed, and corrupt input does not panic.
     #[test]
-    fn check_and_parser_agree(
+    fn validator_and_parser_agree(
         table in field_table(),
         changes in prop::collection::vec(any::<(u16, u8)>(), 0..6),
     ) {
         let mut bytes = encode(&table).split_off(4);
         mutate(&mut bytes, &changes);
-        let checked = check(&bytes);
-        let mut whole = u32::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
-        whole.extend_from_slice(&bytes);
-        let parsed = parse_field_table(&whole[..]).is_ok();
+        let checked = validate(&bytes);
+        let mut prefixed = u32::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
+        prefixed.extend_from_slice(&bytes);
+        let parsed = parse_field_table(&prefixed[..]).is_ok();
         prop_assert!(checked.is_ok() || !parsed, "{:?}", checked);
         prop_assert_eq!(checked.is_ok(), parse(&bytes).is_ok());
         for (_, value) in entries(&bytes) {
             if let Some(items) = value.items() {
                 items.for_each(drop);
             }
-            value.integer();
+            value.as_integer();
         }
         if checked.is_ok() {
-            prop_assert_eq!(without(&bytes, "\u{1}"), bytes);
+            prop_assert_eq!(without_key(&bytes, "\u{1}"), bytes);
         }
     }
 }

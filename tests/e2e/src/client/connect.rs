@@ -3,43 +3,39 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::{Client, Event, Failure, METHOD, Outcome};
+use super::{Client, ClientError, ClientResult, Event, METHOD};
 use crate::codec::{Reader, Table, Writer};
 use crate::table;
-use crate::wait::PATIENCE;
+use crate::wait::DEFAULT_TIMEOUT;
 
-/// The protocol header of 0.9.1.
+/// The AMQP 0.9.1 protocol header.
 pub const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
 
-/// How a connection is opened.
+/// Parameters of the connection handshake.
 #[derive(Debug, Clone)]
-pub struct Options {
-    /// Where to.
+pub struct ConnectOptions {
     pub address: SocketAddr,
-    /// The login.
     pub user: String,
-    /// Its password.
     pub password: String,
-    /// The virtual host.
     pub vhost: String,
     /// `PLAIN` or `AMQPLAIN`.
     pub mechanism: String,
-    /// The response as it is, instead of the one that mechanism, user and password make.
+    /// Overrides the SASL response derived from the mechanism and the credentials.
     pub response: Option<Vec<u8>>,
-    /// Asked for in `tune-ok`; `None` takes the broker's.
+    /// Sent in `tune-ok`; `None` accepts the broker's proposal.
     pub frame_max: Option<u32>,
-    /// Asked for in `tune-ok`; `None` takes the broker's.
+    /// Sent in `tune-ok`; `None` accepts the broker's proposal.
     pub channel_max: Option<u16>,
-    /// Seconds, asked for in `tune-ok`; 0 by default, so that a slow test is not cut off.
+    /// Heartbeat timeout in seconds. Defaults to 0 so that slow tests are not disconnected.
     pub heartbeat: u16,
     /// Client properties; the usual capabilities by default.
     pub properties: Table,
-    /// How long each answer is waited for.
-    pub patience: Duration,
+    /// How long to wait for each reply.
+    pub timeout: Duration,
 }
 
-impl Options {
-    /// `guest` on `/`, with the capabilities of a modern client.
+impl ConnectOptions {
+    /// Returns options for `guest` on `/`, with the capabilities of a modern client.
     pub fn new(address: SocketAddr) -> Self {
         let capabilities = table! {
             "publisher_confirms" => true,
@@ -60,11 +56,10 @@ impl Options {
             channel_max: None,
             heartbeat: 0,
             properties: table! { "product" => "e2e", "capabilities" => capabilities },
-            patience: PATIENCE,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
-    /// Another login.
     #[must_use]
     pub fn login(mut self, user: &str, password: &str) -> Self {
         user.clone_into(&mut self.user);
@@ -72,29 +67,26 @@ impl Options {
         self
     }
 
-    /// Another virtual host.
     #[must_use]
     pub fn vhost(mut self, vhost: &str) -> Self {
         vhost.clone_into(&mut self.vhost);
         self
     }
 
-    /// Waits so long for each answer.
     #[must_use]
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    /// A client that declares no capabilities.
     #[must_use]
-    pub fn incapable(mut self) -> Self {
+    pub fn without_capabilities(mut self) -> Self {
         self.properties = table! { "product" => "e2e" };
         self
     }
 
     /// Opens the connection.
-    pub fn connect(&self) -> Outcome<Client> {
+    pub fn connect(&self) -> ClientResult<Client> {
         Client::connect(self)
     }
 
@@ -105,7 +97,7 @@ impl Options {
         if self.mechanism == "AMQPLAIN" {
             let login =
                 table! { "LOGIN" => self.user.as_str(), "PASSWORD" => self.password.as_str() };
-            // A bare table: no length before it.
+            // AMQPLAIN uses a table without the length prefix.
             return Writer::default().table(&login).0.split_off(4);
         }
         format!("\0{}\0{}", self.user, self.password).into_bytes()
@@ -113,22 +105,22 @@ impl Options {
 }
 
 impl Client {
-    /// A socket and nothing else.
-    pub fn raw(address: SocketAddr) -> Outcome<Self> {
+    /// Opens the socket without sending anything.
+    pub fn connect_raw(address: SocketAddr) -> ClientResult<Self> {
         let stream = TcpStream::connect_timeout(&address, Duration::from_secs(5))
-            .map_err(|_| Failure::Disconnected)?;
-        stream.set_nodelay(true).map_err(|_| Failure::Disconnected)?;
+            .map_err(|_| ClientError::Disconnected)?;
+        stream.set_nodelay(true).map_err(|_| ClientError::Disconnected)?;
         stream
             .set_write_timeout(Some(Duration::from_mins(20)))
-            .map_err(|_| Failure::Disconnected)?;
-        Ok(Self::over(stream))
+            .map_err(|_| ClientError::Disconnected)?;
+        Ok(Self::from_stream(stream))
     }
 
-    /// Opens a connection up to `connection.tune`, which it returns unanswered: channel maximum,
-    /// frame maximum, heartbeat.
-    pub fn until_tune(options: &Options) -> Outcome<(Self, (u16, u32, u16))> {
-        let mut client = Self::raw(options.address)?;
-        client.patience = options.patience;
+    /// Runs the handshake up to `connection.tune` without replying to it. Returns the client and
+    /// the proposed `(channel_max, frame_max, heartbeat)`.
+    pub fn connect_until_tune(options: &ConnectOptions) -> ClientResult<(Self, (u16, u32, u16))> {
+        let mut client = Self::connect_raw(options.address)?;
+        client.timeout = options.timeout;
         client.write(PROTOCOL_HEADER)?;
         let start = client.await_event(0, |event| event.id == (10, 10))?;
         let mut reader = Reader(&start.arguments);
@@ -136,9 +128,9 @@ impl Client {
         client.server_properties = reader.table()?;
         let start_ok = Writer::method(10, 11)
             .table(&options.properties)
-            .short(&options.mechanism)
-            .long(options.sasl_response())
-            .short("en_US");
+            .short_str(&options.mechanism)
+            .long_str(options.sasl_response())
+            .short_str("en_US");
         let tune = client.call(0, &start_ok, (10, 30))?;
         let mut reader = Reader(&tune.arguments);
         let limits = (reader.u16()?, reader.u32()?, reader.u16()?);
@@ -146,8 +138,8 @@ impl Client {
     }
 
     /// Opens a connection.
-    pub fn connect(options: &Options) -> Outcome<Self> {
-        let (mut client, (channel_max, frame_max, _)) = Self::until_tune(options)?;
+    pub fn connect(options: &ConnectOptions) -> ClientResult<Self> {
+        let (mut client, (channel_max, frame_max, _)) = Self::connect_until_tune(options)?;
         let frame_max = options.frame_max.unwrap_or(frame_max);
         client.frame_max = if frame_max == 0 { 131_072 } else { frame_max };
         let tune_ok = Writer::method(10, 31)
@@ -155,61 +147,60 @@ impl Client {
             .u32(frame_max)
             .u16(options.heartbeat);
         client.send(0, &tune_ok)?;
-        let open = Writer::method(10, 40).short(&options.vhost).short("").u8(0);
+        let open = Writer::method(10, 40).short_str(&options.vhost).short_str("").u8(0);
         client.call(0, &open, (10, 41))?;
         Ok(client)
     }
 
-    /// Closes the connection properly and waits for `close-ok`.
-    pub fn close(mut self) -> Outcome<()> {
-        let close = Writer::method(10, 50).u16(200).short("bye").u16(0).u16(0);
+    /// Sends `connection.close` and waits for `close-ok`.
+    pub fn close(mut self) -> ClientResult<()> {
+        let close = Writer::method(10, 50).u16(200).short_str("bye").u16(0).u16(0);
         self.call(0, &close, (10, 51)).map(drop)
     }
 
-    /// Opens a channel.
-    pub fn open(&mut self, channel: u16) -> Outcome<()> {
-        self.call(channel, &Writer::method(20, 10).short(""), (20, 11)).map(drop)
+    pub fn open_channel(&mut self, channel: u16) -> ClientResult<()> {
+        self.call(channel, &Writer::method(20, 10).short_str(""), (20, 11)).map(drop)
     }
 
     /// Closes a channel and waits for `close-ok`.
-    pub fn close_channel(&mut self, channel: u16) -> Outcome<()> {
-        let close = Writer::method(20, 40).u16(200).short("bye").u16(0).u16(0);
+    pub fn close_channel(&mut self, channel: u16) -> ClientResult<()> {
+        let close = Writer::method(20, 40).u16(200).short_str("bye").u16(0).u16(0);
         self.call(channel, &close, (20, 41)).map(drop)
     }
 
-    /// Answers a `channel.close` by hand.
-    pub fn send_channel_close_ok(&mut self, channel: u16) -> Outcome<()> {
+    /// Replies to `channel.close`, for tests that disable `auto_close_ok`.
+    pub fn send_channel_close_ok(&mut self, channel: u16) -> ClientResult<()> {
         self.write(&Writer::method(20, 41).frame(METHOD, channel))
     }
 
-    /// Waits for `connection.blocked` and gives its reason.
-    pub fn await_blocked(&mut self) -> Outcome<String> {
+    /// Waits for `connection.blocked` and returns the reason.
+    pub fn await_blocked(&mut self) -> ClientResult<String> {
         let event = self.await_event(0, |event| event.id == (10, 60))?;
-        Ok(Reader(&event.arguments).short()?)
+        Ok(Reader(&event.arguments).short_str()?)
     }
 
     /// Waits for `connection.unblocked`.
-    pub fn await_unblocked(&mut self) -> Outcome<Event> {
+    pub fn await_unblocked(&mut self) -> ClientResult<Event> {
         self.await_event(0, |event| event.id == (10, 61))
     }
 
-    /// Changes the secret.
-    pub fn update_secret(&mut self, secret: &str, reason: &str) -> Outcome<()> {
-        let update = Writer::method(10, 70).long(secret).short(reason);
+    /// Sends `connection.update-secret` and waits for the reply.
+    pub fn update_secret(&mut self, secret: &str, reason: &str) -> ClientResult<()> {
+        let update = Writer::method(10, 70).long_str(secret).short_str(reason);
         self.call(0, &update, (10, 71)).map(drop)
     }
 
-    /// When the broker has closed the socket: what it said before, if anything.
-    pub fn await_end(&mut self) -> Failure {
-        let deadline = Instant::now() + self.patience;
+    /// Waits until the broker closes the connection, and returns the close reason if it sent one.
+    pub fn await_close(&mut self) -> ClientError {
+        let deadline = Instant::now() + self.timeout;
         loop {
-            if let Err(failure) = self.step(deadline) {
+            if let Err(failure) = self.process_next_frame(deadline) {
                 return match &self.failure {
-                    Some(Failure::Disconnected) | None => failure,
-                    Some(said) => said.clone(),
+                    Some(ClientError::Disconnected) | None => failure,
+                    Some(recorded) => recorded.clone(),
                 };
             }
-            if let Some(failure @ Failure::Connection { .. }) = &self.failure {
+            if let Some(failure @ ClientError::Connection { .. }) = &self.failure {
                 return failure.clone();
             }
         }

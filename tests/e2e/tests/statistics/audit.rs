@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use e2e::client::basic::{EXCLUSIVE_CONSUMER, NO_ACK};
-use e2e::client::connect::Options;
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::{AUTO_DELETE, DURABLE, EXCLUSIVE};
-use e2e::cluster::{Cluster, Setup, quorum};
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::codec::Table;
 use e2e::content::Properties;
 use e2e::wait::until;
@@ -53,7 +53,7 @@ const HEALTH_CHECKS: [&str; 17] = [
 ];
 
 /// Fields that only echo what a client has sent.
-const ECHOED: [&str; 3] = ["arguments", "client_properties", "effective_policy_definition"];
+const ECHOED_FIELDS: [&str; 3] = ["arguments", "client_properties", "effective_policy_definition"];
 
 /// The distinct values seen under each name, such as `node.mem_used` or `metric.rabbitmq_queues`.
 #[derive(Default)]
@@ -67,9 +67,9 @@ impl Audit {
     /// Reads everything from node 1, and what is node-specific from the other running nodes too.
     fn observe(&mut self, cluster: &Cluster) {
         for (name, path) in RESOURCES {
-            let answer = cluster.api(1).get(path);
-            let items = match answer.json() {
-                _ if answer.status != 200 => continue,
+            let response = cluster.api(1).get(path);
+            let items = match response.json() {
+                _ if response.status != 200 => continue,
                 Value::Array(items) => items,
                 item => vec![item],
             };
@@ -110,7 +110,8 @@ impl Audit {
             // One function derives every rate from its total; the sampler's tests cover it.
             Value::Object(fields) if fields.contains_key("rate") => {}
             Value::Object(fields) => {
-                for (key, value) in fields.iter().filter(|(key, _)| !ECHOED.contains(&key.as_str()))
+                for (key, value) in
+                    fields.iter().filter(|(key, _)| !ECHOED_FIELDS.contains(&key.as_str()))
                 {
                     self.record(&format!("{name}.{key}"), value);
                 }
@@ -140,7 +141,7 @@ impl Audit {
 
     fn unexplained(&self) -> Vec<String> {
         let (constants, covered) = (documented_constants(), covered_elsewhere());
-        let is_excused = |name: &str| {
+        let is_exempt = |name: &str| {
             constants
                 .iter()
                 .chain(&covered)
@@ -152,20 +153,20 @@ impl Audit {
         let unchanged = self.values.iter().filter(|(_, values)| values.len() == 1);
         unchanged
             .map(|(name, values)| (name, values.first().unwrap()))
-            .filter(|(name, value)| !is_excused(name) && !is_placeholder(name, value))
+            .filter(|(name, value)| !is_exempt(name) && !is_placeholder(name, value))
             .map(|(name, value)| format!("{name} = {value}"))
             .collect()
     }
 }
 
-fn read(path: &str) -> String {
+fn read_repo_file(path: &str) -> String {
     let path = format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"));
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// The names in the first column of the table of constants.
 fn documented_constants() -> Vec<String> {
-    let text = read("docs/compatibility.md");
+    let text = read_repo_file("docs/compatibility.md");
     let section = text.lines().skip_while(|line| *line != "### Constants").skip(1);
     let rows = section.take_while(|line| !line.starts_with('#'));
     let cells = rows.filter_map(|row| row.split('|').nth(1));
@@ -175,11 +176,14 @@ fn documented_constants() -> Vec<String> {
 /// The names in `covered.txt`, after checking that their tests exist.
 fn covered_elsewhere() -> Vec<String> {
     let mut names = Vec::new();
-    for line in read("tests/e2e/tests/statistics/covered.txt").lines() {
+    for line in read_repo_file("tests/e2e/tests/statistics/covered.txt").lines() {
         if line.starts_with(' ') {
             names.push(line.trim().to_owned());
         } else if let Some((path, test)) = line.split_once("::") {
-            assert!(read(path).contains(&format!("fn {test}(")), "there is no test {line}");
+            assert!(
+                read_repo_file(path).contains(&format!("fn {test}(")),
+                "there is no test {line}"
+            );
         }
     }
     names
@@ -188,7 +192,7 @@ fn covered_elsewhere() -> Vec<String> {
 #[test]
 fn every_reported_value_changes_or_is_a_documented_constant() {
     let reconciliation = |key| format!("quorum_queue.continuous_membership_reconciliation.{key}");
-    let mut cluster = Setup::new()
+    let mut cluster = ClusterBuilder::new()
         .set("quorum_queue.hibernate_after", "500ms")
         .set_on(0, &reconciliation("enabled"), "true")
         .set_on(0, &reconciliation("auto_remove"), "true")
@@ -201,10 +205,10 @@ fn every_reported_value_changes_or_is_a_documented_constant() {
     let mut audit = Audit::default();
     audit.observe(&cluster);
     declare_queues(&cluster);
-    messaging(&cluster, &mut audit);
-    dead_lettering(&cluster, &mut audit);
-    clients(&cluster, &mut audit);
-    outages(&mut cluster, &mut audit);
+    exercise_messaging(&cluster, &mut audit);
+    exercise_dead_lettering(&cluster, &mut audit);
+    exercise_clients(&cluster, &mut audit);
+    exercise_outages(&mut cluster, &mut audit);
     for (name, _) in RESOURCES {
         assert!(audit.populated.iter().any(|seen| seen.ends_with(name)), "{name} was never read");
     }
@@ -212,7 +216,7 @@ fn every_reported_value_changes_or_is_a_documented_constant() {
     assert!(unexplained.is_empty(), "these never changed:\n{}", unexplained.join("\n"));
 }
 
-fn messaging(cluster: &Cluster, audit: &mut Audit) {
+fn exercise_messaging(cluster: &Cluster, audit: &mut Audit) {
     let mut client = cluster.channel(1);
     audit.observe(cluster);
     for _ in 0..2 {
@@ -232,19 +236,19 @@ fn messaging(cluster: &Cluster, audit: &mut Audit) {
     client.close().unwrap();
 }
 
-fn dead_lettering(cluster: &Cluster, audit: &mut Audit) {
+fn exercise_dead_lettering(cluster: &Cluster, audit: &mut Audit) {
     let mut client = cluster.channel(1);
-    client.queue(1, "dead", DURABLE, &Table::default()).unwrap();
+    client.declare_queue(1, "dead", DURABLE, &Table::default()).unwrap();
     for kind in ["classic", "quorum"] {
         let queue = format!("dying-{kind}");
         let arguments = table! {
             "x-queue-type" => kind, "x-max-length" => 2, "x-delivery-limit" => 0,
             "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
         };
-        client.queue(1, &queue, DURABLE, &arguments).unwrap();
+        client.declare_queue(1, &queue, DURABLE, &arguments).unwrap();
         publish(&mut client, &queue, 3, 2);
         for requeue in [false, true] {
-            let tag = client.get_soon_unsettled(1, &queue).tag;
+            let tag = client.await_get_unacked(1, &queue).tag;
             client.reject(1, tag, requeue).unwrap();
         }
         let expiring = Properties { expiration: Some("0".into()), ..Properties::default() };
@@ -256,22 +260,22 @@ fn dead_lettering(cluster: &Cluster, audit: &mut Audit) {
         "x-dead-letter-strategy" => "at-least-once", "x-dead-letter-exchange" => "amq.fanout",
         "x-delayed-retry-type" => "all", "x-delayed-retry-min" => 600_000,
     };
-    client.queue(1, "pending", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "pending", DURABLE, &arguments).unwrap();
     publish(&mut client, "pending", 3, 2);
     for requeue in [false, true] {
-        let tag = client.get_soon_unsettled(1, "pending").tag;
+        let tag = client.await_get_unacked(1, "pending").tag;
         client.reject(1, tag, requeue).unwrap();
     }
     client.sync(1).unwrap();
     audit.await_change(cluster, &["quorum_queue.messages_dlx", "quorum_queue.messages_delayed"]);
     client.bind(1, "dead", "amq.fanout", "", &Table::default()).unwrap();
-    let tag = client.get_soon_unsettled(1, "pending").tag;
+    let tag = client.await_get_unacked(1, "pending").tag;
     client.reject(1, tag, false).unwrap();
     client.sync(1).unwrap();
     cluster.await_depth(1, "dead", 9);
 }
 
-fn clients(cluster: &Cluster, audit: &mut Audit) {
+fn exercise_clients(cluster: &Cluster, audit: &mut Audit) {
     let api = cluster.api(1);
     api.put("journals/unpaired", &json!({ "node": "n1" }));
     api.put(
@@ -290,24 +294,24 @@ fn clients(cluster: &Cluster, audit: &mut Audit) {
     }
     let definition = json!({ "alternate-exchange": "amq.direct" });
     api.put("policies/other/all", &json!({ "pattern": "", "definition": definition }));
-    assert!(Options::new(cluster.amqp(0)).login("guest", "wrong").connect().is_err());
+    assert!(ConnectOptions::new(cluster.amqp(0)).login("guest", "wrong").connect().is_err());
 
-    let options = Options {
+    let options = ConnectOptions {
         frame_max: Some(8192),
         channel_max: Some(20),
         heartbeat: 600,
-        ..Options::new(cluster.amqp(0))
+        ..ConnectOptions::new(cluster.amqp(0))
     };
     let mut client = options.connect().unwrap();
     for channel in 1..=3 {
-        client.open(channel).unwrap();
+        client.open_channel(channel).unwrap();
     }
-    client.queue(1, "own", EXCLUSIVE | AUTO_DELETE, &Table::default()).unwrap();
+    client.declare_queue(1, "own", EXCLUSIVE | AUTO_DELETE, &Table::default()).unwrap();
     client.consume_with(1, "own", "own", NO_ACK | EXCLUSIVE_CONSUMER, &Table::default()).unwrap();
     for kind in ["classic", "quorum"] {
         let queue = format!("single-{kind}");
         let arguments = table! { "x-queue-type" => kind, "x-single-active-consumer" => true };
-        client.queue(2, &queue, DURABLE, &arguments).unwrap();
+        client.declare_queue(2, &queue, DURABLE, &arguments).unwrap();
         for _ in 0..2 {
             client
                 .consume_with(2, &queue, "", 0, &table! { "x-consumer-timeout" => 600_000 })
@@ -316,35 +320,36 @@ fn clients(cluster: &Cluster, audit: &mut Audit) {
     }
     client.qos(3, 7, true).unwrap();
     client.tx_select(3).unwrap();
-    let tag = client.get_soon_unsettled(3, "dead").tag;
+    let tag = client.await_get_unacked(3, "dead").tag;
     client.ack(3, tag, false).unwrap();
-    client.put(3, "dead", "uncommitted").unwrap();
-    client.queue(3, "unused", DURABLE, &quorum()).unwrap();
+    client.publish_to_queue(3, "dead", "uncommitted").unwrap();
+    client.declare_queue(3, "unused", DURABLE, &quorum_arguments()).unwrap();
     // The client stops reading, and gets more than the socket buffers hold.
     let mut publisher = cluster.channel(0);
-    publisher.queue(1, "", EXCLUSIVE, &Table::default()).unwrap();
+    publisher.declare_queue(1, "", EXCLUSIVE, &Table::default()).unwrap();
     for _ in 0..2 {
-        publisher.put(1, "own", vec![0; 12 << 20]).unwrap();
+        publisher.publish_to_queue(1, "own", vec![0; 12 << 20]).unwrap();
     }
     publisher.sync(1).unwrap();
-    let _at_limit: Vec<_> = (0..8).map(|_| Options::new(cluster.amqp(2)).connect()).collect();
+    let _at_limit: Vec<_> =
+        (0..8).map(|_| ConnectOptions::new(cluster.amqp(2)).connect()).collect();
     audit.await_change(cluster, &["connection.send_pend", "check.below-node-connection-limit"]);
 }
 
-fn outages(cluster: &mut Cluster, audit: &mut Audit) {
+fn exercise_outages(cluster: &mut Cluster, audit: &mut Audit) {
     assert!(cluster.api(1).post("nodes/leveret@n0/drain", &json!({})).status < 300);
     pair::await_in_sync(cluster, 1);
     audit.observe(cluster);
     // The new owners have no bodies in memory.
     let mut client = cluster.channel(1);
     for queue in QUEUES {
-        client.get_soon(1, queue);
+        client.await_get(1, queue);
     }
     // The dead-letter target is on the node that stops.
     let arguments = table! {
         "x-message-ttl" => 0, "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "remote",
     };
-    client.queue(1, "stranded", DURABLE, &arguments).unwrap();
+    client.declare_queue(1, "stranded", DURABLE, &arguments).unwrap();
     cluster.kill(0);
     publish(&mut client, "stranded", 1, 2);
     pair::await_state(cluster, 1, &["active, alone"]);
@@ -355,7 +360,7 @@ fn outages(cluster: &mut Cluster, audit: &mut Audit) {
 
     cluster.kill(2);
     client.confirm_select(1).unwrap();
-    client.put(1, "quorum", "unconfirmed").unwrap();
+    client.publish_to_queue(1, "quorum", "unconfirmed").unwrap();
     client.sync(1).unwrap();
     audit.await_change(
         cluster,
@@ -364,7 +369,7 @@ fn outages(cluster: &mut Cluster, audit: &mut Audit) {
 
     cluster.node(2).set("memory.limit", "0");
     cluster.node(2).set("disk.free_limit", "1000000GiB");
-    cluster.run(2);
+    cluster.spawn(2);
     cluster.node(2).await_ready();
     audit.await_change(cluster, &["node.mem_alarm", "node.disk_free_alarm", "check.local-alarms"]);
 }

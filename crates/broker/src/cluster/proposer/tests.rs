@@ -1,55 +1,56 @@
-use super::*;
-use crate::replicated::numbered::{Ledger, Verdict};
 use tokio::sync::mpsc;
 
-const ME: Sender = Sender { node: NodeId(1), boot: 1 };
+use super::*;
+use crate::replicated::sequencing::{DedupTable, SeqCheck};
+
+const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const OTHER: NodeId = NodeId(2);
 const THIRD: NodeId = NodeId(3);
 
-/// Hands proposals to the test and says whether the leader takes them.
-struct Wire {
+/// Captures proposals and accepts or rejects them according to `accepts`.
+struct FakeTransport {
     sent: mpsc::UnboundedSender<(NodeId, Proposal)>,
-    takes: Mutex<bool>,
+    accepts: Mutex<bool>,
 }
 
-impl Road for Wire {
-    fn here(&self, proposal: Bytes) -> bool {
+impl ProposalTransport for FakeTransport {
+    fn propose_local(&self, proposal: Bytes) -> bool {
         let proposal = Proposal::decode(proposal).unwrap();
-        drop(self.sent.send((ME.node, proposal)));
-        *self.takes.lock()
+        drop(self.sent.send((LOCAL.node, proposal)));
+        *self.accepts.lock()
     }
 
-    async fn there(&self, leader: NodeId, proposal: Bytes) -> bool {
+    async fn forward(&self, leader: NodeId, proposal: Bytes) -> bool {
         let proposal = Proposal::decode(proposal).unwrap();
         drop(self.sent.send((leader, proposal)));
-        *self.takes.lock()
+        *self.accepts.lock()
     }
 }
 
-struct Rig {
+struct Fixture {
     proposer: Arc<Proposer>,
-    wire: Arc<Wire>,
+    transport: Arc<FakeTransport>,
     sent: mpsc::UnboundedReceiver<(NodeId, Proposal)>,
 }
 
-fn rig() -> Rig {
+fn fixture() -> Fixture {
     let (sender, sent) = mpsc::unbounded_channel();
-    let proposer = Arc::new(Proposer::new(ME));
-    let wire = Arc::new(Wire { sent: sender, takes: Mutex::new(true) });
-    proposer.members_changed(vec![ME.node, OTHER, THIRD], Vec::new());
-    drop(tokio::spawn(Arc::clone(&proposer).pump(Arc::clone(&wire))));
-    Rig { proposer, wire, sent }
+    let proposer = Arc::new(Proposer::new(LOCAL));
+    let transport = Arc::new(FakeTransport { sent: sender, accepts: Mutex::new(true) });
+    proposer.on_members_changed(vec![LOCAL.node, OTHER, THIRD], Vec::new());
+    drop(tokio::spawn(Arc::clone(&proposer).run(Arc::clone(&transport))));
+    Fixture { proposer, transport, sent }
 }
 
-impl Rig {
-    fn submit(&self, command: &'static [u8]) -> tokio::task::JoinHandle<Answer> {
+impl Fixture {
+    fn submit(&self, command: &'static [u8]) -> tokio::task::JoinHandle<CommandResult> {
         let proposer = Arc::clone(&self.proposer);
         tokio::spawn(async move { proposer.submit(Bytes::from_static(command), false).await })
     }
 
-    async fn next(&mut self) -> (NodeId, u64, Vec<Bytes>) {
-        let (to, proposal) = self.sent.recv().await.expect("the pump runs");
-        (to, proposal.first, proposal.commands)
+    async fn next_proposal(&mut self) -> (NodeId, u64, Vec<Bytes>) {
+        let (to, proposal) = self.sent.recv().await.expect("proposer task is running");
+        (to, proposal.first_seq, proposal.commands)
     }
 }
 
@@ -58,87 +59,87 @@ fn created() -> Outcome {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outcome_is_told_once_all_that_are_connected_have_applied_it() {
-    let mut rig = rig();
-    rig.proposer.on_up(OTHER);
-    rig.proposer.on_up(THIRD);
-    rig.proposer.led_by(4, Some(OTHER));
-    let submitted = rig.submit(b"a");
-    assert_eq!(rig.next().await, (OTHER, 1, vec![Bytes::from_static(b"a")]));
-    rig.proposer.applied(9, 1, Ok(created()));
-    rig.proposer.on_applied(OTHER, 9);
+async fn result_waits_for_connected_peers_to_apply() {
+    let mut fixture = fixture();
+    fixture.proposer.on_up(OTHER);
+    fixture.proposer.on_up(THIRD);
+    fixture.proposer.on_leader_changed(4, Some(OTHER));
+    let submitted = fixture.submit(b"a");
+    assert_eq!(fixture.next_proposal().await, (OTHER, 1, vec![Bytes::from_static(b"a")]));
+    fixture.proposer.on_command_applied(9, 1, Ok(created()));
+    fixture.proposer.on_peer_applied(OTHER, 9);
     tokio::task::yield_now().await;
-    assert!(!submitted.is_finished(), "the third has not applied it");
-    rig.proposer.on_down(THIRD);
+    assert!(!submitted.is_finished(), "node 3 has not applied the command");
+    fixture.proposer.on_down(THIRD);
     assert_eq!(submitted.await.unwrap(), Ok(created()));
 
-    let begun = Instant::now();
-    let submitted = rig.submit(b"b");
-    assert_eq!(rig.next().await.1, 2);
-    rig.proposer.applied(10, 2, Ok(created()));
+    let started_at = Instant::now();
+    let submitted = fixture.submit(b"b");
+    assert_eq!(fixture.next_proposal().await.1, 2);
+    fixture.proposer.on_command_applied(10, 2, Ok(created()));
     assert_eq!(
         submitted.await.unwrap(),
         Ok(created()),
-        "a node that says nothing is not waited for"
+        "an unresponsive peer must not block the result"
     );
-    assert!(begun.elapsed() <= SETTLE * 2);
+    assert!(started_at.elapsed() <= PROPAGATION_TIMEOUT * 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_majority_a_change_is_refused_within_a_second_and_then_at_once() {
-    let mut rig = rig();
-    let begun = Instant::now();
-    let refused = rig.submit(b"a").await.unwrap().unwrap_err();
+async fn submit_without_majority_times_out_then_fails_fast() {
+    let mut fixture = fixture();
+    let started_at = Instant::now();
+    let refused = fixture.submit(b"a").await.unwrap().unwrap_err();
     assert_eq!(
         refused.to_string(),
         "INTERNAL_ERROR - metadata: no majority of the cluster is reachable"
     );
-    assert!(begun.elapsed() <= PATIENCE + SETTLE);
-    let begun = Instant::now();
-    assert!(rig.submit(b"b").await.unwrap().is_err());
-    assert_eq!(begun.elapsed(), Duration::ZERO);
-    // What was given up before anybody had it is not carried out later; what must be is.
-    rig.proposer.order(Bytes::from_static(b"lasting"));
-    rig.proposer.on_up(THIRD);
-    rig.proposer.led_by(2, Some(THIRD));
+    assert!(started_at.elapsed() <= MAJORITY_TIMEOUT + PROPAGATION_TIMEOUT);
+    let started_at = Instant::now();
+    assert!(fixture.submit(b"b").await.unwrap().is_err());
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
+    // The cancelled command is sent as an empty placeholder; the detached command is kept.
+    fixture.proposer.submit_detached(Bytes::from_static(b"lasting"));
+    fixture.proposer.on_up(THIRD);
+    fixture.proposer.on_leader_changed(2, Some(THIRD));
     let commands = vec![Bytes::new(), Bytes::from_static(b"lasting")];
-    assert_eq!(rig.next().await, (THIRD, 1, commands));
+    assert_eq!(fixture.next_proposal().await, (THIRD, 1, commands));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_leader_gets_everything_unanswered_again() {
-    let mut rig = rig();
-    rig.proposer.on_up(OTHER);
-    rig.proposer.led_by(1, Some(OTHER));
-    let first = rig.submit(b"a");
-    assert_eq!(rig.next().await.1, 1);
-    let second = rig.submit(b"b");
-    assert_eq!(rig.next().await.1, 2);
-    rig.proposer.on_applied(OTHER, 99);
-    rig.proposer.applied(5, 1, Ok(created()));
+async fn unapplied_commands_are_resent_to_new_leader() {
+    let mut fixture = fixture();
+    fixture.proposer.on_up(OTHER);
+    fixture.proposer.on_leader_changed(1, Some(OTHER));
+    let first = fixture.submit(b"a");
+    assert_eq!(fixture.next_proposal().await.1, 1);
+    let second = fixture.submit(b"b");
+    assert_eq!(fixture.next_proposal().await.1, 2);
+    fixture.proposer.on_peer_applied(OTHER, 99);
+    fixture.proposer.on_command_applied(5, 1, Ok(created()));
     assert!(first.await.unwrap().is_ok());
-    rig.proposer.led_by(2, None);
-    *rig.wire.takes.lock() = false;
-    rig.proposer.led_by(3, Some(ME.node));
-    // It does not lead yet.
-    assert_eq!(rig.next().await, (ME.node, 2, vec![Bytes::from_static(b"b")]));
-    *rig.wire.takes.lock() = true;
-    assert_eq!(rig.next().await, (ME.node, 2, vec![Bytes::from_static(b"b")]));
-    rig.proposer.applied(6, 2, Err(Refusal::not_found("x")));
+    fixture.proposer.on_leader_changed(2, None);
+    *fixture.transport.accepts.lock() = false;
+    fixture.proposer.on_leader_changed(3, Some(LOCAL.node));
+    // The first attempt is rejected because the local replica is not ready to lead.
+    assert_eq!(fixture.next_proposal().await, (LOCAL.node, 2, vec![Bytes::from_static(b"b")]));
+    *fixture.transport.accepts.lock() = true;
+    assert_eq!(fixture.next_proposal().await, (LOCAL.node, 2, vec![Bytes::from_static(b"b")]));
+    fixture.proposer.on_command_applied(6, 2, Err(Refusal::not_found("x")));
     assert_eq!(second.await.unwrap(), Err(Refusal::not_found("x")));
-    rig.proposer.missing(2);
-    assert_eq!(rig.proposer.leader(), Some(ME.node));
+    fixture.proposer.on_gap(2);
+    assert_eq!(fixture.proposer.leader(), Some(LOCAL.node));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_checkpoint_covers_has_no_outcome() {
-    let mut rig = rig();
-    rig.proposer.on_up(OTHER);
-    rig.proposer.led_by(1, Some(OTHER));
-    let submitted = rig.submit(b"a");
-    assert_eq!(rig.next().await.1, 1);
-    let mut ledger = Ledger::default();
-    assert_eq!(ledger.take(ME, 1), Verdict::New);
-    rig.proposer.skipped(ledger.last(ME));
+async fn command_covered_by_snapshot_has_unknown_outcome() {
+    let mut fixture = fixture();
+    fixture.proposer.on_up(OTHER);
+    fixture.proposer.on_leader_changed(1, Some(OTHER));
+    let submitted = fixture.submit(b"a");
+    assert_eq!(fixture.next_proposal().await.1, 1);
+    let mut dedup = DedupTable::default();
+    assert_eq!(dedup.check_and_record(LOCAL, 1), SeqCheck::New);
+    fixture.proposer.on_snapshot_installed(dedup.last_applied(LOCAL));
     assert!(submitted.await.unwrap().unwrap_err().text.contains("not known"));
 }

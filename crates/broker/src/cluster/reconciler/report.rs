@@ -1,27 +1,27 @@
-//! What operators see of reconciliation.
+//! Reconciliation reports for the management API.
 
 use management::view::reconciliation::{
-    PlanReport, PlannedMember, PlannedRefusal, PlannedStep, ReconciliationReport,
+    PlanBlocker, PlanReport, PlannedMember, PlannedStep, ReconciliationReport,
 };
-use membership::forecast::forecast;
-use membership::observed::{Data, Member, Observed};
-use membership::refusal::Refusal;
+use membership::dry_run::dry_run;
+use membership::observed::{Member, ObservedState, ReplicaData};
+use membership::skip_reason::SkipReason;
 use membership::step::Step;
 use model::id::QueueId;
 
 use crate::cluster::reconciler::Reconciler;
-use crate::node::tool_name;
+use crate::node::qualified_node_name;
 use crate::shard;
 
-/// More steps than any queue needs.
-const FORECAST: usize = 64;
+/// Higher than any queue needs to converge.
+const MAX_DRY_RUN_STEPS: usize = 64;
 
 impl Reconciler {
-    /// How it is getting on, on this node.
+    /// Returns the settings and counters of this node's reconciler.
     pub(crate) fn report(&self) -> ReconciliationReport {
         let (settings, counts) = (self.settings(), self.counts());
         ReconciliationReport {
-            node: tool_name(&self.cluster.name),
+            node: qualified_node_name(&self.cluster.name),
             now: shard::now().0,
             enabled: settings.enabled,
             auto_remove: settings.auto_remove,
@@ -41,13 +41,13 @@ impl Reconciler {
         }
     }
 
-    /// What this node would do about the members of a queue; `None` if it does not lead it.
+    /// Returns a dry run of the steps for `queue`, or `None` if this node does not lead it.
     pub(crate) fn plan_report(&self, queue: QueueId) -> Option<PlanReport> {
         let (desired, observed) = self.observe(queue)?;
-        if observed.leadership != membership::observed::Leadership::Here {
+        if observed.leadership != membership::observed::Leadership::Local {
             return None;
         }
-        let members = observed.members.iter().map(|member| planned(&observed, member));
+        let members = observed.members.iter().map(|member| member_report(&observed, member));
         let unstarted = observed.unstarted.iter().map(|node| PlannedMember {
             node: observed.label(*node).to_string(),
             state: "unstarted".to_owned(),
@@ -55,38 +55,38 @@ impl Reconciler {
             behind: None,
         });
         let members: Vec<PlannedMember> = members.chain(unstarted).collect();
-        let plans = forecast(&desired, observed, FORECAST);
+        let plans = dry_run(&desired, observed, MAX_DRY_RUN_STEPS);
         let (first, last) = (plans.first()?, plans.last()?);
         Some(PlanReport {
-            leader: tool_name(&self.cluster.name),
+            leader: qualified_node_name(&self.cluster.name),
             target: first.target,
             members,
-            steps: plans.iter().filter_map(|plan| plan.step.as_ref()).map(step).collect(),
-            refusals: first.refusals.iter().map(refusal).collect(),
-            afterwards: last.refusals.iter().map(refusal).collect(),
+            steps: plans.iter().filter_map(|plan| plan.step.as_ref()).map(step_report).collect(),
+            refusals: first.skip_reasons.iter().map(skip_report).collect(),
+            afterwards: last.skip_reasons.iter().map(skip_report).collect(),
             size_afterwards: last.size,
             last_failure: self.failures.lock().get(&queue).cloned(),
         })
     }
 }
 
-fn planned(observed: &Observed, member: &Member) -> PlannedMember {
+fn member_report(observed: &ObservedState, member: &Member) -> PlannedMember {
     let state = match member.data {
-        _ if observed.dangles(member) => "dangling",
-        Data::Lost { .. } => "lost",
-        Data::Kept if member.is_voter => "voter",
-        Data::Kept => "learner",
+        _ if observed.is_dangling(member) => "dangling",
+        ReplicaData::Lost { .. } => "lost",
+        ReplicaData::Intact if member.is_voter => "voter",
+        ReplicaData::Intact => "learner",
     };
-    let behind = member.matched.map(|matched| observed.last.saturating_sub(matched));
+    let behind = member.match_index.map(|matched| observed.last_index.saturating_sub(matched));
     PlannedMember {
         node: observed.label(member.node).to_string(),
         state: state.to_owned(),
-        running: observed.runs(member),
-        behind: if member.node == observed.me { Some(0) } else { behind },
+        running: observed.is_running(member),
+        behind: if member.node == observed.local_id { Some(0) } else { behind },
     }
 }
 
-fn step(step: &Step) -> PlannedStep {
+fn step_report(step: &Step) -> PlannedStep {
     PlannedStep {
         kind: step.action.kind().as_str().to_owned(),
         step: step.action.to_string(),
@@ -94,6 +94,6 @@ fn step(step: &Step) -> PlannedStep {
     }
 }
 
-fn refusal(refusal: &Refusal) -> PlannedRefusal {
-    PlannedRefusal { kind: refusal.kind().as_str().to_owned(), reason: refusal.to_string() }
+fn skip_report(reason: &SkipReason) -> PlanBlocker {
+    PlanBlocker { kind: reason.kind().as_str().to_owned(), reason: reason.to_string() }
 }

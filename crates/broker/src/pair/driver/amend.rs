@@ -1,105 +1,117 @@
-//! What operators change of a copy that is not in use.
+//! Operator changes to a copy that is not in use.
 //!
-//! The machine is stopped, the files are changed, and a new machine begins with what is found then,
-//! as after a start of the node.
+//! The state machine is stopped, the files are changed, and a new state machine starts from the
+//! resulting directory contents, as it does at boot.
 
 use std::sync::Arc;
 
-use activation::age::Age;
 use activation::event::Event;
-use activation::machine::{Machine, Passive, Phase};
+use activation::machine::{ActivationMachine, PassivePhase, Phase};
 use activation::register::Incarnation;
-use management::view::copy::Amendment;
+use activation::sequence::ActivationSequence;
+use management::view::copy::CopyAmendment;
 use tokio::sync::oneshot;
 
+use crate::pair::dir::DirContents;
 use crate::pair::driver::{Driver, Input};
-use crate::pair::folder::Found;
-use crate::pair::works::Shelf;
-use crate::pair::{aside, keeper};
+use crate::pair::storage::JournalDir;
+use crate::pair::{runtime, supervisor};
 use crate::shard::command;
 
-/// How a change ended: what was before, or why there is none.
-pub(crate) type Amended = Result<String, String>;
+/// A description of the copy's previous state, or an error message.
+pub(crate) type AmendResult = Result<String, String>;
 
 impl Driver {
-    /// Changes the copy, if it is neither served nor about to be, nor being copied.
-    pub(super) fn amend(&mut self, amendment: Amendment, answer: oneshot::Sender<Amended>) {
+    /// Applies an amendment, unless the copy is active, activating or being replicated to.
+    pub(super) fn amend(
+        &mut self,
+        amendment: CopyAmendment,
+        reply_tx: oneshot::Sender<AmendResult>,
+    ) {
         let is_idle = matches!(
             self.machine.phase(),
-            Phase::Held(_) | Phase::Waiting | Phase::Pausing | Phase::Passive(Passive::Seeking)
+            Phase::Blocked(_)
+                | Phase::AwaitingQuorum
+                | Phase::Backoff
+                | Phase::Passive(PassivePhase::Discovering)
         );
-        if !is_idle || !self.stopping.is_empty() {
-            let state = self.told.as_ref().map_or("stopping", |told| told.state);
-            return command::answer(answer, Err(format!("the copy is in use ({state})")));
+        if !is_idle || !self.stop_waiters.is_empty() {
+            let state = self.last_report.as_ref().map_or("stopping", |report| report.state);
+            return command::send_reply(reply_tx, Err(format!("the copy is in use ({state})")));
         }
-        self.restart_after(Some((amendment, answer)));
+        self.restart_after(Some((amendment, reply_tx)));
     }
 
     /// Stops the idle machine, applies the amendment if there is one, and starts a new machine from
     /// the state file.
-    pub(super) fn restart_after(&mut self, request: Option<(Amendment, oneshot::Sender<Amended>)>) {
-        let (amendment, answer) = request.unzip();
-        // Whatever the quorum still answers is about the copy as it was.
-        self.asked += 1;
+    pub(super) fn restart_after(
+        &mut self,
+        request: Option<(CopyAmendment, oneshot::Sender<AmendResult>)>,
+    ) {
+        let (amendment, reply_tx) = request.unzip();
+        // Outstanding lock and register requests refer to the old copy.
+        self.request_id += 1;
         self.timers.clear();
-        self.event(Event::Stop);
-        let closing = self.closing.take();
-        let (sender, folder) = (self.sender.clone(), Arc::clone(&self.folder));
-        // A node that stops waits for it.
-        self.closing = Some(aside::spawn(async move {
-            if let Some(closing) = closing {
-                drop(closing.await);
+        self.step(Event::Stop);
+        let close_task = self.close_task.take();
+        let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
+        // Stored as the close task so that shutdown waits for the amendment.
+        self.close_task = Some(runtime::spawn(async move {
+            if let Some(close_task) = close_task {
+                drop(close_task.await);
             }
             let change = move || {
-                let amended = amendment.map(|amendment| perform(&*folder, &amendment));
-                (amended, folder.look())
+                let amended = amendment.map(|amendment| apply_amendment(&*dir, &amendment));
+                (amended, dir.inspect())
             };
-            let done = aside::blocking(change).await;
-            let (amended, found) = done.unwrap_or_else(|error| {
+            let result = runtime::spawn_blocking(change).await;
+            let (amended, contents) = result.unwrap_or_else(|error| {
                 (Some(Err(error.to_string())), Err(std::io::Error::other(error)))
             });
-            if let Some((answer, amended)) = answer.zip(amended) {
-                command::answer(answer, amended);
+            if let Some((reply_tx, amended)) = reply_tx.zip(amended) {
+                command::send_reply(reply_tx, amended);
             }
-            drop(sender.send(Input::Amended(found.map_err(|error| error.to_string()))));
+            drop(sender.send(Input::Amended(contents.map_err(|error| error.to_string()))));
         }));
     }
 
-    /// Begins anew with what there is now.
-    pub(super) fn amended(&mut self, found: Result<Found, String>) {
-        if !self.stopping.is_empty() {
+    /// Starts a new state machine from the directory contents.
+    pub(super) fn on_amended(&mut self, contents: Result<DirContents, String>) {
+        if !self.stop_waiters.is_empty() {
             return;
         }
-        let (found, entry) = match (found, self.entry()) {
-            (Ok(found), Some(entry)) => (found, entry),
-            // The journal is being taken from this node.
+        let (contents, entry) = match (contents, self.entry()) {
+            (Ok(contents), Some(entry)) => (contents, entry),
+            // The journal is being removed from this node.
             (Ok(_), None) => return,
             (Err(reason), _) => {
-                tracing::error!(journal = %self.name, %reason, "what is left of the copy cannot be read");
-                return self.event(Event::Unreadable);
+                tracing::error!(journal = %self.name, %reason, "failed to inspect the journal directory");
+                return self.step(Event::Unreadable);
             }
         };
-        let own = keeper::own(&self.yard.router.state(), &entry, self.me, &found);
-        self.machine = Machine::new(self.settings(&entry), own);
-        self.damage = found.damage;
-        self.before = own.record;
-        self.saved = found.saved;
-        self.begin();
+        let local_state =
+            supervisor::local_state(&self.cx.router.state(), &entry, self.local_id, &contents);
+        self.machine = ActivationMachine::new(self.settings(&entry), local_state);
+        self.state_file_error = contents.state_file_error;
+        self.previous_record = local_state.record;
+        self.saved = contents.saved;
+        self.start();
     }
 }
 
-fn perform(folder: &dyn Shelf, amendment: &Amendment) -> Amended {
-    let done = match *amendment {
-        Amendment::Sequence { to, forced } => folder.set_sequence(age(to)?, forced),
-        Amendment::Adopt { sequence, incarnation } => {
-            folder.adopt(age(sequence)?, Incarnation(incarnation))
+fn apply_amendment(dir: &dyn JournalDir, amendment: &CopyAmendment) -> AmendResult {
+    let result = match *amendment {
+        CopyAmendment::SetSequence { to, forced } => dir.set_sequence(parse_sequence(to)?, forced),
+        CopyAmendment::Adopt { sequence, incarnation } => {
+            dir.adopt(parse_sequence(sequence)?, Incarnation(incarnation))
         }
-        Amendment::Discard => folder.discard(),
-        Amendment::Restore { ref name } => folder.restore(name),
+        CopyAmendment::Discard => dir.discard(),
+        CopyAmendment::Restore { ref name } => dir.restore(name),
     };
-    done.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string())
 }
 
-fn age(number: u64) -> Result<Age, String> {
-    Age::new(number).ok_or_else(|| "there is no such sequence".to_owned())
+fn parse_sequence(number: u64) -> Result<ActivationSequence, String> {
+    ActivationSequence::new(number)
+        .ok_or_else(|| "the activation sequence is out of range".to_owned())
 }

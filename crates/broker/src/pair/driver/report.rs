@@ -1,68 +1,69 @@
-//! How a journal is on this node, for operators.
+//! Status reports, counters and log messages about the local copy of a journal.
 
-use activation::class::Class;
+use activation::class::CopyClass;
+use activation::copy_state::{CopyMark, CopyState, LocalState};
+use activation::diagnostic::{Diagnostic, IncrementCause};
 use activation::file::JournalUid;
-use activation::machine::{Mode, Pairing, Passive, Phase, Why};
-use activation::notice::{Cause, Notice};
-use activation::standing::{Mark, Own, Standing};
-use management::view::copy::{CopyCounts, CopyFile, JournalCopy, SavedCopy};
+use activation::machine::{ActiveMode, IncrementReason, PairingStep, PassivePhase, Phase};
+use management::view::copy::{CopyCounters, JournalCopy, SavedCopy, StateFileStatus};
 use model::time::Millis;
 
 use crate::pair::driver::Driver;
 
-/// See the module head.
+/// The status of the local copy, as published by its driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Report {
-    /// One or two words.
+pub(crate) struct CopyReport {
+    /// The value of `JournalCopy::state`. Other components match on these strings.
     pub(crate) state: &'static str,
-    /// Why, if it waits for somebody or something.
+    /// The reason the copy is waiting or degraded.
     pub(crate) reason: Option<String>,
-    /// What the state file says.
+    /// The activation sequence in the state file.
     pub(crate) sequence: Option<u64>,
-    /// The state file in words.
-    pub(crate) standing: String,
-    /// Operations without a confirm, on the active node.
-    pub(crate) held: u64,
-    /// Bytes that the replica has not answered, on the active node.
-    pub(crate) unanswered: usize,
-    /// Since when the oldest of them has not been answered, on [`crate::pair::clock`].
-    pub(crate) unanswered_since: Option<Millis>,
-    /// When the lease of the lock ends, on the same clock.
+    /// A description of the state file's content.
+    pub(crate) copy_state: String,
+    /// Number of unconfirmed batches. Active node only.
+    pub(crate) unconfirmed: u64,
+    /// Bytes that the backup has not acknowledged. Active node only.
+    pub(crate) unacked_bytes: usize,
+    /// When the oldest unacknowledged request was sent, on [`crate::pair::clock`].
+    pub(crate) unacked_since: Option<Millis>,
+    /// When the lease expires, on the same clock.
     pub(crate) leased_until: Option<Millis>,
-    /// What the driver knows of the copy.
-    pub(crate) own: Own,
-    /// The state file cannot be read.
-    pub(crate) damaged: bool,
-    /// What has happened since the node's start.
-    pub(crate) counts: CopyCounts,
-    /// Copies that were put aside.
+    pub(crate) local_state: LocalState,
+    pub(crate) is_state_file_corrupt: bool,
+    /// Event counters since boot.
+    pub(crate) counts: CopyCounters,
     pub(crate) saved: Vec<SavedCopy>,
 }
 
-impl Report {
-    /// For operators, at this moment.
-    pub(crate) fn shown(&self, uid: JournalUid, now: Millis) -> JournalCopy {
-        let file = match self.own.record.standing {
-            _ if self.damaged => CopyFile::Damaged,
-            Standing::Empty => CopyFile::None,
-            Standing::Valid(_) => CopyFile::Valid,
-            Standing::Syncing => CopyFile::Copying,
-            Standing::Marked(Mark::Damaged, _) => CopyFile::Incomplete,
-            Standing::Marked(..) => CopyFile::SetAside,
+impl CopyReport {
+    /// Converts the report for the management API, with durations relative to `now`.
+    pub(crate) fn to_view(&self, uid: JournalUid, now: Millis) -> JournalCopy {
+        let file = match self.local_state.record.state {
+            _ if self.is_state_file_corrupt => StateFileStatus::Damaged,
+            CopyState::Empty => StateFileStatus::None,
+            CopyState::Valid(_) => StateFileStatus::Valid,
+            CopyState::Syncing => StateFileStatus::Copying,
+            CopyState::Marked(CopyMark::Damaged, _) => StateFileStatus::Incomplete,
+            CopyState::Marked(..) => StateFileStatus::SetAside,
         };
         JournalCopy {
             uid: uid.to_string(),
             state: self.state.to_owned(),
             reason: self.reason.clone(),
             sequence: self.sequence,
-            standing: self.standing.clone(),
-            held: self.held,
-            unanswered_bytes: self.unanswered,
-            unanswered_ms: self.unanswered_since.map_or(0, |since| now.0.saturating_sub(since.0)),
+            standing: self.copy_state.clone(),
+            held: self.unconfirmed,
+            unanswered_bytes: self.unacked_bytes,
+            unanswered_ms: self.unacked_since.map_or(0, |since| now.0.saturating_sub(since.0)),
             file,
-            incarnation: self.own.record.incarnation.map(|one| format!("{:016x}", one.0)),
-            vacant: self.own.vacant,
-            founder: self.own.founder,
+            incarnation: self
+                .local_state
+                .record
+                .incarnation
+                .map(|incarnation| format!("{:016x}", incarnation.0)),
+            vacant: self.local_state.is_empty,
+            founder: self.local_state.is_initial_member,
             lease_ms: self.leased_until.map(|until| until.0.saturating_sub(now.0)),
             counts: self.counts,
             saved: self.saved.clone(),
@@ -71,137 +72,154 @@ impl Report {
 }
 
 impl Driver {
-    pub(super) fn report(&mut self) {
-        let own = *self.machine.own();
-        let backlog = self.stage.as_ref().map(|stage| stage.ground.backlog()).unwrap_or_default();
-        let (state, mut reason) = said(self.machine.phase());
-        if let (Phase::Active { .. }, Some((_, why))) = (self.machine.phase(), &self.unreadable) {
-            reason = Some(why.clone());
-        }
-        if *self.machine.phase() == Phase::Passive(Passive::Seeking) && self.no_room_until.is_some()
+    pub(super) fn publish_report(&mut self) {
+        let local_state = *self.machine.local();
+        let backlog =
+            self.active.as_ref().map(|active| active.replicated.backlog()).unwrap_or_default();
+        let (state, mut reason) = describe_phase(self.machine.phase());
+        if let (Phase::Active { .. }, Some((_, error))) = (self.machine.phase(), &self.read_failure)
         {
-            reason = Some("the disk has no room for a copy".to_owned());
+            reason = Some(error.clone());
         }
-        let report = Report {
+        if *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
+            && self.disk_full_until.is_some()
+        {
+            reason = Some("not enough disk space for a copy".to_owned());
+        }
+        let report = CopyReport {
             state,
             reason,
-            sequence: own.record.standing.age().map(activation::age::Age::get),
-            standing: own.record.standing.to_string(),
-            held: backlog.held,
-            unanswered: backlog.unanswered,
-            unanswered_since: backlog.unanswered_since,
-            leased_until: self.lease.as_ref().map(|(_, lease)| lease.ends_at()),
-            own,
-            damaged: self.damage.is_some(),
+            sequence: local_state
+                .record
+                .state
+                .sequence()
+                .map(activation::sequence::ActivationSequence::get),
+            copy_state: local_state.record.state.to_string(),
+            unconfirmed: backlog.unconfirmed,
+            unacked_bytes: backlog.unacked_bytes,
+            unacked_since: backlog.unacked_since,
+            leased_until: self.lease.as_ref().map(|(_, lease)| lease.expires_at()),
+            local_state,
+            is_state_file_corrupt: self.state_file_error.is_some(),
             counts: self.counts,
             saved: self.saved.clone(),
         };
-        if self.told.as_ref() != Some(&report) {
-            self.yard.pairs.report(self.uid, report.clone());
-            self.told = Some(report);
+        if self.last_report.as_ref() != Some(&report) {
+            self.cx.pairs.report(self.uid, report.clone());
+            self.last_report = Some(report);
         }
     }
 
-    pub(super) fn tell(&mut self, notice: Notice) {
-        count(&mut self.counts, &mut self.candidate, notice);
-        let is_known = self.noticed.replace(notice) == Some(notice);
+    pub(super) fn log_diagnostic(&mut self, diagnostic: Diagnostic) {
+        update_counts(&mut self.counts, &mut self.candidate, diagnostic);
+        let is_repeat = self.last_diagnostic.replace(diagnostic) == Some(diagnostic);
         let journal = &self.name;
-        match notice {
-            // It is tried again five times a second.
-            Notice::WaitingForQuorum if is_known => {}
-            Notice::Held(..) | Notice::WriteFailed(_) | Notice::LoadFailed => {
-                tracing::error!(%journal, "{notice}");
+        match diagnostic {
+            // The request is retried five times per second, so log only once.
+            Diagnostic::WaitingForQuorum if is_repeat => {}
+            Diagnostic::Blocked(..) | Diagnostic::WriteFailed(_) | Diagnostic::LoadFailed => {
+                tracing::error!(%journal, "{diagnostic}");
             }
-            Notice::SwapRefused(..)
-            | Notice::SwapUnknown(_)
-            | Notice::LeaseEnded
-            | Notice::Stalled
-            | Notice::WaitingForQuorum
-            | Notice::ReplicaLost(_)
-            | Notice::TakingOver(_)
-            | Notice::CannotStepDown
-            | Notice::FailbackGivenUp => tracing::warn!(%journal, "{notice}"),
-            Notice::Candidate(..)
-            | Notice::NotCandidate(..)
-            | Notice::Raised(..)
-            | Notice::ReplicaInSync(_)
-            | Notice::InSync(_)
-            | Notice::FailbackNotAllowed => tracing::info!(%journal, "{notice}"),
+            Diagnostic::SwapRefused(..)
+            | Diagnostic::SwapUnknown(_)
+            | Diagnostic::LeaseExpired
+            | Diagnostic::DiskStalled
+            | Diagnostic::WaitingForQuorum
+            | Diagnostic::ReplicaLost(_)
+            | Diagnostic::TakingOver(_)
+            | Diagnostic::CannotStepDown
+            | Diagnostic::FailbackTimedOut => tracing::warn!(%journal, "{diagnostic}"),
+            Diagnostic::Candidate(..)
+            | Diagnostic::NotCandidate(..)
+            | Diagnostic::Incremented(..)
+            | Diagnostic::ReplicaInSync(_)
+            | Diagnostic::InSync(_)
+            | Diagnostic::FailbackNotAllowed => tracing::info!(%journal, "{diagnostic}"),
         }
     }
 }
 
-fn count(counts: &mut CopyCounts, candidate: &mut Option<Class>, notice: Notice) {
-    match notice {
-        Notice::Candidate(class, _) => *candidate = Some(class),
-        Notice::Raised(_, Cause::Activation) => {
+fn update_counts(
+    counts: &mut CopyCounters,
+    candidate: &mut Option<CopyClass>,
+    diagnostic: Diagnostic,
+) {
+    match diagnostic {
+        Diagnostic::Candidate(class, _) => *candidate = Some(class),
+        Diagnostic::Incremented(_, IncrementCause::Activation) => {
             counts.activations += 1;
             match candidate.take() {
-                Some(Class::SelfRepair) => counts.self_repairs += 1,
-                Some(Class::MaybeInSync) => counts.auto_repairs += 1,
+                Some(CopyClass::SelfRepair) => counts.self_repairs += 1,
+                Some(CopyClass::MaybeInSync) => counts.auto_repairs += 1,
                 _ => {}
             }
         }
-        Notice::Raised(_, Cause::ReplicaLost) => counts.detachments += 1,
-        Notice::TakingOver(_) => counts.takeovers += 1,
-        Notice::LeaseEnded => counts.leases_lost += 1,
-        Notice::InSync(_) => counts.copies += 1,
+        Diagnostic::Incremented(_, IncrementCause::ReplicaLost) => counts.detachments += 1,
+        Diagnostic::TakingOver(_) => counts.takeovers += 1,
+        Diagnostic::LeaseExpired => counts.leases_lost += 1,
+        Diagnostic::InSync(_) => counts.copies += 1,
         _ => {}
     }
 }
 
-fn said(phase: &Phase) -> (&'static str, Option<String>) {
-    let because = |text: &str| Some(text.to_owned());
+fn describe_phase(phase: &Phase) -> (&'static str, Option<String>) {
+    let reason = |text: &str| Some(text.to_owned());
     match phase {
         Phase::Stopped => ("stopped", None),
-        Phase::Single { serving: true } => ("single", None),
-        Phase::Single { serving: false } | Phase::Loading(_) => ("loading", None),
-        Phase::Pairing(Pairing::Pausing) => {
-            ("pairing", because("no majority of the cluster answers"))
+        Phase::Unpaired { serving: true } => ("single", None),
+        Phase::Unpaired { serving: false } | Phase::Loading(_) => ("loading", None),
+        Phase::Pairing(PairingStep::Backoff) => {
+            ("pairing", reason("no majority of the cluster is reachable"))
         }
-        Phase::Pairing(_) | Phase::Raising { why: Why::Pairing, .. } => ("pairing", None),
-        Phase::Waiting => ("waiting", because("no majority of the cluster answers")),
-        Phase::Reading { .. } | Phase::Founding | Phase::Confirming(_) => ("starting", None),
-        Phase::Pausing | Phase::Acquiring => ("waiting", because("another node has the lock")),
-        Phase::Raising { why: Why::Activation, .. } => ("activating", None),
-        Phase::Raising { .. } => ("detaching", because("the replica was lost")),
+        Phase::Pairing(_) | Phase::Incrementing { reason: IncrementReason::Pairing, .. } => {
+            ("pairing", None)
+        }
+        Phase::AwaitingQuorum => ("waiting", reason("no majority of the cluster is reachable")),
+        Phase::Reading { .. } | Phase::Bootstrapping | Phase::Revalidating(_) => ("starting", None),
+        Phase::Backoff | Phase::Acquiring => ("waiting", reason("another node holds the lock")),
+        Phase::Incrementing { reason: IncrementReason::Activation, .. } => ("activating", None),
+        Phase::Incrementing { .. } => ("detaching", reason("the backup was lost")),
         Phase::Active { mode, .. } => match mode {
-            Mode::Unreplicated => ("active, alone", None),
-            Mode::Syncing { .. } => ("active, copying", None),
-            Mode::MaybeInSync { .. } => ("active, handing in", None),
-            Mode::Replicated { .. } => ("active, replicated", None),
+            ActiveMode::Unreplicated => ("active, alone", None),
+            ActiveMode::Syncing { .. } => ("active, copying", None),
+            ActiveMode::MaybeInSync { .. } => ("active, handing in", None),
+            ActiveMode::Replicated { .. } => ("active, replicated", None),
         },
         Phase::Closing { .. } => ("closing", None),
-        Phase::Succeeding { .. } => ("handed over", None),
+        Phase::AwaitingSuccessor { .. } => ("handed over", None),
         Phase::Passive(passive) => match passive {
-            Passive::Seeking => ("seeking", because("no active node accepts this one")),
-            Passive::Verifying
-            | Passive::Marking { .. }
-            | Passive::Copying
-            | Passive::Persisting { .. } => ("copying", None),
-            Passive::InSync => ("in sync", None),
+            PassivePhase::Discovering => {
+                ("seeking", reason("no active node has accepted this node as its backup"))
+            }
+            PassivePhase::Verifying
+            | PassivePhase::Invalidating { .. }
+            | PassivePhase::Copying
+            | PassivePhase::Persisting { .. } => ("copying", None),
+            PassivePhase::InSync => ("in sync", None),
         },
-        Phase::Held(held) => ("held", Some(held.to_string())),
-        Phase::Failed => ("failed", because("a write has failed")),
+        Phase::Blocked(block_reason) => ("held", Some(block_reason.to_string())),
+        Phase::Failed => ("failed", reason("a disk write failed")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use activation::age::Age;
     use activation::register::Register;
+    use activation::sequence::ActivationSequence;
 
     use super::*;
 
     #[test]
-    fn a_self_repair_is_counted_when_the_journal_activates() {
-        let (mut counts, mut candidate) = (CopyCounts::default(), None);
-        let age = Age::ZERO.next();
-        let activated = Notice::Raised(age, Cause::Activation);
-        for notice in
-            [Notice::Candidate(Class::SelfRepair, Register::Claimed(age)), activated, activated]
-        {
-            count(&mut counts, &mut candidate, notice);
+    fn self_repair_is_counted_on_activation() {
+        let (mut counts, mut candidate) = (CopyCounters::default(), None);
+        let sequence = ActivationSequence::ZERO.next();
+        let activated = Diagnostic::Incremented(sequence, IncrementCause::Activation);
+        for diagnostic in [
+            Diagnostic::Candidate(CopyClass::SelfRepair, Register::Claimed(sequence)),
+            activated,
+            activated,
+        ] {
+            update_counts(&mut counts, &mut candidate, diagnostic);
         }
         assert_eq!((counts.self_repairs, counts.activations), (1, 2));
     }

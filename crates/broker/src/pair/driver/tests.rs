@@ -1,12 +1,12 @@
-//! What a driver does beside its inputs, step by step.
+//! Step-by-step tests of the driver's background tasks.
 
 use std::io;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use activation::age::Age;
-use activation::register::{Incarnation, Register, View};
-use activation::standing::{Record, Standing};
+use activation::copy_state::{CopyState, StateRecord};
+use activation::register::{Incarnation, Register, RegisterView};
+use activation::sequence::ActivationSequence;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::{Lsn, Op};
@@ -14,22 +14,21 @@ use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::pair::ear::Ear;
-use crate::pair::pulse::Pulse;
-use crate::pair::sim::bare_yard;
-use crate::pair::works::{Opened, Store, Unopened, Works};
-use crate::replicated::numbered::Sender;
+use crate::pair::io_progress::IoProgress;
+use crate::pair::listener::JournalListener;
+use crate::pair::sim::isolated_pair_context;
+use crate::pair::storage::{JournalDirs, JournalStore, OpenFailure, OpenedJournal};
+use crate::replicated::sequencing::NodeBoot;
 
-const ME: NodeId = NodeId(2);
-const OTHER: NodeId = NodeId(1);
-/// How long something may take that happens.
-const SOON: Duration = Duration::from_secs(20);
+const LOCAL: NodeId = NodeId(2);
+const PEER: NodeId = NodeId(1);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Sends everything nowhere.
+/// A transport that discards all frames.
 #[derive(Debug)]
-struct Silent;
+struct Stub;
 
-impl Line for Silent {
+impl PairTransport for Stub {
     fn send(&self, _: NodeId, _: Bytes) -> bool {
         true
     }
@@ -43,59 +42,63 @@ impl Line for Silent {
     }
 }
 
-impl Works for Silent {
-    fn folder(&self, _: &str, _: JournalUid) -> io::Result<(Arc<dyn Shelf>, Found)> {
-        unreachable!("the folder is given")
+impl JournalDirs for Stub {
+    fn open_dir(&self, _: &str, _: JournalUid) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
+        unreachable!("the test supplies the directory")
     }
 }
 
-/// What somebody does with the folder.
+/// An operation on the journal directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     SetAside,
     Open,
     Close,
-    Look,
+    Inspect,
 }
 
-/// A folder of which each step is told, and some go on only when they may.
+/// A directory that reports each [`Step`] and blocks until the test resumes it.
 #[derive(Debug)]
-struct Stepwise {
+struct SteppedDir {
     steps: mpsc::Sender<Step>,
-    go: Arc<Mutex<mpsc::Receiver<()>>>,
-    /// No journal can be opened.
-    broken: Arc<Mutex<Option<io::ErrorKind>>>,
-    /// No small file can be written.
-    spoiled: Arc<Mutex<Option<io::ErrorKind>>>,
+    resume: Arc<Mutex<mpsc::Receiver<()>>>,
+    /// The error injected when opening the journal.
+    open_error: Arc<Mutex<Option<io::ErrorKind>>>,
+    /// The error injected when writing the state or declarations file.
+    write_error: Arc<Mutex<Option<io::ErrorKind>>>,
 }
 
-impl Stepwise {
-    /// Writes a small file.
-    fn small(&self) -> io::Result<()> {
-        self.spoiled.lock().map_or(Ok(()), |kind| Err(kind.into()))
+impl SteppedDir {
+    fn write_file(&self) -> io::Result<()> {
+        self.write_error.lock().map_or(Ok(()), |kind| Err(kind.into()))
     }
 
     fn step(&self, step: Step) {
         self.steps.send(step).unwrap();
-        self.go.lock().recv().unwrap();
+        self.resume.lock().recv().unwrap();
     }
 }
 
-impl Shelf for Stepwise {
-    fn look(&self) -> io::Result<Found> {
-        self.step(Step::Look);
-        Ok(Found { record: Record::NONE, damage: None, vacant: true, saved: Vec::new() })
+impl JournalDir for SteppedDir {
+    fn inspect(&self) -> io::Result<DirContents> {
+        self.step(Step::Inspect);
+        Ok(DirContents {
+            record: StateRecord::NONE,
+            state_file_error: None,
+            vacant: true,
+            saved: Vec::new(),
+        })
     }
 
-    fn set_sequence(&self, _: Age, _: bool) -> io::Result<String> {
-        unreachable!("nobody wants that")
+    fn set_sequence(&self, _: ActivationSequence, _: bool) -> io::Result<String> {
+        unreachable!("not used by these tests")
     }
 
-    fn write(&self, _: &Record) -> io::Result<()> {
-        self.small()
+    fn write_state(&self, _: &StateRecord) -> io::Result<()> {
+        self.write_file()
     }
 
-    fn set_aside(&self, _: &Record) -> io::Result<()> {
+    fn set_aside(&self, _: &StateRecord) -> io::Result<()> {
         self.step(Step::SetAside);
         Ok(())
     }
@@ -104,8 +107,8 @@ impl Shelf for Stepwise {
         Ok(())
     }
 
-    fn adopt(&self, _: Age, _: Incarnation) -> io::Result<String> {
-        unreachable!("nobody wants that")
+    fn adopt(&self, _: ActivationSequence, _: Incarnation) -> io::Result<String> {
+        unreachable!("not used by these tests")
     }
 
     fn discard(&self) -> io::Result<String> {
@@ -113,318 +116,346 @@ impl Shelf for Stepwise {
     }
 
     fn restore(&self, _: &str) -> io::Result<String> {
-        unreachable!("nobody wants that")
+        unreachable!("not used by these tests")
     }
 
     fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
         Ok(Vec::new())
     }
 
-    fn declare(&self, _: &str) -> io::Result<()> {
-        self.small()
+    fn write_declarations(&self, _: &str) -> io::Result<()> {
+        self.write_file()
     }
 
-    fn open(&self, yard: &Yard, name: &str, _: &Pulse) -> Result<Opened, Unopened> {
+    fn open(
+        &self,
+        cx: &PairContext,
+        name: &str,
+        _: &IoProgress,
+    ) -> Result<OpenedJournal, OpenFailure> {
         self.step(Step::Open);
-        if let Some(kind) = *self.broken.lock() {
-            return Err(Unopened::io(&kind.into(), kind.to_string()));
+        if let Some(kind) = *self.open_error.lock() {
+            return Err(OpenFailure::io(&kind.into(), kind.to_string()));
         }
         let (_, recovery) = journal::inline::InlineJournal::open(
             journal::options::Options::new("/copy"),
             Arc::new(journal::sim::SimDisk::new(0)),
         )
         .unwrap();
-        let ear = Ear::new(name, yard.failed.clone(), Arc::clone(&yard.pressure));
-        let ear = Arc::new(ear);
-        let store = Closing { steps: self.steps.clone(), go: Arc::clone(&self.go) };
-        Ok((Box::new(store), recovery, ear))
+        let listener = JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms));
+        let listener = Arc::new(listener);
+        let store = SteppedStore { steps: self.steps.clone(), resume: Arc::clone(&self.resume) };
+        Ok((Box::new(store), recovery, listener))
     }
 }
 
-/// A journal that tells when it is closed.
+/// A journal that reports [`Step::Close`] and blocks until resumed.
 #[derive(Debug)]
-struct Closing {
+struct SteppedStore {
     steps: mpsc::Sender<Step>,
-    go: Arc<Mutex<mpsc::Receiver<()>>>,
+    resume: Arc<Mutex<mpsc::Receiver<()>>>,
 }
 
-impl Store for Closing {
+impl JournalStore for SteppedStore {
     fn submit(&self, _: Vec<Op>) -> Lsn {
         Lsn(0)
     }
 
-    fn hasten(&self) {}
+    fn request_sync(&self) {}
 
     fn read(&self, _: StreamId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
 
     fn close(self: Box<Self>) -> io::Result<()> {
         self.steps.send(Step::Close).unwrap();
-        self.go.lock().recv().unwrap();
+        self.resume.lock().recv().unwrap();
         Ok(())
     }
 }
 
-/// A driver that has not begun, and both ends of its folder.
-struct Scene {
+/// A driver that has not been started, and the controls of its directory.
+struct Fixture {
     driver: Driver,
     inputs: UnboundedReceiver<Input>,
     steps: mpsc::Receiver<Step>,
-    go: mpsc::Sender<()>,
-    broken: Arc<Mutex<Option<io::ErrorKind>>>,
-    spoiled: Arc<Mutex<Option<io::ErrorKind>>>,
+    resume: mpsc::Sender<()>,
+    open_error: Arc<Mutex<Option<io::ErrorKind>>>,
+    write_error: Arc<Mutex<Option<io::ErrorKind>>>,
 }
 
-impl Scene {
-    fn new(own: Own) -> Self {
-        let (told, steps) = mpsc::channel();
-        let (go, may_go) = mpsc::channel();
-        let broken = Arc::<Mutex<_>>::default();
-        let go_on = Arc::new(Mutex::new(may_go));
-        let spoiled = Arc::<Mutex<_>>::default();
-        let (no_journal, no_file) = (Arc::clone(&broken), Arc::clone(&spoiled));
-        let shelf = Stepwise { steps: told, go: go_on, broken: no_journal, spoiled: no_file };
-        let me = Sender { node: ME, boot: 1 };
+impl Fixture {
+    fn new(local_state: LocalState) -> Self {
+        let (steps_tx, steps) = mpsc::channel();
+        let (resume, resume_rx) = mpsc::channel();
+        let open_error = Arc::<Mutex<_>>::default();
+        let shared_rx = Arc::new(Mutex::new(resume_rx));
+        let write_error = Arc::<Mutex<_>>::default();
+        let (dir_open_error, dir_write_error) = (Arc::clone(&open_error), Arc::clone(&write_error));
+        let dir = SteppedDir {
+            steps: steps_tx,
+            resume: shared_rx,
+            open_error: dir_open_error,
+            write_error: dir_write_error,
+        };
+        let local = NodeBoot { node: LOCAL, boot: 1 };
         let uid = JournalUid(7);
-        let (driver, inputs) = Driver::new(Parts {
-            yard: bare_yard(me, Arc::new(Silent), Arc::new(Silent)),
-            line: Arc::new(Silent),
-            folder: Arc::new(shelf),
+        let (driver, inputs) = Driver::new(DriverParams {
+            cx: isolated_pair_context(local, Arc::new(Stub), Arc::new(Stub)),
+            transport: Arc::new(Stub),
+            dir: Arc::new(dir),
             entry: Arc::new(JournalEntry {
                 name: "orders".into(),
                 uid: uid.to_string().into(),
-                node: OTHER,
-                backup: ME,
+                node: PEER,
+                backup: LOCAL,
                 paired: true,
-                served: None,
+                active: None,
                 term: 0,
             }),
             uid,
-            own,
-            damage: None,
+            local_state,
+            state_file_error: None,
             saved: Vec::new(),
         });
-        Self { driver, inputs, steps, go, broken, spoiled }
+        Self { driver, inputs, steps, resume, open_error, write_error }
     }
 
-    /// A session with the active node begins.
+    /// Starts a session with the active node.
     fn register(&mut self, id: u64) {
-        let session = Session { journal: JournalUid(7), with: OTHER, id };
-        let line = Arc::new(Silent);
-        self.driver.standby = Some(Standby::register(session, line, &mut Vec::new()));
+        let session = PairSession { journal: JournalUid(7), peer: PEER, id };
+        let transport = Arc::new(Stub);
+        self.driver.backup = Some(BackupSession::register(session, transport, &mut Vec::new()));
     }
 
-    /// The machine has been told this, and the driver nothing of it.
-    fn begin(&mut self, events: &[Event]) {
+    /// Feeds events to the state machine and discards its outputs.
+    fn step_machine(&mut self, events: &[Event]) {
         for event in events {
             self.driver.machine.step(*event, &mut Vec::new());
         }
     }
 
     fn expect(&self, step: Step) {
-        assert_eq!(self.steps.recv_timeout(SOON).unwrap(), step);
+        assert_eq!(self.steps.recv_timeout(TIMEOUT).unwrap(), step);
     }
 
-    /// Lets the step go on that waits.
-    fn go(&self) {
-        self.go.send(()).unwrap();
+    /// Resumes the blocked step.
+    fn resume(&self) {
+        self.resume.send(()).unwrap();
     }
 
-    /// Takes the next input, which is this one.
-    async fn take(&mut self, is_it: impl Fn(&Input) -> bool) {
-        let input = tokio::time::timeout(SOON, self.inputs.recv()).await.unwrap().unwrap();
-        assert!(is_it(&input), "{input:?}");
-        self.driver.input(input).await;
+    /// Checks the next input and passes it to the driver.
+    async fn handle_next_input(&mut self, is_expected: impl Fn(&Input) -> bool) {
+        let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
+        assert!(is_expected(&input), "{input:?}");
+        self.driver.handle_input(input).await;
     }
 
-    /// The copy is made: the driver hears so.
-    async fn emptied(&mut self) {
-        while self.driver.emptying.is_some() {
-            let input = tokio::time::timeout(SOON, self.inputs.recv()).await.unwrap().unwrap();
-            if let Input::Emptied(opened) = input {
-                self.driver.emptied(opened).await;
+    /// Waits for the reset task and passes its result to the driver.
+    async fn wait_for_reset(&mut self) {
+        while self.driver.reset_task.is_some() {
+            let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
+            if let Input::CopyReset(generation) = input {
+                self.driver.on_copy_reset(generation).await;
             }
         }
     }
 }
 
-fn stale() -> Own {
-    let standing = Standing::Valid(Age::new(5).unwrap());
-    Own { record: Record { standing, incarnation: None }, vacant: false, founder: false }
-}
-
-/// The session is lost while the old copy is being put aside, and the next one is accepted at once:
-/// in one folder one works at a time, and closes what it has opened.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copies_are_made_one_after_the_other() {
-    let mut scene = Scene::new(stale());
-    scene.register(1);
-    scene.driver.empty();
-    scene.expect(Step::SetAside);
-    scene.driver.leave();
-    scene.register(2);
-    scene.driver.empty();
-    // Nobody else waits for leave to go on: all of it is the first one's until it has closed.
-    scene.go();
-    scene.expect(Step::Open);
-    scene.go();
-    scene.expect(Step::Close);
-    scene.go();
-    scene.expect(Step::SetAside);
-    scene.go();
-    scene.expect(Step::Open);
-    scene.go();
-    scene.emptied().await;
-    assert!(scene.steps.try_recv().is_err(), "the second one stays open");
-}
-
-/// The same with what an operator does to the copy, and with the end of the driver.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_changes_a_copy_waits_for_who_makes_one() {
-    let mut scene = Scene::new(stale());
-    scene.register(1);
-    scene.driver.empty();
-    scene.expect(Step::SetAside);
-    scene.driver.leave();
-    scene.driver.machine.step(Event::Unreadable, &mut Vec::new());
-    let (answer, mut answered) = oneshot::channel();
-    scene.driver.amend(Amendment::Discard, answer);
-    for step in [Step::Open, Step::Close, Step::Look] {
-        scene.go();
-        scene.expect(step);
+fn stale_state() -> LocalState {
+    let state = CopyState::Valid(ActivationSequence::new(5).unwrap());
+    LocalState {
+        record: StateRecord { state, incarnation: None },
+        is_empty: false,
+        is_initial_member: false,
     }
-    assert!(answered.try_recv().is_err());
-    let closing = scene.driver.closing.take().unwrap();
-    assert!(!closing.is_finished(), "a node that stops waits for it");
-    scene.go();
-    answered.await.unwrap().unwrap();
-    closing.await.unwrap();
 }
 
-fn view() -> View {
-    let register = Some(Register::Committed(Age::new(6).unwrap()));
-    View { register, incarnation: Incarnation(1), adopted: None, holder: None }
+/// The session is lost while the old copy is being set aside, and a new session is accepted
+/// immediately. Only one task may use the directory at a time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_resets_are_serialized() {
+    let mut fixture = Fixture::new(stale_state());
+    fixture.register(1);
+    fixture.driver.reset_copy();
+    fixture.expect(Step::SetAside);
+    fixture.driver.end_backup_session();
+    fixture.register(2);
+    fixture.driver.reset_copy();
+    // All steps up to the close belong to the first reset.
+    fixture.resume();
+    fixture.expect(Step::Open);
+    fixture.resume();
+    fixture.expect(Step::Close);
+    fixture.resume();
+    fixture.expect(Step::SetAside);
+    fixture.resume();
+    fixture.expect(Step::Open);
+    fixture.resume();
+    fixture.wait_for_reset().await;
+    assert!(fixture.steps.try_recv().is_err(), "the second copy stays open");
 }
 
-/// A driver that has just begun to make an empty copy.
-fn copying() -> Scene {
-    let own =
-        Own { record: Record { incarnation: Some(Incarnation(1)), ..stale().record }, ..stale() };
-    let mut scene = Scene::new(own);
-    let marked = Record { standing: Standing::Syncing, incarnation: Some(Incarnation(1)) };
+/// Amendments and shutdown are serialized with a reset in the same way.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn amendment_waits_for_copy_reset() {
+    let mut fixture = Fixture::new(stale_state());
+    fixture.register(1);
+    fixture.driver.reset_copy();
+    fixture.expect(Step::SetAside);
+    fixture.driver.end_backup_session();
+    fixture.driver.machine.step(Event::Unreadable, &mut Vec::new());
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    fixture.driver.amend(CopyAmendment::Discard, reply_tx);
+    for step in [Step::Open, Step::Close, Step::Inspect] {
+        fixture.resume();
+        fixture.expect(step);
+    }
+    assert!(reply_rx.try_recv().is_err());
+    let close_task = fixture.driver.close_task.take().unwrap();
+    assert!(!close_task.is_finished(), "shutdown waits for the amendment");
+    fixture.resume();
+    reply_rx.await.unwrap().unwrap();
+    close_task.await.unwrap();
+}
+
+fn view() -> RegisterView {
+    let register = Some(Register::Committed(ActivationSequence::new(6).unwrap()));
+    RegisterView { register, incarnation: Incarnation(1), adopted: None, holder: None }
+}
+
+/// Returns a driver that has just started to reset its copy.
+fn syncing_fixture() -> Fixture {
+    let local_state = LocalState {
+        record: StateRecord { incarnation: Some(Incarnation(1)), ..stale_state().record },
+        ..stale_state()
+    };
+    let mut fixture = Fixture::new(local_state);
+    let marked = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
     let read = Event::Read(view());
-    scene.begin(&[Event::Start, read, Event::Accepted, read, Event::Written(marked)]);
-    assert_eq!(*scene.driver.machine.phase(), Phase::Passive(Passive::Copying));
-    scene.register(1);
-    scene.driver.empty();
-    scene
+    fixture.step_machine(&[Event::Start, read, Event::Accepted, read, Event::Written(marked)]);
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
+    fixture.register(1);
+    fixture.driver.reset_copy();
+    fixture
 }
 
-/// For want of room the node does not stop: others have room, and this one may have some later.
+/// A full disk does not stop the node, because space may be freed later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_for_which_there_is_no_room_is_made_later() {
-    let mut scene = copying();
-    *scene.broken.lock() = Some(io::ErrorKind::StorageFull);
+async fn full_disk_postpones_initial_sync() {
+    let mut fixture = syncing_fixture();
+    *fixture.open_error.lock() = Some(io::ErrorKind::StorageFull);
     for step in [Step::SetAside, Step::Open] {
-        scene.expect(step);
-        scene.go();
+        fixture.expect(step);
+        fixture.resume();
     }
-    scene.emptied().await;
-    assert_eq!(*scene.driver.yard.failed.borrow(), None);
-    assert!(scene.driver.standby.is_none(), "the active node does not wait for it");
-    scene.driver.event(Event::Read(view()));
-    assert_eq!(*scene.driver.machine.phase(), Phase::Passive(Passive::Seeking));
-    assert!(scene.driver.standby.is_none() && scene.driver.timers.contains_key(&Timer::Seek));
-    let told = scene.driver.told.as_ref().unwrap();
-    assert_eq!(told.reason.as_deref(), Some("the disk has no room for a copy"));
+    fixture.wait_for_reset().await;
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
+    assert!(fixture.driver.backup.is_none(), "the session has ended");
+    fixture.driver.step(Event::Read(view()));
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Discovering));
+    assert!(
+        fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
+    );
+    let report = fixture.driver.last_report.as_ref().unwrap();
+    assert_eq!(report.reason.as_deref(), Some("not enough disk space for a copy"));
 }
 
-/// Whatever else is wrong stops it, and is said.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_that_cannot_be_made_stops_the_node_and_says_why() {
-    let mut scene = copying();
-    *scene.broken.lock() = Some(io::ErrorKind::PermissionDenied);
+async fn failed_copy_reset_stops_node() {
+    let mut fixture = syncing_fixture();
+    *fixture.open_error.lock() = Some(io::ErrorKind::PermissionDenied);
     for step in [Step::SetAside, Step::Open] {
-        scene.expect(step);
-        scene.go();
+        fixture.expect(step);
+        fixture.resume();
     }
-    scene.emptied().await;
-    let failed = scene.driver.yard.failed.borrow().clone().unwrap();
-    assert_eq!(failed, "journal orders: the copy cannot be replaced: permission denied");
+    fixture.wait_for_reset().await;
+    let failed = fixture.driver.cx.failed.borrow().clone().unwrap();
+    assert_eq!(failed, "journal orders: failed to replace the local copy: permission denied");
 }
 
-/// A copy whose disk got full while it was received is given up, and not begun again at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_that_has_become_too_large_is_made_later() {
-    let mut scene = copying();
+async fn disk_filling_during_sync_delays_retry() {
+    let mut fixture = syncing_fixture();
     for step in [Step::SetAside, Step::Open] {
-        scene.expect(step);
-        scene.go();
+        fixture.expect(step);
+        fixture.resume();
     }
-    scene.emptied().await;
-    let copy = scene.driver.copy.clone().unwrap();
-    journal::listener::Listener::full(&*copy, true);
-    assert!(!scene.driver.yard.pressure.is_on(), "who publishes does not wait for it");
-    // The active node has not heard of it for too long.
-    scene.driver.event(Event::ActiveLost);
-    scene.expect(Step::Close);
-    scene.go();
-    scene.driver.event(Event::Read(view()));
-    assert_eq!(*scene.driver.machine.phase(), Phase::Passive(Passive::Seeking));
-    assert!(scene.driver.standby.is_none() && scene.driver.timers.contains_key(&Timer::Seek));
-    let told = scene.driver.told.as_ref().unwrap();
-    assert_eq!(told.reason.as_deref(), Some("the disk has no room for a copy"));
-    assert_eq!(*scene.driver.yard.failed.borrow(), None);
+    fixture.wait_for_reset().await;
+    let listener = fixture.driver.backup_listener.clone().unwrap();
+    journal::listener::Listener::on_full(&*listener, true);
+    assert!(!fixture.driver.cx.alarms.is_blocked(), "a full backup does not block publishers");
+    // The active node times out the backup.
+    fixture.driver.step(Event::ActiveLost);
+    fixture.expect(Step::Close);
+    fixture.resume();
+    fixture.driver.step(Event::Read(view()));
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Discovering));
+    assert!(
+        fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
+    );
+    let report = fixture.driver.last_report.as_ref().unwrap();
+    assert_eq!(report.reason.as_deref(), Some("not enough disk space for a copy"));
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
 }
 
-/// A driver that is about to write that there is no copy.
-fn marking() -> Scene {
-    let own =
-        Own { record: Record { incarnation: Some(Incarnation(1)), ..stale().record }, ..stale() };
-    let mut scene = Scene::new(own);
+/// Returns a driver that is about to mark its copy as syncing.
+fn accepted_fixture() -> Fixture {
+    let local_state = LocalState {
+        record: StateRecord { incarnation: Some(Incarnation(1)), ..stale_state().record },
+        ..stale_state()
+    };
+    let mut fixture = Fixture::new(local_state);
     let read = Event::Read(view());
-    scene.begin(&[Event::Start, read, Event::Accepted]);
-    scene.register(1);
-    scene
+    fixture.step_machine(&[Event::Start, read, Event::Accepted]);
+    fixture.register(1);
+    fixture
 }
 
-/// The state file is written when there is room, and until then nothing is known to be in it.
+/// The state machine does not advance until the write succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_state_file_without_room_is_written_later() {
-    let mut scene = marking();
-    *scene.spoiled.lock() = Some(io::ErrorKind::QuotaExceeded);
-    scene.driver.event(Event::Read(view()));
-    let phase = *scene.driver.machine.phase();
+async fn state_write_is_retried_on_full_disk() {
+    let mut fixture = accepted_fixture();
+    *fixture.write_error.lock() = Some(io::ErrorKind::QuotaExceeded);
+    fixture.driver.step(Event::Read(view()));
+    let phase = *fixture.driver.machine.phase();
     for _ in 0..2 {
-        scene.take(|input| matches!(input, Input::Unwritten(_))).await;
-        assert_eq!(*scene.driver.machine.phase(), phase, "it waits");
-        scene.driver.tick();
-        let (_, at) = scene.driver.unwritten.unwrap();
-        assert!(at > clock::now() && at.0 < u64::MAX, "not at once");
-        scene.driver.unwritten = scene.driver.unwritten.map(|(record, _)| (record, Millis(0)));
-        scene.driver.tick();
+        fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
+        assert_eq!(*fixture.driver.machine.phase(), phase, "the state machine waits");
+        fixture.driver.tick();
+        let (_, retry_at) = fixture.driver.deferred_state_write.unwrap();
+        assert!(retry_at > clock::now() && retry_at.0 < u64::MAX, "the retry is delayed");
+        fixture.driver.deferred_state_write =
+            fixture.driver.deferred_state_write.map(|(record, _)| (record, Millis(0)));
+        fixture.driver.tick();
     }
-    scene.take(|input| matches!(input, Input::Unwritten(_))).await;
-    *scene.spoiled.lock() = None;
-    scene.driver.unwritten = scene.driver.unwritten.map(|(record, _)| (record, Millis(0)));
-    scene.driver.tick();
-    scene.take(|input| matches!(input, Input::Event(Event::Written(_)))).await;
-    assert_eq!(*scene.driver.machine.phase(), Phase::Passive(Passive::Copying));
-    assert_eq!(*scene.driver.yard.failed.borrow(), None);
+    fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
+    *fixture.write_error.lock() = None;
+    fixture.driver.deferred_state_write =
+        fixture.driver.deferred_state_write.map(|(record, _)| (record, Millis(0)));
+    fixture.driver.tick();
+    fixture.handle_next_input(|input| matches!(input, Input::Event(Event::Written(_)))).await;
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
     for step in [Step::SetAside, Step::Open] {
-        scene.expect(step);
-        scene.go();
+        fixture.expect(step);
+        fixture.resume();
     }
-    scene.emptied().await;
+    fixture.wait_for_reset().await;
 }
 
-/// Nor does the node stop because what is declared finds no room; whatever else is wrong stops it.
+/// A full disk does not stop the node, but other write errors do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn declarations_without_room_are_written_later() {
-    let mut scene = Scene::new(stale());
-    scene.driver.input(Input::Declared(Err(io::ErrorKind::StorageFull.into()))).await;
-    assert_eq!(*scene.driver.yard.failed.borrow(), None);
-    assert!(scene.driver.declared.is_open(), "they are not given up");
-    scene.driver.input(Input::Declared(Err(io::ErrorKind::PermissionDenied.into()))).await;
-    let failed = scene.driver.yard.failed.borrow().clone().unwrap();
+async fn declarations_write_is_retried_on_full_disk() {
+    let mut fixture = Fixture::new(stale_state());
+    fixture
+        .driver
+        .handle_input(Input::DeclarationsWritten(Err(io::ErrorKind::StorageFull.into())))
+        .await;
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
+    assert!(fixture.driver.declarations.is_dirty(), "the write is still pending");
+    fixture
+        .driver
+        .handle_input(Input::DeclarationsWritten(Err(io::ErrorKind::PermissionDenied.into())))
+        .await;
+    let failed = fixture.driver.cx.failed.borrow().clone().unwrap();
     assert!(failed.contains("permission denied"), "{failed}");
 }

@@ -1,4 +1,4 @@
-//! Clients: connections to any node that publish and consume, and go as they please.
+//! Simulated publishers and consumers that connect to random nodes and disconnect at random.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,92 +12,90 @@ use quorum::sim::watch;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::book::{self, Name};
 use super::node::Node;
+use super::oracle::{self, MessageId};
 use super::world::World;
-use crate::origin::{InFlight, Origin};
-use crate::outlet::Outlet;
+use crate::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::event_sink::EventSink;
 use crate::replicated::sim::rng::Rng;
 use crate::shard::command::{
-    Arrival, Batch, Command, Consume, Consumed, Content, Done, Settlement,
+    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, Settlement,
 };
 
-/// Whether clients shall stop.
-pub(super) type Stop = watch::Receiver<bool>;
+/// Becomes `true` when the clients must stop.
+pub(super) type StopSignal = watch::Receiver<bool>;
 
-/// A connection to a node.
+/// A client connection that posts commands directly to a node's shard.
 pub(super) struct Connection {
     pub(super) node: Arc<Node>,
-    origin: Arc<Origin>,
+    handle: Arc<ConnectionHandle>,
     mailbox: Mailbox,
     dead: watch::Receiver<bool>,
 }
 
-/// What happened to a connection.
-pub(super) enum Happened {
+/// Result of waiting for events on a connection.
+pub(super) enum WaitResult {
     Events(Vec<Event>),
-    /// Nothing, for as long as was waited.
-    Nothing,
-    /// Its node has died.
-    Died,
+    TimedOut,
+    NodeCrashed,
 }
 
 impl Connection {
     pub(super) fn new(node: Arc<Node>) -> Self {
         let mailbox = Mailbox::new();
-        let origin = Arc::new(Origin {
-            id: ConnectionId(node.name()),
-            outlet: Outlet::new(mailbox.clone()),
+        let handle = Arc::new(ConnectionHandle {
+            id: ConnectionId(node.next_id()),
+            sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
-            in_flight: InFlight::default(),
+            in_flight: InFlightBytes::default(),
         });
         let dead = node.dead.subscribe();
-        Self { node, origin, mailbox, dead }
+        Self { node, handle, mailbox, dead }
     }
 
-    /// To a node that is there, or `None`.
-    fn somewhere(world: &World, rng: &mut Rng) -> Option<Self> {
-        rng.pick(&world.alive()).map(|node| Self::new(Arc::clone(node)))
+    /// Connects to a random running node, if there is any.
+    fn to_random_node(world: &World, rng: &mut Rng) -> Option<Self> {
+        rng.pick(&world.live_nodes()).map(|node| Self::new(Arc::clone(node)))
     }
 
     fn post(&self, bytes: usize, commands: Vec<Command>) {
-        let origin = Some(Arc::clone(&self.origin));
-        self.node.shards.inbox(0).post(Batch { origin, bytes, commands });
+        let handle = Some(Arc::clone(&self.handle));
+        self.node.shards.inbox(0).post(Batch { connection: handle, bytes, commands });
     }
 
     fn is_dead(&self) -> bool {
         *self.dead.borrow()
     }
 
-    /// Publishes messages, with one batch.
-    pub(super) fn publish(&self, world: &World, queue: QueueId, names: &[Name], length: u64) {
-        let mut weight = 0;
-        let mut commands = Vec::with_capacity(names.len());
-        for &name in names {
-            world.book.lock().published(name, queue);
-            let message = Message::from_parts("", "q", &[0, 0], &book::body(name, length));
-            let arrival = Arrival {
+    /// Publishes the messages in one batch.
+    pub(super) fn publish(&self, world: &World, queue: QueueId, ids: &[MessageId], length: u64) {
+        let mut size = 0;
+        let mut commands = Vec::with_capacity(ids.len());
+        for &id in ids {
+            world.oracle.lock().on_published(id, queue);
+            let message = Message::from_parts("", "q", &[0, 0], &oracle::encode_body(id, length));
+            let enqueue = Enqueue {
                 queue,
-                content: Content::Own(message),
+                content: Content::Owned(message),
                 persistent: true,
                 priority: None,
                 ttl: None,
-                done: Done::Confirm { channel: 1, number: name.1 },
+                confirm_target: ConfirmTarget::Confirm { channel: 1, number: id.1 },
             };
-            weight += arrival.weight();
-            commands.push(Command::Publish(arrival));
+            size += enqueue.in_flight_bytes();
+            commands.push(Command::Publish(enqueue));
         }
-        self.origin.in_flight.add(weight);
-        self.post(weight, commands);
+        self.handle.in_flight.add(size);
+        self.post(size, commands);
     }
 
-    pub(super) async fn wait(&mut self, most: Duration) -> Happened {
+    pub(super) async fn wait(&mut self, timeout: Duration) -> WaitResult {
         let mailbox = self.mailbox.clone();
         tokio::select! {
             biased;
-            _ = self.dead.wait_for(|dead| *dead) => Happened::Died,
-            events = mailbox.next() => Happened::Events(events),
-            () = tokio::time::sleep(most) => Happened::Nothing,
+            _ = self.dead.wait_for(|dead| *dead) => WaitResult::NodeCrashed,
+            events = mailbox.recv() => WaitResult::Events(events),
+            () = tokio::time::sleep(timeout) => WaitResult::TimedOut,
         }
     }
 
@@ -106,12 +104,12 @@ impl Connection {
         queue: QueueId,
         consumer: ConsumerId,
         prefetch: u16,
-    ) -> Option<Consumed> {
-        let (answer, answered) = oneshot::channel();
+    ) -> Option<ConsumeResult> {
+        let (reply, reply_rx) = oneshot::channel();
         let consume = Consume {
             queue,
             consumer,
-            origin: Arc::clone(&self.origin),
+            connection: Arc::clone(&self.handle),
             channel: 1,
             tag: "tag".into(),
             no_ack: false,
@@ -126,49 +124,51 @@ impl Connection {
             }),
             arguments: amq_protocol_types::FieldTable::default(),
             user: "guest".into(),
-            answer,
+            reply_tx: reply,
         };
         self.post(0, vec![Command::Consume(Box::new(consume))]);
         tokio::select! {
             biased;
             _ = self.dead.wait_for(|dead| *dead) => None,
-            answer = tokio::time::timeout(Duration::from_secs(40), answered) => answer.ok()?.ok(),
+            reply = tokio::time::timeout(Duration::from_secs(40), reply_rx) => reply.ok()?.ok(),
         }
     }
 
-    /// Takes what has come; gives what is to be settled.
-    pub(super) fn take(
+    /// Handles consumer events and returns the deliveries to settle. Fails if the consumer is
+    /// cancelled or a delivery is invalid.
+    pub(super) fn receive(
         &self,
         world: &World,
         queue: QueueId,
         consumer: ConsumerId,
         events: Vec<Event>,
-        last: bool,
-    ) -> Result<Vec<(Unsettled, Name)>, ()> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        is_final_drain: bool,
+    ) -> Result<Vec<(Unsettled, MessageId)>, ()> {
+        let (mut deliveries, mut bytes) = (Vec::new(), 0);
         for event in events {
             match event {
                 Event::Deliver(delivery) => {
                     bytes += delivery.message.body().len() as u64;
-                    let Some(name) = world.on_delivered(queue, &delivery.message, last) else {
+                    let Some(id) = world.on_delivered(queue, &delivery.message, is_final_drain)
+                    else {
                         return Err(());
                     };
                     let seq = delivery.seq;
-                    taken.push((Unsettled { queue, seq, consumer: delivery.consumer }, name));
+                    deliveries.push((Unsettled { queue, seq, consumer: delivery.consumer }, id));
                 }
                 Event::CreditRequest(request) => {
                     let (consumer, last) = (request.consumer, request.last);
                     self.post(0, vec![Command::Credit { queue, consumer, last }]);
                 }
                 Event::ConsumerCancelled { .. } => return Err(()),
-                other => world.fail(format!("a consumer got {other:?}")),
+                other => world.fail(format!("unexpected consumer event {other:?}")),
             }
         }
-        if !taken.is_empty() {
-            let messages = u32::try_from(taken.len()).expect("they are few");
+        if !deliveries.is_empty() {
+            let messages = u32::try_from(deliveries.len()).expect("delivery count fits in u32");
             self.post(0, vec![Command::Sent { queue, consumer, messages, bytes }]);
         }
-        Ok(taken)
+        Ok(deliveries)
     }
 
     pub(super) fn settle(&self, queue: QueueId, unsettled: Vec<Unsettled>, outcome: Outcome) {
@@ -176,115 +176,136 @@ impl Connection {
         self.post(0, vec![Command::Settle { queue, unsettled, outcome }]);
     }
 
-    /// It ends without a word.
-    pub(super) fn leave(self) {
+    /// Drops the connection without cancelling consumers or settling deliveries.
+    pub(super) fn disconnect(self) {
         if !self.is_dead() {
-            self.post(0, vec![Command::ConnectionGone { connection: self.origin.id }]);
+            self.post(0, vec![Command::ConnectionAborted { connection: self.handle.id }]);
         }
     }
 }
 
-/// Publishes until it shall stop, now from this node, now from that one.
-pub(super) async fn publisher(world: Arc<World>, queue: QueueId, mut rng: Rng, stop: Stop) {
+/// Publishes until stopped, periodically reconnecting to a random node.
+pub(super) async fn run_publisher(
+    world: Arc<World>,
+    queue: QueueId,
+    mut rng: Rng,
+    stop: StopSignal,
+) {
     while !*stop.borrow() {
-        let Some(mut connection) = Connection::somewhere(&world, &mut rng) else {
+        let Some(mut connection) = Connection::to_random_node(&world, &mut rng) else {
             tokio::time::sleep(rng.millis(5, 100)).await;
             continue;
         };
-        let publisher = world.book.lock().publisher();
-        let (mut next, mut open) = (1, BTreeSet::new());
-        let until = Instant::now() + rng.millis(500, 6_000);
+        let publisher = world.oracle.lock().next_publisher_id();
+        let (mut next, mut unconfirmed) = (1, BTreeSet::new());
+        let deadline = Instant::now() + rng.millis(500, 6_000);
         let window = rng.between(1, 40) as usize;
-        let pace = *rng.pick(&[5, 20, 60]).expect("there are some");
+        let interval_ms = *rng.pick(&[5, 20, 60]).expect("list is not empty");
         let mut due = Instant::now();
         loop {
-            let goes_on = !*stop.borrow() && Instant::now() < until;
-            if goes_on && Instant::now() >= due && open.len() < window {
+            let keep_publishing = !*stop.borrow() && Instant::now() < deadline;
+            if keep_publishing && Instant::now() >= due && unconfirmed.len() < window {
                 let burst = rng.between(1, 5);
-                let names: Vec<Name> = (0..burst).map(|at| (publisher, next + at)).collect();
+                let ids: Vec<MessageId> =
+                    (0..burst).map(|offset| (publisher, next + offset)).collect();
                 next += burst;
-                open.extend(names.iter().map(|name| name.1));
-                connection.publish(&world, queue, &names, rng.between(0, 200));
-                due = Instant::now() + Duration::from_millis(pace);
+                unconfirmed.extend(ids.iter().map(|id| id.1));
+                connection.publish(&world, queue, &ids, rng.between(0, 200));
+                due = Instant::now() + Duration::from_millis(interval_ms);
             }
-            match connection.wait(Duration::from_millis(pace)).await {
-                Happened::Died => break,
-                Happened::Nothing => {}
-                Happened::Events(events) => heard(&world, publisher, &mut open, events),
+            match connection.wait(Duration::from_millis(interval_ms)).await {
+                WaitResult::NodeCrashed => break,
+                WaitResult::TimedOut => {}
+                WaitResult::Events(events) => {
+                    record_confirms(&world, publisher, &mut unconfirmed, events)
+                }
             }
-            // Some wait for their last confirms, others just go.
-            if !goes_on && (open.is_empty() || rng.chance(2)) {
+            // Occasionally disconnect without waiting for outstanding confirms.
+            if !keep_publishing && (unconfirmed.is_empty() || rng.chance(2)) {
                 break;
             }
         }
-        connection.leave();
+        connection.disconnect();
     }
 }
 
-pub(super) fn heard(world: &World, publisher: u64, open: &mut BTreeSet<u64>, events: Vec<Event>) {
+pub(super) fn record_confirms(
+    world: &World,
+    publisher: u64,
+    unconfirmed: &mut BTreeSet<u64>,
+    events: Vec<Event>,
+) {
     for event in events {
         let Event::Confirmed { number, accepted, .. } = event else {
-            return world.fail(format!("a publisher got {event:?}"));
+            return world.fail(format!("unexpected publisher event {event:?}"));
         };
-        open.remove(&number);
+        unconfirmed.remove(&number);
         world.on_confirm((publisher, number), accepted);
     }
 }
 
-/// Consumes until it shall stop; accepts most, returns some, now and then goes.
-pub(super) async fn consumer(world: Arc<World>, queue: QueueId, mut rng: Rng, stop: Stop) {
+/// Consumes until stopped. Acks most messages, requeues the rest and reconnects periodically.
+pub(super) async fn run_consumer(
+    world: Arc<World>,
+    queue: QueueId,
+    mut rng: Rng,
+    stop: StopSignal,
+) {
     while !*stop.borrow() {
-        let Some(mut connection) = Connection::somewhere(&world, &mut rng) else {
+        let Some(mut connection) = Connection::to_random_node(&world, &mut rng) else {
             tokio::time::sleep(rng.millis(5, 100)).await;
             continue;
         };
-        let consumer = connection.node.consumer();
+        let consumer = connection.node.next_consumer_id();
         let prefetch = rng.between(1, 20) as u16;
         let subscribed = connection.consume(queue, consumer, prefetch).await;
-        let until = Instant::now() + rng.millis(200, 6_000);
-        let mut held = Vec::new();
-        while subscribed == Some(Consumed::Done) && !*stop.borrow() && Instant::now() < until {
+        let deadline = Instant::now() + rng.millis(200, 6_000);
+        let mut unacked = Vec::new();
+        while subscribed == Some(ConsumeResult::Subscribed)
+            && !*stop.borrow()
+            && Instant::now() < deadline
+        {
             match connection.wait(rng.millis(1, 60)).await {
-                Happened::Died => break,
-                Happened::Nothing => {}
-                Happened::Events(events) => {
-                    match connection.take(&world, queue, consumer, events, false) {
-                        Ok(taken) => held.extend(taken),
+                WaitResult::NodeCrashed => break,
+                WaitResult::TimedOut => {}
+                WaitResult::Events(events) => {
+                    match connection.receive(&world, queue, consumer, events, false) {
+                        Ok(deliveries) => unacked.extend(deliveries),
                         Err(()) => break,
                     }
                 }
             }
-            if held.is_empty() || rng.chance(30) || connection.is_dead() {
+            if unacked.is_empty() || rng.chance(30) || connection.is_dead() {
                 continue;
             }
             let outcome = if rng.chance(15) { Outcome::Return } else { Outcome::Accept };
-            let count = (rng.between(1, 8) as usize).min(held.len());
+            let count = (rng.between(1, 8) as usize).min(unacked.len());
             let mut unsettled = Vec::new();
-            for (one, name) in held.drain(..count) {
+            for (delivery, id) in unacked.drain(..count) {
                 if outcome == Outcome::Accept {
-                    world.book.lock().settled(name);
+                    world.oracle.lock().on_settled(id);
                 }
-                unsettled.push(one);
+                unsettled.push(delivery);
             }
             connection.settle(queue, unsettled, outcome);
         }
-        connection.leave();
+        connection.disconnect();
         tokio::time::sleep(rng.millis(1, 300)).await;
     }
 }
 
-/// Whether a queue takes a message by a node and confirms it, within a time. The node may start again
-/// meanwhile.
-pub(super) async fn proves_to_serve(
+/// Returns whether a publish through `node` is confirmed within `timeout`. The node may restart in
+/// the meantime.
+pub(super) async fn check_available(
     world: &World,
     node: NodeId,
     queue: QueueId,
-    time: Duration,
+    timeout: Duration,
 ) -> bool {
-    let until = Instant::now() + time;
-    while Instant::now() < until {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
         if let Some(node) = world.node(node) {
-            if proves_until(world, node, queue, until).await {
+            if publish_until_confirmed(world, node, queue, deadline).await {
                 return true;
             }
         } else {
@@ -294,68 +315,73 @@ pub(super) async fn proves_to_serve(
     false
 }
 
-async fn proves_until(world: &World, node: Arc<Node>, queue: QueueId, until: Instant) -> bool {
+async fn publish_until_confirmed(
+    world: &World,
+    node: Arc<Node>,
+    queue: QueueId,
+    deadline: Instant,
+) -> bool {
     let mut connection = Connection::new(node);
-    let publisher = world.book.lock().publisher();
-    let (mut open, mut number) = (BTreeSet::new(), 0);
-    while Instant::now() < until {
-        if open.is_empty() {
+    let publisher = world.oracle.lock().next_publisher_id();
+    let (mut unconfirmed, mut number) = (BTreeSet::new(), 0);
+    while Instant::now() < deadline {
+        if unconfirmed.is_empty() {
             number += 1;
-            open.insert(number);
+            unconfirmed.insert(number);
             connection.publish(world, queue, &[(publisher, number)], 10);
         }
-        let left = until.saturating_duration_since(Instant::now());
-        match connection.wait(left).await {
-            Happened::Died => return false,
-            Happened::Nothing => break,
-            Happened::Events(events) => {
-                let before = world.book.lock().tally.confirmed;
-                heard(world, publisher, &mut open, events);
-                if world.book.lock().tally.confirmed > before {
-                    connection.leave();
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match connection.wait(remaining).await {
+            WaitResult::NodeCrashed => return false,
+            WaitResult::TimedOut => break,
+            WaitResult::Events(events) => {
+                let before = world.oracle.lock().stats.confirmed;
+                record_confirms(world, publisher, &mut unconfirmed, events);
+                if world.oracle.lock().stats.confirmed > before {
+                    connection.disconnect();
                     return true;
                 }
             }
         }
     }
-    connection.leave();
+    connection.disconnect();
     false
 }
 
-/// Takes everything that a queue has. Nothing may happen for `patience` at most.
-pub(super) async fn drain(world: &World, node: &Arc<Node>, queue: QueueId, patience: Duration) {
+/// Consumes all remaining confirmed messages. Fails the run after `idle_timeout` without progress.
+pub(super) async fn drain(world: &World, node: &Arc<Node>, queue: QueueId, idle_timeout: Duration) {
     let mut connection = Connection::new(Arc::clone(node));
-    let consumer = connection.node.consumer();
+    let consumer = connection.node.next_consumer_id();
     let subscribed = connection.consume(queue, consumer, 100).await;
-    if subscribed != Some(Consumed::Done) {
-        return world.fail(format!("queue {queue}: a late subscription got {subscribed:?}"));
+    if subscribed != Some(ConsumeResult::Subscribed) {
+        return world.fail(format!("queue {queue}: drain failed to subscribe: {subscribed:?}"));
     }
-    let (mut least, mut until) = (usize::MAX, Instant::now() + patience);
+    let (mut min_remaining, mut deadline) = (usize::MAX, Instant::now() + idle_timeout);
     loop {
-        let left = world.book.lock().left(queue).len();
-        if left < least {
-            (least, until) = (left, Instant::now() + patience);
+        let remaining = world.oracle.lock().remaining(queue).len();
+        if remaining < min_remaining {
+            (min_remaining, deadline) = (remaining, Instant::now() + idle_timeout);
         }
-        if left == 0 || Instant::now() > until {
+        if remaining == 0 || Instant::now() > deadline {
             break;
         }
-        if let Happened::Events(events) = connection.wait(Duration::from_millis(100)).await {
-            let Ok(taken) = connection.take(world, queue, consumer, events, true) else {
-                return world.fail(format!("queue {queue}: the last consumer is cancelled"));
+        if let WaitResult::Events(events) = connection.wait(Duration::from_millis(100)).await {
+            let Ok(deliveries) = connection.receive(world, queue, consumer, events, true) else {
+                return world.fail(format!("queue {queue}: drain consumer was cancelled"));
             };
-            let unsettled = taken.into_iter().map(|(one, _)| one).collect();
+            let unsettled = deliveries.into_iter().map(|(delivery, _)| delivery).collect();
             connection.settle(queue, unsettled, Outcome::Accept);
         }
     }
-    let book = world.book.lock();
-    let left = book.left(queue);
-    if let Some(name) = left.first() {
-        let how = book.describe();
-        let count = left.len();
-        drop(book);
+    let oracle = world.oracle.lock();
+    let remaining = oracle.remaining(queue);
+    if let Some(id) = remaining.first() {
+        let details = oracle.describe();
+        let count = remaining.len();
+        drop(oracle);
         world.fail(format!(
-            "{count} confirmed messages of queue {queue} are missing: {name:?} …; {how}"
+            "{count} confirmed messages of queue {queue} are missing: {id:?} …; {details}"
         ));
     }
-    connection.leave();
+    connection.disconnect();
 }

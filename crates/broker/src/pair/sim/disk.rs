@@ -1,24 +1,24 @@
-//! The disk of a node: the journal's own machine on a disk in memory, which loses what was not synced
-//! when the power fails, and may refuse a write.
+//! Simulated storage: the production journal state machine on an in-memory disk that can fail
+//! writes and loses unsynced data on power loss.
 //!
 //! ```text
-//!  submit ─► waits for the writer, which takes as long as the drive is slow ─► durable, or never
+//!  submit ─► writer task waits for the drive's sync latency ─► durable, or lost in a crash
 //! ```
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use std::{fmt, io};
 
-use activation::age::Age;
+use activation::copy_state::{CopyState, StateRecord};
 use activation::file::{self, JournalUid};
 use activation::register::Incarnation;
-use activation::standing::{Record, Standing};
+use activation::sequence::ActivationSequence;
 use bytes::{Bytes, BytesMut};
-use journal::disk::{Disk as _, Lock};
+use journal::atomic_file;
+use journal::disk::{Disk as _, LockResult};
 use journal::error::ReadError;
 use journal::inline::InlineJournal;
 use journal::listener::Listener as _;
@@ -26,38 +26,37 @@ use journal::op::{Lsn, Op, Payload};
 use journal::options::Options;
 use journal::recovery::Recovery;
 use journal::sim::SimDisk;
-use journal::whole;
 use management::view::copy::SavedCopy;
 use model::id::{NodeId, Seq, StreamId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::book::{self, Name};
+use super::oracle::{self, MessageId};
 use super::world::World;
-use crate::pair::aside;
-use crate::pair::ear::Ear;
-use crate::pair::folder::{DECLARATIONS, Found, STATE};
-use crate::pair::pulse::Pulse;
-use crate::pair::stage::{self, Yard};
-use crate::pair::works::{Opened, Shelf, Store, Unopened, Works};
+use crate::pair::active::{self, PairContext};
+use crate::pair::dir::{DECLARATIONS_FILE, DirContents, STATE_FILE};
+use crate::pair::io_progress::IoProgress;
+use crate::pair::listener::JournalListener;
+use crate::pair::runtime;
+use crate::pair::storage::{JournalDir, JournalDirs, JournalStore, OpenFailure, OpenedJournal};
 use crate::replicated::sim::rng::Rng;
 
-/// How often a journal that is closed may go on.
-const STEPS: u32 = 1000;
+/// Limit on state machine steps per writer wake-up and when closing the journal.
+const MAX_JOURNAL_STEPS: u32 = 1000;
 
-/// A node's drive, over all its starts.
+/// A node's drive, which persists across boots.
 pub(super) struct Drive {
     pub(super) node: NodeId,
     pub(super) disk: SimDisk,
-    pace: Mutex<(Rng, Speed)>,
+    latency: Mutex<(Rng, SyncLatency)>,
 }
 
-/// A sync takes from so many milliseconds to so many.
+/// Inclusive range of the time that a sync takes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Speed {
-    pub(super) least: u64,
-    pub(super) most: u64,
+pub(super) struct SyncLatency {
+    pub(super) min_ms: u64,
+    pub(super) max_ms: u64,
 }
 
 impl fmt::Debug for Drive {
@@ -67,127 +66,139 @@ impl fmt::Debug for Drive {
 }
 
 impl Drive {
-    pub(super) fn new(node: NodeId, mut rng: Rng, speed: Speed) -> Arc<Self> {
+    pub(super) fn new(node: NodeId, mut rng: Rng, latency: SyncLatency) -> Arc<Self> {
         let disk = SimDisk::new(rng.next());
-        Arc::new(Self { node, disk, pace: Mutex::new((rng, speed)) })
+        Arc::new(Self { node, disk, latency: Mutex::new((rng, latency)) })
     }
 
-    pub(super) fn set_speed(&self, speed: Speed) {
-        self.pace.lock().1 = speed;
+    pub(super) fn set_latency(&self, latency: SyncLatency) {
+        self.latency.lock().1 = latency;
     }
 
-    fn sync_time(&self) -> Duration {
-        let (rng, speed) = &mut *self.pace.lock();
-        rng.millis(speed.least, speed.most)
+    fn next_sync_delay(&self) -> Duration {
+        let (rng, latency) = &mut *self.latency.lock();
+        rng.millis(latency.min_ms, latency.max_ms)
     }
 }
 
-/// The drive as one start of the node has it.
+/// The journal directories on a drive, as used by one boot of the node.
 #[derive(Debug)]
-pub(super) struct Bay {
+pub(super) struct SimJournalDirs {
     pub(super) drive: Arc<Drive>,
     pub(super) world: Weak<World>,
 }
 
-impl Works for Bay {
-    fn folder(&self, name: &str, journal: JournalUid) -> io::Result<(Arc<dyn Shelf>, Found)> {
+impl JournalDirs for SimJournalDirs {
+    fn open_dir(
+        &self,
+        name: &str,
+        journal: JournalUid,
+    ) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
         let disk = &self.drive.disk;
         let path = Path::new("/journals").join(name);
         disk.create_dir(&path)?;
-        let Lock::Held(lock) = disk.lock(&whole::lock_file(&path))? else {
-            return Err(io::Error::other("the folder has a driver already"));
+        let LockResult::Acquired(lock) = disk.lock(&atomic_file::lock_file(&path))? else {
+            return Err(io::Error::other("journal directory is locked by another driver"));
         };
-        let folder = Folder {
-            bay: Self { drive: Arc::clone(&self.drive), world: Weak::clone(&self.world) },
+        let dir = SimJournalDir {
+            dirs: Self { drive: Arc::clone(&self.drive), world: Weak::clone(&self.world) },
             journal,
             path,
-            open: Mutex::default(),
+            last_opened: Mutex::default(),
             _lock: lock,
         };
-        let found = folder.look()?;
-        Ok((Arc::new(folder), found))
+        let found = dir.inspect()?;
+        Ok((Arc::new(dir), found))
     }
 }
 
 #[derive(Debug)]
-struct Folder {
-    bay: Bay,
+struct SimJournalDir {
+    dirs: SimJournalDirs,
     journal: JournalUid,
     path: PathBuf,
-    /// The journal in it that was opened last.
-    open: Mutex<Weak<Shared>>,
-    _lock: Box<dyn journal::disk::Held>,
+    /// The journal most recently opened in this directory.
+    last_opened: Mutex<Weak<JournalWriter>>,
+    _lock: Box<dyn journal::disk::LockGuard>,
 }
 
-impl Folder {
-    fn data(&self) -> PathBuf {
+impl SimJournalDir {
+    fn data_dir(&self) -> PathBuf {
         self.path.join("data")
     }
 
-    fn is_vacant(&self) -> io::Result<bool> {
-        let disk = &self.bay.drive.disk;
-        match disk.list(&self.data()) {
+    fn is_empty(&self) -> io::Result<bool> {
+        let disk = &self.dirs.drive.disk;
+        match disk.list(&self.data_dir()) {
             Ok(names) if names.is_empty() => Ok(true),
-            Ok(_) => Ok(journal::inspect::inspect(disk, &self.data(), false)
+            Ok(_) => Ok(journal::inspect::inspect(disk, &self.data_dir(), false)
                 .is_ok_and(|found| found.report.records == 0)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
             Err(error) => Err(error),
         }
     }
 
-    /// Nobody may touch a copy that is open.
-    fn is_free(&self, what: &str) {
-        let (world, node) = (self.bay.world.upgrade(), self.bay.drive.node);
-        let open = self.open.lock().upgrade();
+    /// Fails the run if the copy is still open.
+    fn check_closed(&self, operation: &str) {
+        let (world, node) = (self.dirs.world.upgrade(), self.dirs.drive.node);
+        let open = self.last_opened.lock().upgrade();
         if open.is_some_and(|open| open.journal.lock().is_some())
             && let Some(world) = world
         {
-            world.fail(format!("{what} on node {node} while it is open"));
+            world.fail(format!("attempt to {operation} on node {node} while it is open"));
         }
     }
 }
 
-impl Shelf for Folder {
-    fn look(&self) -> io::Result<Found> {
-        let disk = &self.bay.drive.disk;
-        let (record, damage) = match whole::open(disk, &self.path, STATE)? {
-            None => (Record::NONE, None),
+impl JournalDir for SimJournalDir {
+    fn inspect(&self) -> io::Result<DirContents> {
+        let disk = &self.dirs.drive.disk;
+        let (record, corruption) = match atomic_file::open(disk, &self.path, STATE_FILE)? {
+            None => (StateRecord::NONE, None),
             Some(bytes) => match file::decode(self.journal, &bytes) {
                 Ok(record) => (record, None),
-                Err(error) => (Record::NONE, Some(error.to_string())),
+                Err(error) => (StateRecord::NONE, Some(error.to_string())),
             },
         };
-        let vacant = self.is_vacant()?;
-        if let Some(world) = self.bay.world.upgrade() {
-            if let Some(damage) = &damage {
-                world.fail(format!("the state file of {}: {damage}", self.bay.drive.node));
+        let is_empty = self.is_empty()?;
+        if let Some(world) = self.dirs.world.upgrade() {
+            if let Some(corruption) = &corruption {
+                world.fail(format!(
+                    "corrupt state file on node {}: {corruption}",
+                    self.dirs.drive.node
+                ));
             }
-            world.on_record(self.bay.drive.node, &record);
+            world.on_record(self.dirs.drive.node, &record);
         }
-        Ok(Found { record, damage, vacant, saved: Vec::new() })
+        Ok(DirContents {
+            record,
+            state_file_error: corruption,
+            vacant: is_empty,
+            saved: Vec::new(),
+        })
     }
 
-    fn set_sequence(&self, to: Age, _: bool) -> io::Result<String> {
-        let record = self.look()?.record;
-        self.write(&Record { standing: Standing::Valid(to), ..record })?;
-        Ok(record.standing.to_string())
+    fn set_sequence(&self, to: ActivationSequence, _: bool) -> io::Result<String> {
+        let record = self.inspect()?.record;
+        self.write_state(&StateRecord { state: CopyState::Valid(to), ..record })?;
+        Ok(record.state.to_string())
     }
 
-    fn write(&self, record: &Record) -> io::Result<()> {
+    fn write_state(&self, record: &StateRecord) -> io::Result<()> {
         let bytes = file::encode(self.journal, record);
-        whole::replace(&self.bay.drive.disk, &self.path, STATE, &bytes)?;
-        if let Some(world) = self.bay.world.upgrade() {
-            world.on_record(self.bay.drive.node, record);
+        atomic_file::replace(&self.dirs.drive.disk, &self.path, STATE_FILE, &bytes)?;
+        if let Some(world) = self.dirs.world.upgrade() {
+            world.on_record(self.dirs.drive.node, record);
         }
         Ok(())
     }
 
-    fn set_aside(&self, known: &Record) -> io::Result<()> {
-        self.is_free("the copy is put aside");
-        if let Some(world) = self.bay.world.upgrade() {
-            world.on_discard(self.bay.drive.node, known, self.is_vacant()?);
+    fn set_aside(&self, record: &StateRecord) -> io::Result<()> {
+        self.check_closed("set the copy aside");
+        if let Some(world) = self.dirs.world.upgrade() {
+            world.on_discard(self.dirs.drive.node, record, self.is_empty()?);
         }
-        let (disk, data) = (&self.bay.drive.disk, self.data());
+        let (disk, data) = (&self.dirs.drive.disk, self.data_dir());
         let names = match disk.list(&data) {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -203,107 +214,116 @@ impl Shelf for Folder {
         Ok(())
     }
 
-    fn adopt(&self, age: Age, incarnation: Incarnation) -> io::Result<String> {
-        let before = self.look()?.record;
-        let standing = Standing::Valid(age);
-        self.write(&Record { standing, incarnation: Some(incarnation) })?;
-        Ok(before.standing.to_string())
+    fn adopt(&self, sequence: ActivationSequence, incarnation: Incarnation) -> io::Result<String> {
+        let before = self.inspect()?.record;
+        let state = CopyState::Valid(sequence);
+        self.write_state(&StateRecord { state, incarnation: Some(incarnation) })?;
+        Ok(before.state.to_string())
     }
 
     fn discard(&self) -> io::Result<String> {
-        let record = self.look()?.record;
-        self.write(&Record::NONE)?;
+        let record = self.inspect()?.record;
+        self.write_state(&StateRecord::NONE)?;
         self.set_aside(&record)?;
-        Ok(record.standing.to_string())
+        Ok(record.state.to_string())
     }
 
     fn restore(&self, name: &str) -> io::Result<String> {
-        Err(io::Error::other(format!("no copy of the name {name} was put aside here")))
+        Err(io::Error::other(format!("saved copy {name} not found")))
     }
 
     fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
         Ok(Vec::new())
     }
 
-    fn declare(&self, text: &str) -> io::Result<()> {
-        whole::replace(&self.bay.drive.disk, &self.path, DECLARATIONS, text.as_bytes())
+    fn write_declarations(&self, text: &str) -> io::Result<()> {
+        atomic_file::replace(&self.dirs.drive.disk, &self.path, DECLARATIONS_FILE, text.as_bytes())
     }
 
-    fn open(&self, yard: &Yard, name: &str, _: &Pulse) -> Result<Opened, Unopened> {
-        self.is_free("the copy is opened");
-        let ear = Arc::new(Ear::new(name, yard.failed.clone(), Arc::clone(&yard.pressure)));
-        let mut options = Options::new(self.data());
-        options.segment_bytes = Options::SEGMENT_BYTES_MIN;
-        let (disk, drive) = (self.bay.drive.disk.clone(), Arc::clone(&self.bay.drive));
+    fn open(
+        &self,
+        cx: &PairContext,
+        name: &str,
+        _: &IoProgress,
+    ) -> Result<OpenedJournal, OpenFailure> {
+        self.check_closed("open the copy");
+        let listener =
+            Arc::new(JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms)));
+        let mut options = Options::new(self.data_dir());
+        options.segment_bytes = Options::MIN_SEGMENT_BYTES;
+        let (disk, drive) = (self.dirs.drive.disk.clone(), Arc::clone(&self.dirs.drive));
         let (journal, recovery) = InlineJournal::open(options, Arc::new(disk))
-            .map_err(|error| stage::cannot_open(yard, name, &error))?;
-        let names = names_of(&journal, &recovery).map_err(Unopened::because)?;
-        if let Some(world) = self.bay.world.upgrade() {
-            world.on_opened(drive.node, names);
+            .map_err(|error| active::on_open_error(cx, name, &error))?;
+        let ids = recovered_message_ids(&journal, &recovery).map_err(OpenFailure::other)?;
+        if let Some(world) = self.dirs.world.upgrade() {
+            world.on_opened(drive.node, ids);
         }
-        let shared = Arc::new(Shared {
-            world: Weak::clone(&self.bay.world),
+        let writer = Arc::new(JournalWriter {
+            world: Weak::clone(&self.dirs.world),
             drive,
             journal: Mutex::new(Some(journal)),
-            puts: Mutex::default(),
-            told: Mutex::default(),
+            unsynced: Mutex::default(),
+            reported_lsn: Mutex::default(),
             work: Notify::new(),
-            hasten: AtomicBool::new(false),
-            over: AtomicBool::new(false),
-            begin: Instant::now(),
-            ear: Arc::clone(&ear),
+            sync_requested: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
+            opened_at: Instant::now(),
+            listener: Arc::clone(&listener),
         });
-        *self.open.lock() = Arc::downgrade(&shared);
-        aside::spawn(Arc::clone(&shared).run());
-        Ok((Box::new(Copy { shared }), recovery, ear))
+        *self.last_opened.lock() = Arc::downgrade(&writer);
+        runtime::spawn(Arc::clone(&writer).run());
+        Ok((Box::new(SimJournal { writer }), recovery, listener))
     }
 }
 
-fn names_of(journal: &InlineJournal, recovery: &Recovery) -> io::Result<BTreeSet<Name>> {
-    let mut names = BTreeSet::new();
+fn recovered_message_ids(
+    journal: &InlineJournal,
+    recovery: &Recovery,
+) -> io::Result<BTreeSet<MessageId>> {
+    let mut ids = BTreeSet::new();
     for stream in recovery.streams() {
         let (mut seqs, mut read) = (Vec::new(), Vec::new());
-        recovery.for_each_of(stream.stream, |seq, _, _| seqs.push(seq))?;
+        recovery.for_each_in_stream(stream.stream, |seq, _, _| seqs.push(seq))?;
         journal.read(stream.stream, &seqs, &mut read);
-        names.extend(read.iter().flatten().filter_map(|payload| book::name_in(payload)));
+        ids.extend(read.iter().flatten().filter_map(|payload| oracle::find_message_id(payload)));
     }
-    Ok(names)
+    Ok(ids)
 }
 
 /// An open journal.
 #[derive(Debug)]
-struct Copy {
-    shared: Arc<Shared>,
+struct SimJournal {
+    writer: Arc<JournalWriter>,
 }
 
-struct Shared {
+struct JournalWriter {
     world: Weak<World>,
     drive: Arc<Drive>,
     journal: Mutex<Option<InlineJournal>>,
-    /// Messages that were handed over and are not durable.
-    puts: Mutex<VecDeque<(Lsn, Name)>>,
-    told: Mutex<Lsn>,
+    /// Messages that are submitted but not yet durable.
+    unsynced: Mutex<VecDeque<(Lsn, MessageId)>>,
+    reported_lsn: Mutex<Lsn>,
     work: Notify,
-    hasten: AtomicBool,
-    /// It was closed, dropped, or has failed.
-    over: AtomicBool,
-    begin: Instant,
-    ear: Arc<Ear>,
+    sync_requested: AtomicBool,
+    /// Set when the journal is closed, dropped or has failed.
+    stopped: AtomicBool,
+    opened_at: Instant,
+    listener: Arc<JournalListener>,
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for JournalWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared").finish_non_exhaustive()
     }
 }
 
-impl Shared {
+impl JournalWriter {
     async fn run(self: Arc<Self>) {
         loop {
             let due = self.journal.lock().as_ref().and_then(InlineJournal::wake_at);
             let due = async {
                 match due {
-                    Some(due) => tokio::time::sleep_until(self.begin + due).await,
+                    Some(due) => tokio::time::sleep_until(self.opened_at + due).await,
                     None => std::future::pending().await,
                 }
             };
@@ -312,16 +332,16 @@ impl Shared {
                 () = self.work.notified() => {}
                 () = due => {}
             }
-            let time = self.drive.sync_time();
-            if time > Duration::ZERO {
-                tokio::time::sleep(time).await;
+            let delay = self.drive.next_sync_delay();
+            if delay > Duration::ZERO {
+                tokio::time::sleep(delay).await;
             }
-            if self.over.load(Ordering::Acquire) {
+            if self.stopped.load(Ordering::Acquire) {
                 return;
             }
             if let Err(error) = self.step() {
-                self.over.store(true, Ordering::Release);
-                self.ear.failed(&error);
+                self.stopped.store(true, Ordering::Release);
+                self.listener.on_failed(&error);
                 return;
             }
         }
@@ -331,12 +351,12 @@ impl Shared {
         let (durable, full) = {
             let mut guard = self.journal.lock();
             let Some(journal) = guard.as_mut() else { return Ok(()) };
-            let now = self.begin.elapsed();
-            let hasten = self.hasten.swap(false, Ordering::AcqRel);
-            for _ in 0..STEPS {
-                journal.step(now, hasten)?;
+            let now = self.opened_at.elapsed();
+            let sync_requested = self.sync_requested.swap(false, Ordering::AcqRel);
+            for _ in 0..MAX_JOURNAL_STEPS {
+                journal.step(now, sync_requested)?;
                 let mut worked = false;
-                while journal.work() {
+                while journal.run_job() {
                     worked = true;
                 }
                 if !worked {
@@ -345,90 +365,89 @@ impl Shared {
             }
             (journal.durable(), journal.is_full())
         };
-        self.tell(durable);
-        if self.ear.is_full() != full {
-            self.ear.full(full);
+        self.report_durable(durable);
+        if self.listener.is_full() != full {
+            self.listener.on_full(full);
         }
         Ok(())
     }
 
-    fn tell(&self, durable: Lsn) {
+    fn report_durable(&self, durable: Lsn) {
         {
-            let mut told = self.told.lock();
-            if *told >= durable {
+            let mut reported_lsn = self.reported_lsn.lock();
+            if *reported_lsn >= durable {
                 return;
             }
-            *told = durable;
+            *reported_lsn = durable;
         }
-        let mut names = Vec::new();
+        let mut ids = Vec::new();
         {
-            let mut puts = self.puts.lock();
-            while let Some((_, name)) = puts.pop_front_if(|(at, _)| *at <= durable) {
-                names.push(name);
+            let mut unsynced = self.unsynced.lock();
+            while let Some((_, id)) = unsynced.pop_front_if(|(op_lsn, _)| *op_lsn <= durable) {
+                ids.push(id);
             }
         }
         if let Some(world) = self.world.upgrade() {
-            world.on_stored(self.drive.node, names);
+            world.on_stored(self.drive.node, ids);
         }
-        self.ear.durable(durable);
+        self.listener.on_durable(durable);
     }
 }
 
-impl Store for Copy {
+impl JournalStore for SimJournal {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
-        let mut guard = self.shared.journal.lock();
-        let journal = guard.as_mut().expect("it is open");
+        let mut guard = self.writer.journal.lock();
+        let journal = guard.as_mut().expect("journal is open");
         let urgent = ops.iter().any(|op| matches!(op, Op::Put { .. } | Op::Drop { .. }));
-        let before = journal.handed().0;
+        let before = journal.submitted().0;
         {
-            let mut puts = self.shared.puts.lock();
-            for (at, op) in (before + 1..).zip(&ops) {
+            let mut unsynced = self.writer.unsynced.lock();
+            for (op_lsn, op) in (before + 1..).zip(&ops) {
                 if let Op::Put { payload, .. } = op
-                    && let Some(name) = book::name_in(&bytes_of(payload))
+                    && let Some(id) = oracle::find_message_id(&payload_bytes(payload))
                 {
-                    puts.push_back((Lsn(at), name));
+                    unsynced.push_back((Lsn(op_lsn), id));
                 }
             }
         }
         let lsn = journal.submit(ops);
         drop(guard);
         if urgent || lsn.0 > before {
-            self.shared.work.notify_one();
+            self.writer.work.notify_one();
         }
         lsn
     }
 
-    fn hasten(&self) {
-        self.shared.hasten.store(true, Ordering::Release);
-        self.shared.work.notify_one();
+    fn request_sync(&self) {
+        self.writer.sync_requested.store(true, Ordering::Release);
+        self.writer.work.notify_one();
     }
 
     fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        let guard = self.shared.journal.lock();
-        guard.as_ref().expect("it is open").read(stream, seqs, out);
+        let guard = self.writer.journal.lock();
+        guard.as_ref().expect("journal is open").read(stream, seqs, out);
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {
-        self.shared.over.store(true, Ordering::Release);
-        self.shared.work.notify_one();
-        let journal = self.shared.journal.lock().take();
+        self.writer.stopped.store(true, Ordering::Release);
+        self.writer.work.notify_one();
+        let journal = self.writer.journal.lock().take();
         let Some(mut journal) = journal else { return Ok(()) };
-        let now = journal.settle(self.shared.begin.elapsed(), STEPS)?;
-        self.shared.tell(journal.durable());
+        let now = journal.run_until_idle(self.writer.opened_at.elapsed(), MAX_JOURNAL_STEPS)?;
+        self.writer.report_durable(journal.durable());
         journal.close(now)
     }
 }
 
-impl Drop for Copy {
+impl Drop for SimJournal {
     fn drop(&mut self) {
-        self.shared.over.store(true, Ordering::Release);
-        self.shared.journal.lock().take();
-        self.shared.work.notify_one();
+        self.writer.stopped.store(true, Ordering::Release);
+        self.writer.journal.lock().take();
+        self.writer.work.notify_one();
     }
 }
 
-/// The bytes of a payload.
-pub(super) fn bytes_of(payload: &Payload) -> Bytes {
+pub(super) fn payload_bytes(payload: &Payload) -> Bytes {
     let message = match payload {
         Payload::Bytes(bytes) => return bytes.clone(),
         Payload::Message(message) => message,

@@ -1,110 +1,115 @@
-//! The metadata group: one log, a leader while a majority can reach each other, and for each node how
-//! far it has applied. Only the consensus itself is made up; what a command comes to, who counts
-//! leases, and how nodes propose and hear is the real thing.
+//! Simulated metadata group: a single log that has a leader whenever a majority is connected, and
+//! that each node applies at its own pace.
+//!
+//! Only consensus is simulated. Applying commands, expiring leases and proposing use the production
+//! code.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use model::id::{NodeId, Seq};
-use quorum::member::Committed;
+use quorum::api::CommittedEntry;
 
 use super::node::Node;
 use super::world::World;
+use crate::metadata_store::MetadataStore;
 use crate::replicated::sim::rng::Rng;
-use crate::topology::Topology;
 
-/// How often it is looked at.
-const LOOK: Duration = Duration::from_millis(25);
+/// Interval between election and commit checks.
+const TICK_INTERVAL: Duration = Duration::from_millis(25);
 
-/// See the module head.
-pub(super) struct Group {
-    pub(super) log: Vec<Committed>,
+/// Log and leadership state of the metadata group.
+pub(super) struct MetadataGroup {
+    pub(super) log: Vec<CommittedEntry>,
     pub(super) term: u64,
     pub(super) leader: Option<NodeId>,
-    /// Proposals that the leader has taken.
+    /// Proposals that the leader has accepted but not committed.
     pending: Vec<Bytes>,
-    /// Since when there should be another leader, in looks.
-    leaderless: u64,
-    patience: u64,
+    /// Ticks since the group last had a leader with a majority.
+    leaderless_ticks: u64,
+    election_timeout_ticks: u64,
     rng: Rng,
-    /// Everything that was committed.
-    pub(super) truth: Arc<Topology>,
+    /// A metadata store with every committed entry applied.
+    pub(super) reference: Arc<MetadataStore>,
 }
 
-impl Group {
-    pub(super) fn new(rng: Rng, truth: Arc<Topology>) -> Self {
+impl MetadataGroup {
+    pub(super) fn new(rng: Rng, reference: Arc<MetadataStore>) -> Self {
         Self {
             log: Vec::new(),
             term: 0,
             leader: None,
             pending: Vec::new(),
-            leaderless: 0,
-            patience: 0,
+            leaderless_ticks: 0,
+            election_timeout_ticks: 0,
             rng,
-            truth,
+            reference,
         }
     }
 
-    /// Whether something waits to be decided.
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
     fn commit(&mut self, payload: Bytes) {
         let index = self.log.len() as u64 + 1;
-        let entry = Committed { index, term: self.term, position: Seq(index), payload };
-        self.truth.commit(std::slice::from_ref(&entry)).expect("it is ours");
+        let entry = CommittedEntry { index, term: self.term, position: Seq(index), payload };
+        self.reference
+            .apply_committed(std::slice::from_ref(&entry))
+            .expect("committed entry is valid");
         self.log.push(entry);
     }
 }
 
 impl World {
-    /// Commits what is so from the beginning.
-    pub(super) fn found(&self, payload: Bytes) {
+    /// Commits the initial entry, without a leader.
+    pub(super) fn bootstrap(&self, payload: Bytes) {
         self.group.lock().commit(payload);
     }
 
-    /// A node wants something proposed by the one that it takes for the leader; `false`: it is not.
+    /// Forwards a proposal to the presumed leader. Returns whether the leader acknowledged it.
     pub(super) async fn propose(&self, from: NodeId, leader: NodeId, proposal: Bytes) -> bool {
         tokio::time::sleep(self.delay(from, leader)).await;
-        if !self.is_open(from, leader) || !self.take_proposal(leader, proposal) {
+        if !self.is_open(from, leader) || !self.accept_proposal(leader, proposal) {
             return false;
         }
         tokio::time::sleep(self.delay(leader, from)).await;
-        // A word that is lost: nobody knows what became of it.
+        // If the reply is lost, the proposer cannot tell that the proposal was accepted.
         self.is_open(leader, from)
     }
 
-    /// A node takes a proposal, if it leads.
-    pub(super) fn take_proposal(&self, leader: NodeId, proposal: Bytes) -> bool {
+    /// Accepts a proposal if `leader` is the current leader and is running.
+    pub(super) fn accept_proposal(&self, leader: NodeId, proposal: Bytes) -> bool {
         let mut group = self.group.lock();
-        if group.leader != Some(leader) || !self.works(leader) {
+        if group.leader != Some(leader) || !self.is_running(leader) {
             return false;
         }
         group.pending.push(proposal);
         drop(group);
-        self.decide();
+        self.commit_pending();
         true
     }
 
-    /// Whether a node is there and not stopped.
-    fn works(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|node| !node.owner.is_frozen())
+    /// Returns whether the node is up and not paused.
+    fn is_running(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|node| !node.process.is_paused())
     }
 
-    /// Whether a voter can reach a majority, itself among it.
+    /// Returns whether a voter can reach a majority, counting itself.
     fn has_majority(&self, node: NodeId) -> bool {
-        let voters = self.voters_and_others().0;
+        let voters = self.voters_and_learners().0;
         let reached = voters.iter().copied().filter(|other| {
             *other == node
-                || self.works(*other) && self.is_open(node, *other) && self.is_open(*other, node)
+                || self.is_running(*other)
+                    && self.is_open(node, *other)
+                    && self.is_open(*other, node)
         });
-        self.works(node) && reached.count() > voters.len() / 2
+        self.is_running(node) && reached.count() > voters.len() / 2
     }
 
-    /// Commits what a majority takes.
-    fn decide(&self) {
+    /// Commits the pending proposals if the leader has a majority.
+    fn commit_pending(&self) {
         let before = {
             let mut group = self.group.lock();
             if !group.leader.is_some_and(|leader| self.has_majority(leader)) {
@@ -117,21 +122,21 @@ impl World {
             let before = group.log.len();
             for payload in pending {
                 group.commit(payload);
-                let state = group.truth.state();
+                let state = group.reference.state();
                 self.on_register(&state);
             }
             before
         };
         self.trace(20, &[before as u64, self.group.lock().log.len() as u64]);
-        self.touch();
+        self.notify_changed();
     }
 
-    /// Elects leaders for as long as the run lasts.
-    pub(super) async fn lead(self: Arc<Self>) {
+    /// Elects leaders and commits proposals until the run ends.
+    pub(super) async fn run_elections(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(TICK_INTERVAL).await;
             self.elect();
-            self.decide();
+            self.commit_pending();
         }
     }
 
@@ -139,70 +144,70 @@ impl World {
         let elected = {
             let mut group = self.group.lock();
             if group.leader.is_some_and(|leader| self.has_majority(leader)) {
-                group.leaderless = 0;
+                group.leaderless_ticks = 0;
                 return;
             }
-            if group.leaderless == 0 {
-                group.patience = group.rng.between(2, 40);
+            if group.leaderless_ticks == 0 {
+                group.election_timeout_ticks = group.rng.between(2, 40);
             }
-            group.leaderless += 1;
-            if group.leaderless < group.patience {
+            group.leaderless_ticks += 1;
+            if group.leaderless_ticks < group.election_timeout_ticks {
                 return;
             }
-            let able = self.voters_and_others().0;
-            let able: Vec<NodeId> =
-                able.into_iter().filter(|node| self.has_majority(*node)).collect();
-            let Some(leader) = group.rng.pick(&able).copied() else { return };
-            group.leaderless = 0;
+            let candidates = self.voters_and_learners().0;
+            let candidates: Vec<NodeId> =
+                candidates.into_iter().filter(|node| self.has_majority(*node)).collect();
+            let Some(leader) = group.rng.pick(&candidates).copied() else { return };
+            group.leaderless_ticks = 0;
             group.term += 1;
             group.leader = Some(leader);
-            // A part of what the leader before had taken is in the new one's log too.
+            // A prefix of the old leader's uncommitted entries survives in the new leader's log.
             let pending = std::mem::take(&mut group.pending);
             let kept = group.rng.below(pending.len() as u64 + 1) as usize;
             for payload in pending.into_iter().take(kept) {
                 group.commit(payload);
-                let state = group.truth.state();
+                let state = group.reference.state();
                 self.on_register(&state);
             }
             (leader, group.term)
         };
         let (leader, term) = elected;
         self.trace(21, &[leader.0, term]);
-        self.say(|| format!("node {leader} leads the metadata group in term {term}"));
+        self.log(|| format!("node {leader} leads the metadata group in term {term}"));
         if let Some(node) = self.node(leader) {
-            // It has everything that was committed before.
+            // A new leader has all committed entries.
             node.apply_all(self);
         }
-        self.touch();
+        self.notify_changed();
     }
 
-    /// Brings a node what is committed, for as long as it lives.
-    pub(super) async fn follow(self: Arc<Self>, node: Arc<Node>) {
+    /// Delivers leader changes and committed entries to a node until it crashes.
+    pub(super) async fn run_follower(self: Arc<Self>, node: Arc<Node>) {
         let mut changed = self.changed.subscribe();
-        let mut known = (0, None);
+        let mut last_leader = (0, None);
         loop {
             let (leader, term, length) = {
                 let group = self.group.lock();
                 (group.leader, group.term, group.log.len() as u64)
             };
-            if node.owner.is_dead() {
+            if node.process.is_dead() {
                 return;
             }
-            let me = node.me.node;
-            let hears = !node.owner.is_frozen()
+            let local = node.local.node;
+            let is_connected = !node.process.is_paused()
                 && leader.is_some_and(|leader| {
-                    leader == me || self.works(leader) && self.is_open(leader, me)
+                    leader == local || self.is_running(leader) && self.is_open(leader, local)
                 });
-            if hears && known != (term, leader) {
-                known = (term, leader);
-                node.led_by(term, leader);
+            if is_connected && last_leader != (term, leader) {
+                last_leader = (term, leader);
+                node.on_leader_changed(term, leader);
             }
-            if hears && node.applied() < length {
-                tokio::time::sleep(self.delay(me, me)).await;
-                if node.owner.is_dead() || node.owner.is_frozen() {
+            if is_connected && node.applied() < length {
+                tokio::time::sleep(self.delay(local, local)).await;
+                if node.process.is_dead() || node.process.is_paused() {
                     continue;
                 }
-                node.apply_some(&self, length);
+                node.apply_up_to(&self, length);
                 continue;
             }
             if changed.changed().await.is_err() {

@@ -1,13 +1,13 @@
-//! What is between nodes: a session for each pair of them, over paths that can be cut in each
-//! direction, whatever the paths to others are like.
+//! Simulated network with one session between any two nodes. Each direction of each link can be cut
+//! independently.
 //!
 //! ```text
-//!  both there, nothing cut ─► a session, told to each end ─► a cut, an end that is dead or stopped
-//!                                     ▲                      for too long, or a reset
-//!                                     └── told to each end ◄──────────┘
+//!  both nodes up, no cut ─► session up, ends notified ─► crash, reset, or a long cut or pause
+//!           ▲                                                          │
+//!           └───────────── session down, ends notified ◄───────────────┘
 //! ```
 //!
-//! Within a session things arrive in order; a path that is cut for a moment only delays them.
+//! Packets arrive in order within a session. A short cut only delays them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,74 +20,74 @@ use tokio::time::Instant;
 
 use super::node::Node;
 use super::world::World;
-use crate::replicated::notice::Notice;
-use crate::replicated::numbered::Sender;
+use crate::replicated::response::QueueResponse;
+use crate::replicated::sequencing::NodeBoot;
 use crate::replicated::sim::rng::Rng;
 
-/// A session ends when nothing came for so long.
-const SILENCE: Duration = Duration::from_secs(2);
+/// A session ends after this long without traffic.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What goes from one node to another.
+/// A message between nodes.
 #[derive(Debug)]
-pub(super) enum Parcel {
-    /// A word of a pair.
-    Word(Bytes),
-    Orders {
+pub(super) enum Packet {
+    /// A message between the nodes of a journal pair.
+    Replication(Bytes),
+    QueueCommands {
         queue: QueueId,
         batch: Bytes,
     },
-    Notice(Bytes),
+    QueueResponse(Bytes),
 }
 
-impl Parcel {
-    /// What it is and how large.
-    fn gist(&self) -> (u64, u64) {
+impl Packet {
+    /// Returns a type code and the size in bytes, for the trace.
+    fn kind_and_size(&self) -> (u64, u64) {
         let (kind, bytes) = match self {
-            Self::Word(bytes) => (1, bytes.len()),
-            Self::Orders { batch, .. } => (2, batch.len()),
-            Self::Notice(bytes) => (3, bytes.len()),
+            Self::Replication(bytes) => (1, bytes.len()),
+            Self::QueueCommands { batch, .. } => (2, batch.len()),
+            Self::QueueResponse(bytes) => (3, bytes.len()),
         };
         (kind, bytes as u64)
     }
 }
 
-/// How long things take, in milliseconds.
+/// Packet delay settings.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pace {
-    /// So many in a hundred take more than no time.
-    pub(super) slow: u64,
-    pub(super) most: u64,
+pub(super) struct NetConfig {
+    /// Percentage of packets that are delayed.
+    pub(super) delayed_percent: u64,
+    pub(super) max_delay_ms: u64,
 }
 
-/// The state of all pairs of nodes.
+/// State of all links.
 #[derive(Debug)]
-pub(super) struct Net {
+pub(super) struct Network {
     rng: Rng,
-    pace: Pace,
-    ends: BTreeMap<(NodeId, NodeId), End>,
-    /// Paths that are cut, and since when.
+    config: NetConfig,
+    endpoints: BTreeMap<(NodeId, NodeId), Endpoint>,
+    /// Start time of each cut, keyed by `(from, to)`.
     cuts: BTreeMap<(NodeId, NodeId), Instant>,
     resets: BTreeSet<(NodeId, NodeId)>,
     sessions: u64,
 }
 
-/// One node's end of what it has with another.
+/// One node's end of a link.
 #[derive(Debug, Default)]
-struct End {
-    /// The session that this end believes in.
+struct Endpoint {
+    /// The session that this node considers established.
     session: Option<u64>,
-    /// Whether it really is there still.
+    /// Whether the session still exists. The node learns of its end only later.
     alive: bool,
-    line: Option<mpsc::UnboundedSender<(Instant, Parcel)>>,
+    sender: Option<mpsc::UnboundedSender<(Instant, Packet)>>,
     due: Option<Instant>,
 }
 
-impl Net {
-    pub(super) fn new(rng: Rng, pace: Pace) -> Self {
+impl Network {
+    pub(super) fn new(rng: Rng, config: NetConfig) -> Self {
         Self {
             rng,
-            pace,
-            ends: BTreeMap::new(),
+            config,
+            endpoints: BTreeMap::new(),
             cuts: BTreeMap::new(),
             resets: BTreeSet::new(),
             sessions: 0,
@@ -95,14 +95,14 @@ impl Net {
     }
 
     fn delay(&mut self) -> Duration {
-        if self.rng.chance(self.pace.slow) {
-            self.rng.millis(1, self.pace.most.max(1))
+        if self.rng.chance(self.config.delayed_percent) {
+            self.rng.millis(1, self.config.max_delay_ms.max(1))
         } else {
             Duration::ZERO
         }
     }
 
-    /// Since when one of the two paths is cut.
+    /// Returns the start of the oldest cut in either direction.
     fn cut_since(&self, a: NodeId, b: NodeId) -> Option<Instant> {
         let since = |from, to| self.cuts.get(&(from, to)).copied();
         since(a, b).into_iter().chain(since(b, a)).min()
@@ -113,81 +113,86 @@ impl World {
     /// Cuts the path from one node to another.
     pub(super) fn cut(&self, from: NodeId, to: NodeId) {
         self.net.lock().cuts.entry((from, to)).or_insert_with(Instant::now);
-        self.touch();
+        self.notify_changed();
     }
 
-    pub(super) fn mend(&self, from: NodeId, to: NodeId) {
+    pub(super) fn heal(&self, from: NodeId, to: NodeId) {
         self.net.lock().cuts.remove(&(from, to));
-        self.touch();
+        self.notify_changed();
     }
 
-    pub(super) fn mend_all(&self) {
+    pub(super) fn heal_all(&self) {
         self.net.lock().cuts.clear();
-        self.touch();
+        self.notify_changed();
     }
 
     /// Breaks a session although both nodes can reach each other.
     pub(super) fn reset(&self, a: NodeId, b: NodeId) {
         self.net.lock().resets.insert((a.min(b), a.max(b)));
-        self.touch();
+        self.notify_changed();
     }
 
-    /// Whether something can go from one node to another.
+    /// Returns `true` unless the path is cut.
     pub(super) fn is_open(&self, from: NodeId, to: NodeId) -> bool {
         !self.net.lock().cuts.contains_key(&(from, to))
     }
 
-    /// How long something may take from one to another.
+    /// Draws a random packet delay.
     pub(super) fn delay(&self, _from: NodeId, _to: NodeId) -> Duration {
         self.net.lock().delay()
     }
 
-    /// Sends something; `false`: the sender knows of no session.
-    pub(super) fn send(&self, from: Sender, to: NodeId, parcel: Parcel) -> bool {
+    /// Sends a packet. Returns `false` if the sender has no session; `true` does not guarantee
+    /// delivery.
+    pub(super) fn send(&self, from: NodeBoot, to: NodeId, packet: Packet) -> bool {
         if !self.is_alive(from) {
             return false;
         }
         let net = &mut *self.net.lock();
         let delay = net.delay();
-        let Some(end) = net.ends.get_mut(&(from.node, to)) else { return false };
-        if end.session.is_none() {
+        let Some(endpoint) = net.endpoints.get_mut(&(from.node, to)) else { return false };
+        if endpoint.session.is_none() {
             return false;
         }
-        if end.alive
-            && let Some(line) = &end.line
+        if endpoint.alive
+            && let Some(sender) = &endpoint.sender
         {
-            let due = (Instant::now() + delay).max(end.due.unwrap_or_else(Instant::now));
-            end.due = Some(due);
-            drop(line.send((due, parcel)));
+            let due = (Instant::now() + delay).max(endpoint.due.unwrap_or_else(Instant::now));
+            endpoint.due = Some(due);
+            drop(sender.send((due, packet)));
         }
         true
     }
 
-    /// Since when nothing goes between two nodes.
-    fn silent_since(&self, one: &Node, other: &Node) -> Option<Instant> {
-        let cut = self.net.lock().cut_since(one.me.node, other.me.node);
-        let stopped = [one, other].into_iter().filter_map(Node::frozen_since).min();
-        cut.into_iter().chain(stopped).min()
+    /// Returns when a cut or a pause stopped the traffic between two nodes.
+    fn silent_since(&self, node_a: &Node, node_b: &Node) -> Option<Instant> {
+        let cut = self.net.lock().cut_since(node_a.local.node, node_b.local.node);
+        let paused = [node_a, node_b].into_iter().filter_map(Node::paused_since).min();
+        cut.into_iter().chain(paused).min()
     }
 
-    /// Keeps the session of two nodes for the whole run.
-    pub(super) async fn keep(self: Arc<Self>, a: NodeId, b: NodeId, mut rng: Rng) {
+    /// Establishes and ends the sessions between two nodes until the run ends.
+    pub(super) async fn run_link(self: Arc<Self>, a: NodeId, b: NodeId, mut rng: Rng) {
         let mut changed = self.changed.subscribe();
         loop {
-            let (one, other) = loop {
-                if let (Some(one), Some(other)) = (self.node(a), self.node(b))
-                    && self.silent_since(&one, &other).is_none()
+            let (node_a, node_b) = loop {
+                if let (Some(node_a), Some(node_b)) = (self.node(a), self.node(b))
+                    && self.silent_since(&node_a, &node_b).is_none()
                 {
-                    break (one, other);
+                    break (node_a, node_b);
                 }
                 if changed.changed().await.is_err() {
                     return;
                 }
             };
-            let patience = if rng.chance(70) { rng.millis(0, 20) } else { rng.millis(20, 300) };
-            tokio::time::sleep(patience).await;
-            let still = |node: &Node| self.is_alive(node.me);
-            if !still(&one) || !still(&other) || self.silent_since(&one, &other).is_some() {
+            let connect_delay =
+                if rng.chance(70) { rng.millis(0, 20) } else { rng.millis(20, 300) };
+            tokio::time::sleep(connect_delay).await;
+            let is_alive = |node: &Node| self.is_alive(node.local);
+            if !is_alive(&node_a)
+                || !is_alive(&node_b)
+                || self.silent_since(&node_a, &node_b).is_some()
+            {
                 continue;
             }
             let session = {
@@ -196,28 +201,31 @@ impl World {
                 net.sessions += 1;
                 net.sessions
             };
-            for (from, to) in [(&one, &other), (&other, &one)] {
-                let (line, parcels) = mpsc::unbounded_channel();
-                let end = End { alive: true, line: Some(line), ..End::default() };
-                self.net.lock().ends.insert((from.me.node, to.me.node), end);
-                let (from, to) = (from.me, Arc::clone(to));
-                tokio::spawn(Arc::clone(&self).carry(from, to, session, parcels));
+            for (from, to) in [(&node_a, &node_b), (&node_b, &node_a)] {
+                let (sender, packets) = mpsc::unbounded_channel();
+                let endpoint =
+                    Endpoint { alive: true, sender: Some(sender), ..Endpoint::default() };
+                self.net.lock().endpoints.insert((from.local.node, to.local.node), endpoint);
+                let (from, to) = (from.local, Arc::clone(to));
+                tokio::spawn(Arc::clone(&self).forward_packets(from, to, session, packets));
             }
-            let (first, second) = (rng.millis(0, 3), rng.millis(0, 3));
+            let (delay_a, delay_b) = (rng.millis(0, 3), rng.millis(0, 3));
             tokio::join!(
-                self.up(&one, other.me, session, first),
-                self.up(&other, one.me, session, second)
+                self.notify_up(&node_a, node_b.local, session, delay_a),
+                self.notify_up(&node_b, node_a.local, session, delay_b)
             );
-            let (is_over, is_silent) = loop {
-                if !still(&one) || !still(&other) {
+            let (peer_crashed, is_silent) = loop {
+                if !is_alive(&node_a) || !is_alive(&node_b) {
                     break (true, false);
                 }
                 if self.net.lock().resets.contains(&(a, b)) {
                     break (false, false);
                 }
-                match self.silent_since(&one, &other).map(|since| since + SILENCE) {
-                    Some(end) if end <= Instant::now() => break (false, true),
-                    Some(end) => drop(tokio::time::timeout_at(end, changed.changed()).await),
+                match self.silent_since(&node_a, &node_b).map(|since| since + SESSION_TIMEOUT) {
+                    Some(deadline) if deadline <= Instant::now() => break (false, true),
+                    Some(deadline) => {
+                        drop(tokio::time::timeout_at(deadline, changed.changed()).await)
+                    }
                     None => {
                         if changed.changed().await.is_err() {
                             return;
@@ -225,112 +233,120 @@ impl World {
                     }
                 }
             };
-            for ends in [(a, b), (b, a)] {
-                if let Some(end) = self.net.lock().ends.get_mut(&ends) {
-                    end.alive = false;
-                    end.line = None;
+            for key in [(a, b), (b, a)] {
+                if let Some(endpoint) = self.net.lock().endpoints.get_mut(&key) {
+                    endpoint.alive = false;
+                    endpoint.sender = None;
                 }
             }
-            self.touch();
-            // A machine whose power fails says nothing: only its silence tells.
-            let unheard = is_over && rng.chance(30);
-            let mut wait = || match (unheard, is_silent) {
+            self.notify_changed();
+            // A host that loses power does not close its connections, so the peer has to time out.
+            let silent_crash = peer_crashed && rng.chance(30);
+            let mut detection_delay = || match (silent_crash, is_silent) {
                 (true, _) => rng.millis(1500, 2500),
                 (_, true) => rng.millis(0, 500),
                 _ => rng.millis(0, 40),
             };
-            let (first, second) = (wait(), wait());
+            let (delay_a, delay_b) = (detection_delay(), detection_delay());
             tokio::join!(
-                self.down(&one, b, session, first, unheard, is_over),
-                self.down(&other, a, session, second, unheard, is_over)
+                self.notify_down(&node_a, b, session, delay_a, silent_crash, peer_crashed),
+                self.notify_down(&node_b, a, session, delay_b, silent_crash, peer_crashed)
             );
         }
     }
 
-    async fn up(self: &Arc<Self>, node: &Arc<Node>, peer: Sender, session: u64, delay: Duration) {
+    async fn notify_up(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        peer: NodeBoot,
+        session: u64,
+        delay: Duration,
+    ) {
         tokio::time::sleep(delay).await;
-        self.thawed(node).await;
-        if !self.is_alive(node.me) {
+        self.wait_until_resumed(node).await;
+        if !self.is_alive(node.local) {
             return;
         }
-        if let Some(end) = self.net.lock().ends.get_mut(&(node.me.node, peer.node)) {
-            end.session = Some(session);
+        if let Some(endpoint) = self.net.lock().endpoints.get_mut(&(node.local.node, peer.node)) {
+            endpoint.session = Some(session);
         }
-        self.trace(10, &[node.me.node.0, peer.node.0, session]);
+        self.trace(10, &[node.local.node.0, peer.node.0, session]);
         node.on_up(peer);
-        self.touch();
+        self.notify_changed();
     }
 
-    async fn down(
+    async fn notify_down(
         self: &Arc<Self>,
         node: &Arc<Node>,
         peer: NodeId,
         session: u64,
         delay: Duration,
-        unheard: bool,
-        is_over: bool,
+        silent_crash: bool,
+        peer_crashed: bool,
     ) {
-        let (until, mut changed) = (Instant::now() + delay, self.changed.subscribe());
-        // One that has started again says so itself.
-        while Instant::now() < until && !(unheard && self.node(peer).is_some()) {
-            drop(tokio::time::timeout_at(until, changed.changed()).await);
+        let (deadline, mut changed) = (Instant::now() + delay, self.changed.subscribe());
+        // A restarted peer reconnects, which reveals the crash before the timeout.
+        while Instant::now() < deadline && !(silent_crash && self.node(peer).is_some()) {
+            drop(tokio::time::timeout_at(deadline, changed.changed()).await);
         }
-        self.thawed(node).await;
-        if let Some(end) = self.net.lock().ends.get_mut(&(node.me.node, peer)) {
-            end.session = None;
+        self.wait_until_resumed(node).await;
+        if let Some(endpoint) = self.net.lock().endpoints.get_mut(&(node.local.node, peer)) {
+            endpoint.session = None;
         }
-        if self.is_alive(node.me) {
-            self.trace(11, &[node.me.node.0, peer.0, session]);
-            node.on_down(peer, is_over);
+        if self.is_alive(node.local) {
+            self.trace(11, &[node.local.node.0, peer.0, session]);
+            node.on_down(peer, peer_crashed);
         }
     }
 
-    /// Waits until a node that is stopped goes on, or is dead.
-    async fn thawed(&self, node: &Node) {
+    /// Waits until a paused node resumes or crashes.
+    async fn wait_until_resumed(&self, node: &Node) {
         let mut changed = self.changed.subscribe();
-        while node.owner.is_frozen() && self.is_alive(node.me) {
+        while node.process.is_paused() && self.is_alive(node.local) {
             if changed.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Brings what one node sends another in a session.
-    async fn carry(
+    /// Delivers the packets of one direction of a session.
+    async fn forward_packets(
         self: Arc<Self>,
-        from: Sender,
+        from: NodeBoot,
         to: Arc<Node>,
         session: u64,
-        mut parcels: mpsc::UnboundedReceiver<(Instant, Parcel)>,
+        mut packets: mpsc::UnboundedReceiver<(Instant, Packet)>,
     ) {
         let mut changed = self.changed.subscribe();
-        while let Some((due, parcel)) = parcels.recv().await {
+        while let Some((due, packet)) = packets.recv().await {
             tokio::time::sleep_until(due).await;
             loop {
                 let (is_cut, alive, up) = {
                     let net = self.net.lock();
-                    let end = net.ends.get(&(to.me.node, from.node));
-                    let alive = end.is_some_and(|end| end.alive);
-                    let up = end.is_some_and(|end| end.session == Some(session));
-                    (net.cuts.contains_key(&(from.node, to.me.node)), alive, up)
+                    let endpoint = net.endpoints.get(&(to.local.node, from.node));
+                    let alive = endpoint.is_some_and(|endpoint| endpoint.alive);
+                    let up = endpoint.is_some_and(|endpoint| endpoint.session == Some(session));
+                    (net.cuts.contains_key(&(from.node, to.local.node)), alive, up)
                 };
-                if !alive || !self.is_alive(to.me) {
+                if !alive || !self.is_alive(to.local) {
                     return;
                 }
-                if !is_cut && up && !to.owner.is_frozen() {
+                if !is_cut && up && !to.process.is_paused() {
                     break;
                 }
                 if changed.changed().await.is_err() {
                     return;
                 }
             }
-            let (kind, bytes) = parcel.gist();
-            self.trace(12, &[from.node.0, to.me.node.0, kind, bytes]);
-            match parcel {
-                Parcel::Word(word) => to.pairs.word(from.node, word),
-                Parcel::Orders { queue, batch } => to.on_orders(queue, batch),
-                Parcel::Notice(bytes) => {
-                    to.on_notice(Notice::decode(bytes).expect("it was just encoded"));
+            let (kind, bytes) = packet.kind_and_size();
+            self.trace(12, &[from.node.0, to.local.node.0, kind, bytes]);
+            match packet {
+                Packet::Replication(message) => to.pairs.on_frame(from.node, message),
+                Packet::QueueCommands { queue, batch } => to.on_queue_commands(queue, batch),
+                Packet::QueueResponse(bytes) => {
+                    to.on_queue_response(
+                        QueueResponse::decode(bytes).expect("encoded response is valid"),
+                    );
                 }
             }
         }

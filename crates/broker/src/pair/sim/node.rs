@@ -1,5 +1,5 @@
-//! One start of one node: its part of the metadata group, a shard that reaches queues of journals,
-//! and the drivers of its journals, all of them the real ones.
+//! A simulated node that runs the production metadata store, pair drivers and one shard through
+//! which clients reach the journal's queues.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -10,195 +10,205 @@ use std::time::Duration;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::journal::Journal;
-use journal::listener::Deaf;
+use journal::listener::NoopListener;
 use journal::op::{Lsn, Op};
 use journal::options::Options;
 use journal::sim::SimDisk;
 use metadata::command::{Command as Change, PutNode};
 use metadata::objects::node::NodeRole;
 use metadata::state::State;
-use metadata::store::Memory;
+use metadata::store::MemoryStore;
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::time::Millis;
 use parking_lot::Mutex;
+use quorum::api::StateMachine;
 use quorum::group::GroupId;
-use quorum::log::Log;
-use quorum::member::Member;
+use quorum::log::RaftJournal;
 use quorum::sim::watch as dead;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::disk::{Bay, Drive};
-use super::net::Parcel;
-use super::owner::Owner;
+use super::disk::{Drive, SimJournalDirs};
+use super::net::Packet;
+use super::process::SimProcess;
 use super::world::World;
-use crate::cluster::proposer::{Proposer, Road};
-use crate::pair::keeper;
-use crate::pair::line::Line;
-use crate::pair::registry::Pairs;
-use crate::pair::stage::Yard;
-use crate::pair::works::Works;
-use crate::pressure::Pressure;
+use crate::cluster::proposer::{ProposalTransport, Proposer};
+use crate::metadata_store::{ApplyResult, LocalNode, MetadataStore, MetadataStoreDeps};
+use crate::pair::active::PairContext;
+use crate::pair::registry::PairRegistry;
+use crate::pair::storage::JournalDirs;
+use crate::pair::supervisor;
+use crate::pair::transport::PairTransport;
 use crate::replicated::client::Leader;
-use crate::replicated::fabric::{Berth, Fabric};
-use crate::replicated::notice::Notice;
-use crate::replicated::numbered::Sender;
+use crate::replicated::cluster_handle::{ClusterHandle, ReplicaSpec};
+use crate::replicated::response::QueueResponse;
+use crate::replicated::sequencing::NodeBoot;
+use crate::resource_alarms::ResourceAlarms;
 use crate::router::Router;
 use crate::shard::Shard;
-use crate::shard::bodies::Weight;
+use crate::shard::body_cache::MemoryUsage;
 use crate::shard::command::{Batch, Command};
-use crate::shard::desk::Desk;
-use crate::shard::ground::Ground;
+use crate::shard::context::ShardContext;
 use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
+use crate::shard::storage::ShardStorage;
 use crate::shards::Shards;
-use crate::topology::{Fate, Parts, Place, Topology};
 use crate::totals::{Counters, Totals};
 
-/// How long a silent node's consumers keep what they hold.
-const PATIENCE: Duration = Duration::from_secs(6);
-/// How often leases are counted.
-const LEASES: Duration = Duration::from_millis(50);
-/// How long a publish may wait for whoever serves the journal.
+/// How long the consumers of an unreachable node keep their unacked messages.
+const NODE_LOSS_TIMEOUT: Duration = Duration::from_secs(6);
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a publish waits for the journal to have an active node.
 const PUBLISH_TIMEOUT: Millis = Millis(10_000);
 
-/// See the module head.
+/// One boot of a simulated node.
 pub(super) struct Node {
-    pub(super) me: Sender,
-    pub(super) owner: Arc<Owner>,
+    pub(super) local: NodeBoot,
+    pub(super) process: Arc<SimProcess>,
     pub(super) shards: Arc<Shards>,
-    pub(super) pairs: Arc<Pairs>,
-    pub(super) topology: Arc<Topology>,
-    /// Whether it has died.
+    pub(super) pairs: Arc<PairRegistry>,
+    pub(super) metadata: Arc<MetadataStore>,
+    /// Becomes `true` when the node crashes.
     pub(super) dead: dead::Sender<bool>,
     pub(super) failed: watch::Sender<Option<String>>,
-    pub(super) pressure: Arc<Pressure>,
+    pub(super) alarms: Arc<ResourceAlarms>,
     proposer: Arc<Proposer>,
     world: Weak<World>,
     applied: AtomicU64,
-    up: Mutex<BTreeMap<NodeId, Sender>>,
-    lost: Mutex<BTreeMap<NodeId, Instant>>,
-    frozen_since: Mutex<Option<Instant>>,
+    peers: Mutex<BTreeMap<NodeId, NodeBoot>>,
+    lost_since: Mutex<BTreeMap<NodeId, Instant>>,
+    paused_since: Mutex<Option<Instant>>,
     stop: Mutex<Option<oneshot::Sender<oneshot::Sender<()>>>>,
-    last_name: AtomicU64,
+    last_id: AtomicU64,
 }
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("me", &self.me).finish_non_exhaustive()
+        f.debug_struct("Node").field("me", &self.local).finish_non_exhaustive()
     }
 }
 
-/// A topology without anybody who listens.
-pub(super) fn topology(
-    idle: &Arc<Journal>,
-    me: Sender,
+/// Creates an empty metadata store and its router.
+pub(super) fn new_metadata_store(
+    idle_journal: &Arc<Journal>,
+    local: NodeBoot,
     shards: &Arc<Shards>,
-    pairs: &Arc<Pairs>,
+    pairs: &Arc<PairRegistry>,
     proposer: &Arc<Proposer>,
-) -> (Arc<Topology>, Arc<Router>) {
+) -> (Arc<MetadataStore>, Arc<Router>) {
     let router = Arc::new(Router::new(State::new()));
-    let place =
-        Place { me, group_size: 3, capacity: usize::MAX, proposer: Some(Arc::clone(proposer)) };
-    let parts = Parts {
+    let local_node = LocalNode {
+        local,
+        default_group_size: 3,
+        capacity: usize::MAX,
+        proposer: Some(Arc::clone(proposer)),
+    };
+    let parts = MetadataStoreDeps {
         router: Arc::clone(&router),
-        journal: Arc::clone(idle),
+        journal: Arc::clone(idle_journal),
         shards: Arc::clone(shards),
-        kv: Arc::new(Memory::new()),
+        kv: Arc::new(MemoryStore::new()),
         durable: watch::channel(Lsn(0)).1,
         totals: Arc::default(),
         exchange_counts: Arc::default(),
         consumer_timeout: None,
         pairs: Arc::clone(pairs),
-        place,
+        local_node,
     };
-    (Arc::new(Topology::new(parts, State::new(), 0, 0)), router)
+    (Arc::new(MetadataStore::new(parts, State::new(), 0, 0)), router)
 }
 
-/// What a driver or a shard of a journal needs of a node that is nothing else: nobody answers it.
-pub(crate) fn bare_yard(me: Sender, works: Arc<dyn Works>, line: Arc<dyn Line>) -> Yard {
+/// Creates a context for testing a pair driver or shard without a cluster. Its proposals are never
+/// answered.
+pub(crate) fn isolated_pair_context(
+    local: NodeBoot,
+    dirs: Arc<dyn JournalDirs>,
+    transport: Arc<dyn PairTransport>,
+) -> PairContext {
     let disk = Arc::new(SimDisk::new(0));
-    let idle = Journal::open(Options::new("/idle"), disk, Arc::new(Deaf));
-    let (idle, recovery) = idle.expect("an empty disk has no faults");
+    let idle_journal = Journal::open(Options::new("/idle"), disk, Arc::new(NoopListener));
+    let (idle_journal, recovery) = idle_journal.expect("journal opens on an empty disk");
     drop(recovery);
-    let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<Pairs>::default());
-    let proposer = Arc::new(Proposer::new(me));
-    let (topology, router) = topology(&Arc::new(idle), me, &shards, &pairs, &proposer);
-    Yard {
-        me,
-        line,
-        fabric: Arc::new(Seat(Weak::new(), me)),
-        works,
-        topology,
+    let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
+    let proposer = Arc::new(Proposer::new(local));
+    let (metadata, router) =
+        new_metadata_store(&Arc::new(idle_journal), local, &shards, &pairs, &proposer);
+    PairContext {
+        local,
+        transport,
+        cluster: Arc::new(SimCluster(Weak::new(), local)),
+        dirs,
+        metadata,
         router,
         shards,
         pairs,
         totals: Arc::default(),
-        chores: mpsc::unbounded_channel().0,
+        delete_requests: mpsc::unbounded_channel().0,
         failed: watch::channel(None).0,
-        pressure: Arc::default(),
-        bodies: Weight { cached: 1 << 20, only: 1 << 20 },
+        alarms: Arc::default(),
+        body_budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
         consumer_window: 1 << 20,
         memory: budget::MemoryBudget::default(),
         publish_timeout: PUBLISH_TIMEOUT,
-        settings: super::plan::Plan::quiet().settings,
+        settings: super::plan::Plan::scripted().settings,
     }
 }
 
 impl Node {
-    /// Starts it on what its drive has, with so much of the group's log.
+    /// Boots a node from `drive` with the first `applied` metadata entries applied.
     pub(super) fn start(
         world: &Arc<World>,
-        me: Sender,
+        local: NodeBoot,
         drive: Arc<Drive>,
         applied: u64,
     ) -> Arc<Self> {
         let plan = &world.plan;
-        let owner = Owner::new(me, world.rng.lock().fork(), plan.slow);
-        let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<Pairs>::default());
-        let proposer = Arc::new(Proposer::new(me));
-        let (topology, router) = topology(&world.idle, me, &shards, &pairs, &proposer);
-        let (voters, learners) = world.voters_and_others();
-        proposer.members_changed(voters, learners);
+        let process = SimProcess::new(local, world.rng.lock().fork(), plan.max_blocking_ms);
+        let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
+        let proposer = Arc::new(Proposer::new(local));
+        let (metadata, router) =
+            new_metadata_store(&world.idle_journal, local, &shards, &pairs, &proposer);
+        let (voters, learners) = world.voters_and_learners();
+        proposer.on_members_changed(voters, learners);
         let (failed, _) = watch::channel(None);
         let (stop, stopped) = oneshot::channel();
         let node = Arc::new(Self {
-            me,
-            owner,
+            local,
+            process,
             shards,
             pairs,
-            topology,
+            metadata,
             dead: dead::Sender::new(false),
             failed,
-            pressure: Arc::default(),
+            alarms: Arc::default(),
             proposer,
             world: Arc::downgrade(world),
             applied: AtomicU64::new(0),
-            up: Mutex::default(),
-            lost: Mutex::default(),
-            frozen_since: Mutex::default(),
+            peers: Mutex::default(),
+            lost_since: Mutex::default(),
+            paused_since: Mutex::default(),
             stop: Mutex::new(Some(stop)),
-            last_name: AtomicU64::new(0),
+            last_id: AtomicU64::new(0),
         });
-        node.apply_some(world, applied);
-        let state = node.topology.begin();
+        node.apply_up_to(world, applied);
+        let state = node.metadata.finish_startup();
         for queue in state.all_queues() {
-            node.post(Command::Open(Box::new(node.topology.profile(&state, queue))));
+            node.post(Command::Open(Box::new(node.metadata.queue_spec(&state, queue))));
         }
-        node.topology.order(Change::PutNode(PutNode {
-            id: me.node.0,
-            name: World::node_name(me.node).into(),
+        node.metadata.submit_detached(Change::PutNode(PutNode {
+            id: local.node.0,
+            name: World::node_name(local.node).into(),
             address: String::new(),
             role: NodeRole::Full,
-            boot: me.boot,
-            starts: Vec::new(),
+            boot: local.boot,
+            boot_nonces: Vec::new(),
             zone: None,
         }));
-        node.owner.within(|| node.run(world, router, drive, stopped));
+        node.process.enter(|| node.spawn_tasks(world, router, drive, stopped));
         node
     }
 
-    fn run(
+    fn spawn_tasks(
         self: &Arc<Self>,
         world: &Arc<World>,
         router: Arc<Router>,
@@ -206,244 +216,240 @@ impl Node {
         stopped: oneshot::Receiver<oneshot::Sender<()>>,
     ) {
         let plan = &world.plan;
-        let (chores, _) = mpsc::unbounded_channel();
-        let seat = Arc::new(Seat(Arc::downgrade(self), self.me));
-        let bodies = Weight { cached: plan.cache, only: 1 << 20 };
-        let desk = Desk {
+        let (delete_requests, _) = mpsc::unbounded_channel();
+        let cluster = Arc::new(SimCluster(Arc::downgrade(self), self.local));
+        let body_budget = MemoryUsage { cached: plan.cache_bytes, memory_only: 1 << 20 };
+        let shard_cx = ShardContext {
             now: crate::shard::now(),
             discards: Arc::default(),
             outboxes: Outboxes::default(),
             ops: Vec::new(),
             effects: Vec::new(),
-            counted: Counters::default(),
-            weight: Weight::default(),
-            budget: bodies,
-            attached: VecDeque::new(),
-            consumer_window: plan.window,
+            pending_counters: Counters::default(),
+            usage: MemoryUsage::default(),
+            budget: body_budget,
+            pinned_buffers: VecDeque::new(),
+            consumer_window: plan.consumer_window,
             memory: ShardMemory::default(),
-            journal: Arc::new(Bare),
+            journal: Arc::new(NoopStorage),
             inbox: Arc::clone(self.shards.inbox(0)),
             shards: Arc::clone(&self.shards),
             router: Arc::clone(&router),
-            fabric: Arc::clone(&seat) as Arc<dyn Fabric>,
+            cluster: Arc::clone(&cluster) as Arc<dyn ClusterHandle>,
             publish_timeout: PUBLISH_TIMEOUT,
-            chores: chores.clone(),
+            delete_requests: delete_requests.clone(),
         };
-        let yard = Yard {
-            me: self.me,
-            line: Arc::clone(&seat) as Arc<dyn Line>,
-            fabric: seat as Arc<dyn Fabric>,
-            works: Arc::new(Bay { drive, world: Weak::clone(&self.world) }),
-            topology: Arc::clone(&self.topology),
+        let pair_cx = PairContext {
+            local: self.local,
+            transport: Arc::clone(&cluster) as Arc<dyn PairTransport>,
+            cluster: cluster as Arc<dyn ClusterHandle>,
+            dirs: Arc::new(SimJournalDirs { drive, world: Weak::clone(&self.world) }),
+            metadata: Arc::clone(&self.metadata),
             router,
             shards: Arc::clone(&self.shards),
             pairs: Arc::clone(&self.pairs),
             totals: Arc::default(),
-            chores,
+            delete_requests,
             failed: self.failed.clone(),
-            pressure: Arc::clone(&self.pressure),
-            bodies,
-            consumer_window: plan.window,
+            alarms: Arc::clone(&self.alarms),
+            body_budget,
+            consumer_window: plan.consumer_window,
             memory: budget::MemoryBudget::default(),
             publish_timeout: PUBLISH_TIMEOUT,
             settings: plan.settings,
         };
-        let shard = Shard::new(desk, Arc::new(Totals::default()), Vec::new());
-        self.owner.spawn(shard.run());
-        let road = Arc::new(ToLeader(Arc::downgrade(self)));
-        self.owner.spawn(Arc::clone(&self.proposer).pump(road));
-        let topology = Arc::clone(&self.topology);
-        self.owner.spawn(async move {
+        let shard = Shard::new(shard_cx, Arc::new(Totals::default()), Vec::new());
+        self.process.spawn(shard.run());
+        let transport = Arc::new(SimProposalTransport(Arc::downgrade(self)));
+        self.process.spawn(Arc::clone(&self.proposer).run(transport));
+        let metadata = Arc::clone(&self.metadata);
+        self.process.spawn(async move {
             loop {
-                tokio::time::sleep(LEASES).await;
-                let _ = topology.end_leases();
+                tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
+                let _ = metadata.expire_leases();
             }
         });
-        self.owner.spawn(keeper::run(yard, stopped));
-        tokio::spawn(Arc::clone(world).follow(Arc::clone(self)));
-        tokio::spawn(Arc::clone(world).mind(Arc::clone(self)));
+        self.process.spawn(supervisor::run(pair_cx, stopped));
+        tokio::spawn(Arc::clone(world).run_follower(Arc::clone(self)));
+        tokio::spawn(Arc::clone(world).supervise(Arc::clone(self)));
     }
 
-    /// The metadata group has other members.
-    pub(super) fn members_changed(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
-        self.proposer.members_changed(voters, learners);
+    pub(super) fn on_members_changed(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+        self.proposer.on_members_changed(voters, learners);
     }
 
-    /// How far it has applied the group's log.
+    /// Returns the index of the last applied metadata entry.
     pub(super) fn applied(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
     }
 
-    /// Applies everything that is committed.
     pub(super) fn apply_all(&self, world: &Arc<World>) {
         let length = world.group.lock().log.len() as u64;
-        self.apply_some(world, length);
+        self.apply_up_to(world, length);
     }
 
-    /// Applies the log up to an index.
-    pub(super) fn apply_some(&self, world: &Arc<World>, upto: u64) {
+    /// Applies the metadata log through index `up_to` and notifies the proposers.
+    pub(super) fn apply_up_to(&self, world: &Arc<World>, up_to: u64) {
         let from = self.applied();
-        if from >= upto {
+        if from >= up_to {
             return;
         }
-        let entries = world.group.lock().log[from as usize..upto as usize].to_vec();
-        let fates = self.topology.commit(&entries).expect("they are ours");
-        self.applied.store(upto, Ordering::Release);
+        let entries = world.group.lock().log[from as usize..up_to as usize].to_vec();
+        let results = self.metadata.apply_committed(&entries).expect("committed entries are valid");
+        self.applied.store(up_to, Ordering::Release);
         let mut others = Vec::new();
-        for fate in fates {
-            match fate {
-                Fate::Done { sender, number, index, answer } => {
-                    if sender == self.me {
-                        self.proposer.applied(index, number, *answer);
+        for result in results {
+            match result {
+                ApplyResult::Applied { sender, seq, index, result } => {
+                    if sender == self.local {
+                        self.proposer.on_command_applied(index, seq, *result);
                     } else {
                         others.push(sender);
                     }
                 }
-                Fate::Missing { sender, number } if sender == self.me => {
-                    self.proposer.missing(number);
+                ApplyResult::Gap { sender, seq } if sender == self.local => {
+                    self.proposer.on_gap(seq);
                 }
-                Fate::Missing { .. } => {}
+                ApplyResult::Gap { .. } => {}
             }
         }
         others.dedup();
         for other in others {
-            let (world, me) = (Arc::clone(world), self.me.node);
+            let (world, local) = (Arc::clone(world), self.local.node);
             tokio::spawn(async move {
-                tokio::time::sleep(world.delay(me, other.node)).await;
+                tokio::time::sleep(world.delay(local, other.node)).await;
                 if let Some(node) = world.node(other.node)
-                    && node.me == other
-                    && world.is_open(me, other.node)
+                    && node.local == other
+                    && world.is_open(local, other.node)
                 {
-                    node.proposer.on_applied(me, upto);
+                    node.proposer.on_peer_applied(local, up_to);
                 }
             });
         }
     }
 
-    /// It hears who leads the group.
-    pub(super) fn led_by(&self, term: u64, leader: Option<NodeId>) {
-        self.topology.counts_leases(leader == Some(self.me.node));
-        self.proposer.led_by(term, leader);
+    /// Called when the node learns of a new metadata leader.
+    pub(super) fn on_leader_changed(&self, term: u64, leader: Option<NodeId>) {
+        self.metadata.set_lease_tracking(leader == Some(self.local.node));
+        self.proposer.on_leader_changed(term, leader);
     }
 
-    pub(super) fn frozen_since(&self) -> Option<Instant> {
-        *self.frozen_since.lock()
+    pub(super) fn paused_since(&self) -> Option<Instant> {
+        *self.paused_since.lock()
     }
 
-    /// Stops it for a while.
-    pub(super) fn freeze(&self) {
-        self.frozen_since.lock().get_or_insert_with(Instant::now);
-        self.owner.freeze();
+    pub(super) fn pause(&self) {
+        self.paused_since.lock().get_or_insert_with(Instant::now);
+        self.process.pause();
     }
 
-    /// Lets it go on.
-    pub(super) fn thaw(&self) {
-        *self.frozen_since.lock() = None;
-        self.owner.thaw();
+    pub(super) fn resume(&self) {
+        *self.paused_since.lock() = None;
+        self.process.resume();
     }
 
-    /// Ends it in good order: when that is answered its journals are closed.
+    /// Starts a clean shutdown. The receiver completes once the journals are closed.
     pub(super) fn stop(&self) -> Option<oneshot::Receiver<()>> {
-        let (answer, answered) = oneshot::channel();
-        self.stop.lock().take()?.send(answer).ok()?;
-        Some(answered)
+        let (reply, reply_rx) = oneshot::channel();
+        self.stop.lock().take()?.send(reply).ok()?;
+        Some(reply_rx)
     }
 
-    /// A number that nobody of this start has had, of this node alone.
-    pub(super) fn name(&self) -> u64 {
-        let number = self.last_name.fetch_add(1, Ordering::Relaxed) + 1;
-        model::id::unique(u16::try_from(self.me.node.0).unwrap(), self.me.boot, number)
+    /// Returns an ID that is unique across nodes and boots.
+    pub(super) fn next_id(&self) -> u64 {
+        let number = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        model::id::unique_id(u16::try_from(self.local.node.0).unwrap(), self.local.boot, number)
     }
 
-    pub(super) fn consumer(&self) -> ConsumerId {
-        ConsumerId(self.name())
+    pub(super) fn next_consumer_id(&self) -> ConsumerId {
+        ConsumerId(self.next_id())
     }
 
     pub(super) fn post(&self, command: Command) {
-        self.shards.inbox(0).post(Batch::one(command));
+        self.shards.inbox(0).post(Batch::single(command));
     }
 
-    /// What the cluster tells all shards.
-    fn tell(&self, command: impl Fn() -> Command) {
+    /// Posts a command to every shard, including those of journal pairs.
+    fn broadcast(&self, command: impl Fn() -> Command) {
         self.pairs.post_all(&command);
         self.post(command());
     }
 
-    pub(super) fn on_up(&self, peer: Sender) {
-        self.up.lock().insert(peer.node, peer);
-        self.lost.lock().remove(&peer.node);
-        self.tell(|| Command::Up { node: peer });
-        self.pairs.node(peer.node, true);
+    pub(super) fn on_up(&self, peer: NodeBoot) {
+        self.peers.lock().insert(peer.node, peer);
+        self.lost_since.lock().remove(&peer.node);
+        self.broadcast(|| Command::NodeUp { node: peer });
+        self.pairs.on_node_status(peer.node, true);
         self.proposer.on_up(peer.node);
     }
 
-    /// `is_over`: that start of it is dead.
-    pub(super) fn on_down(self: &Arc<Self>, node: NodeId, is_over: bool) {
-        self.up.lock().remove(&node);
-        self.tell(|| Command::Lost { node });
-        self.pairs.node(node, false);
+    /// Handles the end of a session. A crashed peer is given up without waiting for the timeout.
+    pub(super) fn on_down(self: &Arc<Self>, node: NodeId, peer_crashed: bool) {
+        self.peers.lock().remove(&node);
+        self.broadcast(|| Command::NodeLost { node });
+        self.pairs.on_node_status(node, false);
         self.proposer.on_down(node);
-        if is_over {
-            return self.tell(|| Command::LostForLong { node });
+        if peer_crashed {
+            return self.broadcast(|| Command::NodeExpired { node });
         }
         let since = Instant::now();
-        self.lost.lock().insert(node, since);
+        self.lost_since.lock().insert(node, since);
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
-            tokio::time::sleep(PATIENCE).await;
-            let Some(this) = this.upgrade().filter(|this| !this.owner.is_dead()) else { return };
-            let lost = this.lost.lock().get(&node) == Some(&since);
+            tokio::time::sleep(NODE_LOSS_TIMEOUT).await;
+            let Some(this) = this.upgrade().filter(|this| !this.process.is_dead()) else { return };
+            let lost = this.lost_since.lock().get(&node) == Some(&since);
             if lost {
-                this.lost.lock().remove(&node);
-                this.tell(|| Command::LostForLong { node });
+                this.lost_since.lock().remove(&node);
+                this.broadcast(|| Command::NodeExpired { node });
             }
         });
     }
 
-    pub(super) fn on_orders(&self, queue: QueueId, batch: Bytes) {
-        self.post(Command::Orders { queue, batch });
+    pub(super) fn on_queue_commands(&self, queue: QueueId, batch: Bytes) {
+        self.post(Command::RemoteCommands { queue, batch });
     }
 
-    pub(super) fn on_notice(&self, notice: Notice) {
-        self.post(Command::Notice(Box::new(notice)));
-    }
-}
-
-/// The way to whoever leads the group.
-struct ToLeader(Weak<Node>);
-
-impl Road for ToLeader {
-    fn here(&self, proposal: Bytes) -> bool {
-        let Some(node) = self.0.upgrade() else { return false };
-        let Some(world) = node.world.upgrade() else { return false };
-        world.take_proposal(node.me.node, proposal)
-    }
-
-    async fn there(&self, leader: NodeId, proposal: Bytes) -> bool {
-        let Some(node) = self.0.upgrade() else { return false };
-        let Some(world) = node.world.upgrade() else { return false };
-        world.propose(node.me.node, leader, proposal).await
+    pub(super) fn on_queue_response(&self, response: QueueResponse) {
+        self.post(Command::Response(Box::new(response)));
     }
 }
 
-/// The cluster, as shards and drivers see it.
+/// Sends proposals to the leader of the simulated metadata group.
+struct SimProposalTransport(Weak<Node>);
+
+impl ProposalTransport for SimProposalTransport {
+    fn propose_local(&self, proposal: Bytes) -> bool {
+        let Some(node) = self.0.upgrade() else { return false };
+        let Some(world) = node.world.upgrade() else { return false };
+        world.accept_proposal(node.local.node, proposal)
+    }
+
+    async fn forward(&self, leader: NodeId, proposal: Bytes) -> bool {
+        let Some(node) = self.0.upgrade() else { return false };
+        let Some(world) = node.world.upgrade() else { return false };
+        world.propose(node.local.node, leader, proposal).await
+    }
+}
+
+/// The simulated cluster as seen by shards and pair drivers.
 #[derive(Debug)]
-struct Seat(Weak<Node>, Sender);
+struct SimCluster(Weak<Node>, NodeBoot);
 
-impl Seat {
-    fn send(&self, to: NodeId, parcel: Parcel) -> bool {
+impl SimCluster {
+    fn send(&self, to: NodeId, packet: Packet) -> bool {
         let world = self.0.upgrade().and_then(|node| node.world.upgrade());
-        world.is_some_and(|world| world.send(self.1, to, parcel))
+        world.is_some_and(|world| world.send(self.1, to, packet))
     }
 }
 
-impl Line for Seat {
-    fn send(&self, to: NodeId, word: Bytes) -> bool {
-        Seat::send(self, to, Parcel::Word(word))
+impl PairTransport for SimCluster {
+    fn send(&self, to: NodeId, message: Bytes) -> bool {
+        SimCluster::send(self, to, Packet::Replication(message))
     }
 
     fn is_up(&self, node: NodeId) -> bool {
-        self.0.upgrade().is_some_and(|this| this.up.lock().contains_key(&node))
+        self.0.upgrade().is_some_and(|this| this.peers.lock().contains_key(&node))
     }
 
     fn has_quorum(&self) -> bool {
@@ -451,75 +457,75 @@ impl Line for Seat {
     }
 }
 
-impl Fabric for Seat {
-    fn me(&self) -> Sender {
+impl ClusterHandle for SimCluster {
+    fn local_boot(&self) -> NodeBoot {
         self.1
     }
 
-    fn start_of(&self, node: NodeId) -> Option<Sender> {
+    fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
         if node == self.1.node {
             return Some(self.1);
         }
-        self.0.upgrade()?.up.lock().get(&node).copied()
+        self.0.upgrade()?.peers.lock().get(&node).copied()
     }
 
-    fn knows(&self, _: NodeId) -> Option<u8> {
+    fn max_machine_version(&self, _: NodeId) -> Option<u8> {
         None
     }
 
-    /// Nodes hear of each other's alarms at once.
-    fn has_no_room(&self, node: NodeId) -> bool {
+    /// Disk alarms propagate instantly in the simulation.
+    fn is_disk_full(&self, node: NodeId) -> bool {
         let world = self.0.upgrade().and_then(|this| this.world.upgrade());
         let node = world.and_then(|world| world.node(node));
-        node.is_some_and(|node| node.pressure.alarms().disk)
+        node.is_some_and(|node| node.alarms.local_alarms().disk)
     }
 
-    fn patience(&self) -> Millis {
-        Millis(PATIENCE.as_millis() as u64)
+    fn node_loss_timeout(&self) -> Millis {
+        Millis(NODE_LOSS_TIMEOUT.as_millis() as u64)
     }
 
-    fn orders(&self, to: NodeId, queue: QueueId, batch: Bytes) {
+    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         if to == self.1.node {
             if let Some(node) = self.0.upgrade() {
-                node.on_orders(queue, batch);
+                node.on_queue_commands(queue, batch);
             }
         } else {
-            self.send(to, Parcel::Orders { queue, batch });
+            self.send(to, Packet::QueueCommands { queue, batch });
         }
     }
 
-    fn keep(&self, journal: activation::file::JournalUid, queue: QueueId, batch: Bytes) {
+    fn send_to_journal(&self, journal: activation::file::JournalUid, queue: QueueId, batch: Bytes) {
         if let Some(node) = self.0.upgrade() {
-            node.pairs.orders(journal, queue, batch);
+            node.pairs.post_commands(journal, queue, batch);
         }
     }
 
-    fn notice(&self, to: NodeId, notice: &Notice) {
-        self.send(to, Parcel::Notice(notice.encode()));
+    fn send_response(&self, to: NodeId, response: &QueueResponse) {
+        self.send(to, Packet::QueueResponse(response.encode()));
     }
 
     fn propose(&self, _: QueueId, _: Bytes) -> bool {
-        unreachable!("there are no quorum queues")
+        unreachable!("the pair simulation has no quorum queues")
     }
 
-    fn announce(&self, _: QueueId, _: Leader) {}
+    fn announce_leader(&self, _: QueueId, _: Leader) {}
 
-    fn start(&self, _: QueueId, _: Arc<dyn Member>, _: Berth) {
-        unreachable!("there are no quorum queues")
+    fn start_replica(&self, _: QueueId, _: Arc<dyn StateMachine>, _: ReplicaSpec) {
+        unreachable!("the pair simulation has no quorum queues")
     }
 
-    fn move_to(&self, _: QueueId, _: GroupId, _: bool) {}
+    fn change_group(&self, _: QueueId, _: GroupId, _: bool) {}
 
-    fn delete(&self, _: QueueId, _: StreamId) {}
+    fn delete_replica(&self, _: QueueId, _: StreamId) {}
 }
 
-/// What the shard stands on that has no queues of its own.
+/// Storage for the node's own shard, which hosts no queues.
 #[derive(Debug)]
-struct Bare;
+struct NoopStorage;
 
-impl Log for Bare {
+impl RaftJournal for NoopStorage {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
-        assert!(ops.is_empty(), "every queue is of a journal: {ops:?}");
+        assert!(ops.is_empty(), "unexpected write outside the journal pair: {ops:?}");
         Lsn(0)
     }
 
@@ -528,7 +534,7 @@ impl Log for Bare {
     }
 }
 
-impl Ground for Bare {
+impl ShardStorage for NoopStorage {
     fn durable(&self) -> Lsn {
         Lsn(0)
     }

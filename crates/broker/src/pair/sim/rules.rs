@@ -1,45 +1,45 @@
-//! Rules that a run may break, to see that it notices.
+//! Rules that a run can violate on purpose to test the oracle.
 
 use std::cell::Cell;
 
-/// What must always hold.
+/// A safety rule. Each variant describes the correct behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// With a replica in sync a confirm waits for its answer.
-    AnswerFirst,
-    /// Nothing is confirmed when the lease has ended, and serving ends with it.
-    Lease,
+    /// While a replica is in sync, confirms wait for its acknowledgement.
+    AckBeforeConfirm,
+    /// A node stops confirming and serving when its lease expires.
+    StopAtLeaseEnd,
     /// A stale copy is not served.
     StaleIsPassive,
-    /// The age is raised when a replica is lost.
-    RaiseAfterLoss,
-    /// Confirms that were held wait for the commit of the next age.
+    /// The activation sequence is incremented when the replica is lost.
+    IncrementAfterLoss,
+    /// Withheld confirms wait until the next activation sequence is committed.
     GateUntilCommit,
-    /// The next age is committed before it is served under.
-    Commit,
-    /// A replica answers what is on its disk.
-    DurableAnswers,
+    /// A node commits the next activation sequence before serving under it.
+    CommitBeforeServing,
+    /// A replica acknowledges only durable data.
+    DurableAcks,
 }
 
 thread_local! {
     static BROKEN: Cell<Option<Rule>> = const { Cell::new(None) };
 }
 
-/// Breaks a rule on this thread, or none.
+/// Sets the rule to violate on this thread. `None` restores correct behaviour.
 pub(super) fn break_rule(rule: Option<Rule>) {
     use activation::rules::{Rule as Pure, break_rules};
     BROKEN.set(rule);
     break_rules(match rule {
-        Some(Rule::Lease) => [Some(Pure::StopAtLeaseEnd), None],
+        Some(Rule::StopAtLeaseEnd) => [Some(Pure::StopAtLeaseExpiry), None],
         Some(Rule::StaleIsPassive) => [Some(Pure::StaleIsPassive), None],
-        Some(Rule::RaiseAfterLoss) => [Some(Pure::RaiseAfterLoss), None],
+        Some(Rule::IncrementAfterLoss) => [Some(Pure::IncrementAfterLoss), None],
         Some(Rule::GateUntilCommit) => [Some(Pure::GateUntilCommit), None],
-        Some(Rule::Commit) => [Some(Pure::CommitFirst), None],
-        Some(Rule::AnswerFirst | Rule::DurableAnswers) | None => [None, None],
+        Some(Rule::CommitBeforeServing) => [Some(Pure::CommitFirst), None],
+        Some(Rule::AckBeforeConfirm | Rule::DurableAcks) | None => [None, None],
     });
 }
 
-/// Whether it is broken.
-pub(crate) fn broken(rule: Rule) -> bool {
+/// Returns whether the simulation on this thread violates `rule`.
+pub(crate) fn is_broken(rule: Rule) -> bool {
     BROKEN.get() == Some(rule)
 }

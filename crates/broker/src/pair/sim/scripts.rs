@@ -1,4 +1,4 @@
-//! Runs of which every step is given: what storms have found, at its shortest.
+//! Scripted regression tests, reduced from failures found by random fault injection.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,332 +8,343 @@ use amqp::request::Outcome;
 use model::id::NodeId;
 use tokio::time::Instant;
 
-use super::clients::{self, Connection, Happened};
-use super::disk::Speed;
+use super::clients::{self, Connection, WaitResult};
+use super::crash_point::CrashPoint;
+use super::disk::SyncLatency;
 use super::node::Node;
 use super::plan::Plan;
-use super::trap::Point;
-use super::world::{Death, PAIR, World};
-use super::{HEALING, begin, run_script};
+use super::world::{CrashKind, PAIR, World};
+use super::{RECOVERY_TIMEOUT, run_script, start_cluster};
 use crate::replicated::sim::rng::Rng;
-use crate::shard::command::Consumed;
+use crate::shard::command::ConsumeResult;
 
 const WITNESS: NodeId = NodeId(3);
 
-/// A consumer has a message that was not durable when the pair lost power, and then acknowledges it:
-/// a message that came since must not go for it.
+/// A consumer acks a message that was not yet durable when the pair lost power. The ack must not
+/// remove a message published after the restart.
 #[test]
-fn an_acknowledgement_of_what_was_lost_settles_nothing_else() {
-    let outcome = run_script(Plan::quiet(), |world| async move {
-        begin(&world, &mut Rng::new(1));
+fn ack_of_lost_message_does_not_settle_newer_message() {
+    let outcome = run_script(Plan::scripted(), |world| async move {
+        start_cluster(&world, &mut Rng::new(1));
         let queue = world.queues()[0];
-        assert!(clients::proves_to_serve(&world, WITNESS, queue, HEALING).await);
-        let witness = world.node(WITNESS).expect("it is there");
-        clients::drain(&world, &witness, queue, HEALING).await;
+        assert!(clients::check_available(&world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+        let witness = world.node(WITNESS).expect("node is up");
+        clients::drain(&world, &witness, queue, RECOVERY_TIMEOUT).await;
         let mut consumer = Connection::new(Arc::clone(&witness));
-        let id = witness.consumer();
-        assert_eq!(consumer.consume(queue, id, 10).await, Some(Consumed::Done));
+        let id = witness.next_consumer_id();
+        assert_eq!(consumer.consume(queue, id, 10).await, Some(ConsumeResult::Subscribed));
         for drive in world.drives() {
-            drive.set_speed(Speed { least: 60_000, most: 60_000 });
+            drive.set_latency(SyncLatency { min_ms: 60_000, max_ms: 60_000 });
         }
-        let lost = Connection::new(world.node(PAIR[1]).expect("it is there"));
+        let lost = Connection::new(world.node(PAIR[1]).expect("node is up"));
         lost.publish(&world, queue, &[(900, 1)], 0);
-        let held = delivered(&world, &mut consumer, queue, id).await;
+        let unacked = next_deliveries(&world, &mut consumer, queue, id).await;
         for node in PAIR {
-            world.end_node(node, Death::Power);
+            world.crash_node(node, CrashKind::PowerLoss);
         }
         for drive in world.drives() {
-            drive.set_speed(Speed { least: 1, most: 1 });
+            drive.set_latency(SyncLatency { min_ms: 1, max_ms: 1 });
         }
         for node in PAIR {
             world.boot(node);
         }
-        // The consumer's connection takes nothing more, so that what comes now waits for it.
+        // The consumer stops reading, so new deliveries stay in its mailbox.
         let mut publisher = Connection::new(witness);
-        // While nobody serves they are refused.
+        // Publishes are nacked until a node is active.
         for number in 1..50 {
             publisher.publish(&world, queue, &[(901, number)], 0);
-            let mut open = BTreeSet::from([number]);
-            if let Happened::Events(events) = publisher.wait(HEALING).await {
-                clients::heard(&world, 901, &mut open, events);
+            let mut unconfirmed = BTreeSet::from([number]);
+            if let WaitResult::Events(events) = publisher.wait(RECOVERY_TIMEOUT).await {
+                clients::record_confirms(&world, 901, &mut unconfirmed, events);
             }
-            if world.book.lock().tally.confirmed == 2 {
+            if world.oracle.lock().stats.confirmed == 2 {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        consumer.settle(queue, held, Outcome::Accept);
+        consumer.settle(queue, unacked, Outcome::Accept);
         tokio::time::sleep(Duration::from_secs(1)).await;
-        consumer.leave();
-        let node = world.node(PAIR[0]).expect("it is there");
-        clients::drain(&world, &node, queue, HEALING).await;
+        consumer.disconnect();
+        let node = world.node(PAIR[0]).expect("node is up");
+        clients::drain(&world, &node, queue, RECOVERY_TIMEOUT).await;
         0
     });
     assert_eq!(outcome.failure, None);
-    assert_eq!(outcome.tally.confirmed, 2, "the first one proved that the queue is served");
+    assert_eq!(outcome.stats.confirmed, 2, "expected the availability check and one publish");
 }
 
-/// The disk of the active node hangs, without an error: the other one, which finishes what it gets, serves.
+/// The active node's disk hangs without an error. The backup, whose writes complete, takes over.
 #[test]
-fn the_disk_of_the_active_node_hangs() {
-    let outcome = run_script(Plan::quiet(), |world| async move {
-        begin(&world, &mut Rng::new(1));
+fn hung_disk_on_active_node_causes_failover() {
+    let outcome = run_script(Plan::scripted(), |world| async move {
+        start_cluster(&world, &mut Rng::new(1));
         let queue = world.queues()[0];
-        assert!(clients::proves_to_serve(&world, WITNESS, queue, HEALING).await);
-        while world.book.lock().tally.synced == 0 {
+        assert!(clients::check_available(&world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+        while world.oracle.lock().stats.synced == 0 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        // The first confirm that both have given.
+        // Obtain a first confirm that involves both copies.
         tokio::time::sleep(Duration::from_millis(500)).await;
-        assert!(clients::proves_to_serve(&world, WITNESS, queue, HEALING).await);
-        let served = world.book.lock().tally.served;
-        let hang = Speed { least: 600_000, most: 600_000 };
-        world.drive(PAIR[0]).set_speed(hang);
+        assert!(clients::check_available(&world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+        let activations = world.oracle.lock().stats.activations;
+        let hang = SyncLatency { min_ms: 600_000, max_ms: 600_000 };
+        world.drive(PAIR[0]).set_latency(hang);
         let since = Instant::now();
-        assert!(clients::proves_to_serve(&world, WITNESS, queue, HEALING).await);
-        // The time-out of the replica, the lease, and what it takes to begin.
-        let most = world.plan.settings.replica_timeout + world.plan.settings.lease;
-        let took = since.elapsed();
-        assert!(took <= most + Duration::from_secs(1), "{took:?}");
-        assert_eq!(world.book.lock().tally.served, served + 1);
+        assert!(clients::check_available(&world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+        // Allow for the replica timeout, the lease and the activation.
+        let limit = world.plan.settings.replica_timeout + world.plan.settings.lease;
+        let elapsed = since.elapsed();
+        assert!(elapsed <= limit + Duration::from_secs(1), "{elapsed:?}");
+        assert_eq!(world.oracle.lock().stats.activations, activations + 1);
         0
     });
     assert_eq!(outcome.failure, None);
 }
 
-/// A journal of which both copies are in sync.
-async fn in_sync(world: &Arc<World>) {
-    begin(world, &mut Rng::new(1));
+/// Starts the cluster and waits until both copies are in sync.
+async fn start_in_sync(world: &Arc<World>) {
+    start_cluster(world, &mut Rng::new(1));
     let queue = world.queues()[0];
-    assert!(clients::proves_to_serve(world, WITNESS, queue, HEALING).await);
-    while world.book.lock().tally.synced == 0 {
+    assert!(clients::check_available(world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+    while world.oracle.lock().stats.synced == 0 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // The first confirm that both have given.
+    // Obtain a first confirm that involves both copies.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(clients::proves_to_serve(world, WITNESS, queue, HEALING).await);
+    assert!(clients::check_available(world, WITNESS, queue, RECOVERY_TIMEOUT).await);
 }
 
-async fn hangs(world: &World, node: NodeId) {
+async fn wait_until_hung(world: &World, node: NodeId) {
     let is_hung = async {
-        while !world.node(node).is_some_and(|node| node.owner.is_hung()) {
+        while !world.node(node).is_some_and(|node| node.process.is_hung()) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(HEALING, is_hung).await.expect("it comes there");
+    tokio::time::timeout(RECOVERY_TIMEOUT, is_hung).await.expect("node reaches the hang point");
 }
 
-/// A disk hangs where the lock is held and nothing is confirmed: the other copy is as good.
-async fn the_other_serves(world: &Arc<World>, hung: NodeId, patience: Duration) {
-    let (queue, served) = (world.queues()[0], world.book.lock().tally.served);
+/// Asserts that the peer takes over from `hung`, which holds the lock but confirms nothing, so the
+/// two copies are equivalent.
+async fn assert_peer_takes_over(world: &Arc<World>, hung: NodeId, timeout: Duration) {
+    let (queue, activations) = (world.queues()[0], world.oracle.lock().stats.activations);
     let since = Instant::now();
-    assert!(clients::proves_to_serve(world, WITNESS, queue, HEALING).await);
-    // The lease, and what it takes to begin.
-    let most = patience + world.plan.settings.lease;
-    let took = since.elapsed();
-    assert!(took <= most + Duration::from_secs(1), "{took:?}");
-    assert_eq!(world.book.lock().tally.served, served + 1);
-    // When the disk goes on it is a copy of that one.
-    let synced = world.book.lock().tally.synced;
-    world.node(hung).expect("it is there").owner.go_on();
-    let is_copied = async {
-        while world.book.lock().tally.synced == synced {
+    assert!(clients::check_available(world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+    // Allow for the lease and the activation on top of the timeout.
+    let limit = timeout + world.plan.settings.lease;
+    let elapsed = since.elapsed();
+    assert!(elapsed <= limit + Duration::from_secs(1), "{elapsed:?}");
+    assert_eq!(world.oracle.lock().stats.activations, activations + 1);
+    // Once its disk recovers, the hung node syncs from the new active node.
+    let synced = world.oracle.lock().stats.synced;
+    world.node(hung).expect("node is up").process.resume_io();
+    let resynced = async {
+        while world.oracle.lock().stats.synced == synced {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(HEALING, is_copied).await.expect("it is copied");
-    assert!(clients::proves_to_serve(world, WITNESS, queue, HEALING).await);
+    tokio::time::timeout(RECOVERY_TIMEOUT, resynced).await.expect("initial sync completes");
+    assert!(clients::check_available(world, WITNESS, queue, RECOVERY_TIMEOUT).await);
 }
 
-/// Whoever takes over claims the age, and cannot write it; or it cannot open its journal.
+/// The activating node hangs while writing the claimed sequence or while opening its journal.
 #[test]
-fn the_disk_of_who_takes_over_hangs() {
-    for (point, still) in [(Point::File, 0), (Point::Lock, 10)] {
-        let outcome = run_script(Plan::quiet(), |world| async move {
-            in_sync(&world).await;
+fn peer_takes_over_when_disk_hangs_during_activation() {
+    for (point, stall_secs) in [(CrashPoint::File, 0), (CrashPoint::Lock, 10)] {
+        let outcome = run_script(Plan::scripted(), |world| async move {
+            start_in_sync(&world).await;
             *world.hangs_at.lock() = Some((PAIR[1], point));
-            world.end_node(PAIR[0], Death::Kill);
-            hangs(&world, PAIR[1]).await;
+            world.crash_node(PAIR[0], CrashKind::Kill);
+            wait_until_hung(&world, PAIR[1]).await;
             world.boot(PAIR[0]);
-            let patience = world.plan.settings.replica_timeout.max(Duration::from_secs(still));
-            the_other_serves(&world, PAIR[1], patience).await;
+            let timeout = world.plan.settings.replica_timeout.max(Duration::from_secs(stall_secs));
+            assert_peer_takes_over(&world, PAIR[1], timeout).await;
             0
         });
         assert_eq!(outcome.failure, None, "{point:?}");
     }
 }
 
-/// Whoever hands over cannot close its journal.
+/// The active node hangs while closing its journal.
 #[test]
-fn the_disk_of_who_hands_over_hangs() {
-    let outcome = run_script(Plan::quiet(), |world| async move {
-        in_sync(&world).await;
-        *world.hangs_at.lock() = Some((PAIR[0], Point::HandingOver));
-        let node = world.node(PAIR[0]).expect("it is there");
+fn peer_takes_over_when_disk_hangs_during_switchover() {
+    let outcome = run_script(Plan::scripted(), |world| async move {
+        start_in_sync(&world).await;
+        *world.hangs_at.lock() = Some((PAIR[0], CrashPoint::Switchover));
+        let node = world.node(PAIR[0]).expect("node is up");
         let pairs = Arc::clone(&node.pairs);
-        tokio::spawn(async move { pairs.hand_over_all().await });
-        hangs(&world, PAIR[0]).await;
-        the_other_serves(&world, PAIR[0], world.plan.settings.replica_timeout).await;
+        tokio::spawn(async move { pairs.switch_over_all().await });
+        wait_until_hung(&world, PAIR[0]).await;
+        assert_peer_takes_over(&world, PAIR[0], world.plan.settings.replica_timeout).await;
         0
     });
     assert_eq!(outcome.failure, None);
 }
 
-/// A disk hangs for less than a lease: the lock is given back, and it is the other one who takes it.
+/// The active node releases the lock before the lease expires, and the peer must be the node that
+/// acquires it.
 #[test]
-fn a_disk_that_hangs_for_a_short_time_loses_the_journal_all_the_same() {
-    let mut plan = Plan::quiet();
+fn disk_hang_shorter_than_lease_causes_failover() {
+    let mut plan = Plan::scripted();
     plan.settings.replica_timeout = Duration::from_millis(300);
     plan.settings.lease = Duration::from_millis(2_000);
     let outcome = run_script(plan, |world| async move {
-        in_sync(&world).await;
-        let (queue, served) = (world.queues()[0], world.book.lock().tally.served);
-        let usual = world.plan.disk;
-        let (drive, node) = (world.drive(PAIR[0]), world.node(PAIR[0]).expect("it is there"));
-        drive.set_speed(Speed { least: 1_000, most: 1_000 });
-        // Nor can it close its journal: the other one finds the lock taken, and waits.
-        node.owner.hang();
+        start_in_sync(&world).await;
+        let (queue, activations) = (world.queues()[0], world.oracle.lock().stats.activations);
+        let normal_latency = world.plan.sync_latency;
+        let (drive, node) = (world.drive(PAIR[0]), world.node(PAIR[0]).expect("node is up"));
+        drive.set_latency(SyncLatency { min_ms: 1_000, max_ms: 1_000 });
+        // Closing the journal hangs too, so the peer finds the lock held and waits.
+        node.process.hang_io();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(1_000)).await;
-            drive.set_speed(usual);
-            node.owner.go_on();
+            drive.set_latency(normal_latency);
+            node.process.resume_io();
         });
-        assert!(clients::proves_to_serve(&world, WITNESS, queue, HEALING).await);
-        assert_eq!(world.book.lock().tally.served, served + 1);
-        assert_eq!(world.book.lock().is_active(PAIR[1]), Ok(()));
+        assert!(clients::check_available(&world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+        assert_eq!(world.oracle.lock().stats.activations, activations + 1);
+        assert_eq!(world.oracle.lock().check_active(PAIR[1]), Ok(()));
         0
     });
     assert_eq!(outcome.failure, None);
 }
 
-/// Publishes of which all together are more than a disk without room for another segment takes.
-struct Flood {
+/// Publishes that together do not fit on a disk that cannot allocate another segment.
+struct PublishBurst {
     connection: Connection,
-    open: BTreeSet<u64>,
+    unconfirmed: BTreeSet<u64>,
 }
 
-impl Flood {
+impl PublishBurst {
     const PUBLISHER: u64 = 900;
 
-    fn begin(world: &World, queue: model::id::QueueId) -> Self {
-        let connection = Connection::new(world.node(WITNESS).expect("it is there"));
-        let open: BTreeSet<u64> = (1..=60).collect();
-        for number in &open {
+    fn start(world: &World, queue: model::id::QueueId) -> Self {
+        let connection = Connection::new(world.node(WITNESS).expect("node is up"));
+        let unconfirmed: BTreeSet<u64> = (1..=60).collect();
+        for number in &unconfirmed {
             connection.publish(world, queue, &[(Self::PUBLISHER, *number)], 100_000);
         }
-        Self { connection, open }
+        Self { connection, unconfirmed }
     }
 
-    /// Waits until all are answered, or nothing happens for so long.
-    async fn answered(&mut self, world: &World, patience: Duration) {
-        while !self.open.is_empty()
-            && let Happened::Events(events) = self.connection.wait(patience).await
+    /// Waits until every publish is acked or nacked, or no event arrives for `timeout`.
+    async fn wait_for_confirms(&mut self, world: &World, timeout: Duration) {
+        while !self.unconfirmed.is_empty()
+            && let WaitResult::Events(events) = self.connection.wait(timeout).await
         {
-            clients::heard(world, Self::PUBLISHER, &mut self.open, events);
+            clients::record_confirms(world, Self::PUBLISHER, &mut self.unconfirmed, events);
         }
     }
 }
 
-/// From now on the disk has no room but in the files that it has.
-fn fill(world: &World, node: NodeId) {
+/// Limits the disk to the space that its files already occupy.
+fn fill_disk(world: &World, node: NodeId) {
     let disk = &world.drive(node).disk;
-    disk.set_capacity(disk.used());
+    disk.set_capacity(disk.used_bytes());
 }
 
-/// The copy of a node comes to be in sync, and no node has stopped on the way.
-async fn comes_back(world: &World, synced: u64, nodes: &[Arc<Node>]) {
-    let is_copied = async {
-        while world.book.lock().tally.synced == synced {
+/// Asserts that another initial sync completes and that none of `nodes` has failed or restarted.
+async fn assert_resyncs(world: &World, synced: u64, nodes: &[Arc<Node>]) {
+    let resynced = async {
+        while world.oracle.lock().stats.synced == synced {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(HEALING, is_copied).await.expect("it is copied");
-    assert!(clients::proves_to_serve(world, WITNESS, world.queues()[0], HEALING).await);
+    tokio::time::timeout(RECOVERY_TIMEOUT, resynced).await.expect("initial sync completes");
+    assert!(clients::check_available(world, WITNESS, world.queues()[0], RECOVERY_TIMEOUT).await);
     for node in nodes {
         assert_eq!(*node.failed.borrow(), None);
-        assert!(world.is_alive(node.me), "it has not been started again");
+        assert!(world.is_alive(node.local), "node must not restart");
     }
 }
 
-/// The backup has no room: it falls out, everybody goes on, and it comes back when there is some.
+/// A backup with a full disk drops out of sync, and both nodes keep running.
 #[test]
-fn a_backup_without_room_is_a_backup_again_later() {
-    let mut plan = Plan::quiet();
+fn full_backup_resyncs_once_space_is_freed() {
+    let mut plan = Plan::scripted();
     plan.settings.replica_timeout = Duration::from_millis(300);
     let outcome = run_script(plan, |world| async move {
-        in_sync(&world).await;
-        let nodes = PAIR.map(|node| world.node(node).expect("it is there"));
-        let synced = world.book.lock().tally.synced;
-        fill(&world, PAIR[1]);
-        let mut flood = Flood::begin(&world, world.queues()[0]);
-        flood.answered(&world, HEALING).await;
-        assert!(flood.open.is_empty(), "the active node goes on alone");
-        // It tries in vain, some times.
+        start_in_sync(&world).await;
+        let nodes = PAIR.map(|node| world.node(node).expect("node is up"));
+        let synced = world.oracle.lock().stats.synced;
+        fill_disk(&world, PAIR[1]);
+        let mut burst = PublishBurst::start(&world, world.queues()[0]);
+        burst.wait_for_confirms(&world, RECOVERY_TIMEOUT).await;
+        assert!(burst.unconfirmed.is_empty(), "active node must confirm without its backup");
+        // Leave time for several failed sync attempts.
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(world.book.lock().tally.synced, synced);
-        assert_eq!(world.book.lock().is_active(PAIR[0]), Ok(()));
+        assert_eq!(world.oracle.lock().stats.synced, synced);
+        assert_eq!(world.oracle.lock().check_active(PAIR[0]), Ok(()));
         world.drive(PAIR[1]).disk.set_capacity(u64::MAX);
-        comes_back(&world, synced, &nodes).await;
+        assert_resyncs(&world, synced, &nodes).await;
         0
     });
     assert_eq!(outcome.failure, None);
 }
 
-/// The active node has no room: the other copy has some, and is served.
 #[test]
-fn an_active_node_without_room_hands_over_and_lives() {
-    let mut plan = Plan::quiet();
+fn full_active_node_switches_over_and_keeps_running() {
+    let mut plan = Plan::scripted();
     plan.settings.replica_timeout = Duration::from_millis(300);
     let outcome = run_script(plan, |world| async move {
-        in_sync(&world).await;
-        let nodes = PAIR.map(|node| world.node(node).expect("it is there"));
-        let synced = world.book.lock().tally.synced;
-        fill(&world, PAIR[0]);
-        let mut flood = Flood::begin(&world, world.queues()[0]);
-        flood.answered(&world, HEALING).await;
-        assert!(clients::proves_to_serve(&world, WITNESS, world.queues()[0], HEALING).await);
-        assert_eq!(world.book.lock().is_active(PAIR[1]), Ok(()));
+        start_in_sync(&world).await;
+        let nodes = PAIR.map(|node| world.node(node).expect("node is up"));
+        let synced = world.oracle.lock().stats.synced;
+        fill_disk(&world, PAIR[0]);
+        let mut burst = PublishBurst::start(&world, world.queues()[0]);
+        burst.wait_for_confirms(&world, RECOVERY_TIMEOUT).await;
+        assert!(
+            clients::check_available(&world, WITNESS, world.queues()[0], RECOVERY_TIMEOUT).await
+        );
+        assert_eq!(world.oracle.lock().check_active(PAIR[1]), Ok(()));
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(world.book.lock().tally.synced, synced);
+        assert_eq!(world.oracle.lock().stats.synced, synced);
         world.drive(PAIR[0]).disk.set_capacity(u64::MAX);
-        comes_back(&world, synced, &nodes).await;
+        assert_resyncs(&world, synced, &nodes).await;
         0
     });
     assert_eq!(outcome.failure, None);
 }
 
-/// There is one copy, and no room: who publishes is blocked and not refused, and who consumes goes on
-/// and makes some.
+/// With a single copy on a full disk, publishers are blocked instead of nacked, and consumers free
+/// the space.
 #[test]
-fn consumers_go_on_where_there_is_no_room() {
-    let outcome = run_script(Plan::quiet(), |world| async move {
-        in_sync(&world).await;
+fn consumers_continue_when_disk_is_full() {
+    let outcome = run_script(Plan::scripted(), |world| async move {
+        start_in_sync(&world).await;
         let queue = world.queues()[0];
-        world.end_node(PAIR[1], Death::Kill);
-        assert!(clients::proves_to_serve(&world, WITNESS, queue, HEALING).await);
-        let node = world.node(PAIR[0]).expect("it is there");
-        fill(&world, PAIR[0]);
-        let before = world.book.lock().tally.confirmed;
-        let mut flood = Flood::begin(&world, queue);
-        flood.answered(&world, Duration::from_secs(30)).await;
-        assert!(!flood.open.is_empty() && node.pressure.alarms().disk);
-        let mut consumer = Connection::new(world.node(WITNESS).expect("it is there"));
-        let id = consumer.node.consumer();
-        assert_eq!(consumer.consume(queue, id, 10).await, Some(Consumed::Done));
-        let until = Instant::now() + HEALING;
-        while !flood.open.is_empty() || node.pressure.is_on() {
-            assert!(Instant::now() < until, "{} wait in vain", flood.open.len());
-            if let Happened::Events(events) = consumer.wait(Duration::from_millis(10)).await {
-                let taken = consumer.take(&world, queue, id, events, false);
-                let taken = taken.expect("it is not cancelled").into_iter();
-                consumer.settle(queue, taken.map(|(one, _)| one).collect(), Outcome::Accept);
+        world.crash_node(PAIR[1], CrashKind::Kill);
+        assert!(clients::check_available(&world, WITNESS, queue, RECOVERY_TIMEOUT).await);
+        let node = world.node(PAIR[0]).expect("node is up");
+        fill_disk(&world, PAIR[0]);
+        let before = world.oracle.lock().stats.confirmed;
+        let mut burst = PublishBurst::start(&world, queue);
+        burst.wait_for_confirms(&world, Duration::from_secs(30)).await;
+        assert!(!burst.unconfirmed.is_empty() && node.alarms.local_alarms().disk);
+        let mut consumer = Connection::new(world.node(WITNESS).expect("node is up"));
+        let id = consumer.node.next_consumer_id();
+        assert_eq!(consumer.consume(queue, id, 10).await, Some(ConsumeResult::Subscribed));
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        while !burst.unconfirmed.is_empty() || node.alarms.is_blocked() {
+            assert!(
+                Instant::now() < deadline,
+                "timed out with {} unconfirmed publishes",
+                burst.unconfirmed.len()
+            );
+            if let WaitResult::Events(events) = consumer.wait(Duration::from_millis(10)).await {
+                let deliveries = consumer.receive(&world, queue, id, events, false);
+                let deliveries = deliveries.expect("consumer is active").into_iter();
+                consumer.settle(
+                    queue,
+                    deliveries.map(|(delivery, _)| delivery).collect(),
+                    Outcome::Accept,
+                );
             }
-            flood.answered(&world, Duration::from_millis(1)).await;
+            burst.wait_for_confirms(&world, Duration::from_millis(1)).await;
         }
-        consumer.leave();
-        assert_eq!(world.book.lock().tally.confirmed, before + 60, "none was refused");
-        // It has been made by those who have taken what was there.
-        assert!(!node.pressure.is_on());
+        consumer.disconnect();
+        assert_eq!(world.oracle.lock().stats.confirmed, before + 60, "no publish may be nacked");
+        // Consuming alone has cleared the alarm.
+        assert!(!node.alarms.is_blocked());
         assert_eq!(*node.failed.borrow(), None);
         world.drive(PAIR[0]).disk.set_capacity(u64::MAX);
         world.boot(PAIR[1]);
@@ -342,20 +353,21 @@ fn consumers_go_on_where_there_is_no_room() {
     assert_eq!(outcome.failure, None);
 }
 
-/// The first message that a consumer gets.
-async fn delivered(
+/// Waits for the consumer's next non-empty batch of deliveries.
+async fn next_deliveries(
     world: &World,
     consumer: &mut Connection,
     queue: model::id::QueueId,
     id: model::id::ConsumerId,
 ) -> Vec<amqp::request::Unsettled> {
     loop {
-        let Happened::Events(events) = consumer.wait(HEALING).await else {
-            panic!("nothing comes");
+        let WaitResult::Events(events) = consumer.wait(RECOVERY_TIMEOUT).await else {
+            panic!("no delivery arrived");
         };
-        let taken = consumer.take(world, queue, id, events, false).expect("it is not cancelled");
-        if !taken.is_empty() {
-            return taken.into_iter().map(|(one, _)| one).collect();
+        let deliveries =
+            consumer.receive(world, queue, id, events, false).expect("consumer is active");
+        if !deliveries.is_empty() {
+            return deliveries.into_iter().map(|(delivery, _)| delivery).collect();
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Everything that a run consists of.
+//! Shared state of a journal pair simulation run.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use journal::journal::Journal;
-use journal::listener::Deaf;
+use journal::listener::NoopListener;
 use journal::options::Options;
 use journal::sim::SimDisk;
 use metadata::boot::{self, DefaultUser};
@@ -16,73 +16,71 @@ use parking_lot::Mutex;
 use quorum::sim::watch;
 use tokio::time::Instant;
 
-use super::book::Book;
+use super::crash_point::{ArmedFault, CrashPoint};
 use super::disk::Drive;
-use super::group::Group;
-use super::net::Net;
+use super::group::MetadataGroup;
+use super::net::Network;
 use super::node::{self, Node};
+use super::oracle::Oracle;
 use super::plan::Plan;
-use super::trap::{Point, Trap};
 use crate::cluster::proposal::Proposal;
 use crate::cluster::proposer::Proposer;
-use crate::pair::registry::Pairs;
-use crate::replicated::numbered::Sender;
+use crate::pair::registry::PairRegistry;
+use crate::replicated::sequencing::NodeBoot;
 use crate::replicated::sim::rng::{Rng, mix};
 use crate::shards::Shards;
 
-/// The journal.
-pub(super) const UID: &str = "0123456789abcdef0123456789abcdef";
-/// Its name.
-pub(super) const NAME: &str = "orders";
+pub(super) const JOURNAL_UID: &str = "0123456789abcdef0123456789abcdef";
+pub(super) const JOURNAL_NAME: &str = "orders";
 
-/// The two nodes of the pair, as long as none was wiped: then it is another one, of another number.
+/// Initial node IDs of the pair. A wipe gives a node a new ID.
 pub(super) const PAIR: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-/// A node that was wiped has a number that is higher by so much.
-const WIPED: u64 = 100;
+/// Added to a node's ID each time the node is wiped.
+const WIPED_ID_OFFSET: u64 = 100;
 
-/// How a node ends.
+/// The way in which a node crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Death {
-    /// Its process is killed; what it has written stays.
+pub(super) enum CrashKind {
+    /// The process is killed. Unsynced writes survive.
     Kill,
-    /// Its power fails.
-    Power,
+    /// Unsynced writes may be lost.
+    PowerLoss,
 }
 
-/// A node that is down.
+/// State from which a crashed node restarts.
 #[derive(Debug, Clone, Copy)]
-struct Grave {
+struct DownNode {
     boot: u64,
     applied: u64,
 }
 
-/// See the module head.
+/// The nodes, drives, network, metadata group and oracle of a run.
 pub(super) struct World {
     pub(super) this: Weak<World>,
     pub(super) plan: Plan,
     pub(super) start: Instant,
     pub(super) rng: Mutex<Rng>,
-    pub(super) net: Mutex<Net>,
-    pub(super) book: Mutex<Book>,
-    pub(super) group: Mutex<Group>,
-    /// A journal for those who need one and write nothing.
-    pub(super) idle: Arc<Journal>,
+    pub(super) net: Mutex<Network>,
+    pub(super) oracle: Mutex<Oracle>,
+    pub(super) group: Mutex<MetadataGroup>,
+    /// Placeholder for components that require a journal but never write to it.
+    pub(super) idle_journal: Arc<Journal>,
     drives: Mutex<BTreeMap<NodeId, Arc<Drive>>>,
-    /// The pair as it is now: the node that the journal was made on, or what has become of it, first.
+    /// Current IDs of the pair. The primary, or its latest incarnation, comes first.
     pair: Mutex<[NodeId; 2]>,
     nodes: Mutex<BTreeMap<NodeId, Arc<Node>>>,
-    graves: Mutex<BTreeMap<NodeId, Grave>>,
-    pub(super) traps: Mutex<Vec<Trap>>,
-    /// There the disk of that node begins to hang.
-    pub(super) hangs_at: Mutex<Option<(NodeId, Point)>>,
-    /// Nothing more goes wrong.
-    pub(super) calm: AtomicBool,
-    /// A node that nobody starts.
-    pub(super) away: Mutex<Option<NodeId>>,
-    /// Raised when something changes that others wait for.
+    down_nodes: Mutex<BTreeMap<NodeId, DownNode>>,
+    pub(super) armed_faults: Mutex<Vec<ArmedFault>>,
+    /// Makes the node's disk hang when the node reaches the crash point.
+    pub(super) hangs_at: Mutex<Option<(NodeId, CrashPoint)>>,
+    /// Set at the end of the fault phase.
+    pub(super) faults_ended: AtomicBool,
+    /// A node that must not be restarted yet.
+    pub(super) absent: Mutex<Option<NodeId>>,
+    /// Incremented to wake tasks that wait for node, network or log changes.
     pub(super) changed: watch::Sender<u64>,
-    trace: Mutex<u64>,
+    trace_digest: Mutex<u64>,
     verbose: bool,
     failure: Mutex<Option<String>>,
     pub(super) failed: watch::Sender<bool>,
@@ -91,51 +89,57 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(plan: Plan) -> Arc<Self> {
         let mut rng = Rng::new(plan.seed ^ 0x51);
-        let net = Net::new(rng.fork(), plan.pace);
-        let count = if plan.apart { 5 } else { 3 };
-        let all: Vec<NodeId> = (1..=count).map(NodeId).collect();
-        let idle = Journal::open(Options::new("/idle"), Arc::new(SimDisk::new(0)), Arc::new(Deaf));
-        let (idle, recovery) = idle.expect("an empty disk has no faults");
+        let net = Network::new(rng.fork(), plan.net);
+        let count = if plan.dedicated_metadata_nodes { 5 } else { 3 };
+        let node_ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
+        let idle_journal =
+            Journal::open(Options::new("/idle"), Arc::new(SimDisk::new(0)), Arc::new(NoopListener));
+        let (idle_journal, recovery) = idle_journal.expect("journal opens on an empty disk");
         drop(recovery);
-        let drives =
-            all.iter().map(|node| (*node, Drive::new(*node, rng.fork(), plan.disk))).collect();
-        let graves = all.iter().map(|node| (*node, Grave { boot: 1, applied: 1 })).collect();
-        let nobody = Sender { node: NodeId(0), boot: 0 };
-        let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<Pairs>::default());
-        let proposer = Arc::new(Proposer::new(nobody));
-        let idle = Arc::new(idle);
-        let truth = node::topology(&idle, nobody, &shards, &pairs, &proposer).0;
-        let group = Group::new(rng.fork(), truth);
+        let drives = node_ids
+            .iter()
+            .map(|node| (*node, Drive::new(*node, rng.fork(), plan.sync_latency)))
+            .collect();
+        let down_nodes =
+            node_ids.iter().map(|node| (*node, DownNode { boot: 1, applied: 1 })).collect();
+        let placeholder = NodeBoot { node: NodeId(0), boot: 0 };
+        let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
+        let proposer = Arc::new(Proposer::new(placeholder));
+        let idle_journal = Arc::new(idle_journal);
+        let reference =
+            node::new_metadata_store(&idle_journal, placeholder, &shards, &pairs, &proposer).0;
+        let group = MetadataGroup::new(rng.fork(), reference);
         let world = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             start: Instant::now(),
             net: Mutex::new(net),
-            book: Mutex::new(Book::default()),
+            oracle: Mutex::new(Oracle::default()),
             group: Mutex::new(group),
-            idle,
+            idle_journal,
             drives: Mutex::new(drives),
             pair: Mutex::new(PAIR),
             nodes: Mutex::default(),
-            graves: Mutex::new(graves),
-            traps: Mutex::default(),
+            down_nodes: Mutex::new(down_nodes),
+            armed_faults: Mutex::default(),
             hangs_at: Mutex::default(),
-            calm: AtomicBool::new(false),
-            away: Mutex::default(),
+            faults_ended: AtomicBool::new(false),
+            absent: Mutex::default(),
             changed: watch::Sender::new(0),
-            trace: Mutex::new(plan.seed),
+            trace_digest: Mutex::new(plan.seed),
             verbose: std::env::var_os("SIM_TRACE").is_some(),
             failure: Mutex::default(),
             failed: watch::Sender::new(false),
             rng: Mutex::new(rng),
             plan,
         });
-        let first = Proposal { sender: nobody, first: 1, commands: world.first_commands() };
-        world.found(first.encode());
+        let first =
+            Proposal { sender: placeholder, first_seq: 1, commands: world.bootstrap_commands() };
+        world.bootstrap(first.encode());
         world
     }
 
-    /// What is so from the beginning: nodes, the journal, its queues.
-    fn first_commands(&self) -> Vec<bytes::Bytes> {
+    /// Returns the encoded commands that create the nodes, the journal and its queues.
+    fn bootstrap_commands(&self) -> Vec<bytes::Bytes> {
         let user =
             DefaultUser { name: "guest".into(), password_hash: String::new(), tags: Vec::new() };
         let node = |node: NodeId| {
@@ -145,21 +149,21 @@ impl World {
                 address: String::new(),
                 role: NodeRole::Full,
                 boot: 0,
-                starts: Vec::new(),
+                boot_nonces: Vec::new(),
                 zone: None,
             })
         };
-        let backup = if self.plan.later { 0 } else { PAIR[1].0 };
+        let backup = if self.plan.pair_later { 0 } else { PAIR[1].0 };
         let create = Command::ChangeJournal(JournalChange::Create {
-            name: NAME.into(),
-            uid: UID.into(),
+            name: JOURNAL_NAME.into(),
+            uid: JOURNAL_UID.into(),
             node: PAIR[0].0,
             backup,
             incarnation: 77,
         });
         let declare = |queue: u64| {
             let mut arguments = amq_protocol_types::FieldTable::default();
-            let journal = amq_protocol_types::AMQPValue::LongString(NAME.into());
+            let journal = amq_protocol_types::AMQPValue::LongString(JOURNAL_NAME.into());
             arguments.insert("x-journal".into(), journal);
             Command::DeclareQueue(DeclareQueue {
                 vhost: "/".into(),
@@ -172,74 +176,72 @@ impl World {
                 user: "guest".into(),
                 home: PAIR[0],
                 members: Vec::new(),
-                away: Vec::new(),
+                offline_members: Vec::new(),
             })
         };
         let commands = boot::commands("/", user)
             .into_iter()
-            .chain(self.all().into_iter().map(node))
+            .chain(self.node_ids().into_iter().map(node))
             .chain([create])
             .chain((0..self.plan.queues).map(declare));
         commands.map(|command| command.encode()).collect()
     }
 
-    /// One that was wiped keeps its name.
+    /// Returns the node's name, which is the same for all of its incarnations.
     pub(super) fn node_name(node: NodeId) -> String {
-        format!("node-{}", node.0 % WIPED)
+        format!("node-{}", node.0 % WIPED_ID_OFFSET)
     }
 
-    /// The pair, as it is now.
+    /// Returns the current node IDs of the pair.
     pub(super) fn pair(&self) -> [NodeId; 2] {
         *self.pair.lock()
     }
 
-    /// The drive of a node.
     pub(super) fn drive(&self, node: NodeId) -> Arc<Drive> {
         Arc::clone(&self.drives.lock()[&node])
     }
 
-    /// All of them.
     pub(super) fn drives(&self) -> Vec<Arc<Drive>> {
         self.drives.lock().values().map(Arc::clone).collect()
     }
 
-    /// Notes that something happened; the order and time of all of it are the run's trace.
-    pub(super) fn trace(&self, kind: u64, facts: &[u64]) {
-        let at = self.elapsed();
-        let mut trace = self.trace.lock();
-        for fact in [at, kind].iter().chain(facts) {
-            *trace = mix(*trace ^ fact).wrapping_add(*fact);
+    /// Mixes an event and its time into the digest that is used to check determinism.
+    pub(super) fn trace(&self, kind: u64, values: &[u64]) {
+        let now = self.elapsed();
+        let mut trace = self.trace_digest.lock();
+        for value in [now, kind].iter().chain(values) {
+            *trace = mix(*trace ^ value).wrapping_add(*value);
         }
         drop(trace);
         if self.verbose {
-            println!("{at:>6} {kind} {facts:?}");
+            println!("{now:>6} {kind} {values:?}");
         }
     }
 
-    pub(super) fn say(&self, what: impl FnOnce() -> String) {
+    pub(super) fn log(&self, message: impl FnOnce() -> String) {
         if self.verbose {
-            println!("{:>6} {}", self.elapsed(), what());
+            println!("{:>6} {}", self.elapsed(), message());
         }
     }
 
     pub(super) fn digest(&self) -> u64 {
-        *self.trace.lock()
+        *self.trace_digest.lock()
     }
 
-    /// Milliseconds since the beginning.
+    /// Returns the virtual milliseconds since the start of the run.
     pub(super) fn elapsed(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn touch(&self) {
+    pub(super) fn notify_changed(&self) {
         self.changed.send_modify(|changes| *changes += 1);
     }
 
-    /// Something is broken that must not be.
-    pub(super) fn fail(&self, how: String) {
-        self.say(|| how.clone());
-        let at = self.elapsed();
-        self.failure.lock().get_or_insert_with(|| format!("at {at} ms: {how}"));
+    /// Fails the run. Only the first failure is kept.
+    pub(super) fn fail(&self, reason: String) {
+        self.log(|| reason.clone());
+        let now = self.elapsed();
+        self.failure.lock().get_or_insert_with(|| format!("at {now} ms: {reason}"));
         self.failed.send_replace(true);
     }
 
@@ -247,24 +249,26 @@ impl World {
         self.failure.lock().clone()
     }
 
-    /// The queues of the journal.
+    /// Returns the journal's queues.
     pub(super) fn queues(&self) -> Vec<QueueId> {
-        let state = self.group.lock().truth.state();
-        state.queues_of_journal(NAME).map(|queue| queue.id).collect()
+        let state = self.group.lock().reference.state();
+        state.queues_in_journal(JOURNAL_NAME).map(|queue| queue.id).collect()
     }
 
-    pub(super) fn all(&self) -> Vec<NodeId> {
+    pub(super) fn node_ids(&self) -> Vec<NodeId> {
         self.drives.lock().keys().copied().collect()
     }
 
-    /// Who votes in the metadata group, and who only follows.
-    pub(super) fn voters_and_others(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+    /// Returns the voters and learners of the metadata group.
+    pub(super) fn voters_and_learners(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let pair = self.pair();
-        self.all().into_iter().partition(|node| !self.plan.apart || !pair.contains(node))
+        self.node_ids()
+            .into_iter()
+            .partition(|node| !self.plan.dedicated_metadata_nodes || !pair.contains(node))
     }
 
-    /// Nodes that are there, in order.
-    pub(super) fn alive(&self) -> Vec<Arc<Node>> {
+    /// Returns the nodes that are up, ordered by ID.
+    pub(super) fn live_nodes(&self) -> Vec<Arc<Node>> {
         self.nodes.lock().values().cloned().collect()
     }
 
@@ -272,104 +276,111 @@ impl World {
         self.nodes.lock().get(&id).cloned()
     }
 
-    pub(super) fn is_alive(&self, me: Sender) -> bool {
-        self.nodes.lock().get(&me.node).is_some_and(|node| node.me == me)
+    pub(super) fn is_alive(&self, local: NodeBoot) -> bool {
+        self.nodes.lock().get(&local.node).is_some_and(|node| node.local == local)
     }
 
     /// Starts a node that is down.
     pub(super) fn boot(self: &Arc<Self>, id: NodeId) {
-        if *self.away.lock() == Some(id) {
+        if *self.absent.lock() == Some(id) {
             return;
         }
-        let Some(Grave { boot, applied }) = self.graves.lock().remove(&id) else { return };
+        let Some(DownNode { boot, applied }) = self.down_nodes.lock().remove(&id) else { return };
         self.trace(1, &[id.0, boot]);
-        self.say(|| format!("node {id} starts"));
+        self.log(|| format!("node {id} starts"));
         let drive = self.drive(id);
-        drive.disk.heal();
-        let node = Node::start(self, Sender { node: id, boot }, drive, applied);
+        drive.disk.clear_faults();
+        let node = Node::start(self, NodeBoot { node: id, boot }, drive, applied);
         self.nodes.lock().insert(id, node);
-        self.touch();
+        self.notify_changed();
     }
 
-    /// A node ends.
-    pub(super) fn end_node(&self, id: NodeId, how: Death) {
+    /// Crashes a node. Does nothing if the node is already down.
+    pub(super) fn crash_node(&self, id: NodeId, kind: CrashKind) {
         let Some(node) = self.nodes.lock().remove(&id) else { return };
-        self.trace(2, &[id.0, u64::from(how == Death::Power)]);
-        self.say(|| format!("node {id} is over: {how:?}"));
-        node.owner.kill();
+        self.trace(2, &[id.0, u64::from(kind == CrashKind::PowerLoss)]);
+        self.log(|| format!("node {id} crashed: {kind:?}"));
+        node.process.kill();
         node.dead.send_replace(true);
-        self.on_death(node.me);
+        self.on_node_crash(node.local);
         let drive = self.drive(id);
         let disk = &drive.disk;
-        match how {
-            Death::Kill => disk.kill(),
-            Death::Power => disk.crash(),
+        match kind {
+            CrashKind::Kill => disk.kill(),
+            CrashKind::PowerLoss => disk.crash(),
         }
-        disk.heal();
-        // It may have known that more was committed than it remembers.
+        disk.clear_faults();
+        // The persisted commit index may lag behind the entries that the node had applied.
         let lag = self.rng.lock().below(4);
-        let grave =
-            Grave { boot: node.me.boot + 1, applied: node.applied().saturating_sub(lag).max(1) };
-        self.graves.lock().insert(id, grave);
-        self.touch();
+        let down_node = DownNode {
+            boot: node.local.boot + 1,
+            applied: node.applied().saturating_sub(lag).max(1),
+        };
+        self.down_nodes.lock().insert(id, down_node);
+        self.notify_changed();
     }
 
-    /// A node of the pair that is down gets an empty disk, and is another node of the same name from
-    /// then on. Not if nobody else has what was confirmed: then no rule helps.
+    /// Restarts a crashed node of the pair with an empty disk, a new ID and the same name. Does
+    /// nothing if the node has the only copy of confirmed messages, a loss that no protocol
+    /// survives.
     pub(super) fn wipe(self: &Arc<Self>, id: NodeId) {
-        let mut graves = self.graves.lock();
+        let mut down_nodes = self.down_nodes.lock();
         let Some(slot) = self.pair().iter().position(|node| *node == id) else { return };
-        if !graves.contains_key(&id)
-            || self.calm.load(Ordering::Relaxed)
-            || *self.away.lock() == Some(id)
-            || !self.is_spare(id)
+        if !down_nodes.contains_key(&id)
+            || self.faults_ended.load(Ordering::Relaxed)
+            || *self.absent.lock() == Some(id)
+            || !self.can_wipe(id)
         {
             return;
         }
-        let new = NodeId(id.0 + WIPED);
-        self.say(|| format!("node {id} was wiped, and is {new} now"));
-        self.trace(4, &[id.0, new.0]);
-        graves.remove(&id);
-        graves.insert(new, Grave { boot: 1, applied: 1 });
-        drop(graves);
-        let (drive, mut links) = {
+        let new_id = NodeId(id.0 + WIPED_ID_OFFSET);
+        self.log(|| format!("node {id} was wiped and is now node {new_id}"));
+        self.trace(4, &[id.0, new_id.0]);
+        down_nodes.remove(&id);
+        down_nodes.insert(new_id, DownNode { boot: 1, applied: 1 });
+        drop(down_nodes);
+        let (drive, mut link_rng) = {
             let mut rng = self.rng.lock();
-            (Drive::new(new, rng.fork(), self.plan.disk), rng.fork())
+            (Drive::new(new_id, rng.fork(), self.plan.sync_latency), rng.fork())
         };
         {
             let mut drives = self.drives.lock();
             drives.remove(&id);
-            drives.insert(new, drive);
+            drives.insert(new_id, drive);
         }
-        self.pair.lock()[slot] = new;
-        self.book.lock().wiped(id);
-        let (voters, others) = self.voters_and_others();
-        for node in self.alive() {
-            node.members_changed(voters.clone(), others.clone());
+        self.pair.lock()[slot] = new_id;
+        self.oracle.lock().on_wiped(id);
+        let (voters, learners) = self.voters_and_learners();
+        for node in self.live_nodes() {
+            node.on_members_changed(voters.clone(), learners.clone());
         }
-        for other in self.all().into_iter().filter(|other| *other != new) {
-            let (one, other) = (new.min(other), new.max(other));
-            tokio::spawn(Arc::clone(self).keep(one, other, links.fork()));
+        for other in self.node_ids().into_iter().filter(|other| *other != new_id) {
+            let (low, high) = (new_id.min(other), new_id.max(other));
+            tokio::spawn(Arc::clone(self).run_link(low, high, link_rng.fork()));
         }
-        self.boot(new);
+        self.boot(new_id);
     }
 
-    /// Whether everything goes on without what a node has on its disk.
-    fn is_spare(&self, id: NodeId) -> bool {
+    /// Returns whether the journal can survive the loss of the node's disk.
+    fn can_wipe(&self, id: NodeId) -> bool {
         let group = self.group.lock();
-        // What it has asked for is done or will never be.
+        // None of the node's proposals may still be in flight.
         let is_quiet = !group.has_pending();
-        let state = group.truth.state();
+        let state = group.reference.state();
         drop(group);
-        let Some(journal) = state.journal(NAME) else { return false };
-        let nothing_yet = journal.term == 0
-            && state.coordinated(UID).register.is_some_and(|register| register.value <= 0);
-        let had_nothing = !journal.paired && journal.node != id;
-        is_quiet && (nothing_yet || had_nothing || self.book.lock().can_spare(id))
+        let Some(journal) = state.journal(JOURNAL_NAME) else { return false };
+        let never_activated = journal.term == 0
+            && state
+                .coordination_view(JOURNAL_UID)
+                .register
+                .is_some_and(|register| register.value <= 0);
+        let has_no_copy = !journal.paired && journal.node != id;
+        is_quiet
+            && (never_activated || has_no_copy || self.oracle.lock().has_other_eligible_copy(id))
     }
 
     /// Restarts a node whose disk has failed, as its operator would.
-    pub(super) async fn mind(self: Arc<Self>, node: Arc<Node>) {
+    pub(super) async fn supervise(self: Arc<Self>, node: Arc<Node>) {
         let mut failed = node.failed.subscribe();
         let mut dead = node.dead.subscribe();
         let reason = tokio::select! {
@@ -380,23 +391,23 @@ impl World {
             }
         };
         if reason.contains("panicked") {
-            return self.fail(format!("on node {}: {reason}", node.me.node));
+            return self.fail(format!("on node {}: {reason}", node.local.node));
         }
-        if !self.is_alive(node.me) {
+        if !self.is_alive(node.local) {
             return;
         }
-        self.say(|| format!("node {} fails: {reason}", node.me.node));
-        self.end_node(node.me.node, Death::Kill);
-        let time = self.rng.lock().millis(100, 2_000);
-        tokio::time::sleep(time).await;
-        self.boot(node.me.node);
+        self.log(|| format!("node {} fails: {reason}", node.local.node));
+        self.crash_node(node.local.node, CrashKind::Kill);
+        let delay = self.rng.lock().millis(100, 2_000);
+        tokio::time::sleep(delay).await;
+        self.boot(node.local.node);
     }
 
-    /// Lets go of everything, so that nothing refers to itself.
-    pub(super) fn end(&self) {
+    /// Kills and drops all nodes to break reference cycles.
+    pub(super) fn shutdown(&self) {
         let nodes = std::mem::take(&mut *self.nodes.lock());
         for node in nodes.into_values() {
-            node.owner.kill();
+            node.process.kill();
             node.dead.send_replace(true);
         }
     }

@@ -1,4 +1,4 @@
-//! What a client makes of what leaders tell it, and of leaders that are lost.
+//! Tests of the queue client's handling of responses and leader changes.
 
 use std::sync::Arc;
 
@@ -7,93 +7,100 @@ use model::message::Message;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::origin::InFlight;
-use crate::outlet::Outlet;
-use crate::replicated::order::Published;
-use crate::shard::command::{Counts, OnlyIf};
+use crate::connection_handle::InFlightBytes;
+use crate::event_sink::EventSink;
+use crate::replicated::command::PublishedMessage;
+use crate::shard::command::{DeleteConditions, QueueCounts};
 
-const ME: Sender = Sender { node: NodeId(1), boot: 1 };
+const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const LEADER: Leader = Leader { node: NodeId(2), term: 3 };
-const NEXT: Leader = Leader { node: NodeId(3), term: 4 };
+const NEXT_LEADER: Leader = Leader { node: NodeId(3), term: 4 };
 const NOW: Timestamp = Timestamp(7);
 const CONSUMER: ConsumerId = ConsumerId(5);
 
-fn notice(upto: u64, items: Vec<Item>) -> Notice {
+fn response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
     let queue = QueueId(9);
-    Notice { queue, term: LEADER.term, boot: 1, first: 1, upto, expected: 0, items }
+    QueueResponse { queue, term: LEADER.term, boot: 1, first: 1, up_to, expected: 0, events }
 }
 
-fn next(upto: u64, items: Vec<Item>) -> Notice {
-    Notice { term: NEXT.term, ..notice(upto, items) }
+fn next_leader_response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
+    QueueResponse { term: NEXT_LEADER.term, ..response(up_to, events) }
 }
 
-/// A client with a connection, which hears of what the client posts to it.
-struct Rig {
-    client: Client,
+/// A client and the mailbox of one connection.
+struct Fixture {
+    client: QueueClient,
     outboxes: Outboxes,
-    origin: Arc<Origin>,
+    origin: Arc<ConnectionHandle>,
     mailbox: Mailbox,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
         let mailbox = Mailbox::new();
-        let origin = Arc::new(Origin {
+        let origin = Arc::new(ConnectionHandle {
             id: ConnectionId(1),
-            outlet: Outlet::new(mailbox.clone()),
+            sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
-            in_flight: InFlight::default(),
+            in_flight: InFlightBytes::default(),
         });
-        let mut client = Client::new(QueueId(9), ME);
-        client.follow(NOW, Some(LEADER));
+        let mut client = QueueClient::new(QueueId(9), LOCAL);
+        client.set_leader(NOW, Some(LEADER));
         Self { client, outboxes: Outboxes::default(), origin, mailbox }
     }
 
-    /// One whose `basic.get`, the second of its orders, is on its way.
-    fn getting() -> (Self, oneshot::Receiver<Got>) {
-        let mut rig = Self::new();
-        let (to, got) = oneshot::channel();
-        let get = Order::get(ConnectionId(1), Acks::Node, u64::MAX);
-        rig.client.order(
+    /// Creates a fixture with a `basic.get` in flight as command 2.
+    fn with_pending_get() -> (Self, oneshot::Receiver<GetResult>) {
+        let mut fixture = Self::new();
+        let (reply_to, get_result) = oneshot::channel();
+        let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+        fixture.client.submit(
             NOW,
             get,
-            Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+            Waiter::Get {
+                connection: ConnectionId(1),
+                acks: AckMode::Node,
+                max_bytes: u64::MAX,
+                reply_to,
+            },
         );
-        assert!(rig.client.batch().is_some());
-        (rig, got)
+        assert!(fixture.client.next_batch().is_some());
+        (fixture, get_result)
     }
 
-    /// One with a consumer.
-    fn consuming(acks: Acks) -> Self {
-        let mut rig = Self::new();
-        rig.client.seat(
-            &mut rig.outboxes,
+    fn with_consumer(acks: AckMode) -> Self {
+        let mut fixture = Self::new();
+        fixture.client.add_consumer(
+            &mut fixture.outboxes,
             CONSUMER,
-            &rig.origin,
+            &fixture.origin,
             1,
             acks,
             StandingCredit::default(),
         );
-        rig.client.order(NOW, Order::Count, Asker::Nobody);
-        rig
+        fixture.client.submit(NOW, QueueCommand::Count, Waiter::None);
+        fixture
     }
 
-    fn tell(&mut self, notice: Notice) {
-        self.client.notice(NOW, &mut self.outboxes, notice);
+    fn receive(&mut self, response: QueueResponse) {
+        self.client.on_response(NOW, &mut self.outboxes, response);
     }
 
     fn settle(&mut self, seqs: std::ops::RangeInclusive<u64>) {
-        let runs =
-            vec![Run { holder: Some(CONSUMER), first: Seq(*seqs.start()), last: Seq(*seqs.end()) }];
+        let ranges = vec![SeqRange {
+            holder: Some(CONSUMER),
+            first: Seq(*seqs.start()),
+            last: Seq(*seqs.end()),
+        }];
         let outcome = Settlement::Client(Outcome::Accept);
-        self.client.order(NOW, Order::Settle { runs, outcome }, Asker::Nobody);
+        self.client.submit(NOW, QueueCommand::Settle { ranges, outcome }, Waiter::None);
     }
 
-    /// The names of messages that the session has got since it was last asked.
+    /// Sequence numbers delivered to the session since the last call.
     async fn delivered(&mut self) -> Vec<u64> {
         self.outboxes.flush();
         self.mailbox.post_one(Event::Unblocked);
-        let events = self.mailbox.next().await;
+        let events = self.mailbox.recv().await;
         let seq = |event: &Event| match event {
             Event::Deliver(delivery) => Some(delivery.seq.0),
             _ => None,
@@ -101,428 +108,515 @@ impl Rig {
         events.iter().filter_map(seq).collect()
     }
 
-    /// A publish that is to be confirmed under this number.
+    /// Submits a publish with this confirm number.
     fn publish(&mut self, number: u64) {
         let message = Message::from_parts("", "key", &[0, 0], b"body");
-        let order =
-            Order::Publish(Published { persistent: true, priority: None, ttl: None, message });
-        let done = Done::Confirm { channel: 1, number };
+        let command = QueueCommand::Publish(PublishedMessage {
+            persistent: true,
+            priority: None,
+            ttl: None,
+            message,
+        });
+        let confirm = ConfirmTarget::Confirm { channel: 1, number };
         let origin = Some(Arc::clone(&self.origin));
-        self.client.order(NOW, order, Asker::Publisher { origin, bytes: 0, done });
+        self.client.submit(NOW, command, Waiter::Publisher { origin, bytes: 0, confirm });
     }
 
-    /// The publishes that were answered since this was last asked, in order, and how.
+    /// Confirms received since the last call, as `(number, accepted)`.
     async fn confirmed(&mut self) -> Vec<(u64, bool)> {
         self.mailbox.post_one(Event::Unblocked);
-        let events = self.mailbox.next().await;
-        let answer = |event: &Event| match event {
+        let events = self.mailbox.recv().await;
+        let confirm = |event: &Event| match event {
             Event::Confirmed { number, accepted, .. } => Some((*number, *accepted)),
             _ => None,
         };
-        events.iter().filter_map(answer).collect()
+        events.iter().filter_map(confirm).collect()
     }
 
-    /// The last order, and its number.
-    fn last(&self) -> (u64, String) {
-        let last = self.client.courier.waiting().last().expect("something waits");
-        (self.client.courier.next() - 1, format!("{:?}", last.order))
+    /// The number and `Debug` output of the last pending command.
+    fn last_command(&self) -> (u64, String) {
+        let last = self.client.resend_buffer.pending().last().expect("a command is pending");
+        (self.client.resend_buffer.next_number() - 1, format!("{:?}", last.command))
     }
 }
 
-fn deliver(seq: u64, again: bool) -> Item {
+fn deliver(seq: u64, resent: bool) -> QueueEvent {
     let message = Message::from_parts("", "key", &[0, 0], b"body");
-    Item::Deliver { consumer: CONSUMER, seq: Seq(seq), redelivered: false, again, message }
+    QueueEvent::Deliver { consumer: CONSUMER, seq: Seq(seq), redelivered: false, resent, message }
 }
 
 #[test]
-fn an_answer_may_overtake_the_word_that_its_order_was_performed() {
-    let (mut rig, mut got) = Rig::getting();
-    rig.tell(notice(0, vec![Item::Reply { number: 2, reply: Reply::Empty }]));
-    assert!(matches!(got.try_recv(), Ok(Got::Empty)), "who answers has performed it");
-    rig.tell(notice(2, Vec::new()));
-    assert_eq!(rig.client.courier.len(), 0);
+fn reply_may_precede_applied_range() {
+    let (mut fixture, mut get_result) = Fixture::with_pending_get();
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 2, reply: Reply::Empty }]));
+    assert!(
+        matches!(get_result.try_recv(), Ok(GetResult::Empty)),
+        "a reply implies that the command was applied"
+    );
+    fixture.receive(response(2, Vec::new()));
+    assert_eq!(fixture.client.resend_buffer.len(), 0);
 }
 
-/// The word that orders are performed waits for the disk if a publish is among them: those who read do
-/// not, and nothing of theirs is done twice when somebody else leads.
+/// The applied range waits for publishes to reach the disk, but replies do not. Requests answered
+/// early must not be repeated by the next leader.
 #[tokio::test]
-async fn who_reads_does_not_wait_for_a_publish_that_has_no_room() {
-    let mut rig = Rig::new();
-    rig.publish(1);
-    let (to, mut got) = oneshot::channel();
-    let get = Order::get(ConnectionId(1), Acks::Node, u64::MAX);
-    rig.client.order(
+async fn requests_do_not_wait_for_publish_blocked_on_disk() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    let (reply_to, mut get_result) = oneshot::channel();
+    let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+    fixture.client.submit(
         NOW,
         get,
-        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
     );
-    let (to, mut purged) = oneshot::channel();
-    rig.client.order(NOW, Order::Purge, Asker::Purge(to));
-    assert!(rig.client.batch().is_some());
-    // Hello and the publish are before them.
-    rig.tell(notice(0, vec![Item::Reply { number: 4, reply: Reply::Purged(3) }]));
-    rig.tell(notice(0, vec![Item::Reply { number: 3, reply: Reply::Empty }]));
-    assert!(matches!(got.try_recv(), Ok(Got::Empty)));
+    let (reply_to, mut purged) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::Purge(reply_to));
+    assert!(fixture.client.next_batch().is_some());
+    // Commands 1 and 2 are `Hello` and the publish.
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 4, reply: Reply::Purged(3) }]));
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 3, reply: Reply::Empty }]));
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::Empty)));
     assert!(matches!(purged.try_recv(), Ok(Some(3))));
-    // Nobody can answer a publish like that.
-    rig.tell(notice(0, vec![Item::Reply { number: 2, reply: Reply::Empty }]));
-    assert_eq!(rig.confirmed().await, []);
-    rig.client.follow(NOW, Some(NEXT));
-    let orders = rig.client.courier.waiting().map(|pending| format!("{:?}", pending.order));
-    let orders: Vec<_> = orders.collect();
-    assert_eq!(orders[2..], ["Nothing", "Nothing", "Attach { consumers: [], reached: [] }"]);
-    rig.tell(next(5, Vec::new()));
-    assert_eq!(rig.confirmed().await, [(1, true)]);
+    // A reply cannot confirm a publish.
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 2, reply: Reply::Empty }]));
+    assert_eq!(fixture.confirmed().await, []);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let commands =
+        fixture.client.resend_buffer.pending().map(|pending| format!("{:?}", pending.command));
+    let commands: Vec<_> = commands.collect();
+    assert_eq!(commands[2..], ["Noop", "Noop", "Attach { consumers: [], received: [] }"]);
+    fixture.receive(next_leader_response(5, Vec::new()));
+    assert_eq!(fixture.confirmed().await, [(1, true)]);
 }
 
-/// While whoever keeps the queue has no room publishes wait for it, and then as long as usual.
+/// The timeout starts again once the home node has free space.
 #[tokio::test]
-async fn publishes_that_wait_for_room_are_not_refused() {
-    let mut rig = Rig::new();
-    rig.publish(1);
+async fn publishes_do_not_expire_while_disk_is_full() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
     let full_until = Timestamp(NOW.0 + 100_000);
-    rig.client.excuse(full_until);
-    assert_eq!(rig.client.oldest_publish(), Some(full_until));
-    assert_eq!(rig.client.refuse_older(full_until), 0);
-    assert_eq!(rig.client.refuse_older(Timestamp(full_until.0 + 1)), 1);
-    assert_eq!(rig.confirmed().await, [(1, false)]);
+    fixture.client.on_home_disk_full(full_until);
+    assert_eq!(fixture.client.oldest_publish(), Some(full_until));
+    assert_eq!(fixture.client.expire_publishes(full_until), 0);
+    assert_eq!(fixture.client.expire_publishes(Timestamp(full_until.0 + 1)), 1);
+    assert_eq!(fixture.confirmed().await, [(1, false)]);
 }
 
-/// Who has won an election is heard of before it is ready, and drops what comes until it is.
+/// An election winner is known before it is ready, and drops commands until then.
 #[test]
-fn what_was_sent_to_a_leader_on_hearsay_is_sent_again_when_it_says_itself_that_it_leads() {
+fn commands_sent_to_hinted_leader_are_resent_on_announcement() {
     let at = |ms: u64| Timestamp(NOW.0 + ms);
-    let (mut rig, _got) = Rig::getting();
-    rig.client.follow(at(0), None);
-    rig.client.hint(at(20_000), Some(NEXT));
-    rig.client.hint(at(20_900), Some(NEXT));
-    // It waited for long, but that somebody leads is news: it will say so itself.
-    rig.client.tick(at(20_999));
-    assert_eq!(rig.client.leader(), None);
-    rig.client.tick(at(21_000));
-    assert_eq!(rig.client.leader(), Some(NEXT));
-    let sent = rig.client.batch().expect("it is tried");
-    assert_eq!(sent.0, NEXT);
-    assert_eq!(rig.client.batch(), None);
-    rig.client.follow(at(21_300), Some(NEXT));
-    assert_eq!(rig.client.batch(), Some(sent), "now it is heard");
-    rig.client.follow(at(21_400), Some(NEXT));
-    assert_eq!(rig.client.batch(), None, "once is enough");
-    // One that has answered was ready.
-    rig.client.follow(at(21_500), None);
-    rig.client.tick(at(21_500 + TAKE_HINT));
-    assert!(rig.client.batch().is_some());
-    rig.tell(next(1, Vec::new()));
-    rig.client.follow(at(22_600), Some(NEXT));
-    assert_eq!(rig.client.batch(), None);
+    let (mut fixture, _got) = Fixture::with_pending_get();
+    fixture.client.set_leader(at(0), None);
+    fixture.client.set_leader_hint(at(20_000), Some(NEXT_LEADER));
+    fixture.client.set_leader_hint(at(20_900), Some(NEXT_LEADER));
+    // The delay counts from the hint, however long the command has waited.
+    fixture.client.tick(at(20_999));
+    assert_eq!(fixture.client.leader(), None);
+    fixture.client.tick(at(21_000));
+    assert_eq!(fixture.client.leader(), Some(NEXT_LEADER));
+    let sent = fixture.client.next_batch().expect("a batch is sent to the hinted leader");
+    assert_eq!(sent.0, NEXT_LEADER);
+    assert_eq!(fixture.client.next_batch(), None);
+    fixture.client.set_leader(at(21_300), Some(NEXT_LEADER));
+    assert_eq!(fixture.client.next_batch(), Some(sent), "resent after the announcement");
+    fixture.client.set_leader(at(21_400), Some(NEXT_LEADER));
+    assert_eq!(fixture.client.next_batch(), None, "resent only once");
+    // A response proves that the leader was ready, so nothing is resent.
+    fixture.client.set_leader(at(21_500), None);
+    fixture.client.tick(at(21_500 + LEADER_HINT_DELAY_MS));
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(next_leader_response(1, Vec::new()));
+    fixture.client.set_leader(at(22_600), Some(NEXT_LEADER));
+    assert_eq!(fixture.client.next_batch(), None);
 }
 
-/// It would take a message that nobody gets.
+/// A retry would fetch a message that no client receives.
 #[test]
-fn a_get_that_nobody_waits_for_is_not_asked_for_again() {
-    let (mut rig, got) = Rig::getting();
-    rig.tell(notice(2, Vec::new()));
-    drop(got);
-    rig.client.follow(NOW, Some(NEXT));
-    rig.tell(next(3, vec![Item::Attaching { number: 3 }, Item::Attached { number: 3 }]));
-    assert_eq!(rig.client.courier.len(), 0);
+fn abandoned_get_is_not_retried() {
+    let (mut fixture, get_result) = Fixture::with_pending_get();
+    fixture.receive(response(2, Vec::new()));
+    drop(get_result);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.receive(next_leader_response(
+        3,
+        vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
+    ));
+    assert_eq!(fixture.client.resend_buffer.len(), 0);
 }
 
-/// The queue may be full of others.
+/// Replying "empty" would be wrong, because the queue may have other messages.
 #[test]
-fn a_get_whose_message_went_with_its_leader_is_asked_for_again() {
-    let (mut rig, mut got) = Rig::getting();
-    rig.tell(notice(2, Vec::new()));
-    rig.client.follow(NOW, Some(NEXT));
-    rig.tell(next(3, vec![Item::Attaching { number: 3 }, Item::Attached { number: 3 }]));
-    assert!(got.try_recv().is_err());
-    assert!(rig.last().1.starts_with("Get"));
-    rig.tell(next(4, vec![Item::Reply { number: 4, reply: Reply::Lost }]));
-    assert!(got.try_recv().is_err());
-    assert_eq!(rig.last().0, 5);
-    rig.tell(next(5, vec![Item::Reply { number: 5, reply: Reply::Empty }]));
-    assert!(matches!(got.try_recv(), Ok(Got::Empty)));
+fn get_is_retried_after_lost_reply() {
+    let (mut fixture, mut get_result) = Fixture::with_pending_get();
+    fixture.receive(response(2, Vec::new()));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.receive(next_leader_response(
+        3,
+        vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
+    ));
+    assert!(get_result.try_recv().is_err());
+    assert!(fixture.last_command().1.starts_with("Get"));
+    fixture.receive(next_leader_response(
+        4,
+        vec![QueueEvent::Reply { number: 4, reply: Reply::Lost }],
+    ));
+    assert!(get_result.try_recv().is_err());
+    assert_eq!(fixture.last_command().0, 5);
+    fixture.receive(next_leader_response(
+        5,
+        vec![QueueEvent::Reply { number: 5, reply: Reply::Empty }],
+    ));
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::Empty)));
 }
 
-/// Its session would wait for what it has granted for ever, and grant nothing more.
+/// Otherwise the session would wait for the grant forever and issue no new ones.
 #[tokio::test]
-async fn what_a_consumer_was_granted_comes_back_if_nobody_says_what_became_of_it() {
-    let mut rig = Rig::consuming(Acks::Client);
-    let grant = |count| Order::Grant { consumer: CONSUMER, count };
-    rig.client.order(NOW, grant(5), Asker::Nobody);
-    rig.tell(notice(3, vec![deliver(1, false)]));
-    rig.client.follow(NOW, Some(NEXT));
-    let (number, _) = rig.last();
-    rig.client.order(NOW, grant(7), Asker::Nobody);
-    let again = vec![Item::Attaching { number }, deliver(2, true), Item::Attached { number }];
-    rig.tell(next(number, again));
-    rig.outboxes.flush();
-    rig.mailbox.post_one(Event::Unblocked);
-    let unused = rig.mailbox.next().await.into_iter().find_map(|event| match event {
+async fn lost_grants_are_returned_after_attach() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    let grant = |count| QueueCommand::Grant { consumer: CONSUMER, count };
+    fixture.client.submit(NOW, grant(5), Waiter::None);
+    fixture.receive(response(3, vec![deliver(1, false)]));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture.client.submit(NOW, grant(7), Waiter::None);
+    let resent =
+        vec![QueueEvent::Attaching { number }, deliver(2, true), QueueEvent::Attached { number }];
+    fixture.receive(next_leader_response(number, resent));
+    fixture.outboxes.flush();
+    fixture.mailbox.post_one(Event::Unblocked);
+    let unused = fixture.mailbox.recv().await.into_iter().find_map(|event| match event {
         Event::GrantUnused { count, .. } => Some(count),
         _ => None,
     });
-    assert_eq!(unused, Some(3), "two of five were used, and seven are on their way");
+    assert_eq!(unused, Some(3), "two of five were used, and seven are in flight");
 }
 
-/// It may have been refused, and then the queue must stay.
+/// The delete may have been refused, in which case the queue must remain.
 #[test]
-fn a_deletion_whose_answer_is_lost_is_asked_for_again() {
-    let mut rig = Rig::new();
-    let (to, mut deleted) = oneshot::channel();
-    let only = OnlyIf { empty: true, ..OnlyIf::default() };
-    rig.client.order(NOW, Order::Delete(only), Asker::Delete(only, to));
-    rig.tell(notice(2, Vec::new()));
-    rig.client.follow(NOW, Some(NEXT));
-    rig.tell(next(3, vec![Item::Attaching { number: 3 }, Item::Attached { number: 3 }]));
+fn delete_is_retried_after_lost_reply() {
+    let mut fixture = Fixture::new();
+    let (reply_to, mut deleted) = oneshot::channel();
+    let conditions = DeleteConditions { empty: true, ..DeleteConditions::default() };
+    fixture.client.submit(
+        NOW,
+        QueueCommand::Delete(conditions),
+        Waiter::Delete(conditions, reply_to),
+    );
+    fixture.receive(response(2, Vec::new()));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.receive(next_leader_response(
+        3,
+        vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
+    ));
     assert!(deleted.try_recv().is_err());
-    assert_eq!(rig.last(), (4, format!("Delete({only:?})")));
-    let reply = Reply::Deleted(Deleted::NotEmpty);
-    rig.tell(next(4, vec![Item::Reply { number: 4, reply }]));
-    assert_eq!(deleted.try_recv(), Ok(Deleted::NotEmpty));
+    assert_eq!(fixture.last_command(), (4, format!("Delete({conditions:?})")));
+    let reply = Reply::Deleted(DeleteResult::NotEmpty);
+    fixture.receive(next_leader_response(4, vec![QueueEvent::Reply { number: 4, reply }]));
+    assert_eq!(deleted.try_recv(), Ok(DeleteResult::NotEmpty));
 }
 
-/// Some of them may have been refused by the leader that is lost, which the next one says when they
-/// come again.
+/// The previous leader may have refused some of them. The next leader reports that when they are
+/// resent.
 #[tokio::test]
-async fn publishes_are_not_confirmed_by_the_answer_to_later_ones() {
-    let mut rig = Rig::new();
-    rig.publish(1);
-    rig.publish(2);
-    assert!(rig.client.batch().is_some());
-    rig.client.follow(NOW, Some(NEXT));
-    assert!(rig.client.batch().is_some());
-    // What the former leader had proposed last is performed by now.
-    rig.tell(Notice { first: 3, ..next(3, Vec::new()) });
-    assert_eq!(rig.confirmed().await, []);
-    assert!(rig.client.batch().is_some(), "everything is sent again");
-    rig.tell(next(3, vec![Item::Refused { number: 2 }]));
-    assert_eq!(rig.confirmed().await, [(1, false), (2, true)]);
+async fn response_to_later_commands_does_not_confirm_publishes() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    fixture.publish(2);
+    assert!(fixture.client.next_batch().is_some());
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    assert!(fixture.client.next_batch().is_some());
+    // The previous leader's last proposal is applied.
+    fixture.receive(QueueResponse { first: 3, ..next_leader_response(3, Vec::new()) });
+    assert_eq!(fixture.confirmed().await, []);
+    assert!(fixture.client.next_batch().is_some(), "everything is sent again");
+    fixture.receive(next_leader_response(3, vec![QueueEvent::Refused { number: 2 }]));
+    assert_eq!(fixture.confirmed().await, [(1, false), (2, true)]);
 }
 
 #[test]
-fn a_subscription_and_a_count_whose_answers_are_lost_are_answered() {
-    let mut rig = Rig::consuming(Acks::Client);
-    let (to, mut consumed) = oneshot::channel();
-    rig.client.order(NOW, Order::Nothing, Asker::Consume(CONSUMER, to));
-    let (to, mut counted) = oneshot::channel();
-    rig.client.order(NOW, Order::Count, Asker::Count(to));
-    rig.tell(notice(4, Vec::new()));
-    rig.client.follow(NOW, Some(NEXT));
-    let (number, _) = rig.last();
-    rig.tell(next(number, vec![Item::Attaching { number }, Item::Attached { number }]));
-    assert!(matches!(consumed.try_recv(), Ok(Consumed::Done)));
+fn consume_and_count_complete_after_lost_replies() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    let (reply_to, mut consumed) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Noop, Waiter::Consume(CONSUMER, reply_to));
+    let (reply_to, mut counted) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Count, Waiter::Count(reply_to));
+    fixture.receive(response(4, Vec::new()));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture.receive(next_leader_response(
+        number,
+        vec![QueueEvent::Attaching { number }, QueueEvent::Attached { number }],
+    ));
+    assert!(matches!(consumed.try_recv(), Ok(ConsumeResult::Subscribed)));
     assert!(counted.try_recv().is_err());
-    let (number, order) = rig.last();
-    assert_eq!(order, "Count", "it is asked once more");
-    let reply = Reply::Counted(Counts { ready: 3, consumers: 1 });
-    rig.tell(next(number, vec![Item::Reply { number, reply }]));
+    let (number, command) = fixture.last_command();
+    assert_eq!(command, "Count", "the count is retried");
+    let reply = Reply::Counted(QueueCounts { ready: 3, consumers: 1 });
+    fixture.receive(next_leader_response(number, vec![QueueEvent::Reply { number, reply }]));
     assert_eq!(counted.try_recv().ok().flatten().map(|counts| counts.ready), Some(3));
 }
 
 #[tokio::test]
-async fn what_comes_before_the_leader_has_begun_to_repeat_leaves_gaps_and_is_passed_over() {
-    let mut rig = Rig::consuming(Acks::Client);
-    rig.tell(notice(0, vec![deliver(1, false), deliver(2, false)]));
-    assert_eq!(rig.delivered().await, [1, 2]);
-    // The connection to the leader breaks and is made anew; 3 was under way.
-    rig.client.follow(NOW, None);
-    rig.tell(notice(0, vec![deliver(3, false)]));
-    rig.client.follow(NOW, Some(LEADER));
-    rig.tell(notice(0, vec![deliver(4, false)]));
-    assert_eq!(rig.delivered().await, [0; 0], "3 would come after 4");
-    let (number, _) = rig.last();
-    let again = (1..=4).map(|seq| deliver(seq, true));
-    rig.tell(notice(0, [Item::Attaching { number }].into_iter().chain(again).collect()));
-    rig.tell(notice(0, vec![Item::Attached { number }, deliver(5, false)]));
-    assert_eq!(rig.delivered().await, [3, 4, 5]);
+async fn deliveries_before_attach_are_skipped() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(0, vec![deliver(1, false), deliver(2, false)]));
+    assert_eq!(fixture.delivered().await, [1, 2]);
+    // The link to the leader reconnects while message 3 is in transit.
+    fixture.client.set_leader(NOW, None);
+    fixture.receive(response(0, vec![deliver(3, false)]));
+    fixture.client.set_leader(NOW, Some(LEADER));
+    fixture.receive(response(0, vec![deliver(4, false)]));
+    assert_eq!(fixture.delivered().await, [0; 0], "3 would come after 4");
+    let (number, _) = fixture.last_command();
+    let resent = (1..=4).map(|seq| deliver(seq, true));
+    fixture.receive(response(
+        0,
+        [QueueEvent::Attaching { number }].into_iter().chain(resent).collect(),
+    ));
+    fixture.receive(response(0, vec![QueueEvent::Attached { number }, deliver(5, false)]));
+    assert_eq!(fixture.delivered().await, [3, 4, 5]);
 }
 
 #[tokio::test]
-async fn a_consumer_for_whom_nobody_settles_gets_what_comes() {
-    let mut rig = Rig::consuming(Acks::Nobody);
-    rig.client.follow(NOW, None);
-    rig.client.follow(NOW, Some(LEADER));
-    rig.tell(notice(0, vec![deliver(4, false)]));
-    assert_eq!(rig.delivered().await, [4], "nobody would repeat it");
+async fn untracked_deliveries_are_never_skipped() {
+    let mut fixture = Fixture::with_consumer(AckMode::Untracked);
+    fixture.client.set_leader(NOW, None);
+    fixture.client.set_leader(NOW, Some(LEADER));
+    fixture.receive(response(0, vec![deliver(4, false)]));
+    assert_eq!(fixture.delivered().await, [4], "an untracked delivery is never resent");
 }
 
-/// It is not lost with a leader, and what has come is not repeated by the next one.
+/// Messages in transit survive a leader failure, and received ones are not resent.
 #[tokio::test]
-async fn what_comes_for_those_who_do_not_settle_is_settled_for_them() {
-    let mut rig = Rig::consuming(Acks::Node);
-    rig.tell(notice(2, vec![deliver(1, false), deliver(2, false), deliver(4, false)]));
-    assert_eq!(rig.delivered().await, [1, 2, 4]);
-    let (_, settled) = rig.last();
-    let runs = [(1, 2), (4, 4)];
-    let runs = runs.map(|(first, last)| Run {
+async fn node_acknowledges_no_ack_deliveries() {
+    let mut fixture = Fixture::with_consumer(AckMode::Node);
+    fixture.receive(response(2, vec![deliver(1, false), deliver(2, false), deliver(4, false)]));
+    assert_eq!(fixture.delivered().await, [1, 2, 4]);
+    let (_, settled) = fixture.last_command();
+    let ranges = [(1, 2), (4, 4)];
+    let ranges = ranges.map(|(first, last)| SeqRange {
         holder: Some(CONSUMER),
         first: Seq(first),
         last: Seq(last),
     });
-    assert_eq!(settled, format!("Settle {{ runs: {runs:?}, outcome: AutoAck }}"));
-    // 5 was on its way when its leader went.
-    rig.client.follow(NOW, Some(NEXT));
-    let (number, attach) = rig.last();
-    assert_eq!(attach, format!("Attach {{ consumers: [{CONSUMER:?}], reached: [] }}"));
-    rig.tell(next(0, vec![Item::Attaching { number }, deliver(5, true)]));
-    assert_eq!(rig.delivered().await, [5]);
+    assert_eq!(settled, format!("Settle {{ ranges: {ranges:?}, outcome: AutoAck }}"));
+    // Message 5 was in transit when the leader failed.
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, attach) = fixture.last_command();
+    assert_eq!(attach, format!("Attach {{ consumers: [{CONSUMER:?}], received: [] }}"));
+    fixture
+        .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(5, true)]));
+    assert_eq!(fixture.delivered().await, [5]);
 
-    let (mut rig, mut got) = Rig::getting();
+    let (mut fixture, mut get_result) = Fixture::with_pending_get();
     let message = Message::from_parts("", "key", &[0, 0], b"body");
-    let reply = Reply::Got { seq: Seq(7), redelivered: false, message, remaining: 0 };
-    rig.tell(notice(2, vec![Item::Reply { number: 2, reply }]));
-    assert!(matches!(got.try_recv(), Ok(Got::Message { seq: Seq(7), .. })));
-    let run = Run { holder: None, first: Seq(7), last: Seq(7) };
-    assert_eq!(rig.last().1, format!("Settle {{ runs: [{run:?}], outcome: AutoAck }}"));
+    let reply = Reply::GetOk { seq: Seq(7), redelivered: false, message, remaining: 0 };
+    fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::Message { seq: Seq(7), .. })));
+    let range = SeqRange { holder: None, first: Seq(7), last: Seq(7) };
+    assert_eq!(
+        fixture.last_command().1,
+        format!("Settle {{ ranges: [{range:?}], outcome: AutoAck }}")
+    );
 }
 
 #[tokio::test]
-async fn what_is_settled_while_a_leader_repeats_it_is_not_delivered_again() {
-    let mut rig = Rig::consuming(Acks::Client);
-    rig.tell(notice(0, (1..=4).map(|seq| deliver(seq, false)).collect()));
-    assert_eq!(rig.delivered().await, [1, 2, 3, 4]);
-    rig.client.follow(NOW, Some(NEXT));
-    let (number, _) = rig.last();
-    rig.settle(2..=2);
-    // The acknowledgement of 3 has left its session and has not reached the client.
-    rig.tell(next(0, vec![Item::Attaching { number }, deliver(2, true), deliver(3, true)]));
-    rig.settle(3..=4);
-    rig.tell(next(0, vec![deliver(4, true), Item::Attached { number }]));
-    // It was asked twice, and answers twice.
-    rig.tell(next(0, vec![Item::Attaching { number }, deliver(1, true), deliver(2, true)]));
-    rig.tell(next(0, vec![Item::Attached { number }]));
-    assert_eq!(rig.delivered().await, [0; 0]);
+async fn message_settled_during_attach_is_not_redelivered() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(0, (1..=4).map(|seq| deliver(seq, false)).collect()));
+    assert_eq!(fixture.delivered().await, [1, 2, 3, 4]);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture.settle(2..=2);
+    // The session has acknowledged 3, but the queue client has not seen that yet.
+    fixture.receive(next_leader_response(
+        0,
+        vec![QueueEvent::Attaching { number }, deliver(2, true), deliver(3, true)],
+    ));
+    fixture.settle(3..=4);
+    fixture
+        .receive(next_leader_response(0, vec![deliver(4, true), QueueEvent::Attached { number }]));
+    // The attach was sent twice and is answered twice.
+    fixture.receive(next_leader_response(
+        0,
+        vec![QueueEvent::Attaching { number }, deliver(1, true), deliver(2, true)],
+    ));
+    fixture.receive(next_leader_response(0, vec![QueueEvent::Attached { number }]));
+    assert_eq!(fixture.delivered().await, [0; 0]);
 }
 
 #[tokio::test]
-async fn what_a_cancelled_consumer_never_got_is_given_back() {
-    let mut rig = Rig::consuming(Acks::Client);
-    rig.tell(notice(0, vec![deliver(1, false)]));
-    assert_eq!(rig.delivered().await, [1]);
-    let (to, mut cancelled) = oneshot::channel();
-    let cancel = Order::Cancel { consumer: CONSUMER };
-    rig.client.order(NOW, cancel, Asker::Cancel(CONSUMER, to));
-    let (number, _) = rig.last();
-    let reply = Item::Reply { number, reply: Reply::Cancelled(false) };
-    rig.tell(notice(number, vec![reply]));
+async fn undelivered_message_of_cancelled_consumer_is_requeued() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(0, vec![deliver(1, false)]));
+    assert_eq!(fixture.delivered().await, [1]);
+    let (reply_to, mut cancelled) = oneshot::channel();
+    let cancel = QueueCommand::Cancel { consumer: CONSUMER };
+    fixture.client.submit(NOW, cancel, Waiter::Cancel(CONSUMER, reply_to));
+    let (number, _) = fixture.last_command();
+    let reply = QueueEvent::Reply { number, reply: Reply::Cancelled(false) };
+    fixture.receive(response(number, vec![reply]));
     assert!(matches!(cancelled.try_recv(), Ok(false)));
-    rig.client.follow(NOW, Some(NEXT));
-    let (number, attach) = rig.last();
-    let begin = "Attach { consumers: [], reached: [Run";
-    assert!(attach.starts_with(begin), "it is no consumer any more, and has 1: {attach}");
-    rig.tell(next(number, vec![Item::Attaching { number }, deliver(1, true)]));
-    assert_eq!(rig.client.courier.len(), 0, "its session holds 1");
-    rig.tell(next(0, vec![deliver(2, true), Item::Attached { number }]));
-    let (_, order) = rig.last();
-    assert!(order.contains("first: Seq(2)") && order.contains("Client(Return)"), "{order}");
-    rig.settle(1..=1);
-    assert!(rig.client.seats.is_empty(), "nothing is left of it");
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, attach) = fixture.last_command();
+    let prefix = "Attach { consumers: [], received: [SeqRange";
+    assert!(attach.starts_with(prefix), "the cancelled consumer still holds message 1: {attach}");
+    fixture.receive(next_leader_response(
+        number,
+        vec![QueueEvent::Attaching { number }, deliver(1, true)],
+    ));
+    assert_eq!(fixture.client.resend_buffer.len(), 0, "the session holds message 1");
+    fixture
+        .receive(next_leader_response(0, vec![deliver(2, true), QueueEvent::Attached { number }]));
+    let (_, command) = fixture.last_command();
+    assert!(command.contains("first: Seq(2)") && command.contains("Client(Return)"), "{command}");
+    fixture.settle(1..=1);
+    assert!(fixture.client.consumers.is_empty(), "the consumer is removed");
 }
 
 #[test]
-fn questions_wait_longer_than_publishes() {
-    let mut rig = Rig::new();
-    rig.client.follow(NOW, None);
-    let (to, mut counted) = oneshot::channel();
-    rig.client.order(NOW, Order::Count, Asker::Count(to));
-    let publisher = Asker::Publisher { origin: None, bytes: 0, done: Done::Nothing };
-    rig.client.order(NOW, Order::Nothing, publisher);
-    assert_eq!(rig.client.refuse_older(Timestamp(NOW.0 + 1)), 1);
-    assert_eq!(rig.client.refuse_older(Timestamp(NOW.0 + 1)), 0, "it is refused once");
-    rig.client.follow(NOW, Some(LEADER));
-    let counts = Counts { ready: 3, consumers: 1 };
-    rig.tell(notice(3, vec![Item::Reply { number: 2, reply: Reply::Counted(counts) }]));
+fn publish_timeout_does_not_expire_requests() {
+    let mut fixture = Fixture::new();
+    fixture.client.set_leader(NOW, None);
+    let (reply_to, mut counted) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Count, Waiter::Count(reply_to));
+    let publisher = Waiter::Publisher { origin: None, bytes: 0, confirm: ConfirmTarget::None };
+    fixture.client.submit(NOW, QueueCommand::Noop, publisher);
+    assert_eq!(fixture.client.expire_publishes(Timestamp(NOW.0 + 1)), 1);
+    assert_eq!(
+        fixture.client.expire_publishes(Timestamp(NOW.0 + 1)),
+        0,
+        "a publish expires only once"
+    );
+    fixture.client.set_leader(NOW, Some(LEADER));
+    let counts = QueueCounts { ready: 3, consumers: 1 };
+    fixture
+        .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
     assert_eq!(counted.try_recv().ok().flatten().map(|counts| counts.ready), Some(3));
 }
 
-/// Every publish is answered once, whether its queue had taken it, refused it, not performed it or not
-/// even been sent it when it was deleted; and questions find no queue.
+/// Every publish is answered once, whether it was enqueued, refused, in flight or unsent. Requests
+/// get "no queue".
 #[tokio::test]
-async fn a_queue_that_is_deleted_under_a_publisher_answers_all() {
-    let mut rig = Rig::new();
+async fn queue_deletion_completes_all_pending_commands() {
+    let mut fixture = Fixture::new();
     for number in 1..=3 {
-        rig.publish(number);
+        fixture.publish(number);
     }
-    // The first order of a client says who it is.
-    assert!(rig.client.batch().is_some());
-    rig.tell(notice(3, vec![Item::Refused { number: 3 }]));
-    assert_eq!(rig.confirmed().await, [(2, false), (1, true)]);
-    rig.publish(4);
-    assert!(rig.client.batch().is_some());
-    rig.publish(5);
-    let (to, mut got) = oneshot::channel();
-    let get = Order::get(ConnectionId(1), Acks::Node, u64::MAX);
-    rig.client.order(
+    // Command 1 is `Hello`.
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(response(3, vec![QueueEvent::Refused { number: 3 }]));
+    assert_eq!(fixture.confirmed().await, [(2, false), (1, true)]);
+    fixture.publish(4);
+    assert!(fixture.client.next_batch().is_some());
+    fixture.publish(5);
+    let (reply_to, mut get_result) = oneshot::channel();
+    let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+    fixture.client.submit(
         NOW,
         get,
-        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
     );
-    let Rig { client, mut outboxes, origin, mailbox } = rig;
-    assert_eq!(client.end(&mut outboxes), 3);
-    let mut rig = Rig { client: Client::new(QueueId(9), ME), outboxes, origin, mailbox };
-    assert_eq!(rig.confirmed().await, [(3, true), (4, true), (5, true)]);
-    assert!(matches!(got.try_recv(), Ok(Got::NoQueue)));
+    let Fixture { client, mut outboxes, origin, mailbox } = fixture;
+    assert_eq!(client.close(&mut outboxes), 3);
+    let mut fixture =
+        Fixture { client: QueueClient::new(QueueId(9), LOCAL), outboxes, origin, mailbox };
+    assert_eq!(fixture.confirmed().await, [(3, true), (4, true), (5, true)]);
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::NoQueue)));
 }
 
-/// Without a leader in time whoever asks is told so, and goes: nobody does it minutes later.
+/// A request that has timed out must not take effect minutes later.
 #[test]
-fn what_nobody_waits_for_any_more_is_not_done_by_a_later_leader() {
-    let mut rig = Rig::new();
-    let get = || Order::get(ConnectionId(1), Acks::Node, u64::MAX);
-    // The leader is lost before it answers.
-    let (to, forsaken) = oneshot::channel();
-    rig.client.order(
+fn abandoned_requests_are_not_sent_to_next_leader() {
+    let mut fixture = Fixture::new();
+    let get = || QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+    // The leader fails before it replies.
+    let (reply_to, abandoned) = oneshot::channel();
+    fixture.client.submit(
         NOW,
         get(),
-        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
     );
-    assert!(rig.client.batch().is_some());
-    rig.client.follow(NOW, None);
-    let (to, purge) = oneshot::channel();
-    rig.client.order(NOW, Order::Purge, Asker::Purge(to));
-    let (to, _patient) = oneshot::channel();
-    rig.client.order(
+    assert!(fixture.client.next_batch().is_some());
+    fixture.client.set_leader(NOW, None);
+    let (reply_to, purge) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::Purge(reply_to));
+    let (reply_to, _waiting) = oneshot::channel();
+    fixture.client.submit(
         NOW,
         get(),
-        Asker::Get { connection: ConnectionId(1), acks: Acks::Node, max_bytes: u64::MAX, to },
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
     );
-    rig.publish(1);
-    drop((forsaken, purge));
-    rig.client.follow(NOW, Some(NEXT));
-    let orders: Vec<String> =
-        rig.client.courier.waiting().map(|it| format!("{:?}", it.order)).collect();
-    let begin = |wanted: &[&str]| {
-        orders.len() == wanted.len()
-            && orders.iter().zip(wanted).all(|(order, wanted)| order.starts_with(wanted))
+    fixture.publish(1);
+    drop((abandoned, purge));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let commands: Vec<String> = fixture
+        .client
+        .resend_buffer
+        .pending()
+        .map(|pending| format!("{:?}", pending.command))
+        .collect();
+    let has_prefixes = |expected: &[&str]| {
+        commands.len() == expected.len()
+            && commands
+                .iter()
+                .zip(expected)
+                .all(|(command, expected)| command.starts_with(expected))
     };
-    assert!(begin(&["Hello", "Nothing", "Nothing", "Get", "Publish", "Attach"]), "{orders:?}");
+    assert!(has_prefixes(&["Hello", "Noop", "Noop", "Get", "Publish", "Attach"]), "{commands:?}");
 }
 
 #[tokio::test]
-async fn a_publish_to_a_deleted_queue_is_confirmed_when_the_queue_leaves_the_topology() {
+async fn publish_to_deleted_queue_is_confirmed_after_metadata_removal() {
     for in_time in [true, false] {
-        let mut rig = Rig::new();
-        rig.publish(1);
-        assert!(rig.client.batch().is_some());
-        let reply = Reply::Deleted(Deleted::NoQueue);
-        rig.tell(notice(2, vec![Item::Reply { number: 2, reply }]));
-        assert_eq!(rig.confirmed().await, []);
-        assert_eq!(rig.client.oldest_publish(), Some(NOW));
+        let mut fixture = Fixture::new();
+        fixture.publish(1);
+        assert!(fixture.client.next_batch().is_some());
+        let reply = Reply::Deleted(DeleteResult::NoQueue);
+        fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
+        assert_eq!(fixture.confirmed().await, []);
+        assert_eq!(fixture.client.oldest_publish(), Some(NOW));
         if !in_time {
-            rig.client.refuse_older(Timestamp(NOW.0 + 1));
+            fixture.client.expire_publishes(Timestamp(NOW.0 + 1));
         }
-        std::mem::replace(&mut rig.client, Client::new(QueueId(9), ME)).end(&mut rig.outboxes);
-        assert_eq!(rig.confirmed().await, [(1, in_time)]);
+        std::mem::replace(&mut fixture.client, QueueClient::new(QueueId(9), LOCAL))
+            .close(&mut fixture.outboxes);
+        assert_eq!(fixture.confirmed().await, [(1, in_time)]);
     }
 }
 
 #[test]
-fn a_consumer_cancelled_during_a_leader_change_keeps_its_messages_through_the_next() {
-    let mut rig = Rig::consuming(Acks::Client);
-    rig.tell(notice(0, vec![deliver(1, false), Item::Cancelled { consumer: CONSUMER }]));
-    rig.client.follow(NOW, Some(NEXT));
-    let (number, _) = rig.last();
-    rig.tell(next(0, vec![Item::Attaching { number }, deliver(1, true)]));
-    assert_eq!(rig.last().0, number, "the message was requeued");
+fn cancelled_consumer_keeps_messages_across_leader_changes() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(
+        0,
+        vec![deliver(1, false), QueueEvent::Cancelled { consumer: CONSUMER }],
+    ));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture
+        .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(1, true)]));
+    assert_eq!(fixture.last_command().0, number, "the message was requeued");
 }

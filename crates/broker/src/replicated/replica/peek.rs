@@ -1,79 +1,83 @@
-//! A look at one message that waits, without touching it.
+//! Reads a ready message without consuming it.
 
 use std::sync::Arc;
 
 use model::id::QueueId;
 use model::message::Message;
-use queue::head::Head;
+use queue::meta::MessageMeta;
 use tokio::sync::oneshot;
 
-use crate::replicated::containers::Place;
+use crate::replicated::body_index::BodyLocation;
 use crate::replicated::replica::Replica;
 use crate::shard::command::{self, Batch, Command};
-use crate::shard::desk::Desk;
+use crate::shard::context::ShardContext;
 
-/// A message that was looked at.
+/// The result of a successful peek.
 #[derive(Debug)]
-pub(crate) struct Peeked {
+pub(crate) struct PeekedMessage {
     pub(crate) message: Message,
-    pub(crate) head: Head,
+    pub(crate) header: MessageMeta,
 }
 
-/// Why there is nothing to look at.
+/// The reason a peek failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unseen {
-    /// This node does not lead the queue.
+pub(crate) enum PeekError {
+    /// This node is not the queue's leader.
     NotLeader,
-    /// Fewer messages wait.
+    /// The position is beyond the last ready message.
     NoMessage,
-    /// The body cannot be read back, or not yet.
+    /// The body is unreadable or not yet durable.
     Unreadable,
 }
 
-/// Which message is wanted, and by whom.
+/// A request to read the message at a position in the queue.
 #[derive(Debug)]
-pub(crate) struct Peek {
-    /// So many messages are delivered before it.
-    before: u64,
-    /// Where it was not found.
-    tried: Option<Place>,
-    answer: oneshot::Sender<Result<Peeked, Unseen>>,
+pub(crate) struct PeekRequest {
+    /// Zero-based position in delivery order.
+    position: u64,
+    /// The location at which the previous read failed.
+    failed_location: Option<BodyLocation>,
+    reply_to: oneshot::Sender<Result<PeekedMessage, PeekError>>,
 }
 
-impl Peek {
-    pub(crate) fn new(before: u64, answer: oneshot::Sender<Result<Peeked, Unseen>>) -> Self {
-        Self { before, tried: None, answer }
+impl PeekRequest {
+    pub(crate) fn new(
+        position: u64,
+        reply_to: oneshot::Sender<Result<PeekedMessage, PeekError>>,
+    ) -> Self {
+        Self { position, failed_location: None, reply_to }
     }
 
-    pub(crate) fn answer(self, seen: Result<Peeked, Unseen>) {
-        command::answer(self.answer, seen);
+    pub(crate) fn reply(self, result: Result<PeekedMessage, PeekError>) {
+        command::send_reply(self.reply_to, result);
     }
 }
 
 impl Replica {
-    /// Shows a message that waits, as the leader knows it.
-    pub(crate) fn peek(&self, desk: &Desk, queue: QueueId, peek: Peek) {
-        if self.leading.is_none() {
-            return peek.answer(Err(Unseen::NotLeader));
+    /// Replies with the requested message. Only the leader serves peeks.
+    pub(crate) fn peek(&self, cx: &ShardContext, queue: QueueId, peek: PeekRequest) {
+        if self.leader.is_none() {
+            return peek.reply(Err(PeekError::NotLeader));
         }
-        let Some((seq, head)) = self.machine.queue().waiting(peek.before) else {
-            return peek.answer(Err(Unseen::NoMessage));
+        let Some((seq, header)) = self.machine.queue().peek(peek.position) else {
+            return peek.reply(Err(PeekError::NoMessage));
         };
         if let Some(body) = self.bodies.get(seq) {
-            return peek.answer(Ok(Peeked { message: body.message.clone(), head }));
+            return peek.reply(Ok(PeekedMessage { message: body.message.clone(), header }));
         }
-        let place = self.containers.lock().place(seq);
-        // It may have been carried elsewhere while it was read: then it is read there.
-        let Some(place) = place.filter(|place| peek.tried != Some(*place)) else {
-            return peek.answer(Err(Unseen::Unreadable));
+        let location = self.body_index.lock().locate(seq);
+        // Retry a failed read only if compaction has moved the body since.
+        let Some(location) = location.filter(|location| peek.failed_location != Some(*location))
+        else {
+            return peek.reply(Err(PeekError::Unreadable));
         };
-        let inbox = Arc::clone(&desk.inbox);
-        desk.read_place(queue, self.stream, (seq, place), move |message| {
+        let inbox = Arc::clone(&cx.inbox);
+        cx.read_replica_body(queue, self.stream, (seq, location), move |message| {
             if let Some(message) = message {
-                return peek.answer(Ok(Peeked { message, head }));
+                return peek.reply(Ok(PeekedMessage { message, header }));
             }
-            let peek = Peek { tried: Some(place), ..peek };
-            inbox.post(Batch::one(Command::Peek { queue, peek }));
+            let peek = PeekRequest { failed_location: Some(location), ..peek };
+            inbox.post(Batch::single(Command::Peek { queue, peek }));
         });
     }
 }

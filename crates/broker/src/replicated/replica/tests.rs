@@ -1,22 +1,22 @@
 use amqp::request::Flow;
 use model::id::ConnectionId;
 use model::time::Millis;
-use queue::settings::{Settings, Style};
+use queue::settings::{QueueType, Settings};
 
 use super::*;
-use crate::replicated::order::{Acks, Subscribed};
-use crate::replicated::version::NEWEST;
+use crate::replicated::command::{AckMode, ConsumerSpec};
+use crate::replicated::version::LATEST;
 
-const DEAD: Sender = Sender { node: NodeId(7), boot: 3 };
+const LOST_BOOT: NodeBoot = NodeBoot { node: NodeId(7), boot: 3 };
 
-fn consume(at: Sender, consumer: u64) -> Order {
-    Order::Consume(Box::new(Subscribed {
-        at,
+fn consume(node_boot: NodeBoot, consumer: u64) -> QueueCommand {
+    QueueCommand::Consume(Box::new(ConsumerSpec {
+        node_boot,
         connection: ConnectionId(1),
         channel: 1,
         consumer: ConsumerId(consumer),
         tag: "tag".into(),
-        acks: Acks::Client,
+        acks: AckMode::Client,
         exclusive: false,
         priority: 0,
         timeout: None,
@@ -28,105 +28,110 @@ fn consume(at: Sender, consumer: u64) -> Order {
     }))
 }
 
-fn batch(from: Sender, order: &Order) -> Bytes {
+fn batch(from: NodeBoot, command: &QueueCommand) -> Bytes {
     let mut out = BytesMut::new();
-    order::write_batch(&mut out, from, 1, std::iter::once(order));
+    command::write_batch(&mut out, from, 1, std::iter::once(command));
     out.freeze()
 }
 
-/// The nodes that hold something when everything is applied that a leader had taken in.
-fn holders_after(takes: impl Fn(&mut Replica)) -> BTreeSet<NodeId> {
+/// Runs `setup` on a leader, applies all its proposals and returns the nodes that have consumers.
+fn holders_after(setup: impl Fn(&mut Replica)) -> BTreeSet<NodeId> {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.leading = Some(Leading { term: 1, ..Leading::default() });
-    takes(&mut replica);
-    let mut machine = Machine::new(NEWEST);
-    while let Some(entry) = replica.proposal(Timestamp(1)) {
-        machine.apply(entry, &mut Vec::new()).expect("it was just written");
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    setup(&mut replica);
+    let mut machine = QueueStateMachine::new(LATEST);
+    while let Some(entry) = replica.next_proposal(Timestamp(1)) {
+        machine.apply(entry, &mut Vec::new()).expect("valid entry");
     }
     machine.nodes()
 }
 
 #[test]
-fn the_end_of_a_node_takes_along_what_of_it_was_still_under_way() {
-    let lives = Sender { node: DEAD.node, boot: 4 };
-    let under_way = |replica: &mut Replica| {
-        // One that was proposed, and is neither applied nor among those that wait.
-        replica.orders(batch(DEAD, &consume(DEAD, 1))).expect("they are good");
+fn node_loss_is_ordered_after_pending_commands() {
+    let next_boot = NodeBoot { node: LOST_BOOT.node, boot: 4 };
+    let subscribe = |replica: &mut Replica| {
+        // The leader has accepted the subscription but not applied it yet.
+        replica.on_commands(batch(LOST_BOOT, &consume(LOST_BOOT, 1))).expect("valid batch");
     };
-    assert_eq!(holders_after(under_way), BTreeSet::from([DEAD.node]));
+    assert_eq!(holders_after(subscribe), BTreeSet::from([LOST_BOOT.node]));
     let lost = |replica: &mut Replica| {
-        under_way(replica);
-        replica.is_lost(DEAD.node);
+        subscribe(replica);
+        replica.on_node_lost(LOST_BOOT.node);
     };
     assert_eq!(holders_after(lost), BTreeSet::new());
     let restarted = |replica: &mut Replica| {
-        under_way(replica);
-        replica.is_here(lives);
+        subscribe(replica);
+        replica.on_node_up(next_boot);
     };
     assert_eq!(holders_after(restarted), BTreeSet::new());
-    let back = |replica: &mut Replica| {
+    let resubscribed = |replica: &mut Replica| {
         lost(replica);
-        replica.orders(batch(lives, &consume(lives, 2))).expect("they are good");
+        replica.on_commands(batch(next_boot, &consume(next_boot, 2))).expect("valid batch");
     };
-    assert_eq!(holders_after(back), BTreeSet::from([DEAD.node]), "its next start is another one");
+    assert_eq!(
+        holders_after(resubscribed),
+        BTreeSet::from([LOST_BOOT.node]),
+        "the next boot is unaffected"
+    );
 }
 
 #[test]
-fn an_end_that_concerns_nobody_is_not_written_down() {
+fn loss_of_uninvolved_node_is_not_proposed() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.leading = Some(Leading { term: 1, ..Leading::default() });
-    replica.is_lost(DEAD.node);
-    replica.is_here(DEAD);
-    assert!(replica.proposal(Timestamp(1)).is_none());
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.on_node_lost(LOST_BOOT.node);
+    replica.on_node_up(LOST_BOOT);
+    assert!(replica.next_proposal(Timestamp(1)).is_none());
 }
 
 #[test]
-fn an_entry_that_is_proposed_and_not_applied_counts_as_under_way() {
+fn node_loss_is_proposed_while_entry_is_in_flight() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.leading = Some(Leading { term: 1, ..Leading::default() });
-    replica.orders(batch(DEAD, &consume(DEAD, 1))).expect("they are good");
-    let mut machine = Machine::new(NEWEST);
-    let entry = replica.proposal(Timestamp(1)).expect("there is an order");
-    machine.apply(entry, &mut Vec::new()).expect("it was just written");
-    replica.is_lost(DEAD.node);
-    let entry = replica.proposal(Timestamp(1)).expect("the end is one");
-    machine.apply(entry, &mut Vec::new()).expect("it was just written");
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.on_commands(batch(LOST_BOOT, &consume(LOST_BOOT, 1))).expect("valid batch");
+    let mut machine = QueueStateMachine::new(LATEST);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+    machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    replica.on_node_lost(LOST_BOOT.node);
+    let entry = replica.next_proposal(Timestamp(1)).expect("the node loss is proposed");
+    machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(machine.nodes(), BTreeSet::new());
 }
 
 #[test]
-fn a_queue_that_expires_is_given_its_time_by_every_new_leader() {
+fn new_leader_restarts_queue_expiry() {
     let expires = Some(Millis(1500));
-    let profile = Profile {
+    let spec = QueueSpec {
         id: QueueId(9),
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
         home: NodeId(0),
         journal: None,
-        settings: Settings { expires, ..Settings::new(Style::Quorum) },
+        settings: Settings { expires, ..Settings::new(QueueType::Quorum) },
         dead_letter: None,
-        quorum: Some(vec![metadata::objects::member::Member::founding(QueueId(1), NodeId(1))]),
-        led_by: None,
+        quorum: Some(vec![metadata::objects::member::Member::initial(QueueId(1), NodeId(1))]),
+        initial_leader: None,
     };
-    let mut machine = Machine::new(NEWEST);
+    let mut machine = QueueStateMachine::new(LATEST);
     let mut expired = |term: u64, now: u64| {
         let mut replica = Replica::new(StreamId(1), Arc::default());
-        replica.lead(Timestamp(now), term, &profile);
+        replica.become_leader(Timestamp(now), term, &spec);
         replica.tick();
-        let entry = replica.proposal(Timestamp(now)).expect("there is something to say");
+        let entry = replica.next_proposal(Timestamp(now)).expect("a command is pending");
         let mut outputs = Vec::new();
-        machine.apply(entry, &mut outputs).expect("it was just written");
-        let gone = outputs.iter().any(|it| matches!(it, Output::Effect(Effect::Expired)));
-        (gone, machine.queue().next_deadline())
+        machine.apply(entry, &mut outputs).expect("valid entry");
+        let has_expired =
+            outputs.iter().any(|output| matches!(output, Output::Effect(Effect::Expired)));
+        (has_expired, machine.queue().next_deadline())
     };
     assert_eq!(expired(1, 1000), (false, Some(Timestamp(2500))));
-    // Nobody led for long, or this one's clock is ahead of the other's.
+    // A long election, or a new leader whose clock is ahead.
     assert_eq!(expired(2, 9000), (false, Some(Timestamp(10_500))));
 }
 
-fn keeping() -> Profile {
-    Profile {
+fn at_least_once_spec() -> QueueSpec {
+    QueueSpec {
         id: QueueId(9),
         vhost: "/".into(),
         name: "q".into(),
@@ -137,151 +142,167 @@ fn keeping() -> Profile {
             dead_letter: true,
             at_least_once: true,
             overflow: queue::settings::Overflow::RejectPublish,
-            ..Settings::new(Style::Quorum)
+            ..Settings::new(QueueType::Quorum)
         },
         dead_letter: None,
-        quorum: Some(vec![metadata::objects::member::Member::founding(QueueId(9), NodeId(1))]),
-        led_by: None,
+        quorum: Some(vec![metadata::objects::member::Member::initial(QueueId(9), NodeId(1))]),
+        initial_leader: None,
     }
 }
 
 #[test]
-fn a_new_leader_takes_over_pending_dead_letters() {
-    let profile =
-        Profile { settings: Settings { at_least_once: false, ..keeping().settings }, ..keeping() };
+fn new_leader_takes_over_pending_dead_letters() {
+    let spec = QueueSpec {
+        settings: Settings { at_least_once: false, ..at_least_once_spec().settings },
+        ..at_least_once_spec()
+    };
     let mut replica = Replica::new(StreamId(1), Arc::default());
     let message = Message::from_parts("", "key", &[0, 0], b"body");
-    let discarded = Run { holder: Some(ConsumerId(1)), first: Seq(1), last: Seq(1) };
-    let orders = [
-        consume(DEAD, 1),
-        Order::Publish(Published { persistent: true, priority: None, ttl: None, message }),
-        Order::Settle {
-            runs: vec![discarded],
+    let discarded = SeqRange { holder: Some(ConsumerId(1)), first: Seq(1), last: Seq(1) };
+    let commands = [
+        consume(LOST_BOOT, 1),
+        QueueCommand::Publish(PublishedMessage {
+            persistent: true,
+            priority: None,
+            ttl: None,
+            message,
+        }),
+        QueueCommand::Settle {
+            ranges: vec![discarded],
             outcome: Settlement::Client(amqp::request::Outcome::Discard),
         },
     ];
     let mut entry = BytesMut::new();
-    order::begin_entry(&mut entry, NEWEST, Timestamp(1));
-    let settings = Order::Configure(profile.settings.encode().into());
-    order::write_batch(&mut entry, OWN, 0, std::iter::once(&settings));
-    order::write_batch(&mut entry, DEAD, 1, orders.iter());
-    replica.machine.apply(entry.freeze(), &mut Vec::new()).expect("it was just written");
-    replica.lead(Timestamp(1), 2, &profile);
+    command::begin_entry(&mut entry, LATEST, Timestamp(1));
+    let settings = QueueCommand::Configure(spec.settings.encode().into());
+    command::write_batch(&mut entry, LEADER_SENDER, 0, std::iter::once(&settings));
+    command::write_batch(&mut entry, LOST_BOOT, 1, commands.iter());
+    replica.machine.apply(entry.freeze(), &mut Vec::new()).expect("valid entry");
+    replica.become_leader(Timestamp(1), 2, &spec);
     replica.step_down();
-    assert!(replica.is_alive(Seq(1)));
-    replica.lead(Timestamp(1), 3, &profile);
-    let leading = replica.leading.as_mut().expect("it leads");
-    assert_eq!(leading.dead.drop_unreadable(&[Seq(1)].into()), 1);
-    let entry = replica.proposal(Timestamp(2)).expect("there is something to say");
+    assert!(replica.is_live(Seq(1)));
+    replica.become_leader(Timestamp(1), 3, &spec);
+    let leader = replica.leader.as_mut().expect("the replica is leader");
+    assert_eq!(leader.dead_letters.drop_unreadable(&[Seq(1)].into()), 1);
+    let entry = replica.next_proposal(Timestamp(2)).expect("a command is pending");
     let mut outputs = Vec::new();
-    replica.machine.apply(entry, &mut outputs).expect("it was just written");
-    assert!(!replica.is_alive(Seq(1)));
+    replica.machine.apply(entry, &mut outputs).expect("valid entry");
+    assert!(!replica.is_live(Seq(1)));
     let released =
         |output: &Output| matches!(output, Output::Effect(Effect::Release { first: Seq(1), .. }));
     assert!(outputs.iter().any(released), "{outputs:?}");
 }
 
-/// Otherwise nothing would expire until this leader's clock has come to where the other one's was.
+/// Otherwise nothing would expire until the new leader's clock has caught up.
 #[test]
-fn time_goes_on_after_a_leader_whose_clock_was_ahead() {
+fn time_advances_after_leader_with_fast_clock() {
     const HOUR: u64 = 3_600_000;
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.machine = Machine::new(NEWEST);
+    replica.machine = QueueStateMachine::new(LATEST);
     let mut late = BytesMut::new();
-    order::begin_entry(&mut late, NEWEST, Timestamp(1000 + HOUR));
-    replica.machine.apply(late.freeze(), &mut Vec::new()).expect("it is well-formed");
-    replica.leading =
-        Some(Leading { ahead: replica.machine.ahead_of(Timestamp(1000)), ..Leading::default() });
+    command::begin_entry(&mut late, LATEST, Timestamp(1000 + HOUR));
+    replica.machine.apply(late.freeze(), &mut Vec::new()).expect("valid entry");
+    replica.leader = Some(LeaderState {
+        clock_offset: replica.machine.ahead_of(Timestamp(1000)),
+        ..LeaderState::default()
+    });
     let expires = Some(Millis(500));
-    let settings = Settings { expires, ..Settings::new(Style::Quorum) };
-    replica.own(Order::Configure(settings.encode().into()));
-    let entry = replica.proposal(Timestamp(1200)).expect("there is something to say");
-    replica.machine.apply(entry, &mut Vec::new()).expect("it was just written");
+    let settings = Settings { expires, ..Settings::new(QueueType::Quorum) };
+    replica.submit_internal(QueueCommand::Configure(settings.encode().into()));
+    let entry = replica.next_proposal(Timestamp(1200)).expect("a command is pending");
+    replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(replica.deadline(), Some(Timestamp(1700)));
 }
 
 #[test]
-fn the_leader_proposes_the_version_that_all_know_once() {
+fn leader_proposes_common_version_once() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.machine = Machine::new(3);
-    replica.agree(3);
-    replica.leading = Some(Leading { term: 1, ..Leading::default() });
-    assert_eq!(replica.proposal(Timestamp(1)), None, "who does not lead proposes nothing");
-    for all_know in [1, 2, 2, 1] {
-        replica.agree(all_know);
+    replica.machine = QueueStateMachine::new(3);
+    replica.upgrade_machine_version(3);
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "a follower schedules no upgrade");
+    for common_version in [1, 2, 2, 1] {
+        replica.upgrade_machine_version(common_version);
     }
-    assert_eq!(replica.proposal(Timestamp(1)), None, "it comes with the next order");
-    replica.own(Order::Touch);
-    let entry = replica.proposal(Timestamp(1)).expect("there is something to say");
-    assert_eq!(entry[0], 1, "it is not in force yet");
-    replica.machine.apply(entry, &mut Vec::new()).expect("it was just written");
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the upgrade waits for the next command");
+    replica.submit_internal(QueueCommand::Touch);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+    assert_eq!(entry[0], 1, "the new version is not effective yet");
+    replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(replica.machine.version(), 2);
-    replica.leading.as_mut().expect("it leads").in_flight.clear();
-    replica.agree(2);
-    assert_eq!(replica.proposal(Timestamp(1)), None);
-    // No more than it knows itself.
-    replica.agree(9);
-    replica.own(Order::Touch);
-    let entry = replica.proposal(Timestamp(1)).expect("there is something to say");
+    replica.leader.as_mut().expect("the replica is leader").in_flight.clear();
+    replica.upgrade_machine_version(2);
+    assert_eq!(replica.next_proposal(Timestamp(1)), None);
+    // The upgrade is capped at the version that the leader supports.
+    replica.upgrade_machine_version(9);
+    replica.submit_internal(QueueCommand::Touch);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
     assert_eq!(entry[0], 2);
-    replica.machine.apply(entry, &mut Vec::new()).expect("it was just written");
+    replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(replica.machine.version(), 3);
 }
 
 #[test]
-fn one_that_has_stopped_gives_no_state() {
+fn stopped_replica_produces_no_snapshot() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    assert!(replica.checkpoint().is_some());
-    replica.stopped = Some("it cannot go on".into());
-    assert_eq!(replica.checkpoint(), None);
+    assert!(replica.snapshot().is_some());
+    replica.stop_reason = Some("unsupported version".into());
+    assert_eq!(replica.snapshot(), None);
 }
 
 #[test]
-fn a_new_leader_says_nothing_until_there_is_something_to_say() {
-    let plain = Profile {
-        settings: Settings { max_length: Some(7), ..Settings::new(Style::Quorum) },
-        ..keeping()
+fn leader_of_unused_queue_proposes_nothing() {
+    let plain = QueueSpec {
+        settings: Settings { max_length: Some(7), ..Settings::new(QueueType::Quorum) },
+        ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.lead(Timestamp(1), 1, &plain);
-    assert_eq!(replica.proposal(Timestamp(1)), None, "nobody has used the queue");
+    replica.become_leader(Timestamp(1), 1, &plain);
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the queue is unused");
     let shorter = Settings { max_length: Some(5), ..plain.settings.clone() };
-    replica.configure(&Profile { settings: shorter, ..plain.clone() });
-    assert_eq!(replica.proposal(Timestamp(1)), None, "a policy is no use of it");
-    replica.own(Order::Tick);
-    let mut machine = Machine::new(NEWEST);
-    let entry = replica.proposal(Timestamp(1)).expect("there is an order");
-    machine.apply(entry, &mut Vec::new()).expect("it was just written");
-    assert_eq!(machine.queue().settings().max_length, Some(5), "the first entry says what it is");
+    replica.configure(&QueueSpec { settings: shorter, ..plain.clone() });
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "a policy change does not count as use");
+    replica.submit_internal(QueueCommand::Tick);
+    let mut machine = QueueStateMachine::new(LATEST);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+    machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    assert_eq!(
+        machine.queue().settings().max_length,
+        Some(5),
+        "the first entry has the latest settings"
+    );
 }
 
-/// The cluster's policies change also while nobody leads the queue, or a leader goes before it has
-/// written the change down: whoever leads next does.
+/// A policy can change while the queue has no leader, or the leader can fail before committing the
+/// change.
 #[test]
-fn a_new_leader_brings_settings_that_were_changed_without_one() {
-    let of_length = |max_length| Profile {
-        settings: Settings { max_length: Some(max_length), ..Settings::new(Style::Quorum) },
-        ..keeping()
+fn new_leader_proposes_missed_settings() {
+    let with_max_length = |max_length| QueueSpec {
+        settings: Settings { max_length: Some(max_length), ..Settings::new(QueueType::Quorum) },
+        ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());
     let apply = |replica: &mut Replica| {
-        if let Some(entry) = replica.proposal(Timestamp(1)) {
-            replica.machine.apply(entry, &mut Vec::new()).expect("it was just written");
+        if let Some(entry) = replica.next_proposal(Timestamp(1)) {
+            replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
         }
         replica.machine.queue().settings().max_length
     };
-    replica.lead(Timestamp(1), 1, &of_length(7));
-    replica.own(Order::Tick);
+    replica.become_leader(Timestamp(1), 1, &with_max_length(7));
+    replica.submit_internal(QueueCommand::Tick);
     assert_eq!(apply(&mut replica), Some(7));
     replica.step_down();
-    replica.configure(&of_length(5));
-    assert_eq!(apply(&mut replica), Some(7), "nobody leads");
-    replica.lead(Timestamp(1), 2, &of_length(5));
+    replica.configure(&with_max_length(5));
+    assert_eq!(apply(&mut replica), Some(7), "there is no leader");
+    replica.become_leader(Timestamp(1), 2, &with_max_length(5));
     assert_eq!(apply(&mut replica), Some(5));
-    replica.configure(&of_length(3));
-    assert!(replica.proposal(Timestamp(1)).is_some(), "it is lost with its leader");
-    replica.lead(Timestamp(1), 4, &of_length(3));
+    replica.configure(&with_max_length(3));
+    assert!(
+        replica.next_proposal(Timestamp(1)).is_some(),
+        "the change is proposed but never committed"
+    );
+    replica.become_leader(Timestamp(1), 4, &with_max_length(3));
     assert_eq!(apply(&mut replica), Some(3));
-    replica.lead(Timestamp(1), 5, &of_length(3));
-    assert_eq!(replica.proposal(Timestamp(1)), None, "all know them");
+    replica.become_leader(Timestamp(1), 5, &with_max_length(3));
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the settings are up to date");
 }

@@ -1,4 +1,4 @@
-//! Clients: connections that publish, consume, get and purge, and go as they please.
+//! Simulated clients that publish, consume, get, purge and disconnect at random.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,89 +12,87 @@ use quorum::sim::watch;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::book::{self, Name};
 use super::node::Node;
+use super::oracle::{self, MessageId};
 use super::rng::Rng;
 use super::world::World;
-use crate::origin::{InFlight, Origin};
-use crate::outlet::Outlet;
+use crate::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::event_sink::EventSink;
 use crate::shard::command::{
-    Arrival, Batch, Command, Consume, Consumed, Content, Done, Got, Settlement,
+    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult, Settlement,
 };
 
-/// A connection to a node.
+/// A client connection that posts commands directly to a node's shard.
 pub(super) struct Connection {
     node: Arc<Node>,
-    origin: Arc<Origin>,
+    handle: Arc<ConnectionHandle>,
     mailbox: Mailbox,
     dead: watch::Receiver<bool>,
 }
 
-/// What happened to a connection.
-pub(super) enum Happened {
+/// Result of waiting for events on a connection.
+pub(super) enum WaitResult {
     Events(Vec<Event>),
-    /// Nothing, for as long as was waited.
-    Nothing,
-    /// Its node has died.
-    Died,
+    TimedOut,
+    NodeCrashed,
 }
 
 impl Connection {
     pub(super) fn new(node: Arc<Node>) -> Self {
         let mailbox = Mailbox::new();
-        let origin = Arc::new(Origin {
-            id: ConnectionId(node.name()),
-            outlet: Outlet::new(mailbox.clone()),
+        let handle = Arc::new(ConnectionHandle {
+            id: ConnectionId(node.next_id()),
+            sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
-            in_flight: InFlight::default(),
+            in_flight: InFlightBytes::default(),
         });
         let dead = node.dead.subscribe();
-        Self { node, origin, mailbox, dead }
+        Self { node, handle, mailbox, dead }
     }
 
-    /// To a node that is there, or `None`.
-    fn somewhere(world: &World, rng: &mut Rng) -> Option<Self> {
-        rng.pick(&world.alive()).map(|node| Self::new(Arc::clone(node)))
+    /// Connects to a random running node, if there is any.
+    fn to_random_node(world: &World, rng: &mut Rng) -> Option<Self> {
+        rng.pick(&world.live_nodes()).map(|node| Self::new(Arc::clone(node)))
     }
 
     fn post(&self, bytes: usize, commands: Vec<Command>) {
-        let origin = Some(Arc::clone(&self.origin));
-        self.node.shards.inbox(0).post(Batch { origin, bytes, commands });
+        let handle = Some(Arc::clone(&self.handle));
+        self.node.shards.inbox(0).post(Batch { connection: handle, bytes, commands });
     }
 
     pub(super) fn is_dead(&self) -> bool {
         *self.dead.borrow()
     }
 
-    /// Publishes messages, with one batch.
-    pub(super) fn publish(&self, world: &World, queue: QueueId, names: &[Name], length: u64) {
-        let mut weight = 0;
-        let commands = names.iter().map(|&name| {
-            world.book.lock().published(name, queue, world.elapsed());
-            let message = Message::from_parts("", "q", &[0, 0], &book::body(name, length));
-            let arrival = Arrival {
+    /// Publishes the messages in one batch.
+    pub(super) fn publish(&self, world: &World, queue: QueueId, ids: &[MessageId], length: u64) {
+        let mut size = 0;
+        let commands = ids.iter().map(|&id| {
+            world.oracle.lock().on_published(id, queue, world.elapsed());
+            let message = Message::from_parts("", "q", &[0, 0], &oracle::encode_body(id, length));
+            let enqueue = Enqueue {
                 queue,
-                content: Content::Own(message),
+                content: Content::Owned(message),
                 persistent: true,
                 priority: None,
                 ttl: None,
-                done: Done::Confirm { channel: 1, number: name.1 },
+                confirm_target: ConfirmTarget::Confirm { channel: 1, number: id.1 },
             };
-            weight += arrival.weight();
-            Command::Publish(arrival)
+            size += enqueue.in_flight_bytes();
+            Command::Publish(enqueue)
         });
         let commands = commands.collect();
-        self.origin.in_flight.add(weight);
-        self.post(weight, commands);
+        self.handle.in_flight.add(size);
+        self.post(size, commands);
     }
 
-    pub(super) async fn wait(&mut self, most: Duration) -> Happened {
+    pub(super) async fn wait(&mut self, timeout: Duration) -> WaitResult {
         let mailbox = self.mailbox.clone();
         let mut events = tokio::select! {
             biased;
-            _ = self.dead.wait_for(|dead| *dead) => return Happened::Died,
-            events = mailbox.next() => events,
-            () = tokio::time::sleep(most) => return Happened::Nothing,
+            _ = self.dead.wait_for(|dead| *dead) => return WaitResult::NodeCrashed,
+            events = mailbox.recv() => events,
+            () = tokio::time::sleep(timeout) => return WaitResult::TimedOut,
         };
         events.retain(|event| {
             let Event::CreditRequest(request) = event else { return true };
@@ -102,17 +100,20 @@ impl Connection {
             self.post(0, vec![Command::Credit { queue, consumer, last }]);
             false
         });
-        Happened::Events(events)
+        WaitResult::Events(events)
     }
 
-    /// Asks something; `None`: the node has died, or there was no answer for a long time.
-    async fn ask<T>(&mut self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
-        let (answer, answered) = oneshot::channel();
-        self.post(0, vec![command(answer)]);
+    /// Sends a command and waits for the reply. Returns `None` on a node crash or timeout.
+    async fn request<T>(
+        &mut self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Option<T> {
+        let (reply, reply_rx) = oneshot::channel();
+        self.post(0, vec![command(reply)]);
         tokio::select! {
             biased;
             _ = self.dead.wait_for(|dead| *dead) => None,
-            answer = tokio::time::timeout(Duration::from_secs(40), answered) => answer.ok()?.ok(),
+            reply = tokio::time::timeout(Duration::from_secs(40), reply_rx) => reply.ok()?.ok(),
         }
     }
 
@@ -122,13 +123,13 @@ impl Connection {
         consumer: ConsumerId,
         prefetch: u16,
         no_ack: bool,
-    ) -> Option<Consumed> {
-        let origin = Arc::clone(&self.origin);
-        self.ask(|answer| {
+    ) -> Option<ConsumeResult> {
+        let handle = Arc::clone(&self.handle);
+        self.request(|reply| {
             Command::Consume(Box::new(Consume {
                 queue,
                 consumer,
-                origin,
+                connection: handle,
                 channel: 1,
                 tag: "tag".into(),
                 no_ack,
@@ -143,7 +144,7 @@ impl Connection {
                 }),
                 arguments: amq_protocol_types::FieldTable::default(),
                 user: "guest".into(),
-                answer,
+                reply_tx: reply,
             }))
         })
         .await
@@ -154,226 +155,243 @@ impl Connection {
         self.post(0, vec![Command::Settle { queue, unsettled, outcome }]);
     }
 
-    pub(super) fn sent(&self, queue: QueueId, consumer: ConsumerId, messages: u32, bytes: u64) {
+    pub(super) fn report_sent(
+        &self,
+        queue: QueueId,
+        consumer: ConsumerId,
+        messages: u32,
+        bytes: u64,
+    ) {
         self.post(0, vec![Command::Sent { queue, consumer, messages, bytes }]);
     }
 
-    /// It ends without a word.
-    pub(super) fn leave(self) {
-        self.post(0, vec![Command::ConnectionGone { connection: self.origin.id }]);
+    /// Drops the connection without cancelling consumers or settling deliveries.
+    pub(super) fn disconnect(self) {
+        self.post(0, vec![Command::ConnectionAborted { connection: self.handle.id }]);
     }
 }
 
-/// Whether clients shall stop.
-pub(super) type Stop = watch::Receiver<bool>;
+/// Becomes `true` when the clients must stop.
+pub(super) type StopSignal = watch::Receiver<bool>;
 
-/// Publishes until it shall stop, now from this node, now from that one.
-pub(super) async fn publisher(world: Arc<World>, queue: QueueId, mut rng: Rng, stop: Stop) {
+/// Publishes until stopped, periodically reconnecting to a random node.
+pub(super) async fn run_publisher(
+    world: Arc<World>,
+    queue: QueueId,
+    mut rng: Rng,
+    stop: StopSignal,
+) {
     while !*stop.borrow() {
-        let Some(mut connection) = Connection::somewhere(&world, &mut rng) else {
+        let Some(mut connection) = Connection::to_random_node(&world, &mut rng) else {
             tokio::time::sleep(rng.millis(5, 100)).await;
             continue;
         };
-        let publisher = world.book.lock().publisher();
-        let (mut next, mut open) = (1, BTreeSet::new());
-        let until = Instant::now() + rng.millis(500, 6_000);
+        let publisher = world.oracle.lock().next_publisher_id();
+        let (mut next, mut unconfirmed) = (1, BTreeSet::new());
+        let deadline = Instant::now() + rng.millis(500, 6_000);
         let window = rng.between(1, 60) as usize;
         let pause = rng.between(5, 150);
-        // Most leave room for more seeds. None publishes in no time: confirms may come in no time too, and
-        // then the clock would never go on.
-        let pace = *rng.pick(&[1, 5, 20, 60]).expect("there are some");
+        // Most intervals are long, to keep runs cheap. The interval is never zero: confirms can be
+        // instant too, and virtual time would then never advance.
+        let interval_ms = *rng.pick(&[1, 5, 20, 60]).expect("list is not empty");
         let mut due = Instant::now();
         loop {
             if Instant::now() >= due
-                && open.len() < window
+                && unconfirmed.len() < window
                 && !*stop.borrow()
-                && Instant::now() < until
+                && Instant::now() < deadline
             {
                 let burst = rng.between(1, 6);
-                let names: Vec<Name> = (0..burst).map(|at| (publisher, next + at)).collect();
+                let ids: Vec<MessageId> =
+                    (0..burst).map(|offset| (publisher, next + offset)).collect();
                 next += burst;
-                open.extend(names.iter().map(|name| name.1));
+                unconfirmed.extend(ids.iter().map(|id| id.1));
                 let length = rng.between(0, 200);
-                connection.publish(&world, queue, &names, length);
-                due = Instant::now() + Duration::from_millis(pace);
+                connection.publish(&world, queue, &ids, length);
+                due = Instant::now() + Duration::from_millis(interval_ms);
             }
             match connection.wait(rng.millis(1, pause)).await {
-                Happened::Died => break,
-                Happened::Nothing => {}
-                Happened::Events(events) => {
+                WaitResult::NodeCrashed => break,
+                WaitResult::TimedOut => {}
+                WaitResult::Events(events) => {
                     for event in events {
-                        confirmed(&world, publisher, &mut open, event);
+                        record_confirm(&world, publisher, &mut unconfirmed, event);
                     }
                 }
             }
-            // Some wait for their last confirms, others just go.
-            let over = *stop.borrow() || Instant::now() >= until;
-            if over && (open.is_empty() || rng.chance(2)) {
+            // Occasionally disconnect without waiting for outstanding confirms.
+            let finished = *stop.borrow() || Instant::now() >= deadline;
+            if finished && (unconfirmed.is_empty() || rng.chance(2)) {
                 break;
             }
         }
         if !connection.is_dead() {
-            connection.leave();
+            connection.disconnect();
         }
     }
 }
 
-fn confirmed(world: &World, publisher: u64, open: &mut BTreeSet<u64>, event: Event) {
+fn record_confirm(world: &World, publisher: u64, unconfirmed: &mut BTreeSet<u64>, event: Event) {
     let Event::Confirmed { number, accepted, .. } = event else {
-        return world.fail(format!("a publisher got {event:?}"));
+        return world.fail(format!("unexpected publisher event {event:?}"));
     };
-    open.remove(&number);
-    world.answered((publisher, number), accepted);
+    unconfirmed.remove(&number);
+    world.on_confirm((publisher, number), accepted);
 }
 
-/// What a consumer has.
-struct Held {
+/// Client-side state of a consumer, used to detect duplicate and reordered deliveries.
+struct ConsumerState {
     consumer: ConsumerId,
-    /// What it has got and not settled.
-    messages: BTreeMap<Seq, Name>,
-    /// What it has accepted.
+    unacked: BTreeMap<Seq, MessageId>,
+    /// Messages settled without requeueing.
     accepted: BTreeSet<Seq>,
-    /// The last message of each publisher that nobody had before.
-    newest: BTreeMap<u64, u64>,
-    settles: bool,
+    /// Number of the last first-time delivery from each publisher.
+    last_by_publisher: BTreeMap<u64, u64>,
+    manual_ack: bool,
     cancelled: bool,
-    /// What has come since it was last told to the queue.
+    /// Messages and bytes received since the last report to the queue.
     written: (u32, u64),
 }
 
-impl Held {
+impl ConsumerState {
     fn new(consumer: ConsumerId) -> Self {
         Self {
             consumer,
-            messages: BTreeMap::new(),
+            unacked: BTreeMap::new(),
             accepted: BTreeSet::new(),
-            newest: BTreeMap::new(),
-            settles: true,
+            last_by_publisher: BTreeMap::new(),
+            manual_ack: true,
             cancelled: false,
             written: (0, 0),
         }
     }
 
-    fn event(&mut self, world: &World, event: Event) {
-        match event {
-            Event::Deliver(delivery) => self.delivery(world, delivery),
+    fn on_event(&mut self, world: &World, received: Event) {
+        match received {
+            Event::Deliver(delivery) => self.on_delivery(world, delivery),
             Event::ConsumerCancelled { .. } => self.cancelled = true,
-            other => world.fail(format!("a consumer got {other:?}")),
+            other => world.fail(format!("unexpected consumer event {other:?}")),
         }
     }
 
-    fn delivery(&mut self, world: &World, delivery: Delivery) {
-        let Delivery { queue, seq, consumer, redelivered, message, .. } = delivery;
+    fn on_delivery(&mut self, world: &World, received: Delivery) {
+        let Delivery { queue, seq, consumer, redelivered, message, .. } = received;
         if consumer != Some(self.consumer) {
             return;
         }
         self.written.0 += 1;
         self.written.1 += message.body().len() as u64;
-        let Some(name) = world.delivered(queue, consumer, seq, &message, redelivered) else {
+        let Some(id) = world.on_delivered(queue, consumer, seq, &message, redelivered) else {
             return;
         };
         if self.accepted.contains(&seq) {
-            world.fail(format!("{name:?} comes again to the consumer that has accepted it"));
+            world.fail(format!("{id:?} was redelivered to the consumer that settled it"));
         }
         if !redelivered
-            && !world.book.lock().is_inherited_by(queue, seq)
-            && let Some(last) = self.newest.insert(name.0, name.1)
-            && last > name.1
+            && !world.oracle.lock().is_received_dead_letter(queue, seq)
+            && let Some(last) = self.last_by_publisher.insert(id.0, id.1)
+            && last > id.1
         {
-            world.fail(format!("{name:?} comes to a consumer after {last} of its publisher"));
+            world.fail(format!("{id:?} was received out of order, after {last}"));
         }
-        if !self.settles {
-            world.book.lock().taken(name);
+        if !self.manual_ack {
+            world.oracle.lock().on_consumed(id);
             self.accepted.insert(seq);
             return;
         }
-        if self.messages.insert(seq, name).is_some() {
-            world.fail(format!("{name:?} comes again to the consumer that holds it"));
+        if self.unacked.insert(seq, id).is_some() {
+            world.fail(format!("{id:?} was redelivered to the consumer that holds it"));
         }
     }
 
-    /// Settles some of it.
+    /// Settles up to `count` unacked messages, lowest sequence number first.
     fn settle(
         &mut self,
         world: &World,
-        to: &Connection,
+        connection: &Connection,
         queue: QueueId,
         count: usize,
-        how: Outcome,
+        outcome: Outcome,
     ) {
-        let taken: Vec<Seq> = self.messages.keys().copied().take(count).collect();
+        let seqs: Vec<Seq> = self.unacked.keys().copied().take(count).collect();
         let mut unsettled = Vec::new();
-        for seq in taken {
-            let Some(name) = self.messages.remove(&seq) else { continue };
-            if !matches!(how, Outcome::Return | Outcome::Retry) {
-                let mut book = world.book.lock();
-                if how == Outcome::Discard && world.heir(queue).is_some() {
-                    book.discarded(name);
+        for seq in seqs {
+            let Some(id) = self.unacked.remove(&seq) else { continue };
+            if !matches!(outcome, Outcome::Return | Outcome::Retry) {
+                let mut oracle = world.oracle.lock();
+                if outcome == Outcome::Discard && world.dead_letter_target(queue).is_some() {
+                    oracle.on_discarded(id);
                 } else {
-                    book.settled(name);
+                    oracle.on_settled(id);
                 }
-                drop(book);
+                drop(oracle);
                 self.accepted.insert(seq);
             }
             unsettled.push(Unsettled { queue, seq, consumer: Some(self.consumer) });
         }
         if !unsettled.is_empty() {
-            to.settle(queue, unsettled, how);
+            connection.settle(queue, unsettled, outcome);
         }
     }
 
-    /// Says what has been written to the socket.
-    fn tell(&mut self, to: &Connection, queue: QueueId) {
+    /// Reports the received deliveries to the queue as written to the socket.
+    fn report_written(&mut self, connection: &Connection, queue: QueueId) {
         let (messages, bytes) = std::mem::take(&mut self.written);
         if messages > 0 {
-            to.sent(queue, self.consumer, messages, bytes);
+            connection.report_sent(queue, self.consumer, messages, bytes);
         }
     }
 }
 
-/// Consumes until it shall stop; accepts most, returns some, now and then goes or cancels.
-pub(super) async fn consumer(world: Arc<World>, queue: QueueId, mut rng: Rng, stop: Stop) {
+/// Consumes until stopped. Acks most messages, requeues or rejects the rest, and periodically
+/// cancels or disconnects.
+pub(super) async fn run_consumer(
+    world: Arc<World>,
+    queue: QueueId,
+    mut rng: Rng,
+    stop: StopSignal,
+) {
     while !*stop.borrow() {
-        let Some(mut connection) = Connection::somewhere(&world, &mut rng) else {
+        let Some(mut connection) = Connection::to_random_node(&world, &mut rng) else {
             tokio::time::sleep(rng.millis(5, 100)).await;
             continue;
         };
         let prefetch = if rng.chance(10) { 0 } else { rng.between(1, 30) as u16 };
-        let mut held = Held::new(connection.node.consumer());
-        let subscribed = connection.consume(queue, held.consumer, prefetch, false).await;
-        if subscribed != Some(Consumed::Done) {
+        let mut state = ConsumerState::new(connection.node.next_consumer_id());
+        let subscribed = connection.consume(queue, state.consumer, prefetch, false).await;
+        if subscribed != Some(ConsumeResult::Subscribed) {
             if subscribed.is_some() {
-                world.fail(format!("a subscription is answered with {subscribed:?}"));
+                world.fail(format!("unexpected consume result {subscribed:?}"));
             }
             if !connection.is_dead() {
-                connection.leave();
+                connection.disconnect();
             }
             continue;
         }
-        let until = Instant::now() + rng.millis(200, 8_000);
+        let deadline = Instant::now() + rng.millis(200, 8_000);
         let pause = rng.between(1, 60);
         loop {
             match connection.wait(rng.millis(1, pause)).await {
-                Happened::Died => break,
-                Happened::Nothing => {}
-                Happened::Events(events) => {
+                WaitResult::NodeCrashed => break,
+                WaitResult::TimedOut => {}
+                WaitResult::Events(events) => {
                     for event in events {
-                        held.event(&world, event);
+                        state.on_event(&world, event);
                     }
                 }
             }
-            held.tell(&connection, queue);
-            let how = match rng.below(20) {
+            state.report_written(&connection, queue);
+            let outcome = match rng.below(20) {
                 0 | 1 => Outcome::Return,
                 2 => Outcome::Discard,
-                3 | 4 if world.plan.limit > 0 => Outcome::Retry,
+                3 | 4 if world.plan.delivery_limit > 0 => Outcome::Retry,
                 _ => Outcome::Accept,
             };
             if rng.chance(70) {
                 let count = rng.between(1, 10) as usize;
-                held.settle(&world, &connection, queue, count, how);
+                state.settle(&world, &connection, queue, count, outcome);
             }
-            if *stop.borrow() || held.cancelled || Instant::now() >= until {
+            if *stop.borrow() || state.cancelled || Instant::now() >= deadline {
                 break;
             }
         }
@@ -381,84 +399,89 @@ pub(super) async fn consumer(world: Arc<World>, queue: QueueId, mut rng: Rng, st
             continue;
         }
         if rng.chance(30) {
-            let consumer = held.consumer;
-            let cancel = |answer| Command::Cancel { queue, consumer, answer };
-            if connection.ask(cancel).await.is_some() {
-                while let Happened::Events(events) = connection.wait(Duration::ZERO).await {
+            let consumer = state.consumer;
+            let cancel = |reply| Command::Cancel { queue, consumer, reply_tx: reply };
+            if connection.request(cancel).await.is_some() {
+                while let WaitResult::Events(events) = connection.wait(Duration::ZERO).await {
                     for event in events {
-                        held.event(&world, event);
+                        state.on_event(&world, event);
                     }
                 }
-                let all = held.messages.len();
-                held.settle(&world, &connection, queue, all, Outcome::Accept);
+                let count = state.unacked.len();
+                state.settle(&world, &connection, queue, count, Outcome::Accept);
                 if rng.chance(50) {
-                    // It has ended in good order, of which the queue hears nothing.
+                    // Model a clean close, of which the queue is not notified.
                     continue;
                 }
             }
         }
         if !connection.is_dead() {
-            connection.leave();
+            connection.disconnect();
         }
     }
 }
 
-/// Consumes without settling anything, until it shall stop or somebody ends it.
-pub(super) async fn careless(world: Arc<World>, queue: QueueId, mut rng: Rng, stop: Stop) {
+/// Consumes in no-ack mode until stopped, resubscribing periodically.
+pub(super) async fn run_no_ack_consumer(
+    world: Arc<World>,
+    queue: QueueId,
+    mut rng: Rng,
+    stop: StopSignal,
+) {
     while !*stop.borrow() {
-        let Some(mut connection) = Connection::somewhere(&world, &mut rng) else {
+        let Some(mut connection) = Connection::to_random_node(&world, &mut rng) else {
             tokio::time::sleep(rng.millis(5, 100)).await;
             continue;
         };
-        let mut held = Held::new(connection.node.consumer());
-        held.settles = false;
-        world.book.lock().careless(held.consumer.0);
-        let subscribed = connection.consume(queue, held.consumer, 0, true).await;
-        let until = Instant::now() + rng.millis(100, 2_000);
-        while subscribed == Some(Consumed::Done)
+        let mut state = ConsumerState::new(connection.node.next_consumer_id());
+        state.manual_ack = false;
+        world.oracle.lock().register_no_ack_client(state.consumer.0);
+        let subscribed = connection.consume(queue, state.consumer, 0, true).await;
+        let deadline = Instant::now() + rng.millis(100, 2_000);
+        while subscribed == Some(ConsumeResult::Subscribed)
             && !*stop.borrow()
-            && !held.cancelled
-            && Instant::now() < until
+            && !state.cancelled
+            && Instant::now() < deadline
         {
             match connection.wait(rng.millis(1, 60)).await {
-                Happened::Died => break,
-                Happened::Nothing => {}
-                Happened::Events(events) => {
+                WaitResult::NodeCrashed => break,
+                WaitResult::TimedOut => {}
+                WaitResult::Events(events) => {
                     for event in events {
-                        held.event(&world, event);
+                        state.on_event(&world, event);
                     }
                 }
             }
-            held.tell(&connection, queue);
+            state.report_written(&connection, queue);
         }
-        let consumer = held.consumer;
-        let cancel = |answer| Command::Cancel { queue, consumer, answer };
-        let mut has_all = connection.ask(cancel).await.is_some();
-        while has_all {
+        let consumer = state.consumer;
+        let cancel = |reply| Command::Cancel { queue, consumer, reply_tx: reply };
+        let mut received_all = connection.request(cancel).await.is_some();
+        while received_all {
             match connection.wait(Duration::ZERO).await {
-                Happened::Events(events) => {
+                WaitResult::Events(events) => {
                     for event in events {
-                        held.event(&world, event);
+                        state.on_event(&world, event);
                     }
                 }
-                Happened::Nothing => break,
-                Happened::Died => has_all = false,
+                WaitResult::TimedOut => break,
+                WaitResult::NodeCrashed => received_all = false,
             }
         }
-        if !has_all {
-            world.book.lock().excuse(consumer.0);
+        if !received_all {
+            world.oracle.lock().allow_loss(consumer.0);
         }
         if !connection.is_dead() {
-            connection.leave();
+            connection.disconnect();
         }
         tokio::time::sleep(rng.millis(1, 1_000)).await;
     }
 }
 
-/// Gets one message at a time, and purges if it may.
-pub(super) async fn getter(world: Arc<World>, queue: QueueId, mut rng: Rng, stop: Stop) {
+/// Polls with `basic.get` until stopped, and occasionally purges if the plan allows it.
+pub(super) async fn run_getter(world: Arc<World>, queue: QueueId, mut rng: Rng, stop: StopSignal) {
     while !*stop.borrow() {
-        let Some(mut connection) = Connection::somewhere(&world, &mut rng) else {
+        let Some(mut connection) = Connection::to_random_node(&world, &mut rng) else {
             tokio::time::sleep(rng.millis(5, 100)).await;
             continue;
         };
@@ -468,69 +491,73 @@ pub(super) async fn getter(world: Arc<World>, queue: QueueId, mut rng: Rng, stop
                 break;
             }
             if world.plan.purges && rng.chance(5) {
-                // Until it is answered it may happen at any time, and without an answer for ever.
-                world.book.lock().purged(queue, u64::MAX);
-                connection.ask(|answer| Command::Purge { queue, answer }).await;
+                // An unanswered purge may take effect at any later time.
+                world.oracle.lock().on_purge(queue, u64::MAX);
+                connection.request(|reply| Command::Purge { queue, reply_tx: reply }).await;
                 continue;
             }
-            let origin = connection.origin.id;
-            let no_ack = origin.0 % 3 == 0;
+            let connection_id = connection.handle.id;
+            let no_ack = connection_id.0 % 3 == 0;
             if no_ack {
-                world.book.lock().careless(origin.0);
+                world.oracle.lock().register_no_ack_client(connection_id.0);
             }
-            let get = |answer| Command::Get {
+            let get = |reply| Command::Get {
                 queue,
-                connection: origin,
+                connection: connection_id,
                 no_ack,
                 max_bytes: u64::MAX,
-                answer,
+                reply_tx: reply,
             };
-            match connection.ask(get).await {
-                None if no_ack => world.book.lock().excuse(origin.0),
-                Some(Got::Message { seq, redelivered, message, .. }) => {
-                    let Some(name) = world.delivered(queue, None, seq, &message, redelivered)
+            match connection.request(get).await {
+                None if no_ack => world.oracle.lock().allow_loss(connection_id.0),
+                Some(GetResult::Message { seq, redelivered, message, .. }) => {
+                    let Some(id) = world.on_delivered(queue, None, seq, &message, redelivered)
                     else {
                         continue;
                     };
                     if no_ack {
-                        world.book.lock().taken(name);
+                        world.oracle.lock().on_consumed(id);
                         continue;
                     }
-                    let how = if rng.chance(20) { Outcome::Return } else { Outcome::Accept };
-                    if how == Outcome::Accept {
-                        world.book.lock().settled(name);
+                    let outcome = if rng.chance(20) { Outcome::Return } else { Outcome::Accept };
+                    if outcome == Outcome::Accept {
+                        world.oracle.lock().on_settled(id);
                     }
-                    connection.settle(queue, vec![Unsettled { queue, seq, consumer: None }], how);
+                    connection.settle(
+                        queue,
+                        vec![Unsettled { queue, seq, consumer: None }],
+                        outcome,
+                    );
                 }
-                Some(Got::Empty) | None => {}
-                Some(other) => world.fail(format!("a get is answered with {other:?}")),
+                Some(GetResult::Empty) | None => {}
+                Some(other) => world.fail(format!("unexpected get result {other:?}")),
             }
         }
         if !connection.is_dead() {
-            connection.leave();
+            connection.disconnect();
         }
     }
 }
 
-/// Publishes one message by a node and waits for its confirm, which may come late.
-pub(super) async fn proves_to_serve(world: &World, node: &Arc<Node>, queue: QueueId) -> bool {
+/// Returns whether a publish through `node` is eventually confirmed.
+pub(super) async fn check_available(world: &World, node: &Arc<Node>, queue: QueueId) -> bool {
     let mut connection = Connection::new(Arc::clone(node));
-    let publisher = world.book.lock().publisher();
+    let publisher = world.oracle.lock().next_publisher_id();
     let mut confirmed = false;
-    // While there is no leader publishes are refused after a time.
+    // Retry, because publishes time out with a nack while there is no leader.
     for number in 1.. {
         connection.publish(world, queue, &[(publisher, number)], 10);
-        let answer = match connection.wait(Duration::from_secs(30)).await {
-            Happened::Events(events) => events,
-            Happened::Nothing => {
-                world.fail(format!("queue {queue}, node {}: no answer", node.me.node));
+        let reply = match connection.wait(Duration::from_secs(30)).await {
+            WaitResult::Events(events) => events,
+            WaitResult::TimedOut => {
+                world.fail(format!("queue {queue}, node {}: confirm timed out", node.local.node));
                 return false;
             }
-            Happened::Died => return false,
+            WaitResult::NodeCrashed => return false,
         };
-        for event in answer {
+        for event in reply {
             if let Event::Confirmed { accepted, number, .. } = event {
-                world.answered((publisher, number), accepted);
+                world.on_confirm((publisher, number), accepted);
                 confirmed |= accepted;
             }
         }
@@ -538,48 +565,48 @@ pub(super) async fn proves_to_serve(world: &World, node: &Arc<Node>, queue: Queu
             break;
         }
     }
-    connection.leave();
+    connection.disconnect();
     confirmed
 }
 
-/// Takes everything that a queue has. Nothing may happen for `patience` at most.
-pub(super) async fn drain(world: &World, node: &Arc<Node>, queue: QueueId, patience: Duration) {
+/// Consumes until the queue is empty. Fails the run after `idle_timeout` without progress.
+pub(super) async fn drain(world: &World, node: &Arc<Node>, queue: QueueId, idle_timeout: Duration) {
     let mut connection = Connection::new(Arc::clone(node));
-    let mut held = Held::new(connection.node.consumer());
-    let subscribed = connection.consume(queue, held.consumer, 100, false).await;
-    if subscribed != Some(Consumed::Done) {
-        return world.fail(format!("queue {queue}: a late subscription got {subscribed:?}"));
+    let mut state = ConsumerState::new(connection.node.next_consumer_id());
+    let subscribed = connection.consume(queue, state.consumer, 100, false).await;
+    if subscribed != Some(ConsumeResult::Subscribed) {
+        return world.fail(format!("queue {queue}: drain failed to subscribe: {subscribed:?}"));
     }
-    let (mut least, mut until) = (u64::MAX, Instant::now() + patience);
+    let (mut min_remaining, mut deadline) = (u64::MAX, Instant::now() + idle_timeout);
     loop {
-        let left = world.book.lock().left(queue);
-        if left < least {
-            (least, until) = (left, Instant::now() + patience);
+        let remaining = world.oracle.lock().message_count(queue);
+        if remaining < min_remaining {
+            (min_remaining, deadline) = (remaining, Instant::now() + idle_timeout);
         }
-        if left == 0 || Instant::now() > until {
+        if remaining == 0 || Instant::now() > deadline {
             break;
         }
-        if let Happened::Events(events) = connection.wait(Duration::from_millis(100)).await {
+        if let WaitResult::Events(events) = connection.wait(Duration::from_millis(100)).await {
             for event in events {
-                held.event(world, event);
+                state.on_event(world, event);
             }
         }
-        if held.cancelled {
-            return world.fail(format!("queue {queue}: the last consumer is cancelled"));
+        if state.cancelled {
+            return world.fail(format!("queue {queue}: drain consumer was cancelled"));
         }
-        for name in held.messages.values() {
-            world.book.lock().taken(*name);
+        for id in state.unacked.values() {
+            world.oracle.lock().on_consumed(*id);
         }
-        held.tell(&connection, queue);
-        let all = held.messages.len();
-        held.settle(world, &connection, queue, all, Outcome::Accept);
+        state.report_written(&connection, queue);
+        let count = state.unacked.len();
+        state.settle(world, &connection, queue, count, Outcome::Accept);
     }
-    let left = world.book.lock().left(queue);
-    if left > 0 {
-        let book = world.book.lock();
-        let how = book.describe(queue);
-        drop(book);
-        world.fail(format!("queue {queue} is stuck with {left} messages: {how}"));
+    let remaining = world.oracle.lock().message_count(queue);
+    if remaining > 0 {
+        let oracle = world.oracle.lock();
+        let details = oracle.describe(queue);
+        drop(oracle);
+        world.fail(format!("queue {queue} is stuck with {remaining} messages: {details}"));
     }
-    connection.leave();
+    connection.disconnect();
 }

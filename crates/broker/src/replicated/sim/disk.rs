@@ -1,73 +1,70 @@
-//! A node's journal: records in memory that become durable after a while, or never.
+//! In-memory model of a node's journal, with sync latency and crash semantics.
 //!
 //! ```text
-//!  submit ─► waiting, in order ─► [a sync takes all that waits when it begins] ─► durable
-//!                │                 on a full disk: all but bulk puts
-//!                └── a crash keeps a part of it from the front, or nothing
+//!  submit ─► pending, in order ─► [a sync covers all operations pending at its start] ─► durable
+//!                │                 on a full disk: all except bulk puts
+//!                └── a crash keeps a random, possibly empty prefix
 //! ```
 //!
-//! A disk that takes no time has synced what it is given before the call returns.
+//! With zero latency, `submit` syncs before it returns.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
-use journal::op::{Class, Lsn, Op, Payload};
+use journal::op::{Lsn, Op, Payload, PutClass};
 use model::id::{Seq, StreamId};
 use model::time::Timestamp;
 use parking_lot::Mutex;
 use quorum::group::GroupId;
-use quorum::log::{Log, Then};
-use quorum::recovered::Recovered;
+use quorum::log::{RaftJournal, ReadCallback};
+use quorum::recovered::RecoveredLog;
 use quorum::watermark::Watermark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::rng::Rng;
 use super::rules::{self, Rule};
-use crate::shard::ground::Ground;
+use crate::shard::storage::ShardStorage;
 use crate::shards::Shards;
 
-/// What is on a disk.
+/// The disk contents that survive a crash.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Platter {
+pub(super) struct DurableState {
     records: BTreeMap<(StreamId, Seq), (Vec<u8>, Bytes)>,
     highest: BTreeMap<StreamId, Seq>,
 }
 
-/// How fast a disk is.
+/// Inclusive range of the time that a sync takes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Speed {
-    /// A sync takes from so many milliseconds …
-    pub(super) least: u64,
-    /// … to so many.
-    pub(super) most: u64,
+pub(super) struct SyncLatency {
+    pub(super) min_ms: u64,
+    pub(super) max_ms: u64,
 }
 
-/// See the module head.
+/// The simulated journal and clock of one boot of a node.
 pub(super) struct Disk {
     state: Mutex<State>,
     work: Notify,
     watermark: Arc<Watermark>,
     shards: Arc<Shards>,
     start: Instant,
-    /// How far this node's clock is ahead of the others', in milliseconds.
-    ahead: u64,
+    /// How far this node's clock is ahead of the simulation time.
+    clock_skew_ms: u64,
 }
 
 struct State {
-    platter: Platter,
-    waiting: Vec<(Lsn, Op)>,
-    /// Positions that are released by what waits.
-    leaving: Vec<(StreamId, Seq, Seq)>,
-    next: u64,
+    durable_state: DurableState,
+    pending: Vec<(Lsn, Op)>,
+    /// Ranges that pending operations release. These records are already unreadable.
+    pending_releases: Vec<(StreamId, Seq, Seq)>,
+    last_lsn: u64,
     durable: Lsn,
-    speed: Speed,
-    /// Bulk puts wait for room, and what is vital goes past them.
+    latency: SyncLatency,
+    /// While set, bulk puts wait for free space and all other operations overtake them.
     full: bool,
     rng: Rng,
     dead: bool,
@@ -81,26 +78,27 @@ impl fmt::Debug for Disk {
 
 impl Disk {
     pub(super) fn new(
-        platter: Platter,
+        durable_state: DurableState,
         shards: Arc<Shards>,
         rng: Rng,
         start: Instant,
-        ahead: u64,
+        clock_skew_ms: u64,
     ) -> Arc<Self> {
         let state = State {
-            platter,
-            waiting: Vec::new(),
-            leaving: Vec::new(),
-            next: 0,
+            durable_state,
+            pending: Vec::new(),
+            pending_releases: Vec::new(),
+            last_lsn: 0,
             durable: Lsn(0),
-            speed: Speed { least: 0, most: 2 },
+            latency: SyncLatency { min_ms: 0, max_ms: 2 },
             full: false,
             rng,
             dead: false,
         };
         let (state, work) = (Mutex::new(state), Notify::new());
-        let disk = Arc::new(Self { state, work, watermark: Arc::default(), shards, start, ahead });
-        tokio::spawn(Arc::clone(&disk).sync());
+        let disk =
+            Arc::new(Self { state, work, watermark: Arc::default(), shards, start, clock_skew_ms });
+        tokio::spawn(Arc::clone(&disk).run_sync_loop());
         disk
     }
 
@@ -108,73 +106,76 @@ impl Disk {
         Arc::clone(&self.watermark)
     }
 
-    pub(super) fn set_speed(&self, speed: Speed) {
-        self.state.lock().speed = speed;
+    pub(super) fn set_latency(&self, latency: SyncLatency) {
+        self.state.lock().latency = latency;
     }
 
-    /// There is no room, or there is again.
     pub(super) fn set_full(&self, full: bool) {
         self.state.lock().full = full;
         self.work.notify_one();
     }
 
-    /// What the disk has of a group.
-    pub(super) fn recovered(&self) -> BTreeMap<GroupId, Recovered> {
+    /// Returns the recovered records of each Raft group.
+    pub(super) fn recovered(&self) -> BTreeMap<GroupId, RecoveredLog> {
         let state = self.state.lock();
-        let Platter { records, highest } = &state.platter;
-        let mut found: BTreeMap<GroupId, Recovered> = highest
+        let DurableState { records, highest } = &state.durable_state;
+        let mut found: BTreeMap<GroupId, RecoveredLog> = highest
             .iter()
-            .map(|(stream, highest)| (GroupId(stream.0), Recovered::new(*highest)))
+            .map(|(stream, highest)| (GroupId(stream.0), RecoveredLog::new(*highest)))
             .collect();
-        for ((stream, seq), (head, payload)) in records {
+        for ((stream, seq), (meta, payload)) in records {
             if let Some(group) = found.get_mut(&GroupId(stream.0)) {
-                group.note(*seq, head, u32::try_from(payload.len()).expect("it is small"));
+                group.add_record(
+                    *seq,
+                    meta,
+                    u32::try_from(payload.len()).expect("payload length fits in u32"),
+                );
             }
         }
         found
     }
 
-    /// The power fails. What is left on the disk: everything that was synced, and of the rest a part
-    /// from the front.
-    pub(super) fn crash(&self) -> Platter {
+    /// Simulates a power loss. Returns the synced state plus a random prefix of the pending
+    /// operations.
+    pub(super) fn crash(&self) -> DurableState {
         let mut state = self.state.lock();
         state.dead = true;
-        let mut waiting = std::mem::take(&mut state.waiting);
+        let mut pending = std::mem::take(&mut state.pending);
         if state.full {
-            waiting.retain(|(_, op)| !is_bulk(op));
+            pending.retain(|(_, op)| !is_bulk(op));
         }
-        let all = waiting.len() as u64;
+        let total = pending.len() as u64;
         let kept = match state.rng.below(4) {
-            0 => all,
-            1 => state.rng.below(all + 1),
+            0 => total,
+            1 => state.rng.below(total + 1),
             _ => 0,
         };
-        let mut platter = state.platter.clone();
+        let mut durable_state = state.durable_state.clone();
         drop(state);
         self.work.notify_one();
-        for (_, op) in waiting.into_iter().take(kept as usize) {
-            platter.apply(op);
+        for (_, op) in pending.into_iter().take(kept as usize) {
+            durable_state.apply(op);
         }
-        self.watermark.fail(&io::Error::other("the power failed"));
-        platter
+        self.watermark.fail(&io::Error::other("simulated power loss"));
+        durable_state
     }
 
-    /// Syncs for as long as the power is on.
-    async fn sync(self: Arc<Self>) {
+    /// Syncs pending operations until the node crashes.
+    async fn run_sync_loop(self: Arc<Self>) {
         loop {
             self.work.notified().await;
             loop {
-                let (upto, delay) = {
+                let (up_to, delay) = {
                     let mut state = self.state.lock();
                     if state.dead {
                         return;
                     }
                     let is_due = |op: &Op| is_urgent(op) && !(state.full && is_bulk(op));
-                    if !state.waiting.iter().any(|(_, op)| is_due(op)) {
+                    if !state.pending.iter().any(|(_, op)| is_due(op)) {
                         break;
                     }
-                    let Speed { least, most } = state.speed;
-                    (Lsn(state.next), state.rng.millis(least, most))
+                    let SyncLatency { min_ms, max_ms } = state.latency;
+                    (Lsn(state.last_lsn), state.rng.millis(min_ms, max_ms))
                 };
                 tokio::time::sleep(delay).await;
                 let durable = {
@@ -182,17 +183,18 @@ impl Disk {
                     if state.dead {
                         return;
                     }
-                    state.synced(upto);
+                    state.sync_up_to(up_to);
                     state.durable
                 };
-                self.tell(upto, durable);
+                self.notify_durable(up_to, durable);
             }
         }
     }
 
-    /// Tells those who wait that all is durable but bulk puts that wait for room, and all.
-    fn tell(&self, vital: Lsn, durable: Lsn) {
-        self.watermark.advance_vital(vital);
+    /// Advances both watermarks and wakes the shards. `reserved` ignores blocked bulk puts, whereas
+    /// `durable` covers all operations.
+    fn notify_durable(&self, reserved: Lsn, durable: Lsn) {
+        self.watermark.advance_reserved(reserved);
         self.watermark.advance(durable);
         self.shards.wake_all();
     }
@@ -200,77 +202,81 @@ impl Disk {
     fn read_now(&self, stream: StreamId, seqs: &[Seq]) -> Vec<Result<Bytes, ReadError>> {
         let state = self.state.lock();
         let read = |seq: &Seq| {
-            let leaves = |(of, first, last): &(StreamId, Seq, Seq)| {
-                *of == stream && (*first..=*last).contains(seq)
+            let is_released = |(op_stream, first, last): &(StreamId, Seq, Seq)| {
+                *op_stream == stream && (*first..=*last).contains(seq)
             };
-            if state.leaving.iter().any(leaves) {
+            if state.pending_releases.iter().any(is_released) {
                 return Err(ReadError::Missing);
             }
-            let record = state.platter.records.get(&(stream, *seq));
+            let record = state.durable_state.records.get(&(stream, *seq));
             record.map(|(_, payload)| payload.clone()).ok_or(ReadError::Missing)
         };
         seqs.iter().map(read).collect()
     }
 }
 
-/// Whether it waits for room on a full disk.
+/// Returns whether `op` blocks on a full disk.
 fn is_bulk(op: &Op) -> bool {
-    matches!(op, Op::Put { class: Class::Bulk, .. })
+    matches!(op, Op::Put { class: PutClass::Bulk, .. })
 }
 
-/// Whether somebody waits for it; the rest goes with the next that is.
+/// Returns whether `op` triggers a sync. Other operations wait for the next sync.
 fn is_urgent(op: &Op) -> bool {
     matches!(op, Op::Put { .. } | Op::Drop { .. })
 }
 
 impl State {
-    fn synced(&mut self, upto: Lsn) {
-        let count = self.waiting.partition_point(|(lsn, _)| *lsn <= upto);
-        let mut left: Vec<(Lsn, Op)> = Vec::new();
-        for (lsn, op) in self.waiting.drain(..count) {
+    fn sync_up_to(&mut self, up_to: Lsn) {
+        let count = self.pending.partition_point(|(lsn, _)| *lsn <= up_to);
+        let mut blocked: Vec<(Lsn, Op)> = Vec::new();
+        for (lsn, op) in self.pending.drain(..count) {
             if self.full && is_bulk(&op) {
-                left.push((lsn, op));
+                blocked.push((lsn, op));
                 continue;
             }
             if let Op::Release { stream, first, last } = &op {
-                let released = |it: &Op| {
-                    matches!(it, Op::Put { stream: of, seq, .. }
-                        if of == stream && (first..=last).contains(&seq))
+                let released = |blocked_op: &Op| {
+                    matches!(blocked_op, Op::Put { stream: op_stream, seq, .. }
+                        if op_stream == stream && (first..=last).contains(&seq))
                 };
-                left.retain(|(_, it)| !released(it));
+                blocked.retain(|(_, blocked_op)| !released(blocked_op));
             }
-            self.platter.apply(op);
+            self.durable_state.apply(op);
         }
-        let durable = left.first().map_or(upto, |(lsn, _)| Lsn(lsn.0 - 1));
+        let durable = blocked.first().map_or(up_to, |(lsn, _)| Lsn(lsn.0 - 1));
         self.durable = self.durable.max(durable);
-        self.waiting.splice(..0, left);
-        let releases = self.waiting.iter().filter_map(|(_, op)| match op {
+        self.pending.splice(..0, blocked);
+        let releases = self.pending.iter().filter_map(|(_, op)| match op {
             Op::Release { stream, first, last } => Some((*stream, *first, *last)),
             _ => None,
         });
-        self.leaving = releases.collect();
+        self.pending_releases = releases.collect();
     }
 }
 
-impl Platter {
+impl DurableState {
     fn apply(&mut self, op: Op) {
         match op {
-            Op::Put { stream, seq, class, head, payload } => {
+            Op::Put { stream, seq, class, meta, payload } => {
                 let highest = self.highest.entry(stream).or_insert(Seq(0));
                 let late = *highest >= seq;
-                assert!(!late || class == Class::Bulk, "positions ascend: {seq} after {highest}");
+                assert!(
+                    !late || class == PutClass::Bulk,
+                    "out-of-order put: {seq} after {highest}"
+                );
                 *highest = seq.max(*highest);
-                self.records.insert((stream, seq), (head.as_slice().to_vec(), bytes(payload)));
+                self.records
+                    .insert((stream, seq), (meta.as_slice().to_vec(), payload_bytes(payload)));
             }
-            Op::Note { stream, seq, bytes } => {
-                if let Some((head, _)) = self.records.get_mut(&(stream, seq)) {
-                    *head = bytes.as_slice().to_vec();
+            Op::UpdateMeta { stream, seq, meta: bytes } => {
+                if let Some((meta, _)) = self.records.get_mut(&(stream, seq)) {
+                    *meta = bytes.as_slice().to_vec();
                 }
             }
             Op::Release { stream, first, last } => {
                 let range = (stream, first)..=(stream, last);
-                let gone: Vec<_> = self.records.range(range).map(|(key, _)| *key).collect();
-                for key in gone {
+                let released: Vec<_> = self.records.range(range).map(|(key, _)| *key).collect();
+                for key in released {
                     self.records.remove(&key);
                 }
             }
@@ -279,7 +285,7 @@ impl Platter {
     }
 }
 
-fn bytes(payload: Payload) -> Bytes {
+fn payload_bytes(payload: Payload) -> Bytes {
     let message = match &payload {
         Payload::Bytes(bytes) => return bytes.clone(),
         Payload::Message(message) => message,
@@ -290,33 +296,33 @@ fn bytes(payload: Payload) -> Bytes {
     out.freeze()
 }
 
-impl Log for Disk {
+impl RaftJournal for Disk {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         let mut state = self.state.lock();
         let urgent = ops.iter().any(is_urgent);
         for op in ops {
-            state.next += 1;
-            let lsn = Lsn(state.next);
+            state.last_lsn += 1;
+            let lsn = Lsn(state.last_lsn);
             if let Op::Release { stream, first, last } = op {
-                state.leaving.push((stream, first, last));
+                state.pending_releases.push((stream, first, last));
             }
             if !state.dead {
-                state.waiting.push((lsn, op));
+                state.pending.push((lsn, op));
             }
         }
-        let (lsn, dead) = (Lsn(state.next), state.dead);
-        let is_prompt = urgent && !dead && state.speed.most == 0;
-        if is_prompt {
-            state.synced(lsn);
+        let (lsn, dead) = (Lsn(state.last_lsn), state.dead);
+        let is_instant = urgent && !dead && state.latency.max_ms == 0;
+        if is_instant {
+            state.sync_up_to(lsn);
         }
         let durable = state.durable;
         drop(state);
-        if is_prompt {
-            self.tell(lsn, durable);
+        if is_instant {
+            self.notify_durable(lsn, durable);
         } else if urgent {
             self.work.notify_one();
         }
-        if rules::broken(Rule::SyncFirst) && !dead {
+        if rules::is_broken(Rule::SyncFirst) && !dead {
             self.watermark.advance(lsn);
         }
         lsn
@@ -326,28 +332,33 @@ impl Log for Disk {
         out.extend(self.read_now(stream, seqs));
     }
 
-    fn read_later(self: Arc<Self>, stream: StreamId, seqs: Vec<Seq>, then: Then) {
+    fn read_in_background(
+        self: Arc<Self>,
+        stream: StreamId,
+        seqs: Vec<Seq>,
+        callback: ReadCallback,
+    ) {
         let delay = {
             let mut state = self.state.lock();
-            let most = state.speed.most;
-            state.rng.millis(0, most / 2)
+            let max_ms = state.latency.max_ms;
+            state.rng.millis(0, max_ms / 2)
         };
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             if !self.state.lock().dead {
-                then(self.read_now(stream, &seqs));
+                callback(self.read_now(stream, &seqs));
             }
         });
     }
 }
 
-impl Ground for Disk {
+impl ShardStorage for Disk {
     fn durable(&self) -> Lsn {
         self.state.lock().durable
     }
 
     fn now(&self) -> Timestamp {
         let since = Instant::now().duration_since(self.start) + Duration::from_secs(1_000_000);
-        Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX) + self.ahead)
+        Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX) + self.clock_skew_ms)
     }
 }

@@ -1,15 +1,15 @@
-//! What is between the nodes: a session for each pair, as the links keep it, over paths that can be
-//! cut in each direction.
+//! Simulated network with one session between any two nodes. Each direction of each link can be cut
+//! independently.
 //!
 //! ```text
-//!  no session ─► both paths open ─► up, told to each end in its own time ─► a path cut for too
-//!       ▲                                                                   long, an end that died,
-//!       └── down, told to each end in its own time ◄── nothing arrives any more ◄── or a reset
+//!  no session ─► both paths open ─► up, each end notified separately ─► long cut, crash or reset
+//!       ▲                                                                         │
+//!       └── down, each end notified separately ◄── packets are dropped ◄──────────┘
 //! ```
 //!
-//! Within a session things arrive in order. A path that is cut for a moment only delays them. If nothing
-//! is in the way, they may arrive before the call returns that sends them: the other node is then
-//! faster than the sender's next step.
+//! Packets arrive in order within a session, and a short cut only delays them. On an idle link a
+//! packet may be delivered before `send` returns, which models a receiver that runs before the
+//! sender's next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,101 +18,102 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::id::{NodeId, QueueId};
-use quorum::member::{Boxed, NotConnected, RequestError, Transport};
+use quorum::api::{BoxedFuture, NotConnected, RequestError, Transport};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::node::Loss;
+use super::node::DisconnectReason;
 use super::rng::Rng;
 use super::world::World;
 use crate::replicated::client::Leader;
-use crate::replicated::notice::Notice;
-use crate::replicated::numbered::Sender;
+use crate::replicated::response::QueueResponse;
+use crate::replicated::sequencing::NodeBoot;
 use crate::shard::command::{Batch, Command};
 
-/// A session ends when a path was cut for so long.
-const SILENCE: Duration = Duration::from_secs(2);
+/// A session ends once either direction has been cut for this long.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What goes from one node to another.
+/// A message between nodes.
 #[derive(Debug)]
-pub(super) enum Parcel {
+pub(super) enum Packet {
     Raft(Bytes),
-    Request { number: u64, bytes: Bytes },
-    Answer { number: u64, answer: Option<Bytes> },
-    Orders { queue: QueueId, batch: Bytes },
-    Notice(Bytes),
-    Leads { queue: QueueId, leader: Leader },
+    Request { request_id: u64, bytes: Bytes },
+    Response { request_id: u64, reply: Option<Bytes> },
+    QueueCommands { queue: QueueId, batch: Bytes },
+    QueueResponse(Bytes),
+    LeaderAnnouncement { queue: QueueId, leader: Leader },
 }
 
-impl Parcel {
-    /// What it is and how large, for the trace: its bytes hold numbers that the process counts.
-    fn gist(&self) -> (u64, u64) {
+impl Packet {
+    /// Returns a type code and the size, for the trace. The payload is left out because it contains
+    /// process-wide counters that differ between runs.
+    fn kind_and_size(&self) -> (u64, u64) {
         let (kind, bytes) = match self {
             Self::Raft(bytes) => (1, bytes.len()),
             Self::Request { bytes, .. } => (2, bytes.len()),
-            Self::Answer { answer, .. } => (3, answer.as_ref().map_or(0, Bytes::len)),
-            Self::Orders { batch, .. } => (4, batch.len()),
-            Self::Notice(bytes) => (5, bytes.len()),
-            Self::Leads { leader, .. } => (6, leader.term as usize),
+            Self::Response { reply, .. } => (3, reply.as_ref().map_or(0, Bytes::len)),
+            Self::QueueCommands { batch, .. } => (4, batch.len()),
+            Self::QueueResponse(bytes) => (5, bytes.len()),
+            Self::LeaderAnnouncement { leader, .. } => (6, leader.term as usize),
         };
         (kind, bytes as u64)
     }
 }
 
-/// The state of all pairs.
+/// State of all links.
 #[derive(Debug)]
-pub(super) struct Net {
+pub(super) struct Network {
     rng: Rng,
-    pub(super) pace: Pace,
-    ends: BTreeMap<(NodeId, NodeId), End>,
-    /// Paths that are cut, and since when.
+    pub(super) config: NetConfig,
+    endpoints: BTreeMap<(NodeId, NodeId), Endpoint>,
+    /// Start time of each cut, keyed by `(from, to)`.
     cuts: BTreeMap<(NodeId, NodeId), Instant>,
-    /// Sessions that end at once though nothing is cut.
+    /// Sessions to end immediately, without a cut.
     resets: BTreeSet<(NodeId, NodeId)>,
     sessions: u64,
     requests: u64,
 }
 
-/// How long things take from node to node, in milliseconds.
+/// Packet delay and link capacity settings.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pace {
-    /// So many in a hundred take more than no time.
-    pub(super) slow: u64,
-    pub(super) most: u64,
-    /// What takes no time arrives within the call that sends it.
-    pub(super) prompt: bool,
-    /// A link is full while so many wait to arrive.
-    pub(super) room: usize,
+pub(super) struct NetConfig {
+    /// Percentage of packets that are delayed.
+    pub(super) delayed_percent: u64,
+    pub(super) max_delay_ms: u64,
+    /// Delivers undelayed packets within the call to `send`.
+    pub(super) inline_delivery: bool,
+    /// Number of packets in flight at which a link is full.
+    pub(super) link_capacity: usize,
 }
 
-/// One node's end of what it has with another.
+/// One node's end of a link.
 #[derive(Debug, Default)]
-struct End {
-    /// The session that this end believes in.
+struct Endpoint {
+    /// The session that this node considers established.
     session: Option<u64>,
-    /// Whether the session really is there still.
+    /// Whether the session still exists. The node learns of its end only later.
     alive: bool,
-    line: Option<(Line, mpsc::UnboundedSender<(Instant, Parcel)>)>,
+    channel: Option<(Channel, mpsc::UnboundedSender<(Instant, Packet)>)>,
     due: Option<Instant>,
-    asked: BTreeMap<u64, oneshot::Sender<Option<Bytes>>>,
+    pending_requests: BTreeMap<u64, oneshot::Sender<Option<Bytes>>>,
 }
 
-/// What one node sends another in a session goes this way.
+/// One direction of a session.
 #[derive(Debug, Clone)]
-struct Line {
-    from: Sender,
-    to: Sender,
+struct Channel {
+    from: NodeBoot,
+    to: NodeBoot,
     session: u64,
-    /// How many have not arrived.
-    waiting: Arc<AtomicUsize>,
+    /// Packets sent but not yet delivered.
+    in_flight: Arc<AtomicUsize>,
 }
 
-impl Net {
-    pub(super) fn new(rng: Rng, pace: Pace) -> Self {
+impl Network {
+    pub(super) fn new(rng: Rng, config: NetConfig) -> Self {
         Self {
             rng,
-            pace,
-            ends: BTreeMap::new(),
+            config,
+            endpoints: BTreeMap::new(),
             cuts: BTreeMap::new(),
             resets: BTreeSet::new(),
             sessions: 0,
@@ -124,19 +125,25 @@ impl Net {
         self.cuts.contains_key(&(from, to))
     }
 
-    /// Whether something arrives now; `None`: never.
-    fn arrives(&self, line: &Line) -> Option<bool> {
-        let end = self.ends.get(&(line.to.node, line.from.node)).filter(|end| end.alive)?;
-        let is_up = end.session == Some(line.session);
-        Some(is_up && !self.is_cut(line.from.node, line.to.node))
+    /// Returns whether a packet can be delivered now, or `None` if the session has ended.
+    fn can_deliver(&self, channel: &Channel) -> Option<bool> {
+        let endpoint = self
+            .endpoints
+            .get(&(channel.to.node, channel.from.node))
+            .filter(|endpoint| endpoint.alive)?;
+        let is_up = endpoint.session == Some(channel.session);
+        Some(is_up && !self.is_cut(channel.from.node, channel.to.node))
     }
 
-    fn has_room(&self, from: NodeId, to: NodeId) -> bool {
-        let line = self.ends.get(&(from, to)).and_then(|end| end.line.as_ref());
-        line.is_none_or(|(line, _)| line.waiting.load(Ordering::Relaxed) < self.pace.room)
+    fn has_capacity(&self, from: NodeId, to: NodeId) -> bool {
+        let channel =
+            self.endpoints.get(&(from, to)).and_then(|endpoint| endpoint.channel.as_ref());
+        channel.is_none_or(|(channel, _)| {
+            channel.in_flight.load(Ordering::Relaxed) < self.config.link_capacity
+        })
     }
 
-    /// Since when the path with the older cut of two is cut.
+    /// Returns the start of the oldest cut in either direction.
     fn cut_since(&self, a: NodeId, b: NodeId) -> Option<Instant> {
         let since = |from, to| self.cuts.get(&(from, to)).copied();
         since(a, b).into_iter().chain(since(b, a)).min()
@@ -150,12 +157,12 @@ impl World {
         self.changed.send_modify(|changes| *changes += 1);
     }
 
-    pub(super) fn mend(&self, from: NodeId, to: NodeId) {
+    pub(super) fn heal(&self, from: NodeId, to: NodeId) {
         self.net.lock().cuts.remove(&(from, to));
         self.changed.send_modify(|changes| *changes += 1);
     }
 
-    pub(super) fn mend_all(&self) {
+    pub(super) fn heal_all(&self) {
         self.net.lock().cuts.clear();
         self.changed.send_modify(|changes| *changes += 1);
     }
@@ -166,56 +173,60 @@ impl World {
         self.changed.send_modify(|changes| *changes += 1);
     }
 
-    /// Sends something; `false`: the sender knows of no connection.
-    pub(super) fn send(self: &Arc<Self>, from: Sender, to: NodeId, parcel: Parcel) -> bool {
+    /// Sends a packet. Returns `false` if the sender has no session; `true` does not guarantee
+    /// delivery.
+    pub(super) fn send(self: &Arc<Self>, from: NodeBoot, to: NodeId, packet: Packet) -> bool {
         if !self.is_alive(from) {
             return false;
         }
         let mut guard = self.net.lock();
         let net = &mut *guard;
-        let delay = if net.rng.chance(net.pace.slow) {
-            net.rng.millis(1, net.pace.most.max(1))
+        let delay = if net.rng.chance(net.config.delayed_percent) {
+            net.rng.millis(1, net.config.max_delay_ms.max(1))
         } else {
             Duration::ZERO
         };
-        let Some(end) = net.ends.get_mut(&(from.node, to)) else { return false };
-        if end.session.is_none() {
+        let Some(endpoint) = net.endpoints.get_mut(&(from.node, to)) else { return false };
+        if endpoint.session.is_none() {
             return false;
         }
-        let Some((line, parcels)) = end.line.clone().filter(|_| end.alive) else { return true };
-        let due = (Instant::now() + delay).max(end.due.unwrap_or_else(Instant::now));
-        end.due = Some(due);
-        let is_first = line.waiting.fetch_add(1, Ordering::Relaxed) == 0;
-        let is_prompt = net.pace.prompt && is_first && delay.is_zero();
-        if is_prompt && net.arrives(&line) == Some(true) && self.is_alive(line.to) {
+        let Some((channel, packets)) = endpoint.channel.clone().filter(|_| endpoint.alive) else {
+            return true;
+        };
+        let due = (Instant::now() + delay).max(endpoint.due.unwrap_or_else(Instant::now));
+        endpoint.due = Some(due);
+        let is_first = channel.in_flight.fetch_add(1, Ordering::Relaxed) == 0;
+        let is_inline = net.config.inline_delivery && is_first && delay.is_zero();
+        if is_inline && net.can_deliver(&channel) == Some(true) && self.is_alive(channel.to) {
             drop(guard);
-            self.deliver(&line, parcel);
+            self.deliver(&channel, packet);
         } else {
-            drop(parcels.send((due, parcel)));
+            drop(packets.send((due, packet)));
         }
         true
     }
 
-    /// Keeps the session of a pair for the whole run.
-    pub(super) async fn keep(self: Arc<Self>, a: NodeId, b: NodeId, mut rng: Rng) {
+    /// Establishes and ends the sessions between two nodes until the run ends.
+    pub(super) async fn run_link(self: Arc<Self>, a: NodeId, b: NodeId, mut rng: Rng) {
         let mut changed = self.changed.subscribe();
         loop {
-            // Both are there, and nothing is cut.
-            let (one, other) = loop {
-                let ends = (self.node(a), self.node(b));
-                if let (Some(one), Some(other)) = ends
+            // Wait until both nodes are up and neither direction is cut.
+            let (node_a, node_b) = loop {
+                let endpoints = (self.node(a), self.node(b));
+                if let (Some(node_a), Some(node_b)) = endpoints
                     && self.net.lock().cut_since(a, b).is_none()
                 {
-                    break (one.me, other.me);
+                    break (node_a.local, node_b.local);
                 }
                 if changed.changed().await.is_err() {
                     return;
                 }
             };
-            let patience = if rng.chance(70) { rng.millis(0, 20) } else { rng.millis(20, 300) };
-            tokio::time::sleep(patience).await;
-            let still = |me| self.is_alive(me);
-            if !still(one) || !still(other) || self.net.lock().cut_since(a, b).is_some() {
+            let connect_delay =
+                if rng.chance(70) { rng.millis(0, 20) } else { rng.millis(20, 300) };
+            tokio::time::sleep(connect_delay).await;
+            let is_alive = |local| self.is_alive(local);
+            if !is_alive(node_a) || !is_alive(node_b) || self.net.lock().cut_since(a, b).is_some() {
                 continue;
             }
             let session = {
@@ -224,51 +235,57 @@ impl World {
                 net.sessions += 1;
                 net.sessions
             };
-            for (from, to) in [(one, other), (other, one)] {
-                let (sender, parcels) = mpsc::unbounded_channel();
-                let line = Line { from, to, session, waiting: Arc::default() };
+            for (from, to) in [(node_a, node_b), (node_b, node_a)] {
+                let (sender, packets) = mpsc::unbounded_channel();
+                let channel = Channel { from, to, session, in_flight: Arc::default() };
                 let mut net = self.net.lock();
-                let end = net.ends.entry((from.node, to.node)).or_default();
-                *end = End { alive: true, line: Some((line.clone(), sender)), ..End::default() };
+                let endpoint = net.endpoints.entry((from.node, to.node)).or_default();
+                *endpoint = Endpoint {
+                    alive: true,
+                    channel: Some((channel.clone(), sender)),
+                    ..Endpoint::default()
+                };
                 drop(net);
-                tokio::spawn(Arc::clone(&self).carry(line, parcels));
+                tokio::spawn(Arc::clone(&self).forward_packets(channel, packets));
             }
-            let up = |me: Sender, peer: Sender, delay| {
+            let notify_up = |local: NodeBoot, peer: NodeBoot, delay| {
                 let world = Arc::clone(&self);
                 async move {
                     tokio::time::sleep(delay).await;
-                    if world.is_alive(me) {
+                    if world.is_alive(local) {
                         let mut net = world.net.lock();
-                        if let Some(end) = net.ends.get_mut(&(me.node, peer.node)) {
-                            end.session = Some(session);
+                        if let Some(endpoint) = net.endpoints.get_mut(&(local.node, peer.node)) {
+                            endpoint.session = Some(session);
                         }
                         drop(net);
-                        world.trace(10, &[me.node.0, peer.node.0, session]);
-                        if let Some(node) = world.node(me.node) {
+                        world.trace(10, &[local.node.0, peer.node.0, session]);
+                        if let Some(node) = world.node(local.node) {
                             node.on_up(peer);
                         }
                         world.changed.send_modify(|changes| *changes += 1);
                     }
                 }
             };
-            let (first, second) = (rng.millis(0, 3), rng.millis(0, 3));
-            tokio::join!(up(one, other, first), up(other, one, second));
-            // Until something ends it.
-            let why = loop {
-                if !still(one) || !still(other) {
-                    break Loss::Refused;
+            let (delay_a, delay_b) = (rng.millis(0, 3), rng.millis(0, 3));
+            tokio::join!(notify_up(node_a, node_b, delay_a), notify_up(node_b, node_a, delay_b));
+            // Wait for the session to end.
+            let reason = loop {
+                if !is_alive(node_a) || !is_alive(node_b) {
+                    break DisconnectReason::Refused;
                 }
                 let (since, reset) = {
                     let net = self.net.lock();
                     (net.cut_since(a, b), net.resets.contains(&(a, b)))
                 };
                 if reset {
-                    break Loss::Reset;
+                    break DisconnectReason::Reset;
                 }
-                match since.map(|since| since + SILENCE) {
-                    Some(end) if end <= Instant::now() => break Loss::Silent,
-                    Some(end) => {
-                        drop(tokio::time::timeout_at(end, changed.changed()).await);
+                match since.map(|since| since + SESSION_TIMEOUT) {
+                    Some(deadline) if deadline <= Instant::now() => {
+                        break DisconnectReason::TimedOut;
+                    }
+                    Some(deadline) => {
+                        drop(tokio::time::timeout_at(deadline, changed.changed()).await);
                     }
                     None => {
                         if changed.changed().await.is_err() {
@@ -277,64 +294,66 @@ impl World {
                     }
                 }
             };
-            // A node whose power fails says nothing: only its silence tells.
-            let silent = why == Loss::Refused && rng.chance(30);
-            let why = if silent { Loss::Silent } else { why };
+            // A host that loses power does not close its connections, so the peer has to time out.
+            let silent = reason == DisconnectReason::Refused && rng.chance(30);
+            let reason = if silent { DisconnectReason::TimedOut } else { reason };
             for (from, to) in [(a, b), (b, a)] {
-                if let Some(end) = self.net.lock().ends.get_mut(&(from, to)) {
-                    end.alive = false;
-                    end.line = None;
+                if let Some(endpoint) = self.net.lock().endpoints.get_mut(&(from, to)) {
+                    endpoint.alive = false;
+                    endpoint.channel = None;
                 }
             }
-            self.room.notify_waiters();
+            self.capacity_freed.notify_waiters();
             self.changed.send_modify(|changes| *changes += 1);
-            let mut wait = || match (silent, why) {
+            let mut detection_delay = || match (silent, reason) {
                 (true, _) => rng.millis(1500, 2500),
-                (_, Loss::Silent) => rng.millis(0, 500),
+                (_, DisconnectReason::TimedOut) => rng.millis(0, 500),
                 _ => rng.millis(0, 40),
             };
-            let down = |me: Sender, peer: NodeId, delay: Duration| {
+            let notify_down = |local: NodeBoot, peer: NodeId, delay: Duration| {
                 let (world, mut changed) = (Arc::clone(&self), self.changed.subscribe());
                 async move {
-                    let until = Instant::now() + delay;
-                    // One that has started again says so itself.
-                    let back = || silent && world.node(peer).is_some();
-                    while Instant::now() < until && !back() {
-                        drop(tokio::time::timeout_at(until, changed.changed()).await);
+                    let deadline = Instant::now() + delay;
+                    // A restarted peer reconnects, which reveals the crash before the timeout.
+                    let has_restarted = || silent && world.node(peer).is_some();
+                    while Instant::now() < deadline && !has_restarted() {
+                        drop(tokio::time::timeout_at(deadline, changed.changed()).await);
                     }
-                    let why = if back() { Loss::Refused } else { why };
-                    let asked = {
+                    let reason = if has_restarted() { DisconnectReason::Refused } else { reason };
+                    let pending_requests = {
                         let mut net = world.net.lock();
-                        let Some(end) = net.ends.get_mut(&(me.node, peer)) else { return };
-                        end.session = None;
-                        std::mem::take(&mut end.asked)
+                        let Some(endpoint) = net.endpoints.get_mut(&(local.node, peer)) else {
+                            return;
+                        };
+                        endpoint.session = None;
+                        std::mem::take(&mut endpoint.pending_requests)
                     };
-                    drop(asked);
-                    if world.is_alive(me)
-                        && let Some(node) = world.node(me.node)
+                    drop(pending_requests);
+                    if world.is_alive(local)
+                        && let Some(node) = world.node(local.node)
                     {
-                        world.trace(11, &[me.node.0, peer.0, session]);
-                        node.on_down(peer, why);
+                        world.trace(11, &[local.node.0, peer.0, session]);
+                        node.on_down(peer, reason);
                     }
                 }
             };
-            let (first, second) = (wait(), wait());
-            tokio::join!(down(one, b, first), down(other, a, second));
+            let (delay_a, delay_b) = (detection_delay(), detection_delay());
+            tokio::join!(notify_down(node_a, b, delay_a), notify_down(node_b, a, delay_b));
         }
     }
 
-    /// Brings what one node sends another in a session.
-    async fn carry(
+    /// Delivers the packets of one direction of a session.
+    async fn forward_packets(
         self: Arc<Self>,
-        line: Line,
-        mut parcels: mpsc::UnboundedReceiver<(Instant, Parcel)>,
+        channel: Channel,
+        mut packets: mpsc::UnboundedReceiver<(Instant, Packet)>,
     ) {
         let mut changed = self.changed.subscribe();
-        while let Some((due, parcel)) = parcels.recv().await {
+        while let Some((due, packet)) = packets.recv().await {
             tokio::time::sleep_until(due).await;
             loop {
-                let arrives = self.net.lock().arrives(&line);
-                match arrives.filter(|_| self.is_alive(line.to)) {
+                let can_deliver = self.net.lock().can_deliver(&channel);
+                match can_deliver.filter(|_| self.is_alive(channel.to)) {
                     None => return,
                     Some(true) => break,
                     Some(false) => {}
@@ -343,101 +362,105 @@ impl World {
                     return;
                 }
             }
-            self.deliver(&line, parcel);
+            self.deliver(&channel, packet);
         }
     }
 
-    /// Something arrives. What is sent the same way meanwhile waits behind it.
-    fn deliver(self: &Arc<Self>, line: &Line, parcel: Parcel) {
-        self.hand_over(line.from, line.to, parcel);
-        line.waiting.fetch_sub(1, Ordering::Relaxed);
-        self.room.notify_waiters();
+    /// Delivers a packet. The packet counts as in flight during dispatch, so nested sends on the
+    /// same channel queue behind it.
+    fn deliver(self: &Arc<Self>, channel: &Channel, packet: Packet) {
+        self.dispatch(channel.from, channel.to, packet);
+        channel.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.capacity_freed.notify_waiters();
     }
 
-    fn hand_over(self: &Arc<Self>, from: Sender, to: Sender, parcel: Parcel) {
+    fn dispatch(self: &Arc<Self>, from: NodeBoot, to: NodeBoot, packet: Packet) {
         let Some(node) = self.node(to.node) else { return };
-        let (kind, bytes) = parcel.gist();
+        let (kind, bytes) = packet.kind_and_size();
         self.trace(12, &[from.node.0, to.node.0, kind, bytes]);
         let post = |command: Command| {
-            let queue = command.queue().expect("it is for one");
-            node.shards.post(queue, Batch::one(command));
+            let queue = command.queue().expect("command targets a queue");
+            node.shards.post(queue, Batch::single(command));
         };
-        match parcel {
-            Parcel::Raft(bytes) => node.host.on_messages(from.node, &mut vec![bytes]),
-            Parcel::Request { number, bytes } => {
+        match packet {
+            Packet::Raft(bytes) => node.host.on_messages(from.node, &mut vec![bytes]),
+            Packet::Request { request_id, bytes } => {
                 let mut reply =
-                    Replying { world: Arc::clone(self), from: to, to: from.node, number };
-                let reply = Box::new(move |answer| reply.send(answer));
+                    SimResponder { world: Arc::clone(self), from: to, to: from.node, request_id };
+                let reply = Box::new(move |response| reply.send(response));
                 node.host.on_request(from.node, bytes, reply);
             }
-            Parcel::Answer { number, answer } => {
+            Packet::Response { request_id, reply } => {
                 let mut net = self.net.lock();
-                let end = net.ends.get_mut(&(to.node, from.node));
-                let asked = end.and_then(|end| end.asked.remove(&number));
+                let endpoint = net.endpoints.get_mut(&(to.node, from.node));
+                let reply_tx =
+                    endpoint.and_then(|endpoint| endpoint.pending_requests.remove(&request_id));
                 drop(net);
-                if let Some(asked) = asked {
-                    drop(asked.send(answer));
+                if let Some(reply_tx) = reply_tx {
+                    drop(reply_tx.send(reply));
                 }
             }
-            Parcel::Orders { queue, batch } => post(Command::Orders { queue, batch }),
-            Parcel::Notice(bytes) => {
-                let notice = Notice::decode(bytes).expect("it was just encoded");
-                post(Command::Notice(Box::new(notice)));
+            Packet::QueueCommands { queue, batch } => {
+                post(Command::RemoteCommands { queue, batch })
             }
-            Parcel::Leads { queue, leader } => {
+            Packet::QueueResponse(bytes) => {
+                let response = QueueResponse::decode(bytes).expect("encoded response is valid");
+                post(Command::Response(Box::new(response)));
+            }
+            Packet::LeaderAnnouncement { queue, leader } => {
                 node.on_announcement(queue, leader);
-                post(Command::Leads { queue, leader });
+                post(Command::LeaderAnnounced { queue, leader });
             }
         }
     }
 }
 
-/// A request that has to be answered. Dropped, it is refused.
-struct Replying {
+/// Replies to a request. Dropping the responder without replying refuses the request.
+struct SimResponder {
     world: Arc<World>,
-    from: Sender,
+    from: NodeBoot,
     to: NodeId,
-    number: u64,
+    request_id: u64,
 }
 
-impl Replying {
-    fn send(&mut self, answer: Bytes) {
-        let number = std::mem::take(&mut self.number);
-        self.world.send(self.from, self.to, Parcel::Answer { number, answer: Some(answer) });
+impl SimResponder {
+    fn send(&mut self, reply: Bytes) {
+        let request_id = std::mem::take(&mut self.request_id);
+        self.world.send(self.from, self.to, Packet::Response { request_id, reply: Some(reply) });
     }
 }
 
-impl Drop for Replying {
+impl Drop for SimResponder {
     fn drop(&mut self) {
-        if self.number > 0 {
-            let parcel = Parcel::Answer { number: self.number, answer: None };
-            self.world.send(self.from, self.to, parcel);
+        if self.request_id > 0 {
+            let packet = Packet::Response { request_id: self.request_id, reply: None };
+            self.world.send(self.from, self.to, packet);
         }
     }
 }
 
-/// A node's way to others, for its host.
-pub(super) struct Cable {
-    pub(super) me: Sender,
+/// Raft transport over the simulated network.
+pub(super) struct SimTransport {
+    pub(super) local: NodeBoot,
     pub(super) world: std::sync::Weak<World>,
 }
 
-impl Transport for Cable {
+impl Transport for SimTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
         let world = self.world.upgrade().ok_or(NotConnected)?;
-        world.send(self.me, to, Parcel::Raft(payload)).then_some(()).ok_or(NotConnected)
+        world.send(self.local, to, Packet::Raft(payload)).then_some(()).ok_or(NotConnected)
     }
 
-    fn has_room(&self, to: NodeId) -> bool {
-        self.world.upgrade().is_none_or(|world| world.net.lock().has_room(self.me.node, to))
+    fn has_capacity(&self, to: NodeId) -> bool {
+        self.world.upgrade().is_none_or(|world| world.net.lock().has_capacity(self.local.node, to))
     }
 
-    fn room(&self, to: NodeId) -> Boxed<()> {
-        let (me, world) = (self.me, self.world.clone());
+    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()> {
+        let (local, world) = (self.local, self.world.clone());
         Box::pin(async move {
             let Some(world) = world.upgrade() else { return };
-            while !world.net.lock().has_room(me.node, to) {
-                world.room.notified().await;
+            while !world.net.lock().has_capacity(local.node, to) {
+                world.capacity_freed.notified().await;
             }
         })
     }
@@ -446,36 +469,36 @@ impl Transport for Cable {
         &self,
         to: NodeId,
         payload: Bytes,
-        within: Duration,
-    ) -> Boxed<Result<Bytes, RequestError>> {
-        let (me, world, room) = (self.me, self.world.clone(), self.room(to));
-        let asking = async move {
-            room.await;
-            let answered = {
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
+        let (local, world, capacity) = (self.local, self.world.clone(), self.wait_for_capacity(to));
+        let exchange = async move {
+            capacity.await;
+            let reply_rx = {
                 let world = world.upgrade().ok_or(RequestError::NotConnected)?;
-                let (answer, answered) = oneshot::channel();
-                let number = {
+                let (reply, reply_rx) = oneshot::channel();
+                let request_id = {
                     let net = &mut *world.net.lock();
                     net.requests += 1;
-                    let end = net.ends.get_mut(&(me.node, to));
-                    let end = end.filter(|end| end.session.is_some());
-                    let end = end.ok_or(RequestError::NotConnected)?;
-                    end.asked.insert(net.requests, answer);
+                    let endpoint = net.endpoints.get_mut(&(local.node, to));
+                    let endpoint = endpoint.filter(|endpoint| endpoint.session.is_some());
+                    let endpoint = endpoint.ok_or(RequestError::NotConnected)?;
+                    endpoint.pending_requests.insert(net.requests, reply);
                     net.requests
                 };
-                if !world.send(me, to, Parcel::Request { number, bytes: payload }) {
+                if !world.send(local, to, Packet::Request { request_id, bytes: payload }) {
                     return Err(RequestError::NotConnected);
                 }
-                answered
+                reply_rx
             };
-            match answered.await {
+            match reply_rx.await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => Err(RequestError::Refused("dropped".into())),
                 Err(_) => Err(RequestError::NotConnected),
             }
         };
         Box::pin(async move {
-            tokio::time::timeout(within, asking).await.unwrap_or(Err(RequestError::TimedOut))
+            tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(RequestError::TimedOut))
         })
     }
 }

@@ -1,5 +1,5 @@
-//! One start of one node: a shard over a simulated disk, a host, and what a node does with both when
-//! others come and go.
+//! A simulated node: one shard and a Raft host on a simulated disk, plus the handling of peer
+//! connects and disconnects.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,409 +11,436 @@ use bytes::Bytes;
 use model::id::{ConsumerId, NodeId, QueueId, StreamId};
 use model::time::Millis;
 use parking_lot::Mutex;
-use queue::settings::{DelayedRetry, Overflow, Retried, Settings, Style};
+use queue::settings::{DelayedRetry, Overflow, QueueType, RetryType, Settings};
+use quorum::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
 use quorum::group::GroupId;
-use quorum::host::{Care, Host, Options};
-use quorum::member::{Body, BodyPlace, Committed, Member, Role};
-use quorum::records::Records;
-use quorum::recovered::Recovered;
-use quorum::rest::Rest;
-use quorum::sim::stall::stalling;
+use quorum::hibernation_policy::HibernationPolicy;
+use quorum::host::{FailureDetection, Host, Options};
+use quorum::records::GroupRecords;
+use quorum::recovered::RecoveredLog;
+use quorum::sim::stall::with_stalls;
 use quorum::sim::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::disk::{Disk, Platter};
-use super::net::{Cable, Parcel};
+use super::disk::{Disk, DurableState};
+use super::net::{Packet, SimTransport};
 use super::world::World;
 use crate::replicated::client::Leader;
-use crate::replicated::fabric::{Berth, Fabric};
-use crate::replicated::notice::Notice;
-use crate::replicated::numbered::Sender;
+use crate::replicated::cluster_handle::{ClusterHandle, ReplicaSpec};
+use crate::replicated::response::QueueResponse;
+use crate::replicated::sequencing::NodeBoot;
 use crate::replicated::version;
 use crate::router::Router;
 use crate::shard::Shard;
-use crate::shard::bodies::Weight;
+use crate::shard::body_cache::MemoryUsage;
 use crate::shard::command::{Batch, Command};
-use crate::shard::desk::Desk;
-use crate::shard::ground::Ground;
+use crate::shard::context::ShardContext;
 use crate::shard::memory::ShardMemory;
 use crate::shard::outboxes::Outboxes;
-use crate::shard::profile::{DeadLetterTarget, Profile};
+use crate::shard::spec::{DeadLetterTarget, QueueSpec};
+use crate::shard::storage::ShardStorage;
 use crate::shards::Shards;
 use crate::totals::{Counters, Totals};
 
-/// How long a silent node's consumers keep what they hold.
-const PATIENCE: Duration = Duration::from_secs(6);
+/// How long the consumers of an unreachable node keep their unacked messages.
+const NODE_LOSS_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Why a node was lost.
+/// The reason that a session with a peer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loss {
-    /// Its process is gone.
+pub(super) enum DisconnectReason {
+    /// The peer's process has exited.
     Refused,
-    /// The session broke, and the next one follows.
+    /// The session broke and will be re-established.
     Reset,
-    /// Nothing was heard of it.
-    Silent,
+    /// The peer stopped responding.
+    TimedOut,
 }
 
-/// See the module head.
+/// One boot of a simulated node.
 pub(super) struct Node {
-    pub(super) me: Sender,
+    pub(super) local: NodeBoot,
     pub(super) shards: Arc<Shards>,
     pub(super) host: Host,
     pub(super) disk: Arc<Disk>,
-    /// Whether it has died.
+    /// Becomes `true` when the node crashes.
     pub(super) dead: watch::Sender<bool>,
     world: Weak<World>,
     shard: Mutex<Option<tokio::task::JoinHandle<()>>>,
-    leads: Mutex<BTreeMap<QueueId, Leader>>,
-    up: Mutex<BTreeMap<NodeId, Sender>>,
-    lost: Mutex<BTreeMap<NodeId, Instant>>,
-    recovered: Mutex<BTreeMap<GroupId, Recovered>>,
-    last_name: AtomicU64,
+    led_queues: Mutex<BTreeMap<QueueId, Leader>>,
+    peers: Mutex<BTreeMap<NodeId, NodeBoot>>,
+    lost_since: Mutex<BTreeMap<NodeId, Instant>>,
+    recovered: Mutex<BTreeMap<GroupId, RecoveredLog>>,
+    last_id: AtomicU64,
 }
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("me", &self.me).finish_non_exhaustive()
+        f.debug_struct("Node").field("me", &self.local).finish_non_exhaustive()
     }
 }
 
 impl Node {
-    /// Starts it on what its disk has.
-    pub(super) fn start(world: &Arc<World>, me: Sender, platter: Platter) -> Arc<Self> {
+    /// Boots a node from the given disk contents.
+    pub(super) fn start(
+        world: &Arc<World>,
+        local: NodeBoot,
+        durable_state: DurableState,
+    ) -> Arc<Self> {
         let plan = &world.plan;
         let shards = Arc::new(Shards::new(1));
-        let (rng, ahead) = {
+        let (rng, clock_skew_ms) = {
             let mut rng = world.rng.lock();
-            (rng.fork(), rng.below(plan.skew + 1))
+            (rng.fork(), rng.below(plan.max_clock_skew_ms + 1))
         };
-        let disk = Disk::new(platter, Arc::clone(&shards), rng, world.start, ahead);
-        disk.set_speed(plan.disk_of(me.node));
+        let disk = Disk::new(durable_state, Arc::clone(&shards), rng, world.start, clock_skew_ms);
+        disk.set_latency(plan.sync_latency_for(local.node));
         let recovered = disk.recovered();
-        let cable = Cable { me, world: Arc::downgrade(world) };
+        let transport = SimTransport { local, world: Arc::downgrade(world) };
         let options = Options {
-            tail_bytes: plan.tail_bytes,
-            checkpoint_entries: plan.checkpoint_entries,
-            keep_entries: plan.keep_entries,
-            rest: Rest {
-                after: (plan.sleeps > 0).then(|| Duration::from_millis(plan.sleeps)),
-                awake_max: plan.awake,
+            entry_cache_bytes: plan.entry_cache_bytes,
+            snapshot_entries: plan.snapshot_entries,
+            retain_entries: plan.keep_entries,
+            hibernation: HibernationPolicy {
+                idle_timeout: (plan.hibernate_after_ms > 0)
+                    .then(|| Duration::from_millis(plan.hibernate_after_ms)),
+                max_awake: plan.max_awake,
             },
-            ..Options::new(me.node)
+            ..Options::new(local.node)
         };
-        let log = Arc::clone(&disk) as Arc<dyn quorum::log::Log>;
-        let host = Host::new(options, log, disk.watermark(), Arc::new(cable));
+        let log = Arc::clone(&disk) as Arc<dyn quorum::log::RaftJournal>;
+        let host = Host::new(options, log, disk.watermark(), Arc::new(transport));
         let node = Arc::new(Self {
-            me,
+            local,
             shards: Arc::clone(&shards),
             host,
             disk: Arc::clone(&disk),
             dead: watch::Sender::new(false),
             world: Arc::downgrade(world),
             shard: Mutex::default(),
-            leads: Mutex::default(),
-            up: Mutex::default(),
-            lost: Mutex::default(),
+            led_queues: Mutex::default(),
+            peers: Mutex::default(),
+            lost_since: Mutex::default(),
             recovered: Mutex::new(recovered),
-            last_name: AtomicU64::new(0),
+            last_id: AtomicU64::new(0),
         });
-        let ground = disk as Arc<dyn Ground>;
-        let (chores, _) = mpsc::unbounded_channel();
-        let desk = Desk {
-            now: ground.now(),
+        let storage = disk as Arc<dyn ShardStorage>;
+        let (delete_requests, _) = mpsc::unbounded_channel();
+        let cx = ShardContext {
+            now: storage.now(),
             discards: Arc::default(),
             outboxes: Outboxes::default(),
             ops: Vec::new(),
             effects: Vec::new(),
-            counted: Counters::default(),
-            weight: Weight::default(),
-            budget: Weight { cached: plan.cache, only: 1 << 20 },
-            attached: std::collections::VecDeque::new(),
-            consumer_window: plan.window,
+            pending_counters: Counters::default(),
+            usage: MemoryUsage::default(),
+            budget: MemoryUsage { cached: plan.cache_bytes, memory_only: 1 << 20 },
+            pinned_buffers: std::collections::VecDeque::new(),
+            consumer_window: plan.consumer_window,
             memory: ShardMemory::default(),
-            journal: ground,
+            journal: storage,
             inbox: Arc::clone(shards.inbox(0)),
             shards,
-            router: Arc::new(Router::new(world.topology.clone())),
-            fabric: Arc::new(Seat(Arc::clone(&node))),
+            router: Arc::new(Router::new(world.metadata.clone())),
+            cluster: Arc::new(SimCluster(Arc::clone(&node))),
             publish_timeout: Millis(plan.publish_timeout),
-            chores,
+            delete_requests,
         };
-        let shard = Shard::new(desk, Arc::new(Totals::default()), Vec::new());
-        *node.shard.lock() = Some(tokio::spawn(stalling(shard.run())));
+        let shard = Shard::new(cx, Arc::new(Totals::default()), Vec::new());
+        *node.shard.lock() = Some(tokio::spawn(with_stalls(shard.run())));
         node
     }
 
-    /// Its machine dies; nothing that it does from now on has any effect.
-    pub(super) fn die(&self) -> Platter {
+    /// Simulates a power loss and returns the surviving disk contents. Tasks that still run
+    /// afterwards have no effect.
+    pub(super) fn crash(&self) -> DurableState {
         self.dead.send_replace(true);
-        let platter = self.disk.crash();
+        let durable_state = self.disk.crash();
         if let Some(shard) = self.shard.lock().take() {
             shard.abort();
         }
         let host = self.host.clone();
         if let Some(world) = self.world.upgrade() {
-            world.book.lock().tally.slept += host.awake().1;
+            world.oracle.lock().stats.hibernations += host.hibernation_stats().1;
         }
         tokio::spawn(async move {
             for group in host.groups() {
                 host.stop(group).await;
             }
         });
-        platter
+        durable_state
     }
 
-    /// A number that nobody of this start has had, of this node alone.
-    pub(super) fn name(&self) -> u64 {
-        let number = self.last_name.fetch_add(1, Ordering::Relaxed) + 1;
-        (self.me.node.0 << 40) | (self.me.boot << 24) | number
+    /// Returns an ID that is unique across nodes and boots.
+    pub(super) fn next_id(&self) -> u64 {
+        let number = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        (self.local.node.0 << 40) | (self.local.boot << 24) | number
     }
 
-    pub(super) fn consumer(&self) -> ConsumerId {
-        ConsumerId(self.name())
+    pub(super) fn next_consumer_id(&self) -> ConsumerId {
+        ConsumerId(self.next_id())
     }
 
     pub(super) fn post(&self, command: Command) {
-        self.shards.inbox(0).post(Batch::one(command));
+        self.shards.inbox(0).post(Batch::single(command));
     }
 
-    pub(super) fn profile(queue: QueueId, world: &World) -> Box<Profile> {
+    pub(super) fn queue_spec(queue: QueueId, world: &World) -> Box<QueueSpec> {
         let plan = &world.plan;
-        let heir = world.heir(queue);
-        let (min, max) = (Millis(plan.delay), Millis(plan.delay * 4));
+        let target = world.dead_letter_target(queue);
+        let (min, max) = (Millis(plan.retry_delay_ms), Millis(plan.retry_delay_ms * 4));
         let settings = Settings {
-            delivery_limit: (plan.limit > 0).then_some(plan.limit),
-            // So that the reason of a death is seen, also if nobody takes what is dead.
-            dead_letter: plan.limit > 0 || heir.is_some(),
-            at_least_once: heir.is_some(),
+            delivery_limit: (plan.delivery_limit > 0).then_some(plan.delivery_limit),
+            // Enabled even without a target, so that the oracle sees the dead-letter reason.
+            dead_letter: plan.delivery_limit > 0 || target.is_some(),
+            at_least_once: target.is_some(),
             overflow: Overflow::RejectPublish,
-            delayed_retry: (plan.delay > 0).then_some(DelayedRetry {
-                which: Retried::All,
+            delayed_retry: (plan.retry_delay_ms > 0).then_some(DelayedRetry {
+                retry_type: RetryType::All,
                 min,
                 max,
             }),
-            ..Settings::new(Style::Quorum)
+            ..Settings::new(QueueType::Quorum)
         };
-        Box::new(Profile {
+        Box::new(QueueSpec {
             id: queue,
             vhost: "/".into(),
-            name: World::name(queue).into(),
+            name: World::queue_name(queue).into(),
             durable: true,
             home: NodeId(0),
             journal: None,
             settings,
-            dead_letter: heir.map(|heir| DeadLetterTarget {
+            dead_letter: target.map(|target| DeadLetterTarget {
                 exchange: "".into(),
-                routing_key: Some(World::name(heir).into()),
+                routing_key: Some(World::queue_name(target).into()),
             }),
             quorum: Some(
                 world
                     .members(queue)
                     .iter()
-                    .map(|node| metadata::objects::member::Member::founding(queue, *node))
+                    .map(|node| metadata::objects::member::Member::initial(queue, *node))
                     .collect(),
             ),
-            led_by: plan.begins_led.then(|| Sender { node: world.members(queue)[0], boot: 1 }),
+            initial_leader: plan
+                .bootstrap_with_leader
+                .then(|| NodeBoot { node: world.members(queue)[0], boot: 1 }),
         })
     }
 
-    pub(super) fn on_up(&self, peer: Sender) {
-        self.up.lock().insert(peer.node, peer);
-        self.lost.lock().remove(&peer.node);
+    pub(super) fn on_up(&self, peer: NodeBoot) {
+        self.peers.lock().insert(peer.node, peer);
+        self.lost_since.lock().remove(&peer.node);
         self.host.on_up(peer.node);
-        self.post(Command::Up { node: peer });
+        self.post(Command::NodeUp { node: peer });
         let Some(world) = self.world.upgrade() else { return };
-        let leads = self.leads.lock().clone();
-        for (queue, leader) in leads {
-            world.send(self.me, peer.node, Parcel::Leads { queue, leader });
+        let led_queues = self.led_queues.lock().clone();
+        for (queue, leader) in led_queues {
+            world.send(self.local, peer.node, Packet::LeaderAnnouncement { queue, leader });
         }
     }
 
-    pub(super) fn on_down(&self, node: NodeId, why: Loss) {
-        self.up.lock().remove(&node);
+    pub(super) fn on_down(&self, node: NodeId, reason: DisconnectReason) {
+        self.peers.lock().remove(&node);
         self.host.on_down(node);
-        self.post(Command::Lost { node });
-        match why {
-            Loss::Refused => self.post(Command::LostForLong { node }),
-            Loss::Reset => {}
-            Loss::Silent => {
+        self.post(Command::NodeLost { node });
+        match reason {
+            DisconnectReason::Refused => self.post(Command::NodeExpired { node }),
+            DisconnectReason::Reset => {}
+            DisconnectReason::TimedOut => {
                 let since = Instant::now();
-                self.lost.lock().insert(node, since);
-                let (world, me) = (self.world.clone(), self.me);
+                self.lost_since.lock().insert(node, since);
+                let (world, local) = (self.world.clone(), self.local);
                 tokio::spawn(async move {
-                    tokio::time::sleep(PATIENCE).await;
-                    let Some(this) = world.upgrade().and_then(|world| world.node(me.node)) else {
+                    tokio::time::sleep(NODE_LOSS_TIMEOUT).await;
+                    let Some(this) = world.upgrade().and_then(|world| world.node(local.node))
+                    else {
                         return;
                     };
-                    let mut lost = this.lost.lock();
-                    if this.me == me && lost.get(&node) == Some(&since) {
-                        lost.remove(&node);
-                        drop(lost);
-                        this.post(Command::LostForLong { node });
+                    let mut lost_since = this.lost_since.lock();
+                    if this.local == local && lost_since.get(&node) == Some(&since) {
+                        lost_since.remove(&node);
+                        drop(lost_since);
+                        this.post(Command::NodeExpired { node });
                     }
                 });
             }
         }
     }
 
-    /// Another node says that it leads.
+    /// Stops announcing local leadership once a peer announces a later term.
     pub(super) fn on_announcement(&self, queue: QueueId, leader: Leader) {
-        let mut leads = self.leads.lock();
-        if leads.get(&queue).is_some_and(|mine| mine.term < leader.term) {
-            leads.remove(&queue);
+        let mut led_queues = self.led_queues.lock();
+        if led_queues.get(&queue).is_some_and(|current| current.term < leader.term) {
+            led_queues.remove(&queue);
         }
     }
 }
 
-/// The cluster, as the shard sees it.
+/// The simulated cluster as seen by the shard.
 #[derive(Debug)]
-struct Seat(Arc<Node>);
+struct SimCluster(Arc<Node>);
 
-impl Fabric for Seat {
-    fn me(&self) -> Sender {
-        self.0.me
+impl ClusterHandle for SimCluster {
+    fn local_boot(&self) -> NodeBoot {
+        self.0.local
     }
 
-    fn start_of(&self, node: NodeId) -> Option<Sender> {
-        if node == self.0.me.node { Some(self.0.me) } else { self.0.up.lock().get(&node).copied() }
-    }
-
-    fn knows(&self, node: NodeId) -> Option<u8> {
-        self.start_of(node).map(|_| version::NEWEST)
-    }
-
-    fn patience(&self) -> Millis {
-        Millis(PATIENCE.as_millis() as u64)
-    }
-
-    fn orders(&self, to: NodeId, queue: QueueId, batch: Bytes) {
-        if let Some(world) = self.0.world.upgrade() {
-            world.send(self.0.me, to, Parcel::Orders { queue, batch });
+    fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
+        if node == self.0.local.node {
+            Some(self.0.local)
+        } else {
+            self.0.peers.lock().get(&node).copied()
         }
     }
 
-    fn notice(&self, to: NodeId, notice: &Notice) {
+    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
+        self.boot_of(node).map(|_| version::LATEST)
+    }
+
+    fn node_loss_timeout(&self) -> Millis {
+        Millis(NODE_LOSS_TIMEOUT.as_millis() as u64)
+    }
+
+    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         if let Some(world) = self.0.world.upgrade() {
-            world.send(self.0.me, to, Parcel::Notice(notice.encode()));
+            world.send(self.0.local, to, Packet::QueueCommands { queue, batch });
         }
     }
 
-    fn want(&self, queue: QueueId) {
-        self.0.host.want(GroupId::from(queue));
+    fn send_response(&self, to: NodeId, response: &QueueResponse) {
+        if let Some(world) = self.0.world.upgrade() {
+            world.send(self.0.local, to, Packet::QueueResponse(response.encode()));
+        }
+    }
+
+    fn request_leader(&self, queue: QueueId) {
+        self.0.host.prioritize_election(GroupId::from(queue));
     }
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
         self.0.host.propose(GroupId::from(queue), entry).is_ok()
     }
 
-    fn announce(&self, queue: QueueId, leader: Leader) {
-        self.0.leads.lock().insert(queue, leader);
+    fn announce_leader(&self, queue: QueueId, leader: Leader) {
+        self.0.led_queues.lock().insert(queue, leader);
         let Some(world) = self.0.world.upgrade() else { return };
-        let peers: Vec<NodeId> = self.0.up.lock().keys().copied().collect();
+        let peers: Vec<NodeId> = self.0.peers.lock().keys().copied().collect();
         for peer in peers {
-            world.send(self.0.me, peer, Parcel::Leads { queue, leader });
+            world.send(self.0.local, peer, Packet::LeaderAnnouncement { queue, leader });
         }
     }
 
-    fn start(&self, queue: QueueId, member: Arc<dyn Member>, berth: Berth) {
-        let (host, me) = (self.0.host.clone(), self.0.me);
-        let founding = berth.founding(|node| self.start_of(node));
+    fn start_replica(
+        &self,
+        queue: QueueId,
+        state_machine: Arc<dyn StateMachine>,
+        spec: ReplicaSpec,
+    ) {
+        let (host, local) = (self.0.host.clone(), self.0.local);
+        let bootstrap = spec.bootstrap(|node| self.boot_of(node));
         let recovered = self.0.recovered.lock().remove(&queue.into()).unwrap_or_default();
-        let recovered = recovered.founded(founding);
+        let recovered = recovered.with_bootstrap(bootstrap);
         let world = self.0.world.clone();
-        let member = Arc::new(Tee { me, queue, member, world: world.clone() });
-        tokio::spawn(stalling(async move {
-            let started = host.start(queue.into(), Care::Supervised, member, recovered).await;
-            let Some(world) = world.upgrade().filter(|world| world.is_alive(me)) else { return };
+        let state_machine =
+            Arc::new(ObservedStateMachine { local, queue, state_machine, world: world.clone() });
+        tokio::spawn(with_stalls(async move {
+            let started = host
+                .start(queue.into(), FailureDetection::Supervised, state_machine, recovered)
+                .await;
+            let Some(world) = world.upgrade().filter(|world| world.is_alive(local)) else { return };
             if let Err(error) = started {
-                world.fail(format!("node {} cannot start {queue}: {error}", me.node));
+                world.fail(format!("node {} failed to start queue {queue}: {error}", local.node));
             }
         }));
     }
 
-    fn move_to(&self, queue: QueueId, group: GroupId, alone: bool) {
+    fn change_group(&self, queue: QueueId, group: GroupId, force_shrink: bool) {
         let host = self.0.host.clone();
         tokio::spawn(async move {
-            if alone {
-                drop(host.reform(queue.into(), group).await);
+            if force_shrink {
+                drop(host.force_shrink(queue.into(), group).await);
             } else {
-                drop(host.move_to(queue.into(), group));
+                drop(host.set_address(queue.into(), group));
             }
         });
     }
 
-    fn delete(&self, queue: QueueId, _: StreamId) {
+    fn delete_replica(&self, queue: QueueId, _: StreamId) {
         let host = self.0.host.clone();
         tokio::spawn(async move { host.delete(queue.into()).await });
     }
 }
 
-/// A member whose calls are noted in the book.
-struct Tee {
-    me: Sender,
+/// Wraps a state machine and reports its callbacks to the oracle.
+struct ObservedStateMachine {
+    local: NodeBoot,
     queue: QueueId,
-    member: Arc<dyn Member>,
+    state_machine: Arc<dyn StateMachine>,
     world: Weak<World>,
 }
 
-impl Tee {
-    /// The world, unless this node is dead.
+impl ObservedStateMachine {
+    /// Returns the world, or `None` if the node has crashed.
     fn world(&self) -> Option<Arc<World>> {
-        self.world.upgrade().filter(|world| world.is_alive(self.me))
+        self.world.upgrade().filter(|world| world.is_alive(self.local))
     }
 }
 
-impl Member for Tee {
-    fn opened(&self, records: Records) {
-        self.member.opened(records);
+impl StateMachine for ObservedStateMachine {
+    fn on_open(&self, records: GroupRecords) {
+        self.state_machine.on_open(records);
     }
 
-    fn committed(&self, entries: Vec<Committed>) {
+    fn apply(&self, entries: Vec<CommittedEntry>) {
         if let Some(world) = self.world() {
-            world.committed(self.queue, self.me, &entries);
-            self.member.committed(entries);
+            world.on_committed(self.queue, self.local, &entries);
+            self.state_machine.apply(entries);
         }
     }
 
-    fn role(&self, role: Role) {
+    fn on_role_change(&self, role: Role) {
         if let Some(world) = self.world() {
-            world.role(self.queue, self.me, role);
-            self.member.role(role);
+            world.on_role(self.queue, self.local, role);
+            self.state_machine.on_role_change(role);
         }
     }
 
-    fn checkpoint(&self, answer: oneshot::Sender<Bytes>) {
-        self.member.checkpoint(answer);
+    fn snapshot(&self, reply: oneshot::Sender<Bytes>) {
+        self.state_machine.snapshot(reply);
     }
 
-    fn install(&self, index: u64, state: Bytes, bodies: Vec<Body>, done: oneshot::Sender<()>) {
+    fn install_snapshot(
+        &self,
+        index: u64,
+        state: Bytes,
+        bodies: Vec<BodyRecord>,
+        done: oneshot::Sender<()>,
+    ) {
         if let Some(world) = self.world() {
-            world.installed(self.queue, self.me, index, &state);
-            self.member.install(index, state, bodies, done);
+            world.on_snapshot_installed(self.queue, self.local, index, &state);
+            self.state_machine.install_snapshot(index, state, bodies, done);
         }
     }
 
-    fn export(&self, state: &Bytes) -> Vec<(u64, BodyPlace)> {
-        self.member.export(state)
+    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)> {
+        self.state_machine.export_bodies(state)
     }
 
-    fn purged(&self, upto: u64) {
-        self.member.purged(upto);
+    fn on_purged(&self, up_to: u64) {
+        self.state_machine.on_purged(up_to);
     }
 
-    fn members(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
-        self.member.members(voters, learners);
+    fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+        self.state_machine.on_membership_change(voters, learners);
     }
 
-    fn failed(&self, error: String) {
+    fn on_failure(&self, error: String) {
         if let Some(world) = self.world() {
             world.fail(format!(
-                "the member of {} on node {} failed: {error}",
-                self.queue, self.me.node
+                "replica of queue {} on node {} failed: {error}",
+                self.queue, self.local.node
             ));
         }
-        self.member.failed(error);
+        self.state_machine.on_failure(error);
     }
 }

@@ -5,40 +5,41 @@ use std::collections::{BTreeMap, VecDeque};
 use model::id::Seq;
 use model::time::{Millis, Timestamp};
 
-use super::{BATCH, Letter};
+use super::{MAX_BATCH_MESSAGES, PendingLetter};
 
-/// The delay after a failure doubles from the first of these values to the second.
-const BACKOFF_MIN: u64 = 50;
-const BACKOFF_MAX: u64 = 2_000;
+/// The retry delay doubles after each failure, from the minimum to the maximum.
+const MIN_BACKOFF_MS: u64 = 50;
+const MAX_BACKOFF_MS: u64 = 2_000;
 /// A target that settles nothing for this long no longer holds up the other targets.
-const STALL: Millis = Millis(1_000);
+const STALL_TIMEOUT: Millis = Millis(1_000);
 
 #[derive(Debug)]
 struct InFlight {
     /// Position in the order of sending.
     position: u64,
-    letter: Letter,
+    letter: PendingLetter,
     bytes: u64,
 }
 
-/// Exists only while it has dead letters.
+/// The send queue for one target. Dropped when empty.
 #[derive(Debug)]
 pub(super) struct Lane {
     /// Not sent yet, or to be sent again.
-    pub(super) backlog: VecDeque<Letter>,
+    pub(super) backlog: VecDeque<PendingLetter>,
     in_flight: BTreeMap<Seq, InFlight>,
     bytes: u64,
     sent: u64,
-    /// By position. They rejoin the backlog once nothing is in flight, which preserves their order.
-    failed: BTreeMap<u64, Letter>,
-    /// Most messages in flight: 1 after a failure, and one more for each success.
+    /// Failed attempts by send position. They rejoin the backlog once nothing is in flight, which
+    /// preserves their order.
+    failed: BTreeMap<u64, PendingLetter>,
+    /// Maximum messages in flight: reset to 1 after a failure, and incremented on each success.
     window: usize,
     window_bytes: u64,
     backoff: u64,
     pub(super) retry_at: Timestamp,
     /// When the lane was created or last settled a message.
     pub(super) progress_at: Timestamp,
-    /// It has failed or stalled, and has not worked off its backlog since.
+    /// Whether the lane has failed or stalled and has not cleared its backlog since.
     catching_up: bool,
 }
 
@@ -50,7 +51,7 @@ impl Lane {
             bytes: 0,
             sent: 0,
             failed: BTreeMap::new(),
-            window: BATCH,
+            window: MAX_BATCH_MESSAGES,
             window_bytes,
             backoff: 0,
             retry_at: Timestamp(0),
@@ -71,40 +72,40 @@ impl Lane {
     }
 
     /// The first dead letter of the backlog, if it may be sent now.
-    pub(super) fn next(&self, now: Timestamp) -> Option<Letter> {
+    pub(super) fn peek_sendable(&self, now: Timestamp) -> Option<PendingLetter> {
         self.backlog.front().copied().filter(|_| self.can_send(now))
     }
 
     /// The dead letters whose bodies are worth reading: only one while the target keeps failing.
-    pub(super) fn upcoming(&self) -> impl Iterator<Item = &Letter> {
+    pub(super) fn upcoming(&self) -> impl Iterator<Item = &PendingLetter> {
         self.backlog.iter().take(self.window)
     }
 
     fn is_lagging(&self, now: Timestamp) -> bool {
-        self.catching_up || self.progress_at + STALL <= now
+        self.catching_up || self.progress_at + STALL_TIMEOUT <= now
     }
 
     /// Whether routing should wait for this lane. Running ahead of a healthy target would only
     /// read every body twice.
     pub(super) fn is_congested(&self, now: Timestamp) -> bool {
-        let has_room = self.backlog.is_empty() && self.can_send(now);
-        !has_room && !self.is_lagging(now)
+        let has_capacity = self.backlog.is_empty() && self.can_send(now);
+        !has_capacity && !self.is_lagging(now)
     }
 
-    /// Its dead letters, except those in flight to a healthy target.
-    pub(super) fn undelivered(&self, now: Timestamp) -> impl Iterator<Item = &Letter> {
-        let doubtful = self.in_flight.values().filter(move |_| self.is_lagging(now));
-        self.backlog.iter().chain(self.failed.values()).chain(doubtful.map(|sent| &sent.letter))
+    /// The lane's dead letters, except those in flight to a healthy target.
+    pub(super) fn undelivered(&self, now: Timestamp) -> impl Iterator<Item = &PendingLetter> {
+        let in_doubt = self.in_flight.values().filter(move |_| self.is_lagging(now));
+        self.backlog.iter().chain(self.failed.values()).chain(in_doubt.map(|sent| &sent.letter))
     }
 
-    pub(super) fn on_sent(&mut self, letter: Letter, bytes: u64) {
+    pub(super) fn on_sent(&mut self, letter: PendingLetter, bytes: u64) {
         self.sent += 1;
         self.bytes += bytes;
         self.in_flight.insert(letter.seq, InFlight { position: self.sent, letter, bytes });
     }
 
     /// Ends an attempt. Returns `false` if the message is not in flight.
-    pub(super) fn on_answer(&mut self, now: Timestamp, seq: Seq, retry: bool) -> bool {
+    pub(super) fn on_result(&mut self, now: Timestamp, seq: Seq, retry: bool) -> bool {
         let Some(sent) = self.in_flight.remove(&seq) else { return false };
         self.bytes -= sent.bytes;
         if retry {
@@ -114,14 +115,14 @@ impl Lane {
             self.catching_up = self.is_lagging(now) && self.backlog.len() + self.failed.len() > 0;
             self.progress_at = now;
             self.backoff = 0;
-            self.window = BATCH.min(self.window + 1);
+            self.window = MAX_BATCH_MESSAGES.min(self.window + 1);
         }
         if self.in_flight.is_empty() && !self.failed.is_empty() {
             while let Some((_, letter)) = self.failed.pop_last() {
                 self.backlog.push_front(letter);
             }
             self.window = 1;
-            self.backoff = (self.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
             self.retry_at = now + Millis(self.backoff);
         }
         true

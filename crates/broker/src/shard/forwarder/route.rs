@@ -6,53 +6,54 @@ use metadata::effective::QueueSettings;
 use metadata::routes::VhostRoutes;
 use model::id::{QueueId, Seq};
 use model::message::Message;
-use queue::effect::Reason;
+use queue::effect::DeadLetterReason;
 
-use super::{Letter, Source};
-use crate::death::{self, Death};
+use super::{PendingLetter, SourceQueue};
+use crate::dead_letter::{self, DeathInfo};
 use crate::discards::DiscardReason;
-use crate::router::{Facts, Router};
+use crate::router::{DeliveryOptions, Router};
 use crate::shard::command::Content;
-use crate::shard::desk::Desk;
-use crate::shard::profile::{DeadLetterTarget, Profile};
+use crate::shard::context::ShardContext;
+use crate::shard::spec::{DeadLetterTarget, QueueSpec};
 
-/// Most copies of one message in one generation of a fan-out loop; see [`is_runaway`].
-const LOOP_COPIES_MAX: usize = 1_000;
+/// Maximum copies of one message in one generation of a fan-out loop; see [`is_runaway`].
+const MAX_LOOP_COPIES: usize = 1_000;
 
 /// A dead letter that is ready to be published.
 #[derive(Debug)]
-pub(super) struct Routed {
+pub(super) struct RoutedLetter {
     pub(super) seq: Seq,
     pub(super) routing_steps: usize,
     pub(super) content: Content,
-    pub(super) facts: Facts,
+    pub(super) options: DeliveryOptions,
     pub(super) targets: Vec<QueueId>,
-    /// What to count if there are no targets.
-    pub(super) no_target: DiscardReason,
-    /// It fans out a message that was already a dead letter, without any client being involved.
+    /// The reason to count if `targets` is empty.
+    pub(super) discard_reason: DiscardReason,
+    /// Whether this fans out a message that was already a dead letter, with no client involved.
     pub(super) amplifies: bool,
 }
 
-impl Routed {
+impl RoutedLetter {
     pub(super) fn new(
-        desk: &Desk,
-        profile: &Profile,
-        to: &DeadLetterTarget,
-        letter: Letter,
+        cx: &ShardContext,
+        spec: &QueueSpec,
+        destination: &DeadLetterTarget,
+        letter: PendingLetter,
         message: &Message,
     ) -> Self {
-        let Letter { seq, reason } = letter;
-        let routing_key = to.routing_key.as_deref();
-        let death = Death { queue: &profile.name, reason, time: desk.now.0 / 1000, routing_key };
-        let dead = death::dead_letter(message, &to.exchange, death);
+        let PendingLetter { seq, reason } = letter;
+        let routing_key = destination.routing_key.as_deref();
+        let death = DeathInfo { queue: &spec.name, reason, time: cx.now.0 / 1000, routing_key };
+        let dead = dead_letter::build_dead_letter(message, &destination.exchange, death);
         let (matched, routing_steps) =
-            desk.router.dead_letter_targets(&profile.vhost, &to.exchange, &dead);
-        let acyclic = matched.iter().filter(|(_, name)| !death::is_cycle(&dead.message, name));
+            cx.router.dead_letter_targets(&spec.vhost, &destination.exchange, &dead);
+        let acyclic =
+            matched.iter().filter(|(_, name)| !dead_letter::is_cycle(&dead.message, name));
         let mut targets: Vec<QueueId> = acyclic.map(|(id, _)| *id).collect();
         let visited = matched.len() - targets.len();
         if is_runaway(visited, targets.len()) {
             let mut terminal = targets.clone();
-            terminal.retain(|id| settings_of(desk, *id).dead_letter_exchange.is_none());
+            terminal.retain(|id| target_settings(cx, *id).dead_letter_exchange.is_none());
             if is_runaway(visited, targets.len() - terminal.len()) {
                 targets = terminal;
             }
@@ -60,16 +61,16 @@ impl Routed {
         Self {
             seq,
             routing_steps,
-            facts: Router::facts(&dead.message),
+            options: Router::delivery_options(&dead.message),
             content: Content::for_targets(dead.message, targets.len()),
-            no_target: if visited > 0 {
+            discard_reason: if visited > 0 {
                 DiscardReason::DeadLetterCycle
             } else {
                 DiscardReason::DeadLetterUnroutable
             },
             amplifies: targets.len() > 1
                 && message.is_dead_lettered()
-                && reason != Reason::Rejected,
+                && reason != DeadLetterReason::Rejected,
             targets,
         }
     }
@@ -80,16 +81,16 @@ impl Routed {
 /// dead-lettered the message before and `unvisited` ones have not.
 pub(super) fn is_runaway(visited: usize, unvisited: usize) -> bool {
     visited > 1
-        && (unvisited..=unvisited + visited).fold(1, usize::saturating_mul) > LOOP_COPIES_MAX
+        && (unvisited..=unvisited + visited).fold(1, usize::saturating_mul) > MAX_LOOP_COPIES
 }
 
 /// The effective settings of a target queue; the defaults if it was deleted.
-pub(super) fn settings_of(desk: &Desk, queue: QueueId) -> QueueSettings {
-    let state = desk.router.state();
+pub(super) fn target_settings(cx: &ShardContext, queue: QueueId) -> QueueSettings {
+    let state = cx.router.state();
     state.queue_by_id(queue).map(|queue| state.effective_queue(queue)).unwrap_or_default()
 }
 
-/// Everything that decides the fate of an unroutable dead letter.
+/// The inputs to dead-letter routing. Unroutable dead letters are retried when these change.
 #[derive(Debug, Default)]
 pub(super) struct RoutingVersion {
     routes: Weak<VhostRoutes>,
@@ -98,15 +99,15 @@ pub(super) struct RoutingVersion {
 }
 
 impl RoutingVersion {
-    pub(super) fn current(desk: &Desk, source: Source<'_>) -> Self {
-        let state = desk.router.state();
+    pub(super) fn current(cx: &ShardContext, source: SourceQueue<'_>) -> Self {
+        let state = cx.router.state();
         Self {
             routes: state
                 .routes()
-                .vhost(&source.profile.vhost)
+                .vhost(&source.spec.vhost)
                 .map(Arc::downgrade)
                 .unwrap_or_default(),
-            target: source.profile.dead_letter.clone(),
+            target: source.spec.dead_letter.clone(),
             at_least_once: source.queue.settings().at_least_once,
         }
     }

@@ -3,49 +3,49 @@ use budget::Pool;
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use model::id::NodeId;
 use model::message::Message;
-use queue::command::{Arrival as Enqueue, Command as QueueCommand};
-use queue::settings::{Overflow, Settings, Style};
+use queue::command::{Command as QueueCommand, NewMessage as CoreEnqueue};
+use queue::settings::{Overflow, QueueType, Settings};
 use wire::properties::Properties;
 
 use super::*;
-use crate::shard::bodies::Body;
-use crate::shard::profile::DeadLetterTarget;
-use crate::shard::slot::tests::{desk, profile};
+use crate::shard::body_cache::CachedBody;
+use crate::shard::classic::tests::{test_context, test_spec};
+use crate::shard::spec::DeadLetterTarget;
 
-/// A forwarder whose targets are played by the test.
+/// A forwarder with simulated target queues.
 struct Fixture {
-    desk: Desk,
-    profile: Profile,
+    cx: ShardContext,
+    spec: QueueSpec,
     queue: Queue,
-    bodies: Bodies,
+    bodies: BodyCache,
     forwarder: Forwarder,
-    last: Seq,
-    unanswered: Vec<Receipt>,
+    last_seq: Seq,
+    pending_receipts: Vec<ForwardReceipt>,
 }
 
 impl Fixture {
     fn new(at_least_once: bool) -> Self {
-        let (desk, _) = desk();
+        let (cx, _) = test_context();
         let settings = Settings {
             dead_letter: true,
             at_least_once,
             overflow: Overflow::RejectPublish,
-            ..Settings::new(Style::Quorum)
+            ..Settings::new(QueueType::Quorum)
         };
         let dead_letter = Some(DeadLetterTarget { exchange: "".into(), routing_key: None });
         Self {
-            queue: Queue::new(settings, desk.now),
-            desk,
-            profile: Profile { dead_letter, ..profile("") },
-            bodies: Bodies::default(),
+            queue: Queue::new(settings, cx.now),
+            cx,
+            spec: QueueSpec { dead_letter, ..test_spec("") },
+            bodies: BodyCache::default(),
             forwarder: Forwarder::default(),
-            last: Seq(0),
-            unanswered: Vec::new(),
+            last_seq: Seq(0),
+            pending_receipts: Vec::new(),
         }
     }
 
     fn declare(&self, name: &str) -> QueueId {
-        let mut state = (*self.desk.router.state()).clone();
+        let mut state = (*self.cx.router.state()).clone();
         let declare = DeclareQueue {
             vhost: "/".into(),
             name: name.into(),
@@ -57,72 +57,79 @@ impl Fixture {
             user: "guest".into(),
             home: NodeId(0),
             members: Vec::new(),
-            away: Vec::new(),
+            offline_members: Vec::new(),
         };
         state.apply(MetadataCommand::DeclareQueue(declare)).unwrap();
         let id = state.queue("/", name).unwrap().id;
-        self.desk.router.publish(state);
+        self.cx.router.publish(state);
         id
     }
 
-    /// Adds dead letters that are routed to the queues `a` and `b`, as far as these exist.
+    /// Adds dead letters that are routed to the queues `a` and `b`, if declared.
     fn expire(&mut self, count: u64, bytes: u32) {
         let headers = b"\x02CCA\0\0\0\x06S\0\0\0\x01b";
         let properties = Properties { headers: Some(headers), ..Properties::default() }.encode();
         let message = Message::from_parts("", "a", &properties, &vec![0; bytes as usize]);
         for _ in 0..count {
-            self.last = self.last.next();
-            let enqueue = Enqueue {
-                seq: self.last,
+            self.last_seq = self.last_seq.next();
+            let enqueue = CoreEnqueue {
+                seq: self.last_seq,
                 bytes,
                 properties_bytes: 0,
                 priority: None,
                 ttl: Some(Millis(0)),
             };
-            self.queue.apply(self.desk.now, QueueCommand::Enqueue(enqueue), &mut Vec::new());
-            self.bodies.insert(self.last, Body { message: message.clone(), journalled: true });
-            self.forwarder.push(self.last, Reason::Expired);
+            self.queue.apply(self.cx.now, QueueCommand::Enqueue(enqueue), &mut Vec::new());
+            self.bodies
+                .insert(self.last_seq, CachedBody { message: message.clone(), journalled: true });
+            self.forwarder.push(self.last_seq, DeadLetterReason::Expired);
         }
     }
 
-    /// Runs one turn, `millis` after the last one.
-    fn turn(&mut self, millis: u64) {
-        self.desk.now = self.desk.now + Millis(millis);
-        let source = Source { profile: &self.profile, queue: &self.queue, bodies: &self.bodies };
-        self.forwarder.pump(&mut self.desk, source);
+    /// Advances the clock by `millis` and runs one batch.
+    fn run_batch(&mut self, millis: u64) {
+        self.cx.now = self.cx.now + Millis(millis);
+        let source = SourceQueue { spec: &self.spec, queue: &self.queue, bodies: &self.bodies };
+        self.forwarder.pump(&mut self.cx, source);
         let mut batches = VecDeque::new();
-        self.desk.inbox.take(&mut batches);
+        self.cx.inbox.drain_into(&mut batches);
         for command in batches.into_iter().flat_map(|batch| batch.commands) {
             match command {
-                Command::DeadLettered { answer, .. } => {
-                    self.forwarder.on_answer(&self.desk, source, answer);
+                Command::DeadLettered { result, .. } => {
+                    self.forwarder.on_result(&self.cx, source, result);
                 }
-                Command::Publish(Arrival { done: Done::DeadLetter(receipt), .. }) => {
-                    self.unanswered.push(*receipt);
+                Command::Publish(Enqueue {
+                    confirm_target: ConfirmTarget::DeadLetter(receipt),
+                    ..
+                }) => {
+                    self.pending_receipts.push(*receipt);
                 }
                 other => panic!("{other:?}"),
             }
         }
         for seq in self.forwarder.take_finished() {
-            self.queue.apply(self.desk.now, QueueCommand::Bury { seq }, &mut Vec::new());
+            self.queue.apply(self.cx.now, QueueCommand::AckDeadLetter { seq }, &mut Vec::new());
         }
     }
 
-    /// Runs ten seconds in which only `target` answers. Returns what it was sent.
+    /// Simulates ten seconds in which only `target` responds. Returns the sequence numbers it
+    /// received.
     fn serve(&mut self, target: QueueId, accepted: Option<bool>) -> Vec<u64> {
         let mut seen = Vec::new();
         for _ in 0..100 {
-            self.turn(100);
-            for mut receipt in self.unanswered.extract_if(.., |sent| sent.answer.target == target) {
-                seen.push(receipt.answer.seq.0);
-                receipt.answer.accepted = accepted;
+            self.run_batch(100);
+            for mut receipt in
+                self.pending_receipts.extract_if(.., |sent| sent.result.target == target)
+            {
+                seen.push(receipt.result.seq.0);
+                receipt.result.accepted = accepted;
             }
         }
         seen
     }
 
     fn discarded(&self, reason: DiscardReason) -> u64 {
-        self.desk.discards.get().discarded[reason as usize]
+        self.cx.discards.get().discarded[reason as usize]
     }
 }
 
@@ -132,11 +139,11 @@ fn an_unavailable_target_is_probed_with_one_message_and_then_gets_all_in_order()
         let mut fixture = Fixture::new(at_least_once);
         let a = fixture.declare("a");
         fixture.expire(600, 1);
-        let probes = fixture.serve(a, None).split_off(BATCH);
+        let probes = fixture.serve(a, None).split_off(MAX_BATCH_MESSAGES);
         assert!(probes.len() < 12 && probes.iter().all(|seq| *seq == 1), "{probes:?}");
-        assert_eq!(fixture.desk.memory.budget.dead_letters.used(), 0);
+        assert_eq!(fixture.cx.memory.budget.dead_letters.used(), 0);
         assert!(fixture.serve(a, Some(true)).into_iter().eq(1..=600));
-        assert_eq!((fixture.queue.dead(), fixture.forwarder.deadline()), (0, None));
+        assert_eq!((fixture.queue.dead_letter_count(), fixture.forwarder.deadline()), (0, None));
     }
 }
 
@@ -148,49 +155,49 @@ fn a_refusing_target_causes_no_duplicates_in_the_others() {
         fixture.expire(3, 1);
         assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
         fixture.serve(b, Some(false));
-        assert_eq!(fixture.queue.dead(), pending);
+        assert_eq!(fixture.queue.dead_letter_count(), pending);
         assert_eq!(fixture.discarded(DiscardReason::DeadLetterRefused), 3 - pending);
         assert!(fixture.serve(b, Some(true)).into_iter().eq(1..=pending));
-        assert!(fixture.unanswered.is_empty());
-        assert_eq!(fixture.queue.dead(), 0);
+        assert!(fixture.pending_receipts.is_empty());
+        assert_eq!(fixture.queue.dead_letter_count(), 0);
     }
 }
 
 #[test]
 fn a_silent_target_holds_bounded_memory_and_does_not_block_the_others() {
     let mut fixture = Fixture::new(false);
-    fixture.desk.memory.budget.dead_letters = Pool::new(1_000_000);
+    fixture.cx.memory.budget.dead_letters = Pool::new(1_000_000);
     let (a, b) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(20, 100_000);
     assert!(fixture.serve(a, Some(true)).into_iter().eq(1..=20));
-    assert_eq!(fixture.unanswered.len(), 1);
+    assert_eq!(fixture.pending_receipts.len(), 1);
     assert!(fixture.serve(b, Some(true)).into_iter().eq(1..=20));
-    assert_eq!(fixture.queue.dead(), 0);
+    assert_eq!(fixture.queue.dead_letter_count(), 0);
 }
 
 #[test]
 fn every_copy_waits_for_the_memory_budget() {
     let mut fixture = Fixture::new(false);
-    fixture.desk.memory.budget.dead_letters = Pool::new(1_000);
+    fixture.cx.memory.budget.dead_letters = Pool::new(1_000);
     fixture.declare("a");
     fixture.declare("b");
     fixture.expire(5, 1_000);
-    fixture.turn(0);
-    fixture.turn(5_000);
-    assert_eq!(fixture.unanswered.len(), 1);
+    fixture.run_batch(0);
+    fixture.run_batch(5_000);
+    assert_eq!(fixture.pending_receipts.len(), 1);
 }
 
 #[test]
 fn unroutable_dead_letters_are_not_read_again_until_the_routes_change() {
     let mut fixture = Fixture::new(true);
     fixture.expire(3, 1);
-    fixture.turn(0);
+    fixture.run_batch(0);
     let bodies = std::mem::take(&mut fixture.bodies);
-    fixture.turn(100_000);
-    assert_eq!(fixture.forwarder.wanted().count(), 0);
+    fixture.run_batch(100_000);
+    assert_eq!(fixture.forwarder.missing_bodies().count(), 0);
     let a = fixture.declare("a");
-    fixture.turn(0);
-    assert_eq!(fixture.forwarder.wanted().count(), 3);
+    fixture.run_batch(0);
+    assert_eq!(fixture.forwarder.missing_bodies().count(), 3);
     fixture.bodies = bodies;
     assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
 }
@@ -201,7 +208,7 @@ fn waiting_dead_letters_follow_a_changed_route() {
     let (a, c) = (fixture.declare("a"), fixture.declare("c"));
     fixture.expire(3, 1);
     fixture.serve(a, None);
-    fixture.profile.dead_letter.as_mut().unwrap().routing_key = Some("c".into());
+    fixture.spec.dead_letter.as_mut().unwrap().routing_key = Some("c".into());
     assert_eq!(fixture.serve(c, Some(true)), [1, 2, 3]);
     assert!(fixture.forwarder.is_idle());
 }
@@ -218,19 +225,21 @@ fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
     let mut fixture = Fixture::new(true);
     let queue = fixture.declare("a");
     fixture.expire(1, 1);
-    fixture.turn(0);
-    let mut target = Profile { id: queue, ..profile("") };
+    fixture.run_batch(0);
+    let mut target = QueueSpec { id: queue, ..test_spec("") };
     target.settings.max_length = Some(0);
     target.settings.overflow = Overflow::RejectPublishDlx;
-    let mut shard = crate::shard::Shard::new(desk().0, Arc::default(), Vec::new());
-    shard.command(Command::Create(Box::new(target)));
-    shard.perform(Batch::one(Command::Publish(Arrival {
+    let mut shard = crate::shard::Shard::new(test_context().0, Arc::default(), Vec::new());
+    shard.handle_command(Command::Create(Box::new(target)));
+    shard.apply_commands(Batch::single(Command::Publish(Enqueue {
         queue,
-        content: crate::shard::command::Content::Own(Message::from_parts("", "a", &[0, 0], b"x")),
+        content: crate::shard::command::Content::Owned(Message::from_parts("", "a", &[0, 0], b"x")),
         persistent: true,
         priority: None,
         ttl: None,
-        done: Done::DeadLetter(Box::new(fixture.unanswered.remove(0))),
+        confirm_target: ConfirmTarget::DeadLetter(Box::new(fixture.pending_receipts.remove(0))),
     })));
-    assert!(matches!(&shard.owed[..], [(pending, true)] if pending.dead_letters.len() == 1));
+    assert!(
+        matches!(&shard.batch_confirms[..], [(pending, true)] if pending.dead_letters.len() == 1)
+    );
 }

@@ -1,7 +1,7 @@
-//! A queue in a list.
+//! JSON serialization of the rows of a queue listing.
 //!
-//! Lists of ten thousand queues are asked for every few seconds by tools, so that a row becomes text
-//! without a value for each of its hundred fields.
+//! Tools poll listings of ten thousand queues every few seconds, so rows are written directly as
+//! text instead of allocating a `Value` for each of about a hundred fields.
 
 use std::sync::Arc;
 
@@ -13,31 +13,31 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use crate::api::{overview, stats};
-use crate::census::{Census, Place};
-use crate::http::object::{Item, Object, Refrain};
-use crate::http::pieces::{PIECE, Pieces};
+use crate::cluster_stats::{ClusterStats, QueuePlacement};
+use crate::http::object::{CachedFields, ListItem, ObjectWriter};
+use crate::http::streaming::{CHUNK_BYTES, JsonArrayStream};
 use crate::http::table;
-use crate::sampler::{Depth, Pair, Rates};
+use crate::sampler::{QueueDepth, Rates, SamplePair};
 use crate::view::consumer::{ConsumerActivity, ConsumerInfo};
 use crate::view::counters::MessageCounters;
 use crate::view::queue::QueueStats;
 
-/// Makes rows.
-pub(super) struct Lister {
-    pub(super) census: Census,
+/// Builds rows from snapshots of the metadata, statistics and rates.
+pub(super) struct RowBuilder {
+    pub(super) cluster_stats: ClusterStats,
     pub(super) state: Arc<State>,
     pub(super) rates: Arc<Rates>,
 }
 
-/// What the topology knows of a queue, and where it is.
-pub(super) struct Definition<'a> {
+/// A row without statistics: the metadata and placement of a queue.
+pub(super) struct DefinitionRow<'a> {
     name: &'a str,
-    rest: Common<'a>,
+    common: CommonFields<'a>,
 }
 
-/// What is shown of a definition but the name: many queues have it in common.
+/// The definition fields other than the name, which are often identical across queues.
 #[derive(PartialEq)]
-struct Common<'a> {
+struct CommonFields<'a> {
     vhost: &'a str,
     kind: QueueKind,
     durable: bool,
@@ -46,66 +46,73 @@ struct Common<'a> {
     arguments: &'a FieldTable,
     user: &'a str,
     policies: QueuePolicies,
-    place: Arc<Place>,
+    placement: Arc<QueuePlacement>,
 }
 
-/// The same with what its owner knows of it.
+/// A full row: definition and statistics.
 pub(super) struct Row<'a> {
-    definition: Definition<'a>,
-    contents: Contents,
+    definition: DefinitionRow<'a>,
+    stats: StatsFields,
     idle_since_ms: Option<u64>,
     exclusive_consumer_tag: Option<&'a str>,
     single_active_consumer_tag: Option<&'a str>,
-    owner: Option<Owner<'a>>,
+    owner: Option<ExclusiveOwner<'a>>,
 }
 
-/// What is in a queue and has happened to it, but since when nothing happens.
+/// The statistics of a queue. Excludes the idle time, so that idle queues compare equal.
 #[derive(PartialEq)]
-struct Contents {
+struct StatsFields {
     stats: QueueStats,
     has_stats: bool,
-    sampled: Pair<Totals>,
+    sampled: SamplePair<QueueSample>,
 }
 
-/// The connection that a queue belongs to.
+/// The connection that owns an exclusive queue.
 #[derive(Serialize)]
-struct Owner<'a> {
+struct ExclusiveOwner<'a> {
     name: &'a str,
     peer_host: &'a str,
     peer_port: u16,
 }
 
-/// What a sample has of a queue.
-type Totals = (MessageCounters, Depth);
+/// The values sampled for one queue.
+type QueueSample = (MessageCounters, QueueDepth);
 
-/// What the last row was made of.
+/// The fields of the previous row, whose text is reused if the next row has the same values.
 #[derive(Default)]
-struct Last<'a> {
-    definition: Refrain<Common<'a>>,
-    contents: Refrain<Contents>,
+struct RowCache<'a> {
+    definition: CachedFields<CommonFields<'a>>,
+    stats: CachedFields<StatsFields>,
 }
 
-impl Lister {
-    /// A queue; `None` if it was declared after the others were asked.
+impl RowBuilder {
+    /// Builds the row for `queue`, or returns `None` if it was declared after the statistics were
+    /// collected.
     pub(super) fn row<'r>(&'r self, queue: &'r Queue) -> Option<Row<'r>> {
-        let sight = self.census.queues.get(&queue.id)?;
-        let tag = |wanted: fn(&ConsumerInfo) -> bool| {
-            sight.consumers.iter().find(|consumer| wanted(consumer)).map(|consumer| &*consumer.tag)
+        let info = self.cluster_stats.queues.get(&queue.id)?;
+        let tag = |predicate: fn(&ConsumerInfo) -> bool| {
+            info.consumers
+                .iter()
+                .find(|consumer| predicate(consumer))
+                .map(|consumer| &*consumer.tag)
         };
-        let owner = queue.exclusive_owner.and_then(|owner| self.census.clients.get(&owner));
+        let owner = queue.exclusive_owner.and_then(|owner| self.cluster_stats.clients.get(&owner));
         Some(Row {
-            definition: Definition::of(&self.state, queue, Arc::clone(&sight.place)),
-            contents: Contents {
-                stats: QueueStats { idle_since_ms: None, ..sight.stats.clone() },
-                has_stats: sight.has_stats,
-                sampled: self.rates.map(|sample| sample.queues.get(&queue.id).copied()).of_both(),
+            definition: DefinitionRow::new(&self.state, queue, Arc::clone(&info.placement)),
+            stats: StatsFields {
+                stats: QueueStats { idle_since_ms: None, ..info.stats.clone() },
+                has_stats: info.has_stats,
+                sampled: self
+                    .rates
+                    .map(|sample| sample.queues.get(&queue.id).copied())
+                    .both_or_default(),
             },
-            idle_since_ms: sight.stats.idle_since_ms,
+            idle_since_ms: info.stats.idle_since_ms,
             exclusive_consumer_tag: tag(|consumer| consumer.exclusive),
             single_active_consumer_tag: tag(|consumer| {
                 consumer.activity == ConsumerActivity::SingleActive
             }),
-            owner: owner.map(|owner| Owner {
+            owner: owner.map(|owner| ExclusiveOwner {
                 name: &owner.name,
                 peer_host: &owner.peer_host,
                 peer_port: owner.peer_port,
@@ -113,17 +120,16 @@ impl Lister {
         })
     }
 
-    /// All of these.
-    pub(super) fn all(self, queues: Vec<Arc<Queue>>) -> Pieces {
+    pub(super) fn stream_rows(self, queues: Vec<Arc<Queue>>) -> JsonArrayStream {
         let mut next = 0;
-        Pieces::new(move |out| {
-            let mut last = Last::default();
-            let full = out.len() + PIECE;
-            while out.len() < full {
+        JsonArrayStream::new(move |out| {
+            let mut cache = RowCache::default();
+            let chunk_end = out.len() + CHUNK_BYTES;
+            while out.len() < chunk_end {
                 let Some(queue) = queues.get(next) else { return false };
                 next += 1;
                 if let Some(row) = self.row(queue) {
-                    row.write_after(&mut last, out);
+                    row.write_cached(&mut cache, out);
                     out.push(b',');
                 }
             }
@@ -132,9 +138,9 @@ impl Lister {
     }
 }
 
-impl<'a> Definition<'a> {
-    pub(super) fn of(state: &State, queue: &'a Queue, place: Arc<Place>) -> Self {
-        let rest = Common {
+impl<'a> DefinitionRow<'a> {
+    pub(super) fn new(state: &State, queue: &'a Queue, placement: Arc<QueuePlacement>) -> Self {
+        let common = CommonFields {
             vhost: &queue.vhost,
             kind: queue.kind,
             durable: queue.durable,
@@ -143,142 +149,155 @@ impl<'a> Definition<'a> {
             arguments: &queue.arguments,
             user: &queue.user_who_performed_action,
             policies: state.queue_policies(queue),
-            place,
+            placement,
         };
-        Self { name: &queue.name, rest }
+        Self { name: &queue.name, common }
     }
 
-    fn put(self, last: &mut Refrain<Common<'a>>, to: &mut Object<'_>) {
-        to.put("name", self.name);
-        to.put_alike(last, self.rest, Common::put);
-    }
-}
-
-impl Common<'_> {
-    fn put(&self, to: &mut Object<'_>) {
-        let Self { policies, place, .. } = self;
-        to.put("vhost", self.vhost);
-        to.put("type", self.kind.as_str());
-        to.put("durable", &self.durable);
-        to.put("auto_delete", &self.auto_delete);
-        to.put("exclusive", &self.exclusive);
-        to.put("arguments", &Arguments(self.arguments));
-        to.put("policy", &policies.policy);
-        to.put("operator_policy", &policies.operator_policy);
-        to.put("effective_policy_definition", &policies.definition);
-        to.put("node", &place.node);
-        to.put("leader", &place.leader);
-        to.put("members", &place.members);
-        to.put("online", &place.online);
-        to.put("storage_version", &2);
-        to.put("user_who_performed_action", self.user);
+    fn write_fields(
+        self,
+        cache: &mut CachedFields<CommonFields<'a>>,
+        writer: &mut ObjectWriter<'_>,
+    ) {
+        writer.field("name", self.name);
+        writer.cached_fields(cache, self.common, CommonFields::write_fields);
     }
 }
 
-impl Contents {
-    fn put(&self, to: &mut Object<'_>) {
+impl CommonFields<'_> {
+    fn write_fields(&self, writer: &mut ObjectWriter<'_>) {
+        let Self { policies, placement, .. } = self;
+        writer.field("vhost", self.vhost);
+        writer.field("type", self.kind.as_str());
+        writer.field("durable", &self.durable);
+        writer.field("auto_delete", &self.auto_delete);
+        writer.field("exclusive", &self.exclusive);
+        writer.field("arguments", &Arguments(self.arguments));
+        writer.field("policy", &policies.policy);
+        writer.field("operator_policy", &policies.operator_policy);
+        writer.field("effective_policy_definition", &policies.definition);
+        writer.field("node", &placement.node);
+        writer.field("leader", &placement.leader);
+        writer.field("members", &placement.members);
+        writer.field("online", &placement.online);
+        writer.field("storage_version", &2);
+        writer.field("user_who_performed_action", self.user);
+    }
+}
+
+impl StatsFields {
+    fn write_fields(&self, writer: &mut ObjectWriter<'_>) {
         let stats = &self.stats;
-        let rate = |value: fn(&Depth) -> u64| self.sampled.change(|(_, depth)| value(depth));
+        let rate =
+            |value: fn(&QueueDepth) -> u64| self.sampled.signed_rate(|(_, depth)| value(depth));
         let capacity = if stats.consumers == 0 { 0.0 } else { stats.consumer_capacity };
         let (messages, bytes) = (stats.messages(), stats.message_bytes());
-        to.put("state", stats.state.as_str());
+        writer.field("state", stats.state.as_str());
         if !self.has_stats {
             return;
         }
-        to.put("consumers", &stats.consumers);
-        to.put("consumer_capacity", &capacity);
-        to.put("consumer_utilisation", &capacity);
-        to.put("messages", &messages);
-        to.rate("messages_details", rate(|depth| depth.total));
-        to.put("messages_ready", &stats.ready);
-        to.rate("messages_ready_details", rate(|depth| depth.ready));
-        to.put("messages_unacknowledged", &stats.unsettled);
-        to.rate("messages_unacknowledged_details", rate(|depth| depth.unsettled));
-        to.put("messages_ram", &stats.in_memory);
-        to.put("messages_persistent", &stats.persistent);
-        to.put("messages_delayed", &stats.delayed);
-        to.put("messages_dlx", &stats.dead);
-        to.put("messages_paged_out", &messages.saturating_sub(stats.in_memory));
-        to.put("message_bytes", &bytes);
-        to.put("message_bytes_ready", &stats.ready_bytes);
-        to.put("message_bytes_unacknowledged", &stats.unsettled_bytes);
-        to.put("message_bytes_ram", &stats.in_memory_bytes);
-        to.put("message_bytes_persistent", &stats.persistent_bytes);
-        to.put("message_bytes_dlx", &stats.dead_bytes);
-        to.put("message_bytes_paged_out", &bytes.saturating_sub(stats.in_memory_bytes));
-        to.put("memory", &stats.memory);
-        to.put("reductions", &0);
-        to.rate("reductions_details", 0.0);
-        to.put("head_message_timestamp", &stats.head_message_timestamp);
-        to.put("oldest_ready_at", &stats.oldest_ready_ms);
-        to.put("oldest_unacknowledged_at", &stats.oldest_unsettled_ms);
-        to.put("garbage_collection", &stats::NO_GARBAGE);
-        put_totals(to, &stats.counters, &self.sampled);
+        writer.field("consumers", &stats.consumers);
+        writer.field("consumer_capacity", &capacity);
+        writer.field("consumer_utilisation", &capacity);
+        writer.field("messages", &messages);
+        writer.rate("messages_details", rate(|depth| depth.total));
+        writer.field("messages_ready", &stats.ready);
+        writer.rate("messages_ready_details", rate(|depth| depth.ready));
+        writer.field("messages_unacknowledged", &stats.unsettled);
+        writer.rate("messages_unacknowledged_details", rate(|depth| depth.unsettled));
+        writer.field("messages_ram", &stats.in_memory);
+        writer.field("messages_persistent", &stats.persistent);
+        writer.field("messages_delayed", &stats.delayed);
+        writer.field("messages_dlx", &stats.dead_letters);
+        writer.field("messages_paged_out", &messages.saturating_sub(stats.in_memory));
+        writer.field("message_bytes", &bytes);
+        writer.field("message_bytes_ready", &stats.ready_bytes);
+        writer.field("message_bytes_unacknowledged", &stats.unsettled_bytes);
+        writer.field("message_bytes_ram", &stats.in_memory_bytes);
+        writer.field("message_bytes_persistent", &stats.persistent_bytes);
+        writer.field("message_bytes_dlx", &stats.dead_letter_bytes);
+        writer.field("message_bytes_paged_out", &bytes.saturating_sub(stats.in_memory_bytes));
+        writer.field("memory", &stats.memory);
+        writer.field("reductions", &0);
+        writer.rate("reductions_details", 0.0);
+        writer.field("head_message_timestamp", &stats.head_message_timestamp);
+        writer.field("oldest_ready_at", &stats.oldest_ready_ms);
+        writer.field("oldest_unacknowledged_at", &stats.oldest_unsettled_ms);
+        writer.field("garbage_collection", &stats::PLACEHOLDER_GC_STATS);
+        write_message_stats(writer, &stats.counters, &self.sampled);
     }
 }
 
-/// What has happened, with its rates.
-fn put_totals(to: &mut Object<'_>, counters: &MessageCounters, sampled: &Pair<Totals>) {
-    let mut shown = to.object("message_stats");
-    for group in stats::QUEUE {
+/// Writes the counters and their rates, omitting groups that are all zero.
+fn write_message_stats(
+    writer: &mut ObjectWriter<'_>,
+    counters: &MessageCounters,
+    sampled: &SamplePair<QueueSample>,
+) {
+    let mut message_stats = writer.begin_nested("message_stats");
+    for group in stats::QUEUE_FIELD_GROUPS {
         if group.iter().all(|(_, _, value)| value(counters) == 0) {
             continue;
         }
         for (name, details, value) in group {
-            shown.put(name, &value(counters));
-            shown.rate(details, sampled.change(|(counters, _)| value(counters)).max(0.0));
+            message_stats.field(name, &value(counters));
+            message_stats
+                .rate(details, sampled.signed_rate(|(counters, _)| value(counters)).max(0.0));
         }
     }
-    shown.end();
+    message_stats.end();
 }
 
 impl<'a> Row<'a> {
-    fn write_after(self, last: &mut Last<'a>, out: &mut Vec<u8>) {
-        let mut object = Object::begin(out);
-        self.definition.put(&mut last.definition, &mut object);
-        object.put_alike(&mut last.contents, self.contents, Contents::put);
-        object.put_some("idle_since", self.idle_since_ms.map(overview::date).as_ref());
-        object.put("exclusive_consumer_tag", &self.exclusive_consumer_tag);
-        object.put("single_active_consumer_tag", &self.single_active_consumer_tag);
-        object.put_some("owner_pid_details", self.owner.as_ref());
+    fn write_cached(self, cache: &mut RowCache<'a>, out: &mut Vec<u8>) {
+        let mut object = ObjectWriter::begin(out);
+        self.definition.write_fields(&mut cache.definition, &mut object);
+        object.cached_fields(&mut cache.stats, self.stats, StatsFields::write_fields);
+        object.optional_field(
+            "idle_since",
+            self.idle_since_ms.map(overview::format_timestamp).as_ref(),
+        );
+        object.field("exclusive_consumer_tag", &self.exclusive_consumer_tag);
+        object.field("single_active_consumer_tag", &self.single_active_consumer_tag);
+        object.optional_field("owner_pid_details", self.owner.as_ref());
         object.end();
     }
 }
 
-impl Item for Definition<'_> {
-    fn write(self, out: &mut Vec<u8>) {
-        let mut object = Object::begin(out);
-        self.put(&mut None, &mut object);
+impl ListItem for DefinitionRow<'_> {
+    fn write_json(self, out: &mut Vec<u8>) {
+        let mut object = ObjectWriter::begin(out);
+        self.write_fields(&mut None, &mut object);
         object.end();
     }
 
-    fn value(self) -> Value {
-        parsed(self)
+    fn into_value(self) -> Value {
+        to_value(self)
     }
 }
 
-impl Item for Row<'_> {
-    fn write(self, out: &mut Vec<u8>) {
-        self.write_after(&mut Last::default(), out);
+impl ListItem for Row<'_> {
+    fn write_json(self, out: &mut Vec<u8>) {
+        self.write_cached(&mut RowCache::default(), out);
     }
 
-    fn value(self) -> Value {
-        parsed(self)
+    fn into_value(self) -> Value {
+        to_value(self)
     }
 }
 
-fn parsed(item: impl Item) -> Value {
+fn to_value(item: impl ListItem) -> Value {
     let mut text = Vec::new();
-    item.write(&mut text);
-    serde_json::from_slice(&text).expect("it was just written")
+    item.write_json(&mut text);
+    serde_json::from_slice(&text).expect("rows are valid JSON")
 }
 
-/// Arguments as clients of the API give them.
+/// Serializes queue arguments as a plain JSON object.
 struct Arguments<'a>(&'a FieldTable);
 
 impl Serialize for Arguments<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(
             self.0.into_iter().map(|(key, value)| (key.as_str(), table::value_to_json(value))),
         )
     }
@@ -288,26 +307,26 @@ impl Serialize for Arguments<'_> {
 mod tests {
     use super::*;
 
-    /// The totals that are shown, without their rates.
-    fn shown(counters: MessageCounters) -> Vec<String> {
+    /// The keys written to `message_stats`, without the `*_details` keys.
+    fn counter_names(counters: MessageCounters) -> Vec<String> {
         let mut text = Vec::new();
-        let mut object = Object::begin(&mut text);
-        put_totals(&mut object, &counters, &Pair::default());
+        let mut object = ObjectWriter::begin(&mut text);
+        write_message_stats(&mut object, &counters, &SamplePair::default());
         object.end();
-        let shown: Value = serde_json::from_slice(&text).unwrap();
-        let shown = shown["message_stats"].as_object().unwrap();
+        let message_stats: Value = serde_json::from_slice(&text).unwrap();
+        let message_stats = message_stats["message_stats"].as_object().unwrap();
         let (rates, names): (Vec<_>, Vec<_>) =
-            shown.keys().cloned().partition(|name| name.ends_with("_details"));
+            message_stats.keys().cloned().partition(|name| name.ends_with("_details"));
         assert_eq!(rates.len(), names.len());
         names
     }
 
     #[test]
-    fn totals_are_shown_in_groups_once_something_has_happened() {
-        let nothing = MessageCounters::default();
-        assert!(shown(nothing).is_empty());
-        let published = MessageCounters { publish: 1, disk_writes: 1, ..nothing };
-        assert_eq!(shown(published), ["disk_reads", "disk_writes", "publish"]);
+    fn counter_groups_are_omitted_while_zero() {
+        let zero = MessageCounters::default();
+        assert!(counter_names(zero).is_empty());
+        let published = MessageCounters { publish: 1, disk_writes: 1, ..zero };
+        assert_eq!(counter_names(published), ["disk_reads", "disk_writes", "publish"]);
         let names = [
             "ack",
             "deliver",
@@ -318,7 +337,7 @@ mod tests {
             "get_no_ack",
             "redeliver",
         ];
-        assert_eq!(shown(MessageCounters { get_empty: 1, ..nothing }), names);
-        assert_eq!(shown(MessageCounters { deliver: 1, ..nothing }), names);
+        assert_eq!(counter_names(MessageCounters { get_empty: 1, ..zero }), names);
+        assert_eq!(counter_names(MessageCounters { deliver: 1, ..zero }), names);
     }
 }

@@ -3,10 +3,10 @@
 use amq_protocol_types::{AMQPValue, FieldTable};
 use management::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState};
 use management::view::counters::MessageCounters;
-use management::view::part::ConsumerPart;
+use management::view::report::ConsumerReport;
 use model::id::ConnectionId;
 
-/// The one channel of a connection.
+/// Returns the only channel of `connection`.
 pub(super) fn channel(connection: &ConnectionInfo) -> ChannelInfo {
     let connection = connection.clone();
     ChannelInfo {
@@ -32,9 +32,9 @@ pub(super) fn channel(connection: &ConnectionInfo) -> ChannelInfo {
     }
 }
 
-/// The one consumer of a connection.
-pub(crate) fn consumer(connection: &ConnectionInfo) -> ConsumerPart {
-    ConsumerPart {
+/// Returns the only consumer of `connection`.
+pub(crate) fn consumer(connection: &ConnectionInfo) -> ConsumerReport {
+    ConsumerReport {
         connection: connection.id,
         channel: 1,
         tag: "ctag".into(),
@@ -44,12 +44,12 @@ pub(crate) fn consumer(connection: &ConnectionInfo) -> ConsumerPart {
         arguments: FieldTable::default(),
         user: connection.user.clone(),
         timeout_ms: None,
-        has_turn: false,
+        is_active: false,
         timed_out: false,
     }
 }
 
-/// A client of `guest` in vhost `/`, from a port of this machine.
+/// Returns a `guest` connection to `/` from a loopback port.
 pub(crate) fn connection(node: &str, port: u16) -> ConnectionInfo {
     let mut client_properties = FieldTable::default();
     client_properties.insert("connection_name".into(), AMQPValue::LongString("my-app".into()));

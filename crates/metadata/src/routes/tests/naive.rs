@@ -1,4 +1,4 @@
-//! The slow way: look at every binding.
+//! A routing oracle that scans every binding.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::ExchangeKind;
 use crate::state::State;
 
-/// The names of the queues that a message goes to.
+/// Returns the names of the message's target queues.
 pub(super) fn route(
     state: &State,
     exchange: &str,
@@ -17,10 +17,10 @@ pub(super) fn route(
     headers: &FieldTable,
 ) -> BTreeSet<String> {
     let mut queues = BTreeSet::new();
-    let mut seen = BTreeSet::new();
-    let mut todo = vec![exchange.to_owned()];
-    while let Some(name) = todo.pop() {
-        if !seen.insert(name.clone()) {
+    let mut visited = BTreeSet::new();
+    let mut pending = vec![exchange.to_owned()];
+    while let Some(name) = pending.pop() {
+        if !visited.insert(name.clone()) {
             continue;
         }
         let Some(exchange) = state.exchange("/", &name) else { continue };
@@ -36,12 +36,12 @@ pub(super) fn route(
         if matching.is_empty()
             && let Some(alternate) = arguments::string(&exchange.arguments, "alternate-exchange")
         {
-            todo.push(alternate.into_owned());
+            pending.push(alternate.into_owned());
         }
         for binding in matching {
             match &binding.destination {
                 Destination::Queue(name) => drop(queues.insert(name.to_string())),
-                Destination::Exchange(name) => todo.push(name.to_string()),
+                Destination::Exchange(name) => pending.push(name.to_string()),
             }
         }
     }
@@ -56,36 +56,43 @@ fn matches(kind: ExchangeKind, binding: &Binding, key: &str, headers: &FieldTabl
             let words = |key: &str| -> Vec<String> {
                 if key.is_empty() { vec![] } else { key.split('.').map(str::to_owned).collect() }
             };
-            topic(&words(&binding.routing_key), &words(key))
+            topic_matches(&words(&binding.routing_key), &words(key))
         }
-        ExchangeKind::Headers => criteria(&binding.arguments, headers),
-        _ => panic!("types that choose are tested on their own"),
+        ExchangeKind::Headers => headers_match(&binding.arguments, headers),
+        _ => panic!("single-destination exchange types are tested separately"),
     }
 }
 
-fn topic(pattern: &[String], words: &[String]) -> bool {
+fn topic_matches(pattern: &[String], words: &[String]) -> bool {
     match (pattern.first().map(String::as_str), words.first()) {
         (None, None) => true,
         (Some("#"), _) => {
-            topic(&pattern[1..], words) || (!words.is_empty() && topic(pattern, &words[1..]))
+            topic_matches(&pattern[1..], words)
+                || (!words.is_empty() && topic_matches(pattern, &words[1..]))
         }
-        (Some("*"), Some(_)) => topic(&pattern[1..], &words[1..]),
-        (Some(wanted), Some(word)) => wanted == word && topic(&pattern[1..], &words[1..]),
+        (Some("*"), Some(_)) => topic_matches(&pattern[1..], &words[1..]),
+        (Some(expected), Some(word)) => {
+            expected == word && topic_matches(&pattern[1..], &words[1..])
+        }
         _ => false,
     }
 }
 
-fn criteria(binding: &FieldTable, headers: &FieldTable) -> bool {
+fn headers_match(binding: &FieldTable, headers: &FieldTable) -> bool {
     let mode = arguments::string(binding, "x-match").unwrap_or("all".into());
     let mut results = binding
         .inner()
         .iter()
         .filter(|(key, _)| key.as_str() != "x-match")
         .filter(|(key, _)| mode.ends_with("-with-x") || !key.as_str().starts_with("x-"))
-        .map(|(key, wanted)| match headers.inner().get(key) {
+        .map(|(key, expected)| match headers.inner().get(key) {
             None => false,
-            Some(_) if *wanted == AMQPValue::Void => true,
-            Some(value) => arguments::value_equal(wanted, value),
+            Some(_) if *expected == AMQPValue::Void => true,
+            Some(value) => arguments::values_equal(expected, value),
         });
-    if mode.starts_with("any") { results.any(|holds| holds) } else { results.all(|holds| holds) }
+    if mode.starts_with("any") {
+        results.any(|matched| matched)
+    } else {
+        results.all(|matched| matched)
+    }
 }

@@ -1,4 +1,4 @@
-//! Random topologies against the naive matcher, and old snapshots that stay as they were.
+//! Property tests that compare routing with the oracle and check that snapshots are immutable.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use proptest::sample::select;
 
 use super::{Properties, naive};
 use crate::command::{Command, DeclareExchange};
+use crate::fixture::{exchange, integer, queue, state, table, text, to_queue};
 use crate::objects::binding::{Binding, Destination};
 use crate::routes::Routes;
 use crate::routes::targets::RouteSet;
-use crate::scene::{exchange, integer, queue, state, table, text, to_queue};
 use crate::state::State;
 
 const KINDS: [&str; 4] = ["direct", "fanout", "topic", "headers"];
@@ -103,7 +103,7 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-fn routed(
+fn route_to_names(
     state: &State,
     routes: &Routes,
     exchange: &str,
@@ -117,10 +117,10 @@ fn routed(
     let names: BTreeSet<_> = out
         .targets()
         .iter()
-        .map(|target| state.queue_by_id(target.id).expect("no route to what is gone"))
+        .map(|target| state.queue_by_id(target.id).expect("routed to a deleted queue"))
         .map(|queue| queue.name.to_string())
         .collect();
-    assert_eq!(names.len(), out.targets().len(), "each queue once");
+    assert_eq!(names.len(), out.targets().len(), "duplicate targets");
     names
 }
 
@@ -128,7 +128,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn routes_are_what_bindings_say(
+    fn routing_matches_oracle(
         commands in proptest::collection::vec(command(), 1..60),
         messages in proptest::collection::vec((exchange_name(), key(), headers()), 1..12),
         unbind in proptest::collection::vec(any::<proptest::sample::Index>(), 0..12),
@@ -137,12 +137,12 @@ proptest! {
         for command in commands {
             drop(state.apply(command));
         }
-        let answers = |state: &State, routes: &Routes| -> Vec<BTreeSet<String>> {
+        let actual = |state: &State, routes: &Routes| -> Vec<BTreeSet<String>> {
             messages
                 .iter()
                 .map(|(exchange, key, headers)| {
                     let content = Properties { headers: headers.clone(), ..Properties::default() };
-                    routed(state, routes, exchange, key, &content)
+                    route_to_names(state, routes, exchange, key, &content)
                 })
                 .collect()
         };
@@ -152,18 +152,18 @@ proptest! {
                 .map(|(exchange, key, headers)| naive::route(state, exchange, key, headers))
                 .collect()
         };
-        prop_assert_eq!(answers(&state, state.routes()), expected(&state));
-        // Remove some of what is there; the snapshot from before still says what it said.
+        prop_assert_eq!(actual(&state, state.routes()), expected(&state));
+        // Remove some bindings. The earlier snapshot must be unaffected.
         let before = state.clone();
-        let old = answers(&before, before.routes());
+        let old = actual(&before, before.routes());
         for index in unbind {
             let bindings: Vec<std::sync::Arc<Binding>> = state.bindings("/").cloned().collect();
             if !bindings.is_empty() {
-                let doomed = index.get(&bindings).as_ref().clone();
-                state.apply(Command::Unbind(doomed)).unwrap();
+                let to_delete = index.get(&bindings).as_ref().clone();
+                state.apply(Command::Unbind(to_delete)).unwrap();
             }
         }
-        prop_assert_eq!(answers(&state, state.routes()), expected(&state));
-        prop_assert_eq!(answers(&before, before.routes()), old);
+        prop_assert_eq!(actual(&state, state.routes()), expected(&state));
+        prop_assert_eq!(actual(&before, before.routes()), old);
     }
 }

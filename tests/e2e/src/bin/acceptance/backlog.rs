@@ -1,89 +1,90 @@
-//! A6: many waiting messages: memory, and how long a restart takes.
+//! `backlog`: memory usage and restart time with a large backlog of messages.
 
 use std::time::{Duration, Instant};
 
 use e2e::client::confirms::Confirms;
-use e2e::client::connect::Options;
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
-use e2e::node::Setup;
-use e2e::table;
-use e2e::wait;
+use e2e::node::NodeBuilder;
+use e2e::{table, wait};
 
-use crate::{Verdict, mib};
+use crate::{Measurement, format_mib};
 
-pub(crate) fn measure(count: usize, size: usize, bound: u64) -> Verdict {
-    let mut node = Setup::new().set("journal.segment_size", "32MiB").start();
-    let empty = node.resident();
-    let mut client = Options::new(node.amqp).connect().expect("connects");
-    client.open(1).expect("opens");
-    client.queue(1, "q", DURABLE, &table! {}).expect("declares");
-    client.confirm_select(1).expect("confirms");
+pub(crate) fn measure(count: usize, size: usize, max_rss: u64) -> Measurement {
+    let mut node = NodeBuilder::new().set("journal.segment_size", "32MiB").start();
+    let empty_rss = node.resident_bytes();
+    let mut client = ConnectOptions::new(node.amqp).connect().expect("connect");
+    client.open_channel(1).expect("open channel");
+    client.declare_queue(1, "q", DURABLE, &table! {}).expect("declare");
+    client.confirm_select(1).expect("enable confirms");
     let mut confirms = Confirms::default();
     let body = vec![b'x'; size];
-    let begin = Instant::now();
+    let started = Instant::now();
     for n in 1..=count {
-        client.put(1, "q", &body).expect("publishes");
+        client.publish_to_queue(1, "q", &body).expect("publish");
         if n > 2000 && n.is_multiple_of(200) {
-            client.await_confirms(1, &mut confirms, n - 2000).expect("confirmed");
-            confirms.forget();
+            client.await_confirms(1, &mut confirms, n - 2000).expect("await confirms");
+            confirms.prune();
         }
     }
-    client.await_confirms(1, &mut confirms, count).expect("confirmed");
-    let filled = begin.elapsed();
+    client.await_confirms(1, &mut confirms, count).expect("await confirms");
+    let fill_time = started.elapsed();
     drop(confirms);
-    let resident = node.resident();
+    let resident = node.resident_bytes();
     drop(client);
-    let stopped = serving(&mut node, false);
-    let after_stop = settled(&node);
-    let killed = serving(&mut node, true);
-    let after_kill = settled(&node);
-    let mut client = Options::new(node.amqp).connect().expect("connects");
-    client.open(1).expect("opens");
-    let left = client.depth(1, "q").expect("the queue is there").messages as usize;
-    let largest = resident.max(after_stop).max(after_kill);
-    Verdict {
-        figures: format!(
-            "{count} waiting messages of {size} B, published in {filled:?}: resident {} (empty \
-             {}), {} after a stop, {} after a kill, {} allowed; serving {stopped:?} after a stop, \
-             {killed:?} after a kill; {left} there",
-            mib(resident),
-            mib(empty),
-            mib(after_stop),
-            mib(after_kill),
-            mib(bound),
+    let clean_restart = time_restart(&mut node, false);
+    let after_stop = await_stable_rss(&node);
+    let crash_restart = time_restart(&mut node, true);
+    let after_kill = await_stable_rss(&node);
+    let mut client = ConnectOptions::new(node.amqp).connect().expect("connect");
+    client.open_channel(1).expect("open channel");
+    let remaining = client.inspect_queue(1, "q").expect("inspect queue").messages as usize;
+    let peak_rss = resident.max(after_stop).max(after_kill);
+    Measurement {
+        summary: format!(
+            "backlog of {count} messages of {size} B, published in {fill_time:?}: RSS {} ({} \
+             when empty), {} after a stop, {} after a kill (limit {}); restart took \
+             {clean_restart:?} after a stop, {crash_restart:?} after a kill; {remaining} messages \
+             recovered",
+            format_mib(resident),
+            format_mib(empty_rss),
+            format_mib(after_stop),
+            format_mib(after_kill),
+            format_mib(max_rss),
         ),
-        holds: largest <= bound
-            && left == count
+        passed: peak_rss <= max_rss
+            && remaining == count
             && (count > 1_000_000
-                || (stopped < Duration::from_millis(500) && killed < Duration::from_secs(3))),
+                || (clean_restart < Duration::from_millis(500)
+                    && crash_restart < Duration::from_secs(3))),
     }
 }
 
-/// From the start of the process until a client is through its handshake and sees the queue.
-fn serving(node: &mut e2e::node::Node, kill: bool) -> Duration {
+/// Restarts the node and returns the time from process start until a client can see the queue.
+fn time_restart(node: &mut e2e::node::Node, kill: bool) -> Duration {
     if kill {
         node.kill();
     } else {
         node.stop();
     }
-    let begin = Instant::now();
-    node.run();
-    wait::until_some("AMQP serves", || {
-        let mut client = Options::new(node.amqp).connect().ok()?;
-        client.open(1).ok()?;
-        client.depth(1, "q").ok()
+    let started = Instant::now();
+    node.spawn();
+    wait::until_some("the queue is available over AMQP", || {
+        let mut client = ConnectOptions::new(node.amqp).connect().ok()?;
+        client.open_channel(1).ok()?;
+        client.inspect_queue(1, "q").ok()
     });
-    begin.elapsed()
+    started.elapsed()
 }
 
-/// Resident memory once it no longer falls.
-fn settled(node: &e2e::node::Node) -> u64 {
-    let mut last = node.resident();
-    let begin = Instant::now();
-    wait::until("memory settles", || {
-        let now = node.resident();
-        let done = now >= last && begin.elapsed() > Duration::from_secs(1);
-        last = now;
+/// Returns the resident memory, in bytes, once it stops falling.
+fn await_stable_rss(node: &e2e::node::Node) -> u64 {
+    let mut last = node.resident_bytes();
+    let started = Instant::now();
+    wait::until("memory usage is stable", || {
+        let current = node.resident_bytes();
+        let done = current >= last && started.elapsed() > Duration::from_secs(1);
+        last = current;
         done
     });
     last

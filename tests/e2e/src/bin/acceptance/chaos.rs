@@ -1,141 +1,154 @@
-//! B2: nodes are killed, stopped and cut off, one at a time, under numbered messages.
+//! `chaos`: kills, freezes or partitions one node at a time under a numbered workload.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup, name, quorum};
-use e2e::load::Dice;
-use e2e::numbered::{Load, Plan};
+use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
+use e2e::load::Rng;
+use e2e::workload::{Workload, WorkloadSpec};
 
-use crate::Verdict;
+use crate::Measurement;
 
-/// From one blow to the next.
-const EVERY: Duration = Duration::from_secs(10);
-/// Queues, led by the nodes in turn.
+const FAULT_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of queues. Their leaders are assigned round-robin.
 const QUEUES: usize = 6;
-/// Messages per second into each.
+/// Messages per second per queue.
 const RATE: u32 = 200;
-/// Every queue must serve so soon after healing.
-const SERVES: Duration = Duration::from_secs(5);
-/// After so long a queue that does not serve is given up.
-const GIVEN_UP: Duration = Duration::from_mins(1);
+/// Every queue must be available within this time after a fault is healed.
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(5);
+/// A queue that is unavailable for this long is reported as stuck.
+const STUCK_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Clone, Copy)]
-enum Blow {
+enum Fault {
     Kill,
-    Stop,
+    Freeze,
     Partition,
 }
 
-pub(crate) fn measure(minutes: usize, seed: u64) -> Verdict {
-    let mut cluster =
-        Setup::new().proxied().set("quorum_queue.consumer_disconnected_timeout", "5s").start();
+pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
+    let mut cluster = ClusterBuilder::new()
+        .proxied()
+        .set("quorum_queue.consumer_disconnected_timeout", "5s")
+        .start();
     let addresses = cluster.addresses();
-    let loads: Vec<Load> = (0..QUEUES)
+    let loads: Vec<Workload> = (0..QUEUES)
         .map(|number| {
             let queue = format!("chaos-{number}");
-            cluster.channel(number % 3).queue(1, &queue, DURABLE, &quorum()).expect("declares");
-            let from = |first: usize| -> Vec<_> {
-                (0..3).filter_map(|next| addresses.get((first + next) % 3).copied()).collect()
+            cluster
+                .channel(number % 3)
+                .declare_queue(1, &queue, DURABLE, &quorum_arguments())
+                .expect("declare");
+            let nodes_from = |first: usize| -> Vec<_> {
+                (0..3).filter_map(|offset| addresses.get((first + offset) % 3).copied()).collect()
             };
-            // Publisher and consumer in all relations to the leader.
-            let mut plan = Plan::new(&queue, &from(number), &from(number + number / 3));
+            // Vary the placement of the clients relative to the leader.
+            let mut plan =
+                WorkloadSpec::new(&queue, &nodes_from(number), &nodes_from(number + number / 3));
             plan.rate = RATE;
-            plan.patience = Duration::from_secs(4);
+            plan.timeout = Duration::from_secs(4);
             plan.start()
         })
         .collect();
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let end = Instant::now() + Duration::from_secs(60 * minutes as u64);
-    let mut next = Instant::now() + EVERY / 2;
+    let mut next_fault = Instant::now() + FAULT_INTERVAL / 2;
     let mut slowest = (Duration::ZERO, String::new());
     let mut counts = [0_usize; 3];
     let mut stuck = Vec::new();
-    while next < end {
-        std::thread::sleep(next.saturating_duration_since(Instant::now()));
-        next += EVERY;
-        let victim = dice.below(3);
-        let kind = dice.below(3);
-        let blow = [Blow::Kill, Blow::Stop, Blow::Partition][kind];
+    while next_fault < end {
+        std::thread::sleep(next_fault.saturating_duration_since(Instant::now()));
+        next_fault += FAULT_INTERVAL;
+        let victim = rng.below(3);
+        let kind = rng.below(3);
+        let fault = [Fault::Kill, Fault::Freeze, Fault::Partition][kind];
         counts[kind] += 1;
-        let pain = Duration::from_millis(500 + dice.below(4500) as u64);
-        strike(&mut cluster, victim, blow, true);
-        std::thread::sleep(pain);
-        strike(&mut cluster, victim, blow, false);
-        for (took, queue) in serving(&loads) {
-            let what = format!("{queue} after {blow:?} of {} for {pain:?}", name(victim));
-            if took > GIVEN_UP {
-                stuck.push(what);
-            } else if took > slowest.0 {
-                slowest = (took, what);
+        let fault_duration = Duration::from_millis(500 + rng.below(4500) as u64);
+        set_fault(&mut cluster, victim, fault, true);
+        std::thread::sleep(fault_duration);
+        set_fault(&mut cluster, victim, fault, false);
+        for (elapsed, queue) in measure_recovery(&loads) {
+            let description =
+                format!("{queue} after {fault:?} of {} for {fault_duration:?}", node_name(victim));
+            if elapsed > STUCK_TIMEOUT {
+                stuck.push(description);
+            } else if elapsed > slowest.0 {
+                slowest = (elapsed, description);
             }
         }
         cluster.await_formed();
-        if let Some(status) = cluster.nodes.iter_mut().find_map(e2e::node::Node::exited) {
-            stuck.push(format!("a node exited by itself: {status}"));
+        if let Some(status) = cluster.nodes.iter_mut().find_map(e2e::node::Node::try_wait) {
+            stuck.push(format!("a node exited unexpectedly: {status}"));
             break;
         }
     }
-    let mut holds = slowest.0 <= SERVES && stuck.is_empty();
-    let mut text = String::new();
+    let mut passed = slowest.0 <= MAX_RECOVERY_TIME && stuck.is_empty();
+    let mut details = String::new();
     let mut totals = [0_usize; 5];
     for load in loads {
-        let report = load.finish(GIVEN_UP);
-        holds &= report.passes();
-        if !report.passes() {
-            write!(text, "\n  {report}").expect("writing to a string works");
+        let report = load.finish(STUCK_TIMEOUT);
+        passed &= report.is_valid();
+        if !report.is_valid() {
+            write!(details, "\n  {report}").expect("writing to a String cannot fail");
         }
-        let figures =
-            [report.confirmed, report.nacked, report.unknown, report.again, report.missing.len()];
-        for (total, figure) in totals.iter_mut().zip(figures) {
-            *total += figure;
+        let values = [
+            report.confirmed,
+            report.nacked,
+            report.unknown,
+            report.duplicates,
+            report.missing.len(),
+        ];
+        for (total, value) in totals.iter_mut().zip(values) {
+            *total += value;
         }
     }
-    let [confirmed, nacked, unknown, again, lost] = totals;
-    let [kills, stops, cuts] = counts;
+    let [confirmed, nacked, unknown, duplicates, lost] = totals;
+    let [kills, freezes, partitions] = counts;
     if !stuck.is_empty() {
-        write!(text, "\n  stuck: {stuck:?}").expect("writing to a string works");
-        cluster.keep_logs();
+        write!(details, "\n  stuck: {stuck:?}").expect("writing to a String cannot fail");
+        cluster.save_logs();
     }
-    Verdict {
-        figures: format!(
-            "{minutes} minutes, seed {seed}: {kills} kills, {stops} stops, {cuts} partitions; \
-             {confirmed} confirmed, {lost} of them lost; {nacked} nacked, {unknown} without an \
-             answer, {again} delivered again; slowest to serve after healing {:?} ({}){text}",
+    Measurement {
+        summary: format!(
+            "{minutes} minutes, seed {seed}: {kills} kills, {freezes} freezes, {partitions} \
+             partitions; {confirmed} confirmed, {lost} of them lost; {nacked} nacked, {unknown} \
+             unconfirmed, {duplicates} redelivered; slowest recovery {:?} ({}){details}",
             slowest.0, slowest.1,
         ),
-        holds,
+        passed,
     }
 }
 
-fn strike(cluster: &mut Cluster, victim: usize, blow: Blow, begin: bool) {
-    match (blow, begin) {
-        (Blow::Kill, true) => cluster.kill(victim),
-        (Blow::Kill, false) => cluster.run(victim),
-        (Blow::Stop, true) => cluster.freeze(victim),
-        (Blow::Stop, false) => cluster.thaw(victim),
-        (Blow::Partition, true) => cluster.isolate(victim),
-        (Blow::Partition, false) => cluster.rejoin(victim),
+fn set_fault(cluster: &mut Cluster, victim: usize, fault: Fault, inject: bool) {
+    match (fault, inject) {
+        (Fault::Kill, true) => cluster.kill(victim),
+        (Fault::Kill, false) => cluster.spawn(victim),
+        (Fault::Freeze, true) => cluster.freeze(victim),
+        (Fault::Freeze, false) => cluster.thaw(victim),
+        (Fault::Partition, true) => cluster.isolate(victim),
+        (Fault::Partition, false) => cluster.rejoin(victim),
     }
 }
 
-/// How long from now until each queue has confirmed and delivered something.
-fn serving(loads: &[Load]) -> Vec<(Duration, String)> {
-    let begin = Instant::now();
-    let before: Vec<usize> = loads.iter().map(Load::confirmed).collect();
-    let mut took: Vec<Option<Duration>> = vec![None; loads.len()];
-    while took.contains(&None) && begin.elapsed() < GIVEN_UP {
-        for ((load, before), took) in loads.iter().zip(&before).zip(&mut took) {
-            let delivered = load.last_received().is_some_and(|last| last > begin);
-            if took.is_none() && delivered && load.confirmed() > *before {
-                *took = Some(begin.elapsed());
+/// Returns, per queue, the time until it has both confirmed and delivered a message, or
+/// `Duration::MAX` if it is stuck.
+fn measure_recovery(loads: &[Workload]) -> Vec<(Duration, String)> {
+    let started = Instant::now();
+    let before: Vec<usize> = loads.iter().map(Workload::confirmed).collect();
+    let mut elapsed: Vec<Option<Duration>> = vec![None; loads.len()];
+    while elapsed.contains(&None) && started.elapsed() < STUCK_TIMEOUT {
+        for ((load, before), elapsed) in loads.iter().zip(&before).zip(&mut elapsed) {
+            let delivered = load.last_received().is_some_and(|last| last > started);
+            if elapsed.is_none() && delivered && load.confirmed() > *before {
+                *elapsed = Some(started.elapsed());
             }
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    took.into_iter()
+    elapsed
+        .into_iter()
         .zip(loads)
-        .map(|(took, load)| (took.unwrap_or(Duration::MAX), load.queue().to_owned()))
+        .map(|(elapsed, load)| (elapsed.unwrap_or(Duration::MAX), load.queue().to_owned()))
         .collect()
 }

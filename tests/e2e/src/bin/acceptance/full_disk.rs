@@ -1,4 +1,4 @@
-//! A8, second half: a small file system that runs full.
+//! `resource-limits`, second part: behaviour when the file system fills up.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,26 +7,25 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use e2e::client::confirms::Confirms;
-use e2e::client::connect::Options;
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
-use e2e::client::{Client, Failure};
-use e2e::node::{Node, Setup};
+use e2e::client::{Client, ClientError};
+use e2e::node::{Node, NodeBuilder};
 use e2e::table;
 
-use crate::Verdict;
+use crate::Measurement;
 
-/// Size of the file system.
-const SIZE: u64 = 192 << 20;
+const TMPFS_BYTES: u64 = 192 << 20;
 
 /// A mounted tmpfs, unmounted when dropped.
-struct Small(PathBuf);
+struct Tmpfs(PathBuf);
 
-impl Small {
+impl Tmpfs {
     fn mount() -> Option<Self> {
         let path = std::env::temp_dir().join(format!("e2e-small-{}", std::process::id()));
         fs::create_dir_all(&path).ok()?;
         let status = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &format!("size={SIZE}"), "tmpfs"])
+            .args(["-t", "tmpfs", "-o", &format!("size={TMPFS_BYTES}"), "tmpfs"])
             .arg(&path)
             .stderr(std::process::Stdio::null())
             .status()
@@ -35,101 +34,112 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         Command::new("umount").arg(&self.0).status().ok();
         fs::remove_dir(&self.0).ok();
     }
 }
 
-pub(crate) fn measure() -> Verdict {
-    let Some(small) = Small::mount() else {
-        return Verdict { figures: "full disk: cannot mount a tmpfs here".into(), holds: false };
+pub(crate) fn measure() -> Measurement {
+    let Some(tmpfs) = Tmpfs::mount() else {
+        return Measurement {
+            summary: "full disk: failed to mount a tmpfs; run as root".into(),
+            passed: false,
+        };
     };
-    let mut figures = Vec::new();
-    let mut holds = true;
-    // Once with an alarm in time, once with none before the last byte.
+    let mut summary = Vec::new();
+    let mut passed = true;
+    // With the first limit the disk alarm fires early; with the second, only when the disk is full.
     for limit in ["48MiB", "0"] {
-        let directory = small.0.join("data");
-        let mut node = Setup::new().directory(&directory).set("disk.free_limit", limit).start();
-        let outcome = fill_and_drain(&mut node, &small.0);
-        holds &= outcome.is_ok();
-        let text = match outcome {
+        let directory = tmpfs.0.join("data");
+        let mut node =
+            NodeBuilder::new().directory(&directory).set("disk.free_limit", limit).start();
+        let result = fill_and_drain(&mut node, &tmpfs.0);
+        passed &= result.is_ok();
+        let text = match result {
             Ok(text) | Err(text) => text,
         };
-        figures.push(format!("full disk, free limit {limit}: {text}"));
+        summary.push(format!("full disk, free limit {limit}: {text}"));
         node.quiet = true;
         node.stop();
         drop(node);
         fs::remove_dir_all(&directory).ok();
     }
-    Verdict { figures: figures.join("; "), holds }
+    Measurement { summary: summary.join("; "), passed }
 }
 
-fn channel(node: &Node) -> Client {
-    let mut client = Options::new(node.amqp).connect().expect("connects");
-    client.open(1).expect("opens");
+fn open_channel(node: &Node) -> Client {
+    let mut client = ConnectOptions::new(node.amqp).connect().expect("connect");
+    client.open_channel(1).expect("open channel");
     client
 }
 
-/// How many messages each queue gets that is not drained.
-const FEW: u32 = 10;
+/// Number of messages in each of the queues that are purged or deleted.
+const SEED_MESSAGES: u32 = 10;
 
-/// What [`change_topology`] will change.
-fn prepare(client: &mut Client) {
-    client.exchange(1, "x", "direct", DURABLE, &table! {}).expect("declares");
+/// Declares the objects that [`change_topology`] modifies.
+fn declare_topology(client: &mut Client) {
+    client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).expect("declare");
     for queue in ["doomed", "purged"] {
-        client.queue(1, queue, DURABLE, &table! {}).expect("declares");
-        client.bind(1, queue, "x", queue, &table! {}).expect("binds");
-        for _ in 0..FEW {
-            client.put(1, queue, "few").expect("publishes");
+        client.declare_queue(1, queue, DURABLE, &table! {}).expect("declare");
+        client.bind(1, queue, "x", queue, &table! {}).expect("bind");
+        for _ in 0..SEED_MESSAGES {
+            client.publish_to_queue(1, queue, "few").expect("publish");
         }
-        let depth = client.depth(1, queue).expect("is there").messages;
-        assert_eq!(depth, FEW, "{queue}");
+        let depth = client.inspect_queue(1, queue).expect("inspect queue").messages;
+        assert_eq!(depth, SEED_MESSAGES, "{queue}");
     }
 }
 
-/// Whoever wants to make room must not wait for it. Each call has ten seconds.
+/// Checks that topology changes complete on a full disk, within ten seconds each. Operators need
+/// them to free space.
 fn change_topology(node: &Node) -> Result<(), String> {
-    let mut client = channel(node);
-    client.patience = Duration::from_secs(10);
-    let failed = |what: &str, failure: Failure| format!("{what} on a full disk: {failure:?}");
-    let purged = client.purge(1, "purged").map_err(|failure| failed("purge", failure))?;
+    let mut client = open_channel(node);
+    client.timeout = Duration::from_secs(10);
+    let describe_failure =
+        |operation: &str, failure: ClientError| format!("{operation} on a full disk: {failure:?}");
+    let purged = client.purge(1, "purged").map_err(|failure| describe_failure("purge", failure))?;
     client
         .unbind(1, "purged", "x", "purged", &table! {})
-        .map_err(|failure| failed("unbind", failure))?;
-    let deleted = client.delete_queue(1, "doomed").map_err(|failure| failed("delete", failure))?;
-    client.queue(1, "new", DURABLE, &table! {}).map_err(|failure| failed("declare", failure))?;
-    client.bind(1, "new", "x", "new", &table! {}).map_err(|failure| failed("bind", failure))?;
-    if (purged, deleted) != (FEW, FEW) {
-        return Err(format!("{purged} purged and {deleted} deleted of {FEW} each"));
+        .map_err(|failure| describe_failure("unbind", failure))?;
+    let deleted =
+        client.delete_queue(1, "doomed").map_err(|failure| describe_failure("delete", failure))?;
+    client
+        .declare_queue(1, "new", DURABLE, &table! {})
+        .map_err(|failure| describe_failure("declare", failure))?;
+    client
+        .bind(1, "new", "x", "new", &table! {})
+        .map_err(|failure| describe_failure("bind", failure))?;
+    if (purged, deleted) != (SEED_MESSAGES, SEED_MESSAGES) {
+        return Err(format!("{purged} purged and {deleted} deleted of {SEED_MESSAGES} each"));
     }
     Ok(())
 }
 
 fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
-    prepare(&mut channel(node));
-    let mut publisher = channel(node);
-    publisher.queue(1, "q", DURABLE, &table! {}).expect("declares");
-    publisher.confirm_select(1).expect("confirms");
+    declare_topology(&mut open_channel(node));
+    let mut publisher = open_channel(node);
+    publisher.declare_queue(1, "q", DURABLE, &table! {}).expect("declare");
+    publisher.confirm_select(1).expect("enable confirms");
     let mut confirms = Confirms::default();
     let body = vec![b'x'; 4096];
     let mut published = 0;
     let mut blocked = None;
-    // Until the broker says that it is blocked, or stops reading.
-    publisher.patience = Duration::from_secs(10);
+    // Publish until the broker sends `connection.blocked` or stops reading.
+    publisher.timeout = Duration::from_secs(10);
     while blocked.is_none() && published < 200_000 {
-        if let Err(failure) = publisher.put(1, "q", &body) {
+        if let Err(failure) = publisher.publish_to_queue(1, "q", &body) {
             return Err(format!("publishing failed: {failure:?}"));
         }
         published += 1;
         if published > 200 {
             match publisher.await_confirms(1, &mut confirms, published - 200) {
                 Ok(()) => {}
-                Err(Failure::Timeout) => blocked = publisher.await_blocked().ok(),
+                Err(ClientError::Timeout) => blocked = publisher.await_blocked().ok(),
                 Err(failure) => return Err(format!("while filling: {failure:?}")),
             }
-            if blocked.is_none() && publisher.waiting(0).contains(&(10, 60)) {
+            if blocked.is_none() && publisher.pending_methods(0).contains(&(10, 60)) {
                 blocked = publisher.await_blocked().ok();
             }
         }
@@ -137,25 +147,25 @@ fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
     let Some(reason) = blocked else {
         return Err(format!("never blocked, {published} published"));
     };
-    if let Some(status) = node.exited() {
+    if let Some(status) = node.try_wait() {
         return Err(format!("the node exited: {status}"));
     }
-    // Nothing is left at all: somebody else takes the rest of the disk.
+    // Simulate another process using up the remaining space.
     let filler = mount.join("filler");
-    let mut file = File::create(&filler).expect("the filler can be made");
+    let mut file = File::create(&filler).expect("create filler file");
     while file.write_all(&[0; 4096]).is_ok() {}
     drop(file);
-    let begin = Instant::now();
+    let started = Instant::now();
     change_topology(node)?;
-    let changed = begin.elapsed();
-    // Consumers drain meanwhile.
-    let begin = Instant::now();
-    let mut consumer = channel(node);
+    let change_time = started.elapsed();
+    // Consumers must be able to drain the queue while the disk is full.
+    let started = Instant::now();
+    let mut consumer = open_channel(node);
     consumer.consume(1, "q", "c").map_err(|failure| format!("consume: {failure:?}"))?;
     let confirmed = confirms.acked().len();
     for n in 0..confirmed {
         let message =
-            consumer.delivery(1).map_err(|failure| format!("delivery {n}: {failure:?}"))?;
+            consumer.await_delivery(1).map_err(|failure| format!("delivery {n}: {failure:?}"))?;
         if message.body.len() != body.len() {
             return Err(format!("message {n} has {} bytes", message.body.len()));
         }
@@ -164,24 +174,27 @@ fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
         }
     }
     consumer.sync(1).map_err(|failure| format!("after draining: {failure:?}"))?;
-    let drained = begin.elapsed();
-    fs::remove_file(&filler).expect("the filler can be removed");
-    // It recovers by itself.
-    publisher.patience = Duration::from_secs(30);
+    let drain_time = started.elapsed();
+    fs::remove_file(&filler).expect("remove filler file");
+    // The broker must recover without intervention.
+    publisher.timeout = Duration::from_secs(30);
     publisher.await_unblocked().map_err(|failure| format!("unblocked: {failure:?}"))?;
     publisher
         .await_confirms(1, &mut confirms, published)
-        .map_err(|failure| format!("the rest is not confirmed: {failure:?}"))?;
-    publisher.put(1, "q", "after").map_err(|failure| format!("after: {failure:?}"))?;
+        .map_err(|failure| format!("waiting for the remaining confirms: {failure:?}"))?;
+    publisher
+        .publish_to_queue(1, "q", "after")
+        .map_err(|failure| format!("publish after recovery: {failure:?}"))?;
     publisher
         .await_confirms(1, &mut confirms, published + 1)
-        .map_err(|failure| format!("after: {failure:?}"))?;
-    if let Some(status) = node.exited() {
+        .map_err(|failure| format!("confirm after recovery: {failure:?}"))?;
+    if let Some(status) = node.try_wait() {
         return Err(format!("the node exited: {status}"));
     }
     Ok(format!(
-        "blocked ({reason}) after {published} of 4 KiB, a queue deleted and others changed in {changed:?} \
-         and {confirmed} drained in {drained:?} with no byte free, {} nacked, publishing again",
+        "blocked ({reason}) after {published} messages of 4 KiB; on the full disk, topology \
+         changed in {change_time:?} and {confirmed} messages drained in {drain_time:?}; {} \
+         nacked; publishing resumed",
         confirms.nacked().len()
     ))
 }

@@ -1,85 +1,91 @@
-//! The acceptance lines that take too long for a test: `acceptance LINE [ARGUMENT]`.
+//! Acceptance scenarios that take too long for the test suite: `acceptance SCENARIO [ARGUMENT]`.
 //!
-//! Each prints its figures and exits with 1 if a bound is broken. README.md lists them.
+//! Each scenario prints its measurements and exits with status 1 if a limit is exceeded. See
+//! `tests/e2e/README.md` for the list.
 
 mod backlog;
 mod chaos;
-mod flow;
+mod crash_recovery;
+mod disk_reclaim;
 mod full_disk;
-mod gap;
-mod kills;
+mod idle_reconciliation;
+mod leader_failover;
 mod many_queues;
 mod membership;
-mod no_op_pass;
 mod pairs;
-mod past_one;
+mod quorum_disk_reclaim;
 mod restarts;
-mod rolling;
+mod rolling_restart;
 mod slow_consumer;
 
 use std::process::ExitCode;
 
-/// What a line measured.
-struct Verdict {
-    /// The figures, ready to be printed.
-    figures: String,
-    /// Whether all bounds hold.
-    holds: bool,
+/// One result of a scenario.
+struct Measurement {
+    /// The measured values, formatted for printing.
+    summary: String,
+    /// Whether all values are within their limits.
+    passed: bool,
 }
 
-#[allow(clippy::print_stdout, reason = "the figures are what this program is for")]
+#[allow(clippy::print_stdout, reason = "the measurements are the program's output")]
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
-    let line = arguments.next().unwrap_or_default();
+    let scenario = arguments.next().unwrap_or_default();
     let argument: Option<usize> = arguments.next().and_then(|text| text.parse().ok());
-    let verdicts = match line.as_str() {
-        "A4" => {
+    let measurements = match scenario.as_str() {
+        "crash-recovery" => {
             let rounds = argument.unwrap_or(100);
-            vec![kills::measure(rounds, false), kills::measure(rounds, true)]
+            vec![crash_recovery::measure(rounds, false), crash_recovery::measure(rounds, true)]
         }
-        "A5" => vec![flow::measure(argument.unwrap_or(20))],
-        "A6" => {
+        "disk-reclaim" => vec![disk_reclaim::measure(argument.unwrap_or(20))],
+        "backlog" => {
             let count = argument.unwrap_or(1_000_000);
             vec![
                 backlog::measure(count, 1024, 96 << 20),
                 backlog::measure(count * 10, 100, 512 << 20),
             ]
         }
-        "A8" => vec![slow_consumer::measure(argument.unwrap_or(600)), full_disk::measure()],
-        "B2" => {
+        "resource-limits" => {
+            vec![slow_consumer::measure(argument.unwrap_or(600)), full_disk::measure()]
+        }
+        "chaos" => {
             let seed = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(1);
             vec![chaos::measure(argument.unwrap_or(30), seed)]
         }
-        "B3" => gap::measure(argument),
-        "B5" => many_queues::measure(argument.unwrap_or(10_000)),
-        "B6" => vec![past_one::measure(argument.unwrap_or(5))],
-        "B7" => vec![rolling::measure(argument.unwrap_or(3))],
-        "J5" => pairs::measure(argument.unwrap_or(100)),
-        "J6" => vec![pairs::cost(argument.unwrap_or(20))],
-        "M4" => membership::wiped(argument.unwrap_or(10_000)),
-        "M5" => membership::forgotten(argument.unwrap_or(1000)),
-        "M9" => no_op_pass::measure(argument.unwrap_or(10_000)),
+        "leader-failover" => leader_failover::measure(argument),
+        "many-queues" => many_queues::measure(argument.unwrap_or(10_000)),
+        "quorum-disk-reclaim" => vec![quorum_disk_reclaim::measure(argument.unwrap_or(5))],
+        "rolling-restart" => vec![rolling_restart::measure(argument.unwrap_or(3))],
+        "pair-failover" => pairs::measure_failover(argument.unwrap_or(100)),
+        "pair-throughput" => vec![pairs::measure_throughput(argument.unwrap_or(20))],
+        "wiped-node" => membership::measure_wiped_node(argument.unwrap_or(10_000)),
+        "forget-node" => membership::measure_forget_node(argument.unwrap_or(1000)),
+        "idle-reconciliation" => idle_reconciliation::measure(argument.unwrap_or(10_000)),
         "restarts" => vec![restarts::measure(argument.unwrap_or(300))],
         _ => {
             eprintln!(
-                "acceptance A4|A5|A6|A8|B2|B3|B5|B6|B7|J5|J6|M4|M5|M9|restarts [ARGUMENT]; see tests/e2e/README.md"
+                "usage: acceptance SCENARIO [ARGUMENT]\nscenarios: crash-recovery, disk-reclaim, \
+                 backlog, resource-limits, chaos, leader-failover, many-queues, \
+                 quorum-disk-reclaim, rolling-restart, pair-failover, pair-throughput, \
+                 wiped-node, forget-node, idle-reconciliation, restarts (see \
+                 tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }
     };
-    let mut holds = true;
-    for verdict in verdicts {
+    let mut passed = true;
+    for measurement in measurements {
         println!(
-            "{line}: {} -> {}",
-            verdict.figures,
-            if verdict.holds { "holds" } else { "FAILS" }
+            "{scenario}: {} -> {}",
+            measurement.summary,
+            if measurement.passed { "PASS" } else { "FAIL" }
         );
-        holds &= verdict.holds;
+        passed &= measurement.passed;
     }
-    if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Bytes as MiB.
-fn mib(bytes: u64) -> String {
+fn format_mib(bytes: u64) -> String {
     format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
 }

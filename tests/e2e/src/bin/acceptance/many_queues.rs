@@ -1,120 +1,127 @@
-//! B5: many quorum queues: how fast they are declared, and what they cost while nobody uses them.
+//! `many-queues`: declaration rate and idle resource usage of many quorum queues.
 
 use std::time::{Duration, Instant};
 
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, Setup, quorum};
-use e2e::wait::until_some_for;
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::wait::until_some_within;
 
-use crate::Verdict;
-use crate::gap::declare;
+use crate::Measurement;
+use crate::leader_failover::declare_sequentially;
 
-/// How long rest is measured.
-const REST: Duration = Duration::from_mins(1);
-/// How often somebody looks at metrics and queues.
-const SCRAPE: Duration = Duration::from_secs(15);
-/// Queues with a consumer and messages in the second part.
-const USED: usize = 2000;
-/// Queues of which the rate is measured.
-const RATED: usize = 1000;
+/// How long idle CPU usage is measured.
+const IDLE_PERIOD: Duration = Duration::from_mins(1);
+/// Interval between requests for the metrics and the queue listing.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
+/// Number of queues that get a consumer and messages in the last phase.
+const QUEUES_WITH_CONSUMERS: usize = 2000;
+/// Number of queues used to measure the sequential declaration rate.
+const SEQUENTIAL_DECLARES: usize = 1000;
 
-pub(crate) fn measure(count: usize) -> Vec<Verdict> {
-    let mut cluster = Setup::new().set("journal.segment_size", "32MiB").start();
-    let empty = cluster.resident();
+pub(crate) fn measure(count: usize) -> Vec<Measurement> {
+    let mut cluster = ClusterBuilder::new().set("journal.segment_size", "32MiB").start();
+    let empty_rss = cluster.resident_bytes();
     let mut client = cluster.channel(0);
-    let rated = count.min(RATED);
-    let took = declare(&mut client, "many", rated).expect("declares");
-    let rate = per_second(rated, took);
-    let rest = declare_rest(&mut client, rated, count);
+    let sequential = count.min(SEQUENTIAL_DECLARES);
+    let elapsed = declare_sequentially(&mut client, "many", sequential).expect("declare");
+    let rate = per_second(sequential, elapsed);
+    let pipelined_rate = declare_pipelined(&mut client, sequential, count);
     drop(client);
-    let mut verdicts = vec![Verdict {
-        figures: format!(
-            "{rated} quorum queues one after the other through one client: {rate}/s, 300/s wanted; \
-             up to {count} with 100 on their way: {rest}"
+    let mut measurements = vec![Measurement {
+        summary: format!(
+            "{sequential} quorum queues declared sequentially: {rate}/s (minimum 300/s); up to \
+             {count} with 100 requests in flight: {pipelined_rate}"
         ),
-        holds: rate >= 300,
+        passed: rate >= 300,
     }];
-    // What the declarations left behind is put away.
+    // Let the background work caused by the declarations finish.
     std::thread::sleep(Duration::from_secs(10));
-    let share = at_rest(&cluster, false);
-    let grown = cluster.resident().saturating_sub(empty);
-    let each = grown / (count as u64 * 3);
-    verdicts.push(Verdict {
-        figures: format!(
-            "{count} queues at rest: {} % of one core in all three, 5 wanted; {each} bytes of \
-             resident memory per member, 20480 wanted ({} in all)",
-            percent(share),
-            crate::mib(grown)
+    let cpu_per_mille = measure_idle_cpu(&cluster, false);
+    let rss_growth = cluster.resident_bytes().saturating_sub(empty_rss);
+    let bytes_per_member = rss_growth / (count as u64 * 3);
+    measurements.push(Measurement {
+        summary: format!(
+            "{count} idle queues: {} % of one core across three nodes (limit 5 %); \
+             {bytes_per_member} bytes of RSS per member (limit 20480), {} in total",
+            format_percent(cpu_per_mille),
+            crate::format_mib(rss_growth)
         ),
-        holds: share <= 50 && each <= 20 << 10,
+        passed: cpu_per_mille <= 50 && bytes_per_member <= 20 << 10,
     });
-    let served = restart_all(&mut cluster, count);
-    verdicts.push(Verdict {
-        figures: format!("all three restarted: all {count} queues confirm after {served:?}"),
-        holds: served <= Duration::from_secs(20),
+    let recovery_time = restart_all(&mut cluster, count);
+    measurements.push(Measurement {
+        summary: format!(
+            "full cluster restart: all {count} queues confirm after {recovery_time:?}"
+        ),
+        passed: recovery_time <= Duration::from_secs(20),
     });
-    let used = count.min(USED);
-    let _consumers = use_some(&cluster, used);
+    let consumer_count = count.min(QUEUES_WITH_CONSUMERS);
+    let _consumers = add_idle_consumers(&cluster, consumer_count);
     std::thread::sleep(Duration::from_secs(5));
-    let share = at_rest(&cluster, false);
-    let scraped = at_rest(&cluster, true);
-    verdicts.push(Verdict {
-        figures: format!(
-            "with an idle consumer and ten messages on each of {used}: {} %; and scraped every \
-             {SCRAPE:?}: {} %",
-            percent(share),
-            percent(scraped)
+    let cpu_per_mille = measure_idle_cpu(&cluster, false);
+    let scraped_cpu = measure_idle_cpu(&cluster, true);
+    measurements.push(Measurement {
+        summary: format!(
+            "CPU with an idle consumer and ten messages on each of {consumer_count} queues: {} \
+             %; when scraped every {SCRAPE_INTERVAL:?}: {} %",
+            format_percent(cpu_per_mille),
+            format_percent(scraped_cpu)
         ),
-        holds: share <= 50 && scraped <= 50,
+        passed: cpu_per_mille <= 50 && scraped_cpu <= 50,
     });
-    verdicts
+    measurements
 }
 
-fn per_second(count: usize, took: Duration) -> u128 {
-    count as u128 * 1000 / took.as_millis().max(1)
+fn per_second(count: usize, elapsed: Duration) -> u128 {
+    count as u128 * 1000 / elapsed.as_millis().max(1)
 }
 
-/// Per mille as per cent.
-fn percent(share: u128) -> String {
-    format!("{}.{}", share / 10, share % 10)
+/// Formats a per-mille value as a percentage.
+fn format_percent(cpu_per_mille: u128) -> String {
+    format!("{}.{}", cpu_per_mille / 10, cpu_per_mille % 10)
 }
 
-pub(crate) fn declare_rest(client: &mut Client, from: usize, to: usize) -> String {
+/// Declares the queues numbered `from..to` with 100 requests in flight. Returns the formatted rate.
+pub(crate) fn declare_pipelined(client: &mut Client, from: usize, to: usize) -> String {
     use e2e::codec::Writer;
-    let begin = Instant::now();
+    let started = Instant::now();
     for number in from..to {
-        let declare = Writer::method(50, 10).u16(0).short(format!("many-{number}")).u8(DURABLE);
-        client.send(1, &declare.table(&quorum())).expect("sends");
+        let declare = Writer::method(50, 10).u16(0).short_str(format!("many-{number}")).u8(DURABLE);
+        client.send(1, &declare.table(&quorum_arguments())).expect("send");
         if number - from >= 100 {
-            client.await_event(1, |event| event.id == (50, 11)).expect("declares");
+            client.await_event(1, |event| event.id == (50, 11)).expect("declare");
         }
     }
     for _ in 0..(to - from).min(100) {
-        client.await_event(1, |event| event.id == (50, 11)).expect("declares");
+        client.await_event(1, |event| event.id == (50, 11)).expect("declare");
     }
     if to == from {
-        return "none left".to_owned();
+        return "n/a".to_owned();
     }
-    format!("{}/s", per_second(to - from, begin.elapsed()))
+    format!("{}/s", per_second(to - from, started.elapsed()))
 }
 
-/// Per mille of one core that all nodes together use.
-fn at_rest(cluster: &Cluster, scraped: bool) -> u128 {
-    let (begin, before) = (Instant::now(), cluster.cpu());
-    let mut next = begin;
-    while begin.elapsed() < REST {
-        if scraped && Instant::now() >= next {
-            next += SCRAPE;
+/// Returns the total CPU usage of all nodes, in thousandths of a core.
+fn measure_idle_cpu(cluster: &Cluster, scraped: bool) -> u128 {
+    let (started, before) = (Instant::now(), cluster.cpu_time());
+    let mut next_scrape = started;
+    while started.elapsed() < IDLE_PERIOD {
+        if scraped && Instant::now() >= next_scrape {
+            next_scrape += SCRAPE_INTERVAL;
             for node in 0..3 {
                 cluster.api(node).get("queues");
-                let metrics = cluster.nodes.get(node).map(|node| node.metrics).expect("a node");
+                let metrics = cluster
+                    .nodes
+                    .get(node)
+                    .map(|node| node.metrics)
+                    .expect("node index out of range");
                 e2e::http::Api::new(metrics).request("GET", "/metrics", None).ok();
             }
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    cluster.cpu().saturating_sub(before).as_millis() * 1000 / begin.elapsed().as_millis()
+    cluster.cpu_time().saturating_sub(before).as_millis() * 1000 / started.elapsed().as_millis()
 }
 
 fn restart_all(cluster: &mut Cluster, count: usize) -> Duration {
@@ -124,40 +131,40 @@ fn restart_all(cluster: &mut Cluster, count: usize) -> Duration {
     for node in &mut cluster.nodes {
         node.await_exit();
     }
-    let begin = Instant::now();
+    let started = Instant::now();
     for node in 0..3 {
-        cluster.run(node);
+        cluster.spawn(node);
     }
-    until_some_for(Duration::from_mins(5), "all queues confirm", || {
+    until_some_within(Duration::from_mins(5), "all queues confirm", || {
         let mut client = e2e::cluster::channel(cluster.amqp(1)).ok()?;
         client.confirm_select(1).ok()?;
         for number in 0..count {
-            client.put(1, &format!("many-{number}"), "m").ok()?;
+            client.publish_to_queue(1, &format!("many-{number}"), "m").ok()?;
         }
-        let confirms = client.confirms(1, count).ok()?;
-        (confirms.acked().len() == count).then(|| begin.elapsed())
+        let confirms = client.collect_confirms(1, count).ok()?;
+        (confirms.acked().len() == count).then(|| started.elapsed())
     })
 }
 
-/// A consumer that does nothing, and ten messages, for each of the first queues.
-fn use_some(cluster: &Cluster, used: usize) -> Vec<Client> {
+/// Adds ten messages and a consumer that never acks to each of the first `consumer_count` queues.
+fn add_idle_consumers(cluster: &Cluster, consumer_count: usize) -> Vec<Client> {
     let mut publisher = cluster.channel(1);
-    publisher.confirm_select(1).expect("confirms");
-    for number in 0..used {
+    publisher.confirm_select(1).expect("enable confirms");
+    for number in 0..consumer_count {
         for _ in 0..10 {
-            publisher.put(1, &format!("many-{number}"), "m").expect("publishes");
+            publisher.publish_to_queue(1, &format!("many-{number}"), "m").expect("publish");
         }
     }
-    publisher.confirms(1, used * 10).expect("confirmed");
+    publisher.collect_confirms(1, consumer_count * 10).expect("await confirms");
     (0..3)
         .map(|node| {
             let mut client = cluster.channel(node);
             client.qos(1, 5, false).expect("qos");
-            for number in (node..used).step_by(3) {
+            for number in (node..consumer_count).step_by(3) {
                 let queue = format!("many-{number}");
-                client.consume(1, &queue, &queue).expect("consumes");
+                client.consume(1, &queue, &queue).expect("consume");
             }
-            client.drain();
+            client.read_available();
             client
         })
         .collect()

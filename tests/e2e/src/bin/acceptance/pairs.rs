@@ -1,337 +1,356 @@
-//! J5: a journal on two nodes under numbered messages, while its nodes are killed, stopped, frozen and
-//! cut off, or their disks hang: how long nothing is confirmed. J6: what the second copy costs.
+//! Journal pair scenarios.
+//!
+//! `pair-failover` measures the gap between confirms while nodes are killed, stopped, frozen or
+//! partitioned, or their disks hang. `pair-throughput` measures the cost of replication.
 
 use std::time::{Duration, Instant};
 
-use e2e::cluster::{Cluster, Setup};
+use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::ctl::leveretctl;
-use e2e::hung::HangingDisk;
-use e2e::numbered::{Load, Plan, Report};
-use e2e::pair::{WHOLE, await_in_sync, journal, pair, state};
-use e2e::wait::{until, until_some, until_some_for};
+use e2e::hanging_disk::HangingDisk;
+use e2e::pair::{SYNC_TIMEOUT, await_in_sync, journal_info, journal_state, start_pair};
+use e2e::wait::{until, until_some, until_some_within};
+use e2e::workload::{Workload, WorkloadReport, WorkloadSpec};
 use serde_json::json;
 
-use crate::Verdict;
+use crate::Measurement;
 
-/// Active node killed.
-const KILLED: Duration = Duration::from_secs(4);
-/// The same if it led the metadata group too.
-const LEADER_KILLED: Duration = Duration::from_secs(7);
-/// Clean hand-over.
-const HANDED_OVER: Duration = Duration::from_millis(300);
-/// Backup killed.
-const BACKUP_KILLED: Duration = Duration::from_secs(1);
-/// Backup frozen or cut off: `replica_timeout`, 3 s, and one more.
-const BACKUP_SILENT: Duration = Duration::from_secs(4);
-/// The active node's disk hangs: nobody has promised a time, but it must end.
-const ACTIVE_HUNG: Duration = Duration::from_secs(30);
+const MAX_GAP_ACTIVE_KILLED: Duration = Duration::from_secs(4);
+/// Applies if the killed active node also led the metadata group.
+const MAX_GAP_LEADER_KILLED: Duration = Duration::from_secs(7);
+const MAX_GAP_SWITCHOVER: Duration = Duration::from_millis(300);
+const MAX_GAP_BACKUP_KILLED: Duration = Duration::from_secs(1);
+/// `replica_timeout` (3 s) plus one second.
+const MAX_GAP_BACKUP_UNRESPONSIVE: Duration = Duration::from_secs(4);
+/// No failover time is guaranteed for a hung disk; this only checks that failover happens.
+const MAX_GAP_ACTIVE_HUNG: Duration = Duration::from_secs(30);
 /// Messages per second.
 const RATE: u32 = 1000;
-/// Before one of so many kills it is tried to let the active node lead the metadata group.
-const STEERED: usize = 2;
+/// Before every n-th kill, try to make the active node the metadata leader.
+const LEADER_TRANSFER_EVERY: usize = 2;
 
-/// What is done to a pair, once.
+/// A fault injected into a journal pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Blow {
+enum Fault {
     KillActive,
     StopActive,
     KillBackup,
     FreezeBackup,
-    CutBackupOff,
+    IsolateBackup,
     CutLink,
-    /// A disk hangs.
-    HangBackup,
-    HangActive,
+    HangBackupDisk,
+    HangActiveDisk,
 }
 
-pub(crate) fn measure(rounds: usize) -> Vec<Verdict> {
-    let few = (rounds / 10).max(2);
+pub(crate) fn measure_failover(rounds: usize) -> Vec<Measurement> {
+    let reduced_rounds = (rounds / 10).max(2);
     vec![
-        line(Blow::KillActive, rounds),
-        line(Blow::StopActive, few),
-        line(Blow::KillBackup, few),
-        line(Blow::FreezeBackup, few),
-        line(Blow::CutBackupOff, few),
-        line(Blow::CutLink, few),
-        hung(false, few),
-        hung(true, few),
-        rolling(few),
+        measure_fault(Fault::KillActive, rounds),
+        measure_fault(Fault::StopActive, reduced_rounds),
+        measure_fault(Fault::KillBackup, reduced_rounds),
+        measure_fault(Fault::FreezeBackup, reduced_rounds),
+        measure_fault(Fault::IsolateBackup, reduced_rounds),
+        measure_fault(Fault::CutLink, reduced_rounds),
+        measure_hung_disk(false, reduced_rounds),
+        measure_hung_disk(true, reduced_rounds),
+        measure_rolling_restart(reduced_rounds),
     ]
 }
 
-/// How many messages a second are confirmed with and without a backup in sync, and what CPU time the
-/// brokers take for one.
-pub(crate) fn cost(seconds: usize) -> Verdict {
-    let time = Duration::from_secs(seconds as u64);
-    let mut cluster = pair(Setup::new());
+/// Compares the confirm rate and the CPU time per message with and without an in-sync backup.
+pub(crate) fn measure_throughput(seconds: usize) -> Measurement {
+    let duration = Duration::from_secs(seconds as u64);
+    let mut cluster = start_pair(ClusterBuilder::new());
     await_in_sync(&cluster, 0);
-    let (both, first) = full(&mut cluster, time);
+    let (replicated, replicated_report) = run_unthrottled(&mut cluster, duration);
     let removed = leveretctl(&cluster.api(0), &["journal", "remove_backup", "j"]);
     assert_eq!(removed.code, 0, "{removed:?}");
-    until("the journal is on one node", || state(&cluster, 0).as_deref() == Some("active, alone"));
-    let (alone, second) = full(&mut cluster, time);
-    let share = both.rate / alone.rate;
-    Verdict {
-        figures: format!(
-            "{seconds} s each, 100 bytes, 200 in flight, nobody consumes: with a backup in sync {both}; \
-             without one {alone}; {:.0} % of it (60 % wanted); lost {}",
-            share * 100.0,
-            first.missing.len() + second.missing.len(),
+    until("the journal is unreplicated", || {
+        journal_state(&cluster, 0).as_deref() == Some("active, alone")
+    });
+    let (unreplicated, unreplicated_report) = run_unthrottled(&mut cluster, duration);
+    let ratio = replicated.rate / unreplicated.rate;
+    Measurement {
+        summary: format!(
+            "{seconds} s per run, 100-byte messages, 200 in flight, no consumer: replicated \
+             {replicated}; unreplicated {unreplicated}; ratio {:.0} % (minimum 60 %); lost {}",
+            ratio * 100.0,
+            replicated_report.missing.len() + unreplicated_report.missing.len(),
         ),
-        holds: share >= 0.6 && first.passes() && second.passes(),
+        passed: ratio >= 0.6 && replicated_report.is_valid() && unreplicated_report.is_valid(),
     }
 }
 
-/// What a load came to.
-struct Cost {
+/// The result of an unthrottled run.
+struct Throughput {
     /// Confirms per second.
     rate: f64,
-    /// CPU time of both brokers, in microseconds per confirm.
+    /// CPU time of the active node and of the backup, in microseconds per confirm.
     cpu: [f64; 2],
 }
 
-impl std::fmt::Display for Cost {
+impl std::fmt::Display for Throughput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [active, backup] = self.cpu;
         write!(
             f,
-            "{:.0} confirms/s, CPU per message {active:.1} µs on the active node and {backup:.1} µs on \
-             the other one, {:.1} µs together",
+            "{:.0} confirms/s, CPU per message {active:.1} µs on the active node and {backup:.1} \
+             µs on the backup, {:.1} µs in total",
             self.rate,
             active + backup
         )
     }
 }
 
-/// As fast as it goes for a while, at the first node.
-fn full(cluster: &mut Cluster, time: Duration) -> (Cost, Report) {
-    let plan = Plan::new("q", &[cluster.amqp(0)], &[]);
+/// Publishes to the first node as fast as possible for `duration`.
+fn run_unthrottled(cluster: &mut Cluster, duration: Duration) -> (Throughput, WorkloadReport) {
+    let plan = WorkloadSpec::new("q", &[cluster.amqp(0)], &[]);
     let load = plan.start();
-    load.await_more(1000);
-    let used = |cluster: &mut Cluster| [0, 1].map(|node| cluster.node(node).cpu());
-    let (before, first, begin) = (used(cluster), load.confirmed(), Instant::now());
-    std::thread::sleep(time);
-    let (after, last, took) = (used(cluster), load.confirmed(), begin.elapsed());
-    let report = load.finish(WHOLE);
-    #[allow(clippy::cast_precision_loss, reason = "figures are rounded anyway")]
+    load.await_more_confirms(1000);
+    let cpu_times = |cluster: &mut Cluster| [0, 1].map(|node| cluster.node(node).cpu_time());
+    let (before, first, started) = (cpu_times(cluster), load.confirmed(), Instant::now());
+    std::thread::sleep(duration);
+    let (after, last, elapsed) = (cpu_times(cluster), load.confirmed(), started.elapsed());
+    let report = load.finish(SYNC_TIMEOUT);
+    #[allow(clippy::cast_precision_loss, reason = "the results are rounded for printing")]
     let messages = (last - first).max(1) as f64;
     let cpu =
         [0, 1].map(|node| after[node].saturating_sub(before[node]).as_secs_f64() * 1e6 / messages);
-    (Cost { rate: messages / took.as_secs_f64(), cpu }, report)
+    (Throughput { rate: messages / elapsed.as_secs_f64(), cpu }, report)
 }
 
-/// The disk of the backup, or of the active node, hangs: it fails nothing and finishes nothing.
-fn hung(active: bool, rounds: usize) -> Verdict {
-    let blow = if active { Blow::HangActive } else { Blow::HangBackup };
+/// Hangs the disk of the active node or the backup, so that writes neither fail nor complete.
+fn measure_hung_disk(active: bool, rounds: usize) -> Measurement {
+    let fault = if active { Fault::HangActiveDisk } else { Fault::HangBackupDisk };
     let disks = match (HangingDisk::new(), HangingDisk::new()) {
         (Ok(first), Ok(second)) => [first, second],
         (Err(reason), _) | (_, Err(reason)) => {
-            return Verdict { figures: format!("{blow:?}: not run, {reason}"), holds: false };
+            return Measurement { summary: format!("{fault:?}: not run, {reason}"), passed: false };
         }
     };
-    let folder = |node: usize| disks[node].folder().display().to_string();
-    let setup = Setup::new().set_on(0, "data_dir", folder(0)).set_on(1, "data_dir", folder(1));
-    let mut cluster = pair(setup);
-    // From here on they are dropped before the nodes are: who waits for a disk cannot be killed.
+    let data_dir = |node: usize| disks[node].data_dir().display().to_string();
+    let setup =
+        ClusterBuilder::new().set_on(0, "data_dir", data_dir(0)).set_on(1, "data_dir", data_dir(1));
+    let mut cluster = start_pair(setup);
+    // Rebind so that the disks are dropped before the nodes: a process blocked on a frozen disk
+    // cannot be killed.
     let disks = disks;
-    let load = load(&cluster);
-    let mut blows = Vec::new();
+    let load = load_plan(&cluster);
+    let mut faults = Vec::new();
     for _ in 0..rounds {
-        let serves = await_replicated(&cluster);
-        load.await_more(300);
-        let victim = if active { serves } else { 1 - serves };
-        let led = leader(&cluster) == Some(victim);
-        let begin = Instant::now();
+        let active_node = await_replicated(&cluster);
+        load.await_more_confirms(300);
+        let victim = if active { active_node } else { 1 - active_node };
+        let was_leader = metadata_leader(&cluster) == Some(victim);
+        let started = Instant::now();
         disks[victim].freeze();
-        await_alone(&cluster, victim, blow);
-        load.await_more(300);
+        await_unreplicated(&cluster, victim, fault);
+        load.await_more_confirms(300);
         let end = Instant::now();
         disks[victim].thaw();
-        if cluster.node(victim).exited().is_some() {
+        if cluster.node(victim).try_wait().is_some() {
             cluster.start(victim);
         }
-        blows.push((begin, end, led));
+        faults.push((started, end, was_leader));
     }
     await_replicated(&cluster);
-    let report = load.finish(WHOLE);
-    verdict(blow, &report, &blows)
+    let report = load.finish(SYNC_TIMEOUT);
+    evaluate(fault, &report, &faults)
 }
 
-fn load(cluster: &Cluster) -> Load {
-    let both = [cluster.amqp(0), cluster.amqp(1)];
-    // Nobody consumes, so that every confirm waits for both disks.
-    let plan = Plan::new("q", &both, &[]);
-    Plan { patience: Duration::from_secs(8), rate: RATE, ..plan }.start()
+fn load_plan(cluster: &Cluster) -> Workload {
+    let addresses = [cluster.amqp(0), cluster.amqp(1)];
+    // No consumer, so that every confirm waits for both disks.
+    let plan = WorkloadSpec::new("q", &addresses, &[]);
+    WorkloadSpec { timeout: Duration::from_secs(8), rate: RATE, ..plan }.start()
 }
 
-/// One blow after the other, and how long nothing was confirmed after each.
-fn line(blow: Blow, rounds: usize) -> Verdict {
-    let cut = matches!(blow, Blow::CutBackupOff | Blow::CutLink);
-    let mut cluster = pair(if cut { Setup::new().proxied() } else { Setup::new() });
-    let load = load(&cluster);
-    let mut blows = Vec::new();
+/// Injects `fault` repeatedly and measures the confirm gap after each injection.
+fn measure_fault(fault: Fault, rounds: usize) -> Measurement {
+    let needs_proxy = matches!(fault, Fault::IsolateBackup | Fault::CutLink);
+    let mut cluster = start_pair(if needs_proxy {
+        ClusterBuilder::new().proxied()
+    } else {
+        ClusterBuilder::new()
+    });
+    let load = load_plan(&cluster);
+    let mut faults = Vec::new();
     for round in 0..rounds {
         let active = await_replicated(&cluster);
-        load.await_more(300);
-        if blow == Blow::KillActive && round % STEERED == 0 {
-            lead(&cluster, active);
+        load.await_more_confirms(300);
+        if fault == Fault::KillActive && round % LEADER_TRANSFER_EVERY == 0 {
+            try_transfer_leadership(&cluster, active);
         }
-        let led = leader(&cluster);
-        let victim = match blow {
-            Blow::KillActive | Blow::StopActive => active,
+        let leader_node = metadata_leader(&cluster);
+        let victim = match fault {
+            Fault::KillActive | Fault::StopActive => active,
             _ => 1 - active,
         };
-        let begin = Instant::now();
-        strike(&mut cluster, blow, victim, true);
-        // What was under way is confirmed for some milliseconds still.
-        if blow != Blow::StopActive {
-            await_alone(&cluster, victim, blow);
+        let started = Instant::now();
+        set_fault(&mut cluster, fault, victim, true);
+        // In-flight messages are still confirmed for a few milliseconds after the fault.
+        if fault != Fault::StopActive {
+            await_unreplicated(&cluster, victim, fault);
         }
-        load.await_more(300);
-        // Whatever comes later is no answer to the blow.
+        load.await_more_confirms(300);
+        // Later gaps are not caused by the fault.
         let end = Instant::now();
-        strike(&mut cluster, blow, victim, false);
-        blows.push((begin, end, led == Some(victim)));
+        set_fault(&mut cluster, fault, victim, false);
+        faults.push((started, end, leader_node == Some(victim)));
     }
     await_replicated(&cluster);
-    let report = load.finish(WHOLE);
-    verdict(blow, &report, &blows)
+    let report = load.finish(SYNC_TIMEOUT);
+    evaluate(fault, &report, &faults)
 }
 
-fn verdict(blow: Blow, report: &Report, blows: &[(Instant, Instant, bool)]) -> Verdict {
-    let gaps = |of_leader: bool| {
-        let of = blows.iter().filter(|(_, _, led)| *led == of_leader);
+fn evaluate(
+    fault: Fault,
+    report: &WorkloadReport,
+    faults: &[(Instant, Instant, bool)],
+) -> Measurement {
+    let gaps = |leader_failed: bool| {
+        let matching = faults.iter().filter(|(_, _, was_leader)| *was_leader == leader_failed);
         let mut gaps: Vec<Duration> =
-            of.map(|(begin, end, _)| report.longest_gap_in(*begin, *end)).collect();
+            matching.map(|(started, end, _)| report.longest_gap_in(*started, *end)).collect();
         gaps.sort_unstable();
         gaps
     };
-    let (others, leaders) = (gaps(false), gaps(true));
-    let (bound, leader_bound) = match blow {
-        Blow::KillActive => (KILLED, LEADER_KILLED),
-        Blow::StopActive => (HANDED_OVER, HANDED_OVER),
-        Blow::KillBackup => (BACKUP_KILLED, BACKUP_KILLED),
-        Blow::FreezeBackup | Blow::CutBackupOff | Blow::CutLink | Blow::HangBackup => {
-            (BACKUP_SILENT, BACKUP_SILENT)
+    let (follower_gaps, leader_gaps) = (gaps(false), gaps(true));
+    let (bound, leader_bound) = match fault {
+        Fault::KillActive => (MAX_GAP_ACTIVE_KILLED, MAX_GAP_LEADER_KILLED),
+        Fault::StopActive => (MAX_GAP_SWITCHOVER, MAX_GAP_SWITCHOVER),
+        Fault::KillBackup => (MAX_GAP_BACKUP_KILLED, MAX_GAP_BACKUP_KILLED),
+        Fault::FreezeBackup | Fault::IsolateBackup | Fault::CutLink | Fault::HangBackupDisk => {
+            (MAX_GAP_BACKUP_UNRESPONSIVE, MAX_GAP_BACKUP_UNRESPONSIVE)
         }
-        Blow::HangActive => (ACTIVE_HUNG, ACTIVE_HUNG),
+        Fault::HangActiveDisk => (MAX_GAP_ACTIVE_HUNG, MAX_GAP_ACTIVE_HUNG),
     };
     let within = |gaps: &[Duration], bound| gaps.last().is_none_or(|longest| *longest <= bound);
-    let shown = |gaps: &[Duration]| {
-        let at =
-            |share: usize| gaps.get((gaps.len() * share / 100).min(gaps.len().saturating_sub(1)));
+    let summarize = |gaps: &[Duration]| {
+        let percentile = |percent: usize| {
+            gaps.get((gaps.len() * percent / 100).min(gaps.len().saturating_sub(1)))
+        };
         format!(
-            "{} times: median {:?}, longest {:?}",
+            "{} samples: median {:?}, longest {:?}",
             gaps.len(),
-            at(50).copied().unwrap_or_default(),
+            percentile(50).copied().unwrap_or_default(),
             gaps.last().copied().unwrap_or_default()
         )
     };
-    let holds = report.passes() && within(&others, bound) && within(&leaders, leader_bound);
-    Verdict {
-        figures: format!(
-            "{blow:?}: longest gap between confirms, {} ({bound:?} allowed); when the node also led \
-             the metadata group, {} ({leader_bound:?} allowed); {} confirmed, {} of them lost, {} \
-             nacked, {} without an answer{}",
-            shown(&others),
-            shown(&leaders),
+    let passed =
+        report.is_valid() && within(&follower_gaps, bound) && within(&leader_gaps, leader_bound);
+    Measurement {
+        summary: format!(
+            "{fault:?}: longest gap between confirms, {} (limit {bound:?}); when the node also \
+             led the metadata group, {} (limit {leader_bound:?}); {} confirmed, {} of them lost, \
+             {} nacked, {} unconfirmed{}",
+            summarize(&follower_gaps),
+            summarize(&leader_gaps),
             report.confirmed,
             report.missing.len(),
             report.nacked,
             report.unknown,
-            if report.passes() { String::new() } else { format!("\n  {report}") },
+            if report.is_valid() { String::new() } else { format!("\n  {report}") },
         ),
-        holds,
+        passed,
     }
 }
 
-/// Both brokers are stopped and started again in turn, without waiting longer than an operator would.
-fn rolling(rounds: usize) -> Verdict {
-    let mut cluster = pair(Setup::new());
-    let load = load(&cluster);
-    let begin = Instant::now();
+/// Restarts the two brokers alternately, waiting only until the pair is in sync.
+fn measure_rolling_restart(rounds: usize) -> Measurement {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    let load = load_plan(&cluster);
+    let started = Instant::now();
     for _ in 0..rounds {
         for node in 0..2 {
             await_replicated(&cluster);
-            load.await_more(300);
-            assert!(cluster.node(node).stop().success(), "a node stops without an error");
+            load.await_more_confirms(300);
+            assert!(cluster.node(node).stop().success(), "node did not shut down cleanly");
             cluster.start(node);
         }
     }
     await_replicated(&cluster);
-    load.await_more(300);
-    let took = begin.elapsed();
-    let report = load.finish(WHOLE);
-    Verdict {
-        figures: format!(
-            "{rounds} rolling restarts of both brokers in {took:?}: longest gap between confirms {:?}; \
-             {} confirmed, {} of them lost, {} nacked, {} without an answer",
+    load.await_more_confirms(300);
+    let elapsed = started.elapsed();
+    let report = load.finish(SYNC_TIMEOUT);
+    Measurement {
+        summary: format!(
+            "{rounds} rolling restarts of both brokers in {elapsed:?}: longest gap between \
+             confirms {:?}; {} confirmed, {} of them lost, {} nacked, {} unconfirmed",
             report.longest_gap(),
             report.confirmed,
             report.missing.len(),
             report.nacked,
             report.unknown,
         ),
-        holds: report.passes(),
+        passed: report.is_valid(),
     }
 }
 
-fn strike(cluster: &mut Cluster, blow: Blow, victim: usize, begin: bool) {
-    match (blow, begin) {
-        (Blow::KillActive | Blow::KillBackup, true) => cluster.kill(victim),
-        (Blow::StopActive, true) => {
-            assert!(cluster.node(victim).stop().success(), "a node stops without an error");
+fn set_fault(cluster: &mut Cluster, fault: Fault, victim: usize, inject: bool) {
+    match (fault, inject) {
+        (Fault::KillActive | Fault::KillBackup, true) => cluster.kill(victim),
+        (Fault::StopActive, true) => {
+            assert!(cluster.node(victim).stop().success(), "node did not shut down cleanly");
         }
-        (Blow::KillActive | Blow::KillBackup | Blow::StopActive, false) => cluster.start(victim),
-        (Blow::FreezeBackup, true) => cluster.freeze(victim),
-        (Blow::FreezeBackup, false) => cluster.thaw(victim),
-        (Blow::CutBackupOff, true) => cluster.isolate(victim),
-        (Blow::CutBackupOff, false) => cluster.rejoin(victim),
-        (Blow::HangBackup | Blow::HangActive, _) => unreachable!("disks are not the cluster's"),
-        (Blow::CutLink, _) => {
-            cluster.cut(0, 1, begin);
-            cluster.cut(1, 0, begin);
+        (Fault::KillActive | Fault::KillBackup | Fault::StopActive, false) => cluster.start(victim),
+        (Fault::FreezeBackup, true) => cluster.freeze(victim),
+        (Fault::FreezeBackup, false) => cluster.thaw(victim),
+        (Fault::IsolateBackup, true) => cluster.isolate(victim),
+        (Fault::IsolateBackup, false) => cluster.rejoin(victim),
+        (Fault::HangBackupDisk | Fault::HangActiveDisk, _) => {
+            unreachable!("disk faults are injected by `measure_hung_disk`")
+        }
+        (Fault::CutLink, _) => {
+            cluster.cut(0, 1, inject);
+            cluster.cut(1, 0, inject);
         }
     }
 }
 
-/// The active node, once both copies are the same.
+/// Waits until the pair is in sync and returns the active node.
 fn await_replicated(cluster: &Cluster) -> usize {
-    until_some_for(WHOLE, "the copies are the same", || {
-        (0..2).find(|node| state(cluster, *node).as_deref() == Some("active, replicated"))
+    until_some_within(SYNC_TIMEOUT, "the pair is in sync", || {
+        (0..2).find(|node| journal_state(cluster, *node).as_deref() == Some("active, replicated"))
     })
 }
 
-/// The other one serves alone. If only the link is cut, either may.
-fn await_alone(cluster: &Cluster, victim: usize, blow: Blow) {
-    let alone = |node: usize| state(cluster, node).as_deref() == Some("active, alone");
-    until("one of them serves alone", || {
-        alone(1 - victim) || (blow == Blow::CutLink && alone(victim))
+/// Waits until the surviving node is active without a backup. If only the link is cut, either node
+/// may survive.
+fn await_unreplicated(cluster: &Cluster, victim: usize, fault: Fault) {
+    let is_unreplicated =
+        |node: usize| journal_state(cluster, node).as_deref() == Some("active, alone");
+    until("a node is active without a backup", || {
+        is_unreplicated(1 - victim) || (fault == Fault::CutLink && is_unreplicated(victim))
     });
 }
 
-/// Who leads the metadata group: whoever said so last, in the highest term.
-fn leader(cluster: &Cluster) -> Option<usize> {
-    let led = |node: usize| {
+/// Finds the metadata leader from the last role that each node logged. The highest term wins.
+fn metadata_leader(cluster: &Cluster) -> Option<usize> {
+    let leader_term = |node: usize| {
         let log = cluster.nodes.get(node)?.log();
-        let last = log.lines().rev().find(|line| line.contains("metadata group role="))?.to_owned();
+        let last = log
+            .lines()
+            .rev()
+            .find(|measure_fault| measure_fault.contains("metadata group role="))?
+            .to_owned();
         let (_, term) = last.split_once("role=leader of term ")?;
         Some((term.trim().parse::<u64>().ok()?, node))
     };
-    cluster.reachable().into_iter().filter_map(led).max().map(|(_, node)| node)
+    cluster.reachable().into_iter().filter_map(leader_term).max().map(|(_, node)| node)
 }
 
-/// Tries to let a node lead the metadata group, by maintenance of whoever else does: the leadership goes
-/// to the first other node, which may never be the one that is wanted.
-fn lead(cluster: &Cluster, wanted: usize) {
-    let other = until_some("somebody leads the metadata group", || leader(cluster));
-    if other == wanted {
+/// Tries to make `target` the metadata leader by draining the current leader. Leadership moves to
+/// the first other node, which may not be `target`.
+fn try_transfer_leadership(cluster: &Cluster, target: usize) {
+    let current = until_some("the metadata group has a leader", || metadata_leader(cluster));
+    if current == target {
         return;
     }
-    let node = format!("nodes/leveret@n{other}");
-    let api = cluster.api(wanted);
+    let node = format!("nodes/leveret@n{current}");
+    let api = cluster.api(target);
     api.post(&format!("{node}/drain"), &json!({}));
     api.post(&format!("{node}/revive"), &json!({}));
-    await_in_sync(cluster, wanted);
-    until("the journal is known", || journal(cluster, wanted).is_some());
+    await_in_sync(cluster, target);
+    until("the node reports the journal", || journal_info(cluster, target).is_some());
 }

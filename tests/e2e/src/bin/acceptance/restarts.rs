@@ -1,41 +1,41 @@
-//! Case 117: many restarts; neither paths nor start time grow.
+//! `restarts`: disk usage and startup time must not grow over many restarts.
 
 use std::time::Duration;
 
-use e2e::client::connect::Options;
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
-use e2e::node::Setup;
+use e2e::node::NodeBuilder;
 use e2e::table;
 
-use crate::{Verdict, mib};
+use crate::{Measurement, format_mib};
 
-pub(crate) fn measure(rounds: usize) -> Verdict {
-    let mut node = Setup::new().start();
-    let mut client = Options::new(node.amqp).connect().expect("connects");
-    client.open(1).expect("opens");
-    client.queue(1, "q", DURABLE, &table! {}).expect("declares");
-    client.confirm_select(1).expect("confirms");
-    client.put(1, "q", "m").expect("publishes");
-    client.confirms(1, 1).expect("confirmed");
+pub(crate) fn measure(rounds: usize) -> Measurement {
+    let mut node = NodeBuilder::new().start();
+    let mut client = ConnectOptions::new(node.amqp).connect().expect("connect");
+    client.open_channel(1).expect("open channel");
+    client.declare_queue(1, "q", DURABLE, &table! {}).expect("declare");
+    client.confirm_select(1).expect("enable confirms");
+    client.publish_to_queue(1, "q", "m").expect("publish");
+    client.collect_confirms(1, 1).expect("await confirms");
     drop(client);
     let mut times = Vec::with_capacity(rounds);
-    let mut disks = Vec::with_capacity(rounds);
+    let mut disk_samples = Vec::with_capacity(rounds);
     for round in 0..rounds {
-        times.push(if round % 2 == 0 { node.restart() } else { node.crash() });
-        disks.push(node.disk());
+        times.push(if round % 2 == 0 { node.restart() } else { node.kill_and_restart() });
+        disk_samples.push(node.disk_usage());
     }
     let tenth = (rounds / 10).max(1);
     let first: Duration = times.iter().take(tenth).sum();
     let last: Duration = times.iter().rev().take(tenth).sum();
-    let disk = disks.first().copied().unwrap_or_default();
-    let disk_at_end = disks.last().copied().unwrap_or_default();
-    Verdict {
-        figures: format!(
-            "{rounds} restarts: first tenth {first:?}, last tenth {last:?}; data {} at first, {} \
-             at last",
-            mib(disk),
-            mib(disk_at_end)
+    let disk_at_start = disk_samples.first().copied().unwrap_or_default();
+    let disk_at_end = disk_samples.last().copied().unwrap_or_default();
+    Measurement {
+        summary: format!(
+            "{rounds} restarts: first tenth {first:?}, last tenth {last:?}; disk usage {} at the \
+             start, {} at the end",
+            format_mib(disk_at_start),
+            format_mib(disk_at_end)
         ),
-        holds: last < first * 2 && disk_at_end < disk + (16 << 20),
+        passed: last < first * 2 && disk_at_end < disk_at_start + (16 << 20),
     }
 }

@@ -1,0 +1,203 @@
+//! Mutation tests: breaking a safety rule must violate an invariant. Each test prints a shortest
+//! counterexample.
+
+use crate::model_check::exhaustive::SMALL_BOUNDS;
+use crate::model_check::fixtures::{activate, confirm_replicated, make_passive, pair, stop};
+use crate::model_check::invariants::Invariant;
+use crate::model_check::search::Search;
+use crate::model_check::world::{Bounds, DriverModel, MAX_NODES, Node, World};
+use crate::rules::{Rule, break_rules};
+
+struct Mutation {
+    name: &'static str,
+    rules: [Option<Rule>; 2],
+    driver: DriverModel,
+    /// The driver for the control run, which must find no violation.
+    baseline: DriverModel,
+    bounds: Bounds,
+    start: World,
+    expected: Invariant,
+}
+
+impl Mutation {
+    fn rule(name: &'static str, rule: Rule, start: World, expected: Invariant) -> Self {
+        let (rules, driver) = ([Some(rule), None], DriverModel::Correct);
+        Self { name, rules, driver, baseline: driver, bounds: SMALL_BOUNDS, start, expected }
+    }
+
+    fn driver(name: &'static str, driver: DriverModel, start: World, expected: Invariant) -> Self {
+        let baseline = DriverModel::Correct;
+        Self { name, rules: [None; 2], driver, baseline, bounds: SMALL_BOUNDS, start, expected }
+    }
+
+    fn bounds(mut self, bounds: Bounds) -> Self {
+        self.bounds = bounds;
+        self
+    }
+
+    /// Asserts that the expected invariant is violated with the mutation and holds without it.
+    fn check(&self) {
+        let search =
+            |driver| Search { driver, only: Some(self.expected), ..Search::new_id(self.bounds) };
+        break_rules(self.rules);
+        let result = search(self.driver).run(&self.start, |_| {});
+        break_rules([None; 2]);
+        let (invariant, trace) =
+            result.violation.unwrap_or_else(|| panic!("{}: mutation was not detected", self.name));
+        assert_eq!(invariant, self.expected);
+        eprintln!(
+            "{}: {invariant:?} after {} steps, {} states",
+            self.name,
+            trace.len(),
+            result.states
+        );
+        eprintln!("    {trace:?}");
+        let result = search(self.baseline).run(&self.start, |_| {});
+        assert!(result.violation.is_none(), "{}: {:?}", self.name, result.violation);
+    }
+}
+
+const WITH_POWER_LOSS: Bounds = Bounds { power_loss: true, faults: 2, ..SMALL_BOUNDS };
+const WITH_PAUSE: Bounds = Bounds { pauses: 1, ..SMALL_BOUNDS };
+
+fn stopped(register: i64, first: u64, second: u64) -> World {
+    let mut nodes = [Node::BLANK; MAX_NODES];
+    (nodes[0], nodes[1]) = (Node::with_copy(first, 0), Node::with_copy(second, 0));
+    World::stopped(register, &nodes)
+}
+
+#[test]
+fn detects_multiple_confirming_nodes() {
+    let expected = Invariant::MutualExclusion;
+    Mutation::driver("lock reassigned early", DriverModel::EarlyExpiry, pair(), expected).check();
+    Mutation::driver("no lease check", DriverModel::NoLeaseCheck, pair(), expected)
+        .bounds(WITH_PAUSE)
+        .check();
+}
+
+#[test]
+fn detects_non_exclusive_sequence() {
+    let expected = Invariant::ExclusiveSequence;
+    let rule = Rule::IncrementAfterUnacknowledgedSync;
+    Mutation::rule("no increment after unacknowledged sync", rule, syncing_pair(), expected)
+        .check();
+    Mutation::rule(
+        "no increment after repair",
+        Rule::IncrementAfterRepair,
+        stopped(-2, 2, 2),
+        expected,
+    )
+    .check();
+    let rule = Rule::ReadIsFenced;
+    Mutation::rule("read under the lock is not fenced", rule, stopped(1, 1, 1), expected)
+        .bounds(WITH_PAUSE)
+        .check();
+    // Fencing is sufficient by itself, and so is the lease if all clocks are accurate.
+    let unfenced = DriverModel::NoFencingNorLeaseCheck;
+    let case = Mutation::driver("no fencing", unfenced, pair(), expected);
+    Mutation { baseline: DriverModel::NoLeaseCheck, ..case }
+        .bounds(Bounds { delayed_commands: true, pauses: 1, faults: 0, ..SMALL_BOUNDS })
+        .check();
+    Mutation::driver("state file not synced", DriverModel::UnsyncedFile, World::new(), expected)
+        .bounds(WITH_POWER_LOSS)
+        .check();
+}
+
+#[test]
+fn detects_lost_confirmed_operations() {
+    let expected = Invariant::Durability;
+    let rule = Rule::GateUntilCommit;
+    Mutation::rule("confirm before the increment commits", rule, pair(), expected).check();
+    let rule = Rule::IncrementAfterUnacknowledgedSync;
+    Mutation::rule("no increment after unacknowledged sync", rule, syncing_pair(), expected)
+        .check();
+    Mutation::driver(
+        "replica acknowledges before fsync",
+        DriverModel::UnsyncedAcks,
+        pair(),
+        expected,
+    )
+    .bounds(WITH_POWER_LOSS)
+    .check();
+    let start = confirm_alone_then_pair();
+    Mutation::driver("the copy is not durable", DriverModel::UnsyncedCopy, start, expected)
+        .bounds(WITH_POWER_LOSS)
+        .check();
+    let wiped = "wiped node keeps its sequence";
+    Mutation::driver(wiped, DriverModel::WipeKeepsState, pair(), expected)
+        .bounds(Bounds { wipes: 1, ..SMALL_BOUNDS })
+        .check();
+    let rule = Rule::CheckIncarnation;
+    Mutation::rule("incarnation not checked", rule, newer_and_older_copy(), expected)
+        .bounds(Bounds { forces: 1, faults: 0, max_sequence: 4, operations: 2, ..SMALL_BOUNDS })
+        .check();
+    Mutation::driver("confirm before local fsync", DriverModel::UnsyncedConfirms, pair(), expected)
+        .bounds(WITH_POWER_LOSS)
+        .check();
+}
+
+#[test]
+fn detects_register_regression() {
+    Mutation::driver(
+        "unconditional write",
+        DriverModel::BlindWrites,
+        pair(),
+        Invariant::MonotonicRegister,
+    )
+    .bounds(Bounds { delayed_commands: true, faults: 0, ..SMALL_BOUNDS })
+    .check();
+}
+
+#[test]
+fn detects_unsafe_discard() {
+    let expected = Invariant::SafeServeAndDiscard;
+    let rule = Rule::ReadBeforeDiscard;
+    Mutation::rule("discard without a linearizable read", rule, stale(), expected).check();
+    // Reachable after an operator forced too low a value.
+    Mutation::rule("copy ahead treated as stale", Rule::AheadIsBlocked, stopped(3, 3, 1), expected)
+        .bounds(Bounds { forces: 1, ..SMALL_BOUNDS })
+        .check();
+    // The linearizable read is the last of three guards: nothing is discarded before an active node
+    // accepts, and an unreplicated active node has the only copy at its sequence.
+    let both = [Some(Rule::AheadIsBlocked), Some(Rule::ReadBeforeDiscard)];
+    let case = Mutation::rule("stale read", Rule::AheadIsBlocked, pair(), expected);
+    Mutation { rules: both, ..case }.bounds(Bounds { stale_reads: true, ..SMALL_BOUNDS }).check();
+}
+
+#[test]
+fn detects_unrepairable_claim() {
+    let expected = Invariant::RepairableClaim;
+    let rule = Rule::RepairWritesFirst;
+    Mutation::rule("the register is repaired before the file", rule, stopped(-2, 1, 1), expected)
+        .check();
+}
+
+/// A pair whose initial sync is about to complete.
+fn syncing_pair() -> World {
+    crate::model_check::fixtures::start_sync(
+        make_passive(crate::model_check::fixtures::unreplicated(), 1),
+        0,
+        1,
+    )
+}
+
+/// The newer copy has an operation that the older one lacks.
+fn newer_and_older_copy() -> World {
+    let mut world = stopped(2, 2, 1);
+    (world.nodes[0].durable, world.confirmed, world.operations) = (1, 1, 1);
+    world
+}
+
+fn confirm_alone_then_pair() -> World {
+    let world = crate::model_check::fixtures::confirm_unreplicated(
+        crate::model_check::fixtures::unreplicated(),
+        0,
+    );
+    crate::model_check::fixtures::start_sync(make_passive(world, 1), 0, 1)
+}
+
+/// Node 1 is active; node 0 is down with a stale copy.
+fn stale() -> World {
+    let world = confirm_replicated(pair(), 0, 1);
+    activate(stop(world, 0), 1)
+}

@@ -1,0 +1,71 @@
+//! The interface between a client connection and the broker.
+
+use std::future::Future;
+
+use crate::outbox::WrittenDeliveries;
+use crate::request::{ChannelId, CreditRequest, Delivery, Error, Publish, Reply, Request};
+use crate::session::MethodFailure;
+
+/// The broker side of one client connection. Used by a single task; no method may block the thread.
+pub trait ClientSession: Send {
+    /// Publishes a message. May be buffered until [`ClientSession::end_of_batch`].
+    ///
+    /// # Errors
+    /// Returns an error if the publish is refused. Its code decides whether the channel or the
+    /// connection is closed.
+    fn publish(&mut self, publish: Publish) -> Result<(), Error>;
+
+    /// Performs a request that has a reply ([`Request::expects_reply`]), after all earlier
+    /// requests. The connection neither reads nor writes meanwhile. The future is only cancelled
+    /// together with the connection task.
+    fn call(&mut self, request: Request) -> impl Future<Output = Reply> + Send;
+
+    /// Submits a request that has no reply. May be buffered until [`ClientSession::end_of_batch`].
+    fn cast(&mut self, request: Request);
+
+    /// Flushes buffered work. Called after the requests of one socket read have been submitted.
+    fn end_of_batch(&mut self);
+
+    /// Waits until the changes reported by the replies since the last call are durable, so that the
+    /// replies may be sent. Waiting once per batch, rather than in each [`ClientSession::call`],
+    /// lets pipelined declarations share one disk sync.
+    fn wait_until_durable(&mut self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    /// Reports that the session closed a channel with an error.
+    fn on_channel_failure(&mut self, _: &MethodFailure) {}
+
+    /// Called before the session processes a delivery. Resulting work may be buffered until
+    /// [`ClientSession::end_of_batch`].
+    fn before_delivery(&mut self, _: &Delivery) {}
+
+    /// Records a delivery to a consumer in the statistics.
+    fn on_delivery_sent(&mut self, _: &Delivery, _no_ack: bool) {}
+
+    /// Records a publisher confirm in the statistics.
+    fn on_confirm_sent(&mut self) {}
+
+    /// The number of messages published on an open channel that were dropped as unroutable.
+    fn dropped_unroutable(&self, _: ChannelId) -> u64 {
+        0
+    }
+
+    /// Reports deliveries written to the socket, so that their queue may send more.
+    fn on_written(&mut self, deliveries: WrittenDeliveries);
+
+    /// Reports that memory is reserved for the requested deliveries. May be buffered until
+    /// [`ClientSession::end_of_batch`].
+    fn grant_credit(&mut self, request: CreditRequest);
+
+    /// Whether the broker accepts more work, counting buffered work. Checked before each client
+    /// request.
+    fn has_capacity(&self) -> bool;
+
+    /// Waits until [`ClientSession::has_capacity`] may have become true. Must be cancel safe.
+    fn wait_for_capacity(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Called once, as the last call, after the connection and its channels have closed. Must
+    /// delete the connection's exclusive queues unless [`Request::Closing`] already did.
+    fn on_disconnected(&mut self) -> impl Future<Output = ()> + Send;
+}

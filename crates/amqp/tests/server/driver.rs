@@ -1,0 +1,275 @@
+//! Tests of the connection driver over small in-memory pipes.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use amq_protocol::protocol::{AMQPClass, basic, connection};
+use amqp::config::SessionConfig;
+use amqp::mailbox::Mailbox;
+use amqp::request::{Error, Event};
+use amqp::server::{CloseSummary, Connection, serve};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::task::JoinHandle;
+
+use crate::broker::{BrokerState, EchoBroker, GET_BODY_BYTES};
+use crate::client::Client;
+
+pub(crate) struct ServerHandle {
+    pub(crate) shared: Arc<BrokerState>,
+    pub(crate) mailbox: Mailbox,
+    pub(crate) task: JoinHandle<CloseSummary>,
+}
+
+/// Serves a connection over a pipe of `capacity` bytes.
+fn start(capacity: usize) -> (DuplexStream, ServerHandle) {
+    start_with(capacity, SessionConfig::default())
+}
+
+pub(crate) fn start_with(capacity: usize, config: SessionConfig) -> (DuplexStream, ServerHandle) {
+    let (client_stream, server_stream) = tokio::io::duplex(capacity);
+    let shared = Arc::new(BrokerState::default());
+    let mailbox = Mailbox::new();
+    let connection = Connection {
+        broker: EchoBroker::new(Arc::clone(&shared), mailbox.clone()),
+        mailbox: mailbox.clone(),
+        config: Arc::new(config),
+        seed: 1,
+    };
+    let task = tokio::spawn(serve(server_stream, connection, None));
+    (client_stream, ServerHandle { shared, mailbox, task })
+}
+
+#[tokio::test]
+async fn publish_consume_ack_and_close() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.enable_confirms().await;
+    client.consume().await;
+    for size in [0, 1, 10_000, 200_000] {
+        let publish = client.publish(size);
+        publish.await;
+        assert!(matches!(
+            client.next_method().await,
+            AMQPClass::Basic(basic::AMQPMethod::Deliver(_))
+        ));
+        assert!(matches!(client.next_method().await, AMQPClass::Basic(basic::AMQPMethod::Ack(_))));
+    }
+    client.ack(2, true).await;
+    server.shared.wait_until(|log| log.iter().any(|line| line == "settle 2")).await;
+    let status = server.mailbox.request_status().await.unwrap();
+    assert_eq!(status.session.state, "running");
+    assert_eq!(status.session.channels[0].unsettled, 2);
+    assert_eq!(status.session.channels[0].consumers[0].tag, "c");
+    assert!(status.bytes_in > 210_000 && status.bytes_out > 210_000);
+    client.close().await;
+    let summary = server.task.await.unwrap();
+    assert_eq!(summary.reason, None);
+    assert!(summary.was_open);
+    let log = server.shared.log.lock().unwrap();
+    assert_eq!(log[log.len() - 3..], ["channel closed 2", "closing", "disconnected"]);
+    assert_eq!(server.shared.written_count(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_socket_stays_open_after_close_ok_but_resources_are_released() {
+    let (stream, server) = start(4096);
+    let mut client = Client::open(stream, "PLAIN").await;
+    let closed_at = tokio::time::Instant::now();
+    client.close_session().await;
+    client.close_session().await;
+    assert_eq!(Arc::strong_count(&server.shared), 1, "the broker handle is dropped");
+    assert_eq!(client.next_frame().await, None);
+    assert_eq!(closed_at.elapsed().as_secs(), 30);
+    assert_eq!(server.task.await.unwrap().reason, None);
+}
+
+#[tokio::test]
+async fn a_client_that_does_not_read_can_still_acknowledge() {
+    let (stream, server) = start(4096);
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.consume().await;
+    // Produce far more deliveries than the pipe holds, and read none.
+    for _ in 0..50 {
+        client.publish(4000).await;
+    }
+    server
+        .shared
+        .wait_until(|log| log.iter().filter(|line| *line == "publish 4000").count() == 50)
+        .await;
+    let written = server.shared.written_count();
+    assert!(written < 5, "{written} deliveries were reported as written");
+    client.ack(1, false).await;
+    server.shared.wait_until(|log| log.iter().any(|line| line == "settle 1")).await;
+    for _ in 0..50 {
+        client.next_method().await;
+    }
+    client.close().await;
+    assert_eq!(server.shared.written_count(), 50);
+}
+
+#[tokio::test]
+async fn unread_replies_are_bounded() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    let get = basic::AMQPMethod::Get(basic::Get { queue: "q".into(), no_ack: true });
+    let mut bytes = bytes::BytesMut::new();
+    for _ in 0..500 {
+        wire::method::write_method(&mut bytes, 1, &AMQPClass::Basic(get.clone()));
+    }
+    client.stream.write_all(&bytes).await.unwrap();
+    // Poll until the driver pauses reading.
+    while !server.mailbox.request_status().await.unwrap().is_throttled {}
+    let get_count =
+        || server.shared.log.lock().unwrap().iter().filter(|line| *line == "get").count();
+    let capacity = 4 * 1024 * 1024;
+    assert!(
+        (capacity..capacity + 2 * GET_BODY_BYTES).contains(&(get_count() * GET_BODY_BYTES)),
+        "{} messages",
+        get_count()
+    );
+    // All requests are served once the client reads.
+    for _ in 0..500 {
+        assert!(matches!(
+            client.next_method().await,
+            AMQPClass::Basic(basic::AMQPMethod::GetOk(_))
+        ));
+    }
+    client.close().await;
+    assert_eq!(get_count(), 500);
+}
+
+#[tokio::test]
+async fn backpressure_pauses_only_reading() {
+    let (stream, server) = start(1024);
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.consume().await;
+    server.shared.full.store(true, Ordering::SeqCst);
+    // Wake the driver so that it sees that the broker is full.
+    server.mailbox.request_status().await.unwrap();
+    let mut bytes = bytes::BytesMut::new();
+    for _ in 0..20 {
+        wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[7; 300], 4096);
+    }
+    let sent = client.stream.write_all(&bytes);
+    assert!(
+        tokio::time::timeout(Duration::from_millis(50), sent).await.is_err(),
+        "input was read despite backpressure"
+    );
+    assert!(!server.shared.log.lock().unwrap().iter().any(|line| line.starts_with("publish")));
+    let status = server.mailbox.request_status().await.unwrap();
+    assert!(status.is_throttled);
+    server.shared.full.store(false, Ordering::SeqCst);
+    server.shared.capacity_freed.notify_waiters();
+    server.shared.wait_until(|log| log.iter().any(|line| line.starts_with("publish"))).await;
+}
+
+/// One read may hold thousands of messages, and each may go to thousands of queues.
+#[tokio::test]
+async fn backpressure_applies_within_a_read() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    server.shared.full_after.store(3, Ordering::SeqCst);
+    let mut bytes = bytes::BytesMut::new();
+    for length in 0..20 {
+        wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &vec![7; length], 4096);
+    }
+    client.stream.write_all(&bytes).await.unwrap();
+    let published = |log: &[String]| {
+        let lengths = log.iter().filter_map(|line| line.strip_prefix("publish "));
+        lengths.map(|length| length.parse().unwrap()).collect::<Vec<usize>>()
+    };
+    server.shared.wait_until(|log| !published(log).is_empty()).await;
+    assert!(server.mailbox.request_status().await.unwrap().is_throttled);
+    assert_eq!(published(&server.shared.log.lock().unwrap()), [0, 1, 2]);
+    server.shared.full.store(false, Ordering::SeqCst);
+    server.shared.capacity_freed.notify_waiters();
+    server.shared.wait_until(|log| published(log).len() == 20).await;
+    assert_eq!(published(&server.shared.log.lock().unwrap()), (0..20).collect::<Vec<_>>());
+    client.close().await;
+}
+
+#[tokio::test]
+async fn connection_loss_is_reported_to_broker() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.consume().await;
+    client.publish(5).await;
+    client.next_method().await;
+    drop(client);
+    let summary = server.task.await.unwrap();
+    assert_eq!(summary.reason.as_deref(), Some("client unexpectedly closed the connection"));
+    {
+        let log = server.shared.log.lock().unwrap();
+        assert_eq!(log[log.len() - 2..], ["channel closed 1", "disconnected"]);
+    }
+    // Posting to a closed mailbox is harmless.
+    server.mailbox.post_one(Event::Unblocked);
+    assert!(server.mailbox.request_status().await.is_err());
+}
+
+#[tokio::test]
+async fn the_broker_closes_a_connection() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    server.mailbox.post_one(Event::Close(Error::new(320, "shutdown")));
+    assert!(matches!(
+        client.next_method().await,
+        AMQPClass::Connection(connection::AMQPMethod::Close(close)) if close.reply_code == 320
+    ));
+    let mut bytes = bytes::BytesMut::new();
+    let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
+    wire::method::write_method(&mut bytes, 0, &AMQPClass::Connection(ok));
+    client.stream.write_all(&bytes).await.unwrap();
+    assert_eq!(client.next_frame().await, None);
+    let summary = server.task.await.unwrap();
+    assert_eq!(summary.reason.as_deref(), Some("320 CONNECTION_FORCED - shutdown"));
+}
+
+#[tokio::test]
+async fn other_protocols_receive_amqp_header() {
+    let (mut stream, server) = start(1 << 16);
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    assert_eq!(response, b"AMQP\x00\x00\x09\x01");
+    drop(stream);
+    let reason = server.task.await.unwrap().reason.unwrap();
+    assert!(reason.starts_with("looks like an HTTP request"), "{reason}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn missed_heartbeats_close_connection() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    // The negotiated heartbeat interval is 10 s.
+    let mut heartbeats = 0;
+    while let Some(frame) = client.next_frame().await {
+        assert_eq!(frame.kind, wire::frame::FrameKind::Heartbeat);
+        heartbeats += 1;
+    }
+    assert!((3..=5).contains(&heartbeats), "{heartbeats} heartbeats");
+    let summary = server.task.await.unwrap();
+    assert_eq!(summary.reason.as_deref(), Some("missed heartbeats from client, timeout: 10s"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn handshake_times_out() {
+    let (mut stream, server) = start(1 << 16);
+    stream.write_all(b"AMQP\x00\x00\x09\x01").await.unwrap();
+    let summary = server.task.await.unwrap();
+    assert_eq!(summary.reason.as_deref(), Some("handshake timeout"));
+    assert!(!summary.was_open);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_client_cannot_prevent_close() {
+    let (stream, server) = start(512);
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.consume().await;
+    client.publish(100_000).await;
+    server.mailbox.post_one(Event::Close(Error::new(320, "shutdown")));
+    let summary = server.task.await.unwrap();
+    assert_eq!(summary.reason.as_deref(), Some("320 CONNECTION_FORCED - shutdown"));
+    drop(client);
+}

@@ -1,0 +1,141 @@
+//! Connects the AMQP listeners to the node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use amqp::config::{SaslMechanism, SessionConfig, server_properties};
+use amqp::listener::{ConnectionHandler as AmqpNode, PeerInfo as Incoming};
+use amqp::mailbox::Mailbox;
+use amqp::server::{CloseSummary, Connection};
+use management::version;
+use parking_lot::Mutex;
+
+use crate::config::{LoginFrom, Mechanism};
+use crate::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::event_sink::EventSink;
+use crate::gateway::{ClientEndpoint, Gateway};
+use crate::node::Node;
+
+/// Registers each accepted connection and creates its [`Gateway`]. There is one acceptor per
+/// listener.
+#[derive(Debug)]
+pub(crate) struct AmqpAcceptor {
+    node: Arc<Node>,
+    tls: bool,
+    /// The cached session configuration and the cluster name it was built with.
+    session: Mutex<(String, Arc<SessionConfig>)>,
+}
+
+impl AmqpAcceptor {
+    pub(crate) fn new(node: Arc<Node>, tls: bool) -> Self {
+        let name = node.cluster_name();
+        let session = Arc::new(session_config(&node, &name, tls));
+        Self { node, tls, session: Mutex::new((name, session)) }
+    }
+
+    /// Returns the configuration for a new session, rebuilding it if the cluster was renamed.
+    fn current_session_config(&self) -> Arc<SessionConfig> {
+        let name = self.node.cluster_name();
+        let mut cached = self.session.lock();
+        if cached.0 != name {
+            let session = Arc::new(session_config(&self.node, &name, self.tls));
+            *cached = (name, session);
+        }
+        Arc::clone(&cached.1)
+    }
+}
+
+fn session_config(node: &Node, cluster_name: &str, tls: bool) -> SessionConfig {
+    let config = &node.config;
+    let mechanisms = config
+        .auth
+        .mechanisms
+        .iter()
+        .filter_map(|mechanism| match mechanism {
+            Mechanism::Plain => Some(SaslMechanism::Plain),
+            Mechanism::Amqplain => Some(SaslMechanism::Amqplain),
+            Mechanism::External => tls.then_some(SaslMechanism::External),
+            Mechanism::Anonymous => {
+                config.auth.anonymous_user.as_ref().map(|_| SaslMechanism::Anonymous)
+            }
+        })
+        .collect();
+    SessionConfig {
+        frame_max: config.limits.frame_size,
+        initial_frame_max: config.limits.initial_frame_size,
+        channel_max: config.limits.channels_per_connection,
+        heartbeat: config
+            .heartbeat
+            .map_or(0, |interval| u16::try_from(interval.as_secs()).unwrap_or(u16::MAX)),
+        max_message_size: config.limits.message_size,
+        max_consumers: config
+            .limits
+            .consumers_per_channel
+            .map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
+        handshake_timeout_ms: u64::try_from(config.handshake_timeout.as_millis())
+            .unwrap_or(u64::MAX),
+        mechanisms,
+        server_properties: server_properties(
+            version::PRODUCT_VERSION,
+            version::RABBITMQ_VERSION,
+            cluster_name,
+        ),
+        memory: node.memory.clone(),
+    }
+}
+
+/// Converts the IPv4-mapped addresses that a dual-stack listener reports to plain IPv4.
+fn to_canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+impl AmqpNode for AmqpAcceptor {
+    type ClientSession = Gateway;
+
+    fn on_connected(&self, peer: &Incoming) -> Option<Connection<Gateway>> {
+        if self.node.stopping.load(Ordering::Acquire) || *self.node.maintenance.borrow() {
+            return None;
+        }
+        let certificate_user =
+            peer.tls.as_ref().and_then(|tls| match self.node.config.tls.login_from {
+                LoginFrom::CommonName => tls.common_name.clone(),
+                LoginFrom::DistinguishedName => tls.distinguished_name.clone(),
+            });
+        let address = ClientEndpoint {
+            local: to_canonical(peer.local),
+            remote: to_canonical(peer.address),
+            tls: peer.tls.clone(),
+            certificate_user,
+        };
+        let mailbox = Mailbox::new();
+        let sink = EventSink::new(mailbox.clone());
+        let record = self.node.connections.add(address, |id| ConnectionHandle {
+            id,
+            sink,
+            totals: Arc::clone(&self.node.totals),
+            in_flight: InFlightBytes::default(),
+        });
+        Some(Connection {
+            broker: Gateway::new(Arc::clone(&self.node), record),
+            mailbox,
+            config: self.current_session_config(),
+            seed: rand::random(),
+        })
+    }
+
+    fn on_closed(&self, peer: &Incoming, ended: &CloseSummary) {
+        let address = to_canonical(peer.address);
+        match (&ended.reason, ended.was_open) {
+            (Some(reason), _) => {
+                tracing::warn!(peer = %address, user = %ended.user, vhost = %ended.vhost, reason, "connection lost");
+            }
+            (None, true) => {
+                tracing::info!(peer = %address, user = %ended.user, vhost = %ended.vhost, "connection closed");
+            }
+            (None, false) => {
+                tracing::debug!(peer = %address, "connection closed before it was opened");
+            }
+        }
+    }
+}

@@ -1,0 +1,551 @@
+//! The node's backend for the HTTP API and the metrics endpoint.
+//!
+//! Declarations, publishes and gets go through a [`Gateway`] that acts as the requesting user, so
+//! they are subject to the same checks as AMQP clients.
+
+mod journals;
+mod peek;
+mod rebalance_lock;
+mod reconciliation;
+mod report;
+pub(crate) mod rpc;
+mod views;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use amqp::client_session::ClientSession;
+use amqp::request::{
+    Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
+};
+use bytes::Bytes;
+use management::admin_request::{self, AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
+use management::cluster_stats::NodeNames;
+use management::members::DrainReport;
+use management::node::Node as ManagedNode;
+use management::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+use management::view::counters::GlobalCounters;
+use management::view::declaration::{
+    BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
+};
+use management::view::message::{
+    FetchedMessage, GetMode, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
+};
+use management::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
+use management::view::raft::{MemberReport, RaftMember};
+use management::view::reconciliation::{PlanReport, ReconciliationReport};
+use management::view::report::NodeReport;
+use metadata::access::LoginRefusal;
+use metadata::command::Command;
+use metadata::coordination::CoordinationCommand;
+use metadata::declarations::Declarations;
+use metadata::objects::user::User;
+use metadata::refusal::Refusal;
+use metadata::state::State;
+use model::id::{NodeId, QueueId};
+
+use crate::admin::rpc::AdminRpcClient;
+use crate::cluster::proposer::no_majority;
+use crate::gateway::Gateway;
+use crate::gateway::declare::delete_command;
+use crate::login::{self, Attempt, Protocol};
+use crate::node::Node;
+use crate::{audit, maintenance};
+
+/// Bytes of messages that an HTTP get returns without a reservation.
+const GET_UNRESERVED_BYTES: u64 = 64 << 10;
+/// How long an HTTP get waits for memory for its first message.
+const GET_MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Executes management requests on this node, or forwards them to the node responsible.
+#[derive(Debug)]
+pub(crate) struct AdminBackend {
+    node: Arc<Node>,
+    rpc: AdminRpcClient,
+}
+
+impl AdminBackend {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
+        Self { node, rpc: AdminRpcClient::default() }
+    }
+
+    fn gateway(&self, user: &str, vhost: &str) -> Result<Gateway, Refusal> {
+        Gateway::for_admin(Arc::clone(&self.node), user, vhost)
+    }
+
+    async fn request(&self, user: &str, vhost: &str, request: Request) -> Result<Reply, Refusal> {
+        let mut gateway = self.gateway(user, vhost)?;
+        let reply = gateway.call(request).await;
+        gateway.wait_until_durable().await;
+        match reply {
+            Reply::Refused(error) => Err(to_refusal(error)),
+            reply => Ok(reply),
+        }
+    }
+}
+
+/// Decodes a peer's response to a request that returns no value.
+fn decode_result(response: Result<Bytes, String>) -> Result<(), Refusal> {
+    let result: Result<AdminResult, String> =
+        response.and_then(|bytes| admin_request::decode(&bytes).map_err(|error| error.to_string()));
+    result.and_then(|result| result).map_err(Refusal::unavailable)
+}
+
+/// Converts an AMQP error to a [`Refusal`], from which the HTTP API derives the status code.
+fn to_refusal(error: Error) -> Refusal {
+    match error.code {
+        403 => Refusal::access_refused(error.text),
+        404 => Refusal::not_found(error.text),
+        405 => Refusal::locked(error.text),
+        530 => Refusal::not_allowed(error.text),
+        541 => Refusal::unavailable(error.text),
+        _ if error.text.ends_with(" in use") || error.text.ends_with(" not empty") => {
+            Refusal::in_use(error.text)
+        }
+        _ => Refusal::precondition(error.text),
+    }
+}
+
+impl ManagedNode for AdminBackend {
+    fn state(&self) -> Arc<State> {
+        self.node.router.state()
+    }
+
+    fn memory(&self) -> &budget::MemoryBudget {
+        &self.node.memory
+    }
+
+    async fn submit(&self, command: Command, by: &str) -> Result<bool, Refusal> {
+        let entry = audit::Entry::begin(&self.state(), &command, by);
+        let created = self.node.metadata_store.submit(command).await.map(|outcome| outcome.created);
+        entry.finish(created.as_ref().err());
+        created
+    }
+
+    async fn authenticate(
+        &self,
+        user: &str,
+        password: &[u8],
+        from: Option<IpAddr>,
+    ) -> Result<Arc<User>, LoginRefusal> {
+        let source = from.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let attempt = Attempt { protocol: Protocol::Http, source, user, password: Some(password) };
+        login::authenticate(&self.node, attempt).await
+    }
+
+    async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {
+        let QueueDeclaration { vhost, queue, durable, auto_delete, arguments, user } = declaration;
+        let existed = self.node.router.state().queue(&vhost, &queue).is_some();
+        let declare = QueueDeclare {
+            channel: 0,
+            queue,
+            passive: false,
+            durable,
+            exclusive: false,
+            auto_delete,
+            arguments,
+        };
+        self.request(&user, &vhost, Request::QueueDeclare(declare)).await?;
+        Ok(!existed)
+    }
+
+    async fn delete_queue(&self, deletion: QueueDeletion) -> Result<(), Refusal> {
+        let QueueDeletion { vhost, queue, if_unused, if_empty, user } = deletion;
+        if self.node.router.state().queue(&vhost, &queue).is_none() {
+            return Err(Refusal::not_found(format!("no queue '{queue}' in vhost '{vhost}'")));
+        }
+        let delete = Request::QueueDelete { channel: 0, queue, if_unused, if_empty };
+        self.request(&user, &vhost, delete).await.map(|_| ())
+    }
+
+    async fn purge_queue(&self, vhost: &str, queue: &str, user: &str) -> Result<u64, Refusal> {
+        let purge = Request::QueuePurge { channel: 0, queue: queue.to_owned() };
+        match self.request(user, vhost, purge).await? {
+            Reply::Count(count) => Ok(u64::from(count)),
+            _ => Ok(0),
+        }
+    }
+
+    async fn declare_exchange(&self, declaration: ExchangeDeclaration) -> Result<bool, Refusal> {
+        let ExchangeDeclaration {
+            vhost,
+            exchange,
+            kind,
+            durable,
+            auto_delete,
+            internal,
+            arguments,
+            user,
+        } = declaration;
+        let existed = self.node.router.state().exchange(&vhost, &exchange).is_some();
+        let declare = ExchangeDeclare {
+            channel: 0,
+            exchange,
+            kind,
+            passive: false,
+            durable,
+            auto_delete,
+            internal,
+            arguments,
+        };
+        self.request(&user, &vhost, Request::ExchangeDeclare(declare)).await?;
+        Ok(!existed)
+    }
+
+    async fn delete_exchange(&self, deletion: ExchangeDeletion) -> Result<(), Refusal> {
+        let ExchangeDeletion { vhost, exchange, if_unused, user } = deletion;
+        if self.node.router.state().exchange(&vhost, &exchange).is_none() {
+            return Err(Refusal::not_found(format!("no exchange '{exchange}' in vhost '{vhost}'")));
+        }
+        let delete = Request::ExchangeDelete { channel: 0, exchange, if_unused };
+        self.request(&user, &vhost, delete).await.map(|_| ())
+    }
+
+    async fn bind(&self, binding: BindingRequest) -> Result<(), Refusal> {
+        let (user, vhost) = (binding.user.clone(), binding.vhost.clone());
+        self.request(&user, &vhost, Request::Bind(to_binding(binding))).await.map(|_| ())
+    }
+
+    async fn unbind(&self, binding: BindingRequest) -> Result<(), Refusal> {
+        let (user, vhost) = (binding.user.clone(), binding.vhost.clone());
+        self.request(&user, &vhost, Request::Unbind(to_binding(binding))).await.map(|_| ())
+    }
+
+    async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
+        /// How long a publisher over HTTP waits for its confirm.
+        const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+        /// Bytes of a content header frame besides the properties.
+        const HEADER_FRAME_OVERHEAD: usize = 20;
+        if self.node.resource_alarms.is_blocked() {
+            return Ok(PublishOutcome::Blocked);
+        }
+        let size = request.message.body().len() as u64;
+        let size_max = self.node.config.limits.message_size;
+        if size > size_max {
+            let text = format!("message size {size} is larger than configured max size {size_max}");
+            return Err(Refusal::precondition(text));
+        }
+        // AMQP carries the properties in one frame, so no consumer could receive larger ones.
+        let size = request.message.properties().len() + HEADER_FRAME_OVERHEAD;
+        let frame_max = self.node.config.limits.frame_size;
+        if size > frame_max as usize {
+            return Err(Refusal::precondition(format!(
+                "message properties need a frame of {size} bytes, but frame_max is {frame_max}"
+            )));
+        }
+        let mut gateway = self.gateway(&request.user, &request.vhost)?;
+        let confirm = gateway.publish_and_wait(request.message);
+        match tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await {
+            Ok(Ok((true, true))) => Ok(PublishOutcome::Routed),
+            Ok(Ok((true, false))) => Ok(PublishOutcome::Rejected),
+            Ok(Ok((false, _))) => Ok(PublishOutcome::Unroutable),
+            Ok(Err(error)) => Err(to_refusal(error)),
+            Err(_) => Ok(PublishOutcome::TimedOut),
+        }
+    }
+
+    async fn get(
+        &self,
+        request: GetRequest,
+        memory: &mut budget::Reservation,
+    ) -> Result<Vec<FetchedMessage>, Refusal> {
+        let gateway = self.gateway(&request.user, &request.vhost)?;
+        let mut guard = SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
+        let no_ack = request.mode == GetMode::Ack;
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        while messages.len() < request.count as usize && bytes < request.max_bytes {
+            let max_bytes = (GET_UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
+            let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
+            match guard.gateway.call(get).await {
+                Reply::Get(Some(amqp::request::FetchedMessage { delivery, remaining, .. })) => {
+                    if !no_ack {
+                        let (queue, seq) = (delivery.queue, delivery.seq);
+                        guard.unsettled.push(Unsettled { queue, seq, consumer: None });
+                    }
+                    let message = &delivery.message;
+                    bytes += message.encoded_len() + size_of::<FetchedMessage>();
+                    messages.push(FetchedMessage {
+                        message: delivery.message,
+                        redelivered: delivery.redelivered,
+                        message_count: u64::from(remaining),
+                    });
+                }
+                Reply::TooLarge(size) => {
+                    let wait =
+                        if messages.is_empty() { GET_MEMORY_TIMEOUT } else { Duration::ZERO };
+                    let reserve = self.node.memory.http.reserve(size.max(GET_UNRESERVED_BYTES));
+                    match tokio::time::timeout(wait, reserve).await {
+                        Ok(reservation) => memory.merge(reservation),
+                        Err(_) if messages.is_empty() => {
+                            let text = "the node's memory for HTTP bodies is exhausted; try again";
+                            return Err(Refusal::unavailable(text));
+                        }
+                        Err(_) => break,
+                    }
+                }
+                Reply::Refused(error) => return Err(to_refusal(error)),
+                _ => break,
+            }
+        }
+        guard.outcome = match request.mode {
+            GetMode::Ack | GetMode::NackRequeue => Outcome::Return,
+            GetMode::RejectRequeue => Outcome::Retry,
+            GetMode::Reject => Outcome::Discard,
+        };
+        Ok(messages)
+    }
+
+    async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport> {
+        let remote = async {
+            if query.cluster_wide {
+                self.rpc.fetch_reports(&self.node, query).await
+            } else {
+                Vec::new()
+            }
+        };
+        let (local, remote) = tokio::join!(report::node_report(&self.node, query), remote);
+        [local].into_iter().chain(remote).collect()
+    }
+
+    fn node_names(&self) -> NodeNames {
+        report::node_names(&self.node)
+    }
+
+    fn raft_members(&self) -> Vec<RaftMember> {
+        report::raft_members(&self.node)
+    }
+
+    async fn lost_members(&self) -> BTreeSet<QueueId> {
+        rpc::lost_members(&self.node).await
+    }
+
+    fn hibernations(&self) -> u64 {
+        self.node.cluster.host.hibernation_stats().1
+    }
+
+    async fn quorum_status(&self, queue: QueueId) -> Vec<MemberReport> {
+        self.rpc.quorum_status(&self.node, queue).await
+    }
+
+    async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal> {
+        self.rpc.transfer_leadership(&self.node, queue, to).await.map_err(Refusal::unavailable)
+    }
+
+    async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        self.node.members.add(queue, node).await
+    }
+
+    async fn snapshot_queues(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String> {
+        self.rpc.take_snapshots(&self.node, queues).await
+    }
+
+    async fn begin_rebalance(&self) -> Result<u64, Refusal> {
+        rebalance_lock::acquire(&self.node).await
+    }
+
+    async fn renew_rebalance(&self, token: u64) -> Result<(), Refusal> {
+        rebalance_lock::renew(&self.node, token).await
+    }
+
+    async fn end_rebalance(&self, token: u64) {
+        rebalance_lock::release(&self.node, token).await;
+    }
+
+    async fn peek(
+        &self,
+        queue: QueueId,
+        position: u64,
+        max_bytes: usize,
+    ) -> Result<PeekedMessage, PeekError> {
+        peek::peek(&self.node, queue, position, max_bytes).await
+    }
+
+    async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        self.node.members.force_shrink(queue, node).await
+    }
+
+    async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
+        self.node.members.delete(queue, node, force).await
+    }
+
+    async fn drain(&self, node: NodeId) -> Result<DrainReport, Refusal> {
+        if node == self.node.cluster.local.node {
+            return maintenance::drain(&self.node).await;
+        }
+        let response = self.rpc.call(&self.node, node, AdminRequest::Drain).await;
+        let drained = response.and_then(|bytes| {
+            admin_request::decode::<Result<DrainReport, String>>(&bytes)
+                .map_err(|error| error.to_string())
+        });
+        drained.and_then(|drained| drained).map_err(Refusal::unavailable)
+    }
+
+    async fn revive(&self, node: NodeId) -> Result<(), Refusal> {
+        if node == self.node.cluster.local.node {
+            return maintenance::revive(&self.node).await;
+        }
+        decode_result(self.rpc.call(&self.node, node, AdminRequest::Revive).await)
+    }
+
+    async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
+        let leader = self.node.cluster.metadata_leader().ok_or_else(no_majority)?;
+        if leader == self.node.cluster.local.node {
+            return self.node.members.check_forget(node).await;
+        }
+        decode_result(self.rpc.call(&self.node, leader, AdminRequest::CheckForget(node)).await)
+    }
+
+    async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
+        let state = self.node.metadata_store.state();
+        let Some(queue) = state.queue_by_id(queue) else { return Ok(()) };
+        tracing::warn!(
+            queue = %queue.name, vhost = %queue.vhost,
+            "deleting quorum queue because the nodes that hosted its members are being forgotten"
+        );
+        self.node.metadata_store.submit(delete_command(queue)).await.map(drop)
+    }
+
+    async fn forget(&self, node: NodeId) -> Result<(), Refusal> {
+        let leader = self.node.cluster.metadata_leader().ok_or_else(no_majority)?;
+        if leader == self.node.cluster.local.node {
+            return self.node.members.forget_node(node).await;
+        }
+        decode_result(self.rpc.call(&self.node, leader, AdminRequest::Forget(node)).await)
+    }
+
+    fn allows_replica_operations(&self) -> bool {
+        self.node.config.quorum_queues.replica_operations
+    }
+
+    fn running_nodes(&self) -> Vec<NodeId> {
+        self.node.members.eligible_nodes()
+    }
+
+    fn journal_copies(&self) -> Vec<JournalCopy> {
+        journals::copies(&self.node)
+    }
+
+    async fn all_journal_copies(&self) -> Vec<NodeCopies> {
+        journals::all_copies(&self.node).await
+    }
+
+    async fn amend_copy(
+        &self,
+        node: NodeId,
+        uid: &str,
+        amendment: CopyAmendment,
+    ) -> Result<String, Refusal> {
+        if node == self.node.cluster.local.node {
+            let amended = journals::amend(&self.node, uid, amendment).await;
+            return amended.map_err(Refusal::invalid);
+        }
+        let request = AdminRequest::AmendCopy { uid: uid.to_owned(), amendment };
+        let response = self.rpc.call(&self.node, node, request).await;
+        let response = response.map_err(Refusal::unavailable)?;
+        let amended: Result<String, String> = admin_request::decode(&response)
+            .map_err(|error| Refusal::unavailable(error.to_string()))?;
+        amended.map_err(Refusal::invalid)
+    }
+
+    async fn abandoned_journals(&self) -> Vec<NodeAbandonedJournals> {
+        journals::all_abandoned(&self.node).await
+    }
+
+    async fn abandoned_declarations(
+        &self,
+        node: NodeId,
+        uid: &str,
+    ) -> Result<Declarations, Refusal> {
+        let uid = uid.to_owned();
+        let text = if node == self.node.cluster.local.node {
+            journals::abandoned_declarations(&self.node, uid).await
+        } else {
+            let request = AdminRequest::AbandonedDeclarations { uid };
+            let response = self.rpc.call(&self.node, node, request).await;
+            let response = response.map_err(Refusal::unavailable)?;
+            admin_request::decode::<Result<String, String>>(&response)
+                .map_err(|error| Refusal::unavailable(error.to_string()))?
+        };
+        let text = text.map_err(Refusal::invalid)?;
+        Declarations::decode(text.as_bytes()).map_err(|error| Refusal::invalid(error.to_string()))
+    }
+
+    async fn sync_metadata(&self) -> Result<(), Refusal> {
+        // Commit a no-op as a read barrier. No lock is ever granted with token 0.
+        let noop = CoordinationCommand::Renew { id: "none".into(), token: 0 };
+        self.node.metadata_store.submit(Command::Coordinate(noop)).await.map(drop)
+    }
+
+    fn local_reconciliation_report(&self) -> ReconciliationReport {
+        self.node.reconciler.report()
+    }
+
+    async fn reconciliation_reports(&self) -> Vec<ReconciliationReport> {
+        reconciliation::reports(&self.node).await
+    }
+
+    async fn reconcile_now(&self) -> Vec<(String, AdminResult)> {
+        reconciliation::trigger_all(&self.node).await
+    }
+
+    async fn reconciliation_plan(&self, queue: QueueId) -> Result<PlanReport, Refusal> {
+        reconciliation::plan(&self.node, queue).await.map_err(Refusal::unavailable)
+    }
+
+    async fn close_connection(&self, name: &str, reason: &str) -> bool {
+        self.node.connections.close(reason, |record| record.name == name) > 0
+            || self.rpc.close_connection(&self.node, name, reason).await
+    }
+
+    fn counters(&self) -> GlobalCounters {
+        views::counters(&self.node)
+    }
+
+    fn stats(&self) -> NodeStats {
+        views::node_stats(&self.node)
+    }
+
+    fn certificates(&self) -> Vec<ListenerCertificates> {
+        views::certificates(&self.node)
+    }
+
+    fn metadata_quorum(&self) -> MetadataQuorum {
+        self.node.cluster.metadata_votes()
+    }
+
+    fn other_nodes(&self) -> Vec<RemoteNodeStatus> {
+        views::other_nodes(&self.node)
+    }
+}
+
+/// Settles the messages of an HTTP get on drop, so that they are also settled if the request is
+/// cancelled.
+struct SettleGuard {
+    gateway: Gateway,
+    unsettled: Vec<Unsettled>,
+    outcome: Outcome,
+}
+
+impl Drop for SettleGuard {
+    fn drop(&mut self) {
+        if !self.unsettled.is_empty() {
+            let unsettled = std::mem::take(&mut self.unsettled);
+            self.gateway.cast(Request::Settle { channel: 0, unsettled, outcome: self.outcome });
+            self.gateway.end_of_batch();
+        }
+    }
+}
+
+fn to_binding(request: BindingRequest) -> Binding {
+    Binding {
+        channel: 0,
+        source: request.source,
+        destination: request.destination,
+        to_queue: request.to_queue,
+        routing_key: request.routing_key,
+        arguments: request.arguments,
+    }
+}

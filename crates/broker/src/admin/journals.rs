@@ -1,0 +1,75 @@
+//! Admin operations on the local and remote copies of named journals.
+
+use management::admin_request::{self, AdminRequest};
+use management::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+
+use crate::admin::{report, rpc};
+use crate::node::Node;
+use crate::pair::driver::AmendResult;
+use crate::pair::{abandoned, clock, registry};
+
+/// Returns the status of this node's journal copies.
+pub(super) fn copies(node: &Node) -> Vec<JournalCopy> {
+    let now = clock::now();
+    let reports = node.cluster.pairs.reports().into_iter();
+    reports.map(|(uid, report)| report.to_view(uid, now)).collect()
+}
+
+/// Returns [`copies`] labelled with this node's name.
+pub(super) fn local_copies(node: &Node) -> NodeCopies {
+    let names = report::node_names(node);
+    NodeCopies { node: names.name_of(node.cluster.local.node).to_owned(), copies: copies(node) }
+}
+
+/// Returns the copies on all nodes that respond.
+pub(super) async fn all_copies(node: &Node) -> Vec<NodeCopies> {
+    let mut all = vec![local_copies(node)];
+    for (_, response) in rpc::broadcast(node, &AdminRequest::JournalCopies).await {
+        all.extend(response.and_then(|bytes| admin_request::decode::<NodeCopies>(&bytes).ok()));
+    }
+    all
+}
+
+/// Applies an operator's amendment to a local copy.
+pub(super) async fn amend(node: &Node, uid: &str, amendment: CopyAmendment) -> AmendResult {
+    let uid = registry::parse_uid(uid).ok_or("invalid journal uid")?;
+    node.cluster.pairs.amend(uid, amendment).await
+}
+
+/// Lists the journals in the data directory that are unknown to the metadata.
+pub(super) async fn local_abandoned(node: &Node) -> NodeAbandonedJournals {
+    let (data_dir, state) = (node.config.data_dir.clone(), node.router.state());
+    let result = tokio::task::spawn_blocking(move || abandoned::list(&data_dir, &state)).await;
+    let journals = match result {
+        Ok(Ok(journals)) => journals,
+        Ok(Err(error)) => {
+            tracing::error!(%error, "failed to list the journals in the data directory");
+            Vec::new()
+        }
+        Err(error) => {
+            tracing::error!(%error, "journal listing task panicked or was cancelled");
+            Vec::new()
+        }
+    };
+    let names = report::node_names(node);
+    NodeAbandonedJournals { node: names.name_of(node.cluster.local.node).to_owned(), journals }
+}
+
+/// Lists the abandoned journals on all nodes that respond.
+pub(super) async fn all_abandoned(node: &Node) -> Vec<NodeAbandonedJournals> {
+    let mut all = vec![local_abandoned(node).await];
+    for (_, response) in rpc::broadcast(node, &AdminRequest::AbandonedJournals).await {
+        all.extend(
+            response.and_then(|bytes| admin_request::decode::<NodeAbandonedJournals>(&bytes).ok()),
+        );
+    }
+    all
+}
+
+/// Reads the declarations stored with a local abandoned journal.
+pub(super) async fn abandoned_declarations(node: &Node, uid: String) -> Result<String, String> {
+    let data_dir = node.config.data_dir.clone();
+    let result =
+        tokio::task::spawn_blocking(move || abandoned::read_declarations(&data_dir, &uid)).await;
+    result.unwrap_or_else(|error| Err(error.to_string()))
+}

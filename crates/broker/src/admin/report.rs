@@ -1,0 +1,237 @@
+//! Builds this node's report on its queues, replicas and clients.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use management::admin_request::StatsQuery;
+use management::cluster_stats::NodeNames;
+use management::view::raft::{RaftMember, RaftRole};
+use management::view::report::{
+    ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport,
+};
+use metadata::objects::queue::QueueKind;
+use model::id::{NodeId, QueueId};
+use quorum::api::Role;
+use quorum::group::GroupId;
+use quorum::status::{GroupStatus, LeaderInfo};
+use tokio::sync::oneshot;
+
+use crate::admin::views;
+use crate::node::{Node, qualified_node_name};
+use crate::shard::command::{Batch, Command};
+use crate::shard::view::{ConsumerView, QueueView};
+
+/// How long one request waits for optional details: head timestamps on disk and machine versions.
+const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Collects the local statistics selected by `query`.
+pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
+    let queues = async {
+        match query.only_queue.map(QueueId) {
+            _ if !query.queues => Vec::new(),
+            Some(queue) => local_queue_view(node, queue).await.into_iter().collect(),
+            None => node.local_queue_views().await,
+        }
+    };
+    let clients =
+        async { if query.clients { views::clients(node).await } else { (Vec::new(), Vec::new()) } };
+    let (mut queues, (connections, channels)) = tokio::join!(queues, clients);
+    if query.head_timestamps {
+        let load = async {
+            for view in &mut queues {
+                view.head_timestamp.load(view.id).await;
+            }
+        };
+        // Results are cached, so the next request continues where this one stops.
+        drop(tokio::time::timeout(DETAILS_TIMEOUT, load).await);
+    }
+    let leaderless = queues.extract_if(.., |view| view.is_leaderless && view.term.is_none());
+    let leaderless = leaderless.map(queue_report).collect();
+    let totals = views::counters(node);
+    NodeReport {
+        id: node.cluster.local.node,
+        queues: queues.into_iter().map(queue_report).collect(),
+        leaderless,
+        members: member_reports(node, query),
+        connections,
+        channels,
+        clients: if query.queues && !query.clients { client_summaries(node) } else { Vec::new() },
+        exchanges: if query.exchanges { views::exchanges(node) } else { Vec::new() },
+        messages: totals.messages(),
+        vhosts: if query.clients { node.totals.traffic.by_vhost() } else { BTreeMap::new() },
+        churn: totals.churn,
+        node: query.nodes.then(|| views::node_stats(node)),
+    }
+}
+
+/// Returns the entry of [`Node::local_queue_views`] for one queue.
+async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
+    let state = node.router.state();
+    let record = state.queue_by_id(queue)?;
+    if record.journal.is_some() {
+        // The queue lives on its journal's shard; the regular shard only has an RPC client for it.
+        for inbox in node.cluster.pairs.inboxes() {
+            let (reply, reply_rx) = oneshot::channel();
+            inbox.post(Batch::single(Command::View { queue, reply_tx: reply }));
+            if let Ok(Some(view)) = reply_rx.await {
+                return Some(view);
+            }
+        }
+        return None;
+    }
+    let view = node.call_shard(queue, |reply| Command::View { queue, reply_tx: reply }).await??;
+    let is_local = match record.kind {
+        QueueKind::Quorum => view.term.is_some() || view.is_leaderless,
+        QueueKind::Classic => record.home == NodeId(0) || record.home == node.cluster.local.node,
+    };
+    is_local.then_some(view)
+}
+
+fn queue_report(view: QueueView) -> QueueReport {
+    QueueReport {
+        id: view.id,
+        term: view.term.unwrap_or(0),
+        stats: views::queue_stats(&view),
+        consumers: view
+            .consumers
+            .iter()
+            .map(|consumer_view| consumer(&view, consumer_view))
+            .collect(),
+        voters: view.voters,
+        learners: view.learners,
+    }
+}
+
+fn consumer(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport {
+    ConsumerReport {
+        connection: consumer.connection,
+        channel: consumer.channel,
+        tag: consumer.tag.clone(),
+        ack_required: !consumer.no_ack,
+        exclusive: consumer.exclusive,
+        prefetch_count: u32::from(consumer.prefetch),
+        arguments: consumer.arguments.clone(),
+        user: consumer.user.to_string(),
+        timeout_ms: consumer.timeout,
+        is_active: queue.active_consumer == Some(consumer.id),
+        timed_out: queue.timed_out.contains(&consumer.id),
+    }
+}
+
+/// Returns the name and peer address of each local connection.
+fn client_summaries(node: &Node) -> Vec<ClientReport> {
+    let records = node.connections.all();
+    let summarize = |record: &std::sync::Arc<crate::connections::ConnectionRecord>| ClientReport {
+        id: record.id,
+        name: record.name.clone(),
+        peer_host: record.peer.remote.ip().to_string(),
+        peer_port: record.peer.remote.port(),
+    };
+    records.iter().map(summarize).collect()
+}
+
+/// Returns the Raft status of the local quorum queue members, ordered by queue ID.
+fn raft_statuses(node: &Node) -> impl Iterator<Item = (QueueId, GroupStatus)> {
+    let statuses = node.cluster.host.statuses();
+    let queues = statuses.filter(|(group, _)| *group != crate::cluster::METADATA_GROUP);
+    queues.map(|(group, status)| (QueueId(group.0), status))
+}
+
+fn member_reports(node: &Node, query: StatsQuery) -> Vec<ReplicaReport> {
+    let member = |(queue, status): (QueueId, GroupStatus)| ReplicaReport {
+        queue,
+        term: status.term,
+        leader: status.leader.unwrap_or(NodeId(0)),
+    };
+    match query.only_queue.map(QueueId) {
+        _ if !query.queues || !query.members => Vec::new(),
+        None => {
+            let briefs = node.cluster.host.leaders();
+            let queues =
+                briefs.iter().filter(|brief| brief.group != crate::cluster::METADATA_GROUP);
+            let member = |brief: &LeaderInfo| ReplicaReport {
+                queue: QueueId(brief.group.0),
+                term: brief.term,
+                leader: brief.leader.unwrap_or(NodeId(0)),
+            };
+            queues.map(member).collect()
+        }
+        Some(queue) => {
+            let status = node.cluster.host.status(GroupId::from(queue));
+            let healthy = status.filter(|status| !status.has_failed);
+            healthy.map(|status| member((queue, status))).into_iter().collect()
+        }
+    }
+}
+
+/// Describes all local quorum queue members.
+pub(super) fn raft_members(node: &Node) -> Vec<RaftMember> {
+    let local_id = node.cluster.local.node;
+    raft_statuses(node).map(|(queue, status)| raft_member(local_id, queue, &status)).collect()
+}
+
+/// Describes the local member of `queue`, even if its data is lost.
+pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMember> {
+    if let Some(status) = node.cluster.host.status(GroupId::from(queue)) {
+        return Some(raft_member(node.cluster.local.node, queue, &status));
+    }
+    node.cluster.replicas.lost_reason(queue).map(|_| RaftMember {
+        queue,
+        role: RaftRole::Lost,
+        has_leader: false,
+        term: 0,
+        last_index: 0,
+        commit_index: 0,
+        applied_index: 0,
+        snapshot_index: 0,
+        log_bytes: 0,
+        hibernated: false,
+        machine_version: None,
+    })
+}
+
+/// [`local_raft_member`] with the machine version, which only the queue's shard knows.
+pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMember> {
+    let view = node.call_shard(queue, |reply| Command::View { queue, reply_tx: reply });
+    let view = tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().flatten().flatten();
+    let machine_version = view.and_then(|view| view.machine_version);
+    Some(RaftMember { machine_version, ..local_raft_member(node, queue)? })
+}
+
+fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMember {
+    let is_voter = status.members.iter().any(|member| member.node == local_id && member.is_voter);
+    RaftMember {
+        queue,
+        role: match status.role {
+            _ if status.has_failed => RaftRole::Failed,
+            Role::Leader { .. } => RaftRole::Leader,
+            Role::Follower { .. } if is_voter => RaftRole::Follower,
+            Role::Follower { .. } => RaftRole::Learner,
+        },
+        has_leader: status.leader.is_some(),
+        term: status.term,
+        last_index: status.last.unwrap_or(0),
+        commit_index: status.committed.unwrap_or(0),
+        applied_index: status.applied.unwrap_or(0),
+        snapshot_index: status.snapshot.unwrap_or(0),
+        log_bytes: status.log_bytes,
+        hibernated: status.is_hibernating,
+        machine_version: None,
+    }
+}
+
+/// Returns the display names of all nodes. A wiped node rejoins under the same name with a new ID,
+/// so its previous incarnation is marked "(lost)".
+pub(super) fn node_names(node: &Node) -> NodeNames {
+    let local_name = qualified_node_name(&node.config.node.name);
+    let state = node.router.state();
+    let mut all: BTreeMap<NodeId, String> = state
+        .nodes()
+        .map(|record| {
+            let name = qualified_node_name(&record.name);
+            (record.id, if record.lost { format!("{name} (lost)") } else { name })
+        })
+        .collect();
+    all.insert(node.cluster.local.node, local_name.clone());
+    NodeNames::new(local_name, all)
+}

@@ -1,0 +1,382 @@
+//! Converts node state to the types that the HTTP API and the metrics expose.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use amqp::server::ConnectionStatus;
+use management::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
+use management::view::counters::{
+    AuthCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters, MessageSizes,
+};
+use management::view::node::{
+    CertificateFile, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
+};
+use management::view::queue::{QueueState, QueueStats};
+use management::view::report::ExchangeReport;
+
+use crate::connections::ConnectionRecord;
+use crate::limits::usage;
+use crate::node::{BoundListener, Node, qualified_node_name};
+use crate::shard;
+use crate::shard::view::QueueView;
+use crate::totals::Counters;
+
+/// How long to wait for connections to report their status. A busy connection replies between
+/// reads.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A queue that has been unused for this long is reported as idle.
+const IDLE_THRESHOLD_MS: u64 = 10_000;
+
+pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
+    let now = shard::now();
+    let messages = view.ready + view.unsettled + view.delayed + view.dead_letters;
+    let bytes =
+        view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_letter_bytes;
+    let persistent = messages.saturating_sub(view.transient.messages);
+    let idle = now.0.saturating_sub(view.last_used_at) >= IDLE_THRESHOLD_MS;
+    QueueStats {
+        ready: view.ready,
+        unsettled: view.unsettled,
+        ready_bytes: view.ready_bytes,
+        unsettled_bytes: view.unsettled_bytes,
+        delayed: view.delayed,
+        delayed_bytes: view.delayed_bytes,
+        dead_letters: view.dead_letters,
+        dead_letter_bytes: view.dead_letter_bytes,
+        persistent,
+        persistent_bytes: if persistent > 0 {
+            bytes.saturating_sub(view.transient.bytes)
+        } else {
+            0
+        },
+        in_memory: view.in_memory,
+        in_memory_bytes: view.in_memory_bytes,
+        consumers: view.consumers.len() as u64,
+        consumer_capacity: (view.capacity.value_at(now) * 1000.0).round() / 1000.0,
+        memory: view.ready * 9 + (view.unsettled + view.delayed + view.dead_letters) * 40 + 1024,
+        idle_since_ms: idle.then_some(view.last_used_at),
+        state: QueueState::Running,
+        counters: queue_counters(&view.counters),
+        head_message_timestamp: view.head_timestamp.get(),
+        oldest_ready_ms: view.oldest_ready_at,
+        oldest_unsettled_ms: view.oldest_unsettled_at,
+        commit_latency: view.commit_latency.map(|latency| latency.as_secs_f64()),
+    }
+}
+
+fn queue_counters(counters: &Counters) -> MessageCounters {
+    MessageCounters {
+        publish: counters.enqueued,
+        deliver: counters.delivered,
+        deliver_no_ack: counters.delivered_no_ack,
+        get: counters.gets,
+        get_no_ack: counters.gets_no_ack,
+        get_empty: counters.gets_empty,
+        redeliver: counters.redelivered,
+        ack: counters.acknowledged,
+        disk_reads: counters.disk_reads,
+        disk_writes: counters.disk_writes,
+        ..MessageCounters::default()
+    }
+}
+
+/// Exchanges that had traffic through this node.
+pub(super) fn exchanges(node: &Node) -> Vec<ExchangeReport> {
+    node.exchange_counts
+        .all()
+        .into_iter()
+        .map(|((vhost, name), counts)| {
+            let counters = ExchangeCounters {
+                publish_in: counts.published_in.load(Ordering::Relaxed),
+                publish_out: counts.published_out.load(Ordering::Relaxed),
+                confirm: counts.confirm_requested.load(Ordering::Relaxed),
+                return_unroutable: counts.returned.load(Ordering::Relaxed),
+                drop_unroutable: counts.dropped.load(Ordering::Relaxed),
+            };
+            ExchangeReport { vhost: vhost.to_string(), name: name.to_string(), counters }
+        })
+        .collect()
+}
+
+/// Collects the status of all open connections, omitting those that close or time out.
+async fn connection_statuses(node: &Node) -> Vec<(Arc<ConnectionRecord>, ConnectionStatus)> {
+    let pending: Vec<_> = node
+        .connections
+        .all()
+        .into_iter()
+        .filter(|record| record.login().access.is_some())
+        .filter_map(|record| {
+            let reply_rx = record.handle.sink.mailbox()?.request_status();
+            Some((record, reply_rx))
+        })
+        .collect();
+    let deadline = tokio::time::Instant::now() + STATUS_TIMEOUT;
+    let mut statuses = Vec::with_capacity(pending.len());
+    for (record, reply_rx) in pending {
+        if let Ok(Ok(status)) = tokio::time::timeout_at(deadline, reply_rx).await {
+            statuses.push((record, status));
+        }
+    }
+    statuses
+}
+
+/// Describes this node's connections and their channels.
+pub(super) async fn clients(node: &Node) -> (Vec<ConnectionInfo>, Vec<ChannelInfo>) {
+    let local_name = qualified_node_name(&node.config.node.name);
+    let mut connections = Vec::new();
+    let mut channels = Vec::new();
+    for (record, status) in connection_statuses(node).await {
+        channels.extend(channel_infos(&local_name, &record, &status));
+        connections.push(connection_info(&local_name, &record, status));
+    }
+    (connections, channels)
+}
+
+fn connection_info(
+    local_name: &str,
+    record: &ConnectionRecord,
+    status: ConnectionStatus,
+) -> ConnectionInfo {
+    let session = status.session;
+    let state = match session.state {
+        "blocked" => ConnectionState::Blocked,
+        "blocking" => ConnectionState::Blocking,
+        "closing" | "closed" => ConnectionState::Closing,
+        _ if status.is_throttled => ConnectionState::Flow,
+        _ => ConnectionState::Running,
+    };
+    ConnectionInfo {
+        id: record.id,
+        node: local_name.to_owned(),
+        name: record.name.clone(),
+        vhost: session.vhost,
+        user: session.user,
+        host: record.peer.local.ip().to_string(),
+        port: record.peer.local.port(),
+        peer_host: record.peer.remote.ip().to_string(),
+        peer_port: record.peer.remote.port(),
+        tls: record.peer.tls.as_ref().map(|tls| TlsInfo {
+            protocol: tls.protocol.clone(),
+            cipher: tls.cipher.clone(),
+            peer_subject: tls.distinguished_name.clone(),
+            peer_issuer: tls.issuer.clone(),
+            peer_validity: tls.validity.clone(),
+            key_exchange: tls.key_exchange.clone(),
+        }),
+        auth_mechanism: session.mechanism.to_owned(),
+        state,
+        channels: u32::try_from(session.channels.len()).unwrap_or(u32::MAX),
+        channel_max: session.channel_max,
+        frame_max: session.frame_max,
+        heartbeat_s: u16::try_from(session.heartbeat).unwrap_or(u16::MAX),
+        connected_at_ms: record.connected_at_ms,
+        client_properties: session.client_properties,
+        received_bytes: status.bytes_in,
+        received_count: session.frames_in,
+        sent_bytes: status.bytes_out,
+        sent_count: session.frames_out,
+        send_pending: status.bytes_pending,
+    }
+}
+
+fn channel_infos(
+    local_name: &str,
+    record: &ConnectionRecord,
+    status: &ConnectionStatus,
+) -> impl Iterator<Item = ChannelInfo> {
+    status.session.channels.iter().map(|channel| ChannelInfo {
+        node: local_name.to_owned(),
+        connection: record.id,
+        connection_name: record.name.clone(),
+        peer_host: record.peer.remote.ip().to_string(),
+        peer_port: record.peer.remote.port(),
+        number: channel.number,
+        user: status.session.user.clone(),
+        vhost: status.session.vhost.clone(),
+        confirm: channel.confirm,
+        transactional: channel.transactional,
+        in_flow: status.is_throttled,
+        consumers: u32::try_from(channel.consumers.len()).unwrap_or(u32::MAX),
+        prefetch_count: u32::from(channel.prefetch),
+        global_prefetch_count: channel.global_prefetch,
+        unacknowledged: channel.unsettled as u64,
+        unconfirmed: channel.unconfirmed,
+        uncommitted: channel.uncommitted as u64,
+        acks_uncommitted: channel.uncommitted_settlements as u64,
+        counters: MessageCounters {
+            publish: channel.counts.published,
+            confirm: channel.counts.confirmed,
+            return_unroutable: channel.counts.returned,
+            drop_unroutable: channel.counts.dropped,
+            deliver: channel.counts.delivered,
+            deliver_no_ack: channel.counts.delivered_no_ack,
+            get: channel.counts.get,
+            get_no_ack: channel.counts.get_no_ack,
+            get_empty: channel.counts.get_empty,
+            redeliver: channel.counts.redelivered,
+            ack: channel.counts.acked,
+            ..MessageCounters::default()
+        },
+    })
+}
+
+pub(super) fn counters(node: &Node) -> GlobalCounters {
+    let counters = node.totals.get();
+    GlobalCounters {
+        clients: node.totals.traffic.node_totals(),
+        queues: queue_counters(&counters),
+        received_confirm: counters.published_confirm,
+        routed: counters.routed,
+        discards: node.totals.discards.get(),
+        churn: ChurnCounters {
+            connection_created: counters.connections_opened,
+            connection_closed: counters.connections_closed,
+            channel_created: counters.channels_opened,
+            channel_closed: counters.channels_closed,
+            queue_declared: counters.queues_declared,
+            queue_created: counters.queues_created,
+            queue_deleted: counters.queues_deleted,
+        },
+        auth: AuthCounters {
+            // The two counters are not read atomically.
+            succeeded: counters.auth_attempts.saturating_sub(counters.auth_failures),
+            failed: counters.auth_failures,
+        },
+        http_auth: AuthCounters {
+            succeeded: counters.http_auth_attempts.saturating_sub(counters.http_auth_failures),
+            failed: counters.http_auth_failures,
+        },
+        sizes: MessageSizes { buckets: node.sizes.get(), sum: counters.published_bytes },
+        publishers: node.publishers.load(Ordering::Relaxed),
+    }
+}
+
+pub(super) fn node_stats(node: &Node) -> NodeStats {
+    let config = &node.config;
+    let usage = *node.usage.borrow();
+    let alarms = node.resource_alarms.local_alarms();
+    let stopping = node.stopping.load(Ordering::Acquire);
+    let connections = node.connections.count() as u64;
+    let GlobalCounters { auth, http_auth, .. } = counters(node);
+    NodeStats {
+        name: qualified_node_name(&config.node.name),
+        cluster_name: node.cluster_name(),
+        pid: std::process::id(),
+        processors: node.resource_limits.processors,
+        started_at_ms: node.started_at_ms,
+        serving: !stopping && node.is_joined(),
+        draining: stopping || *node.maintenance.borrow(),
+        memory_used: usage.resident,
+        memory_limit: node.resource_limits.memory_limit,
+        memory_alarm: alarms.memory,
+        disk_free: usage.disk_free,
+        disk_free_limit: node.resource_limits.disk_free_limit,
+        disk_alarm: alarms.disk,
+        fd_used: usage::open_files(),
+        fd_total: node.resource_limits.open_files,
+        sockets_used: connections,
+        connection_limit: node.limits.connections,
+        data_dir: config.data_dir.clone(),
+        config_files: node.config_file.iter().cloned().collect(),
+        log_files: vec!["<stderr>".to_owned()],
+        listeners: node.listeners.lock().iter().map(|bound| listener_info(node, bound)).collect(),
+        auth_mechanisms: config
+            .auth
+            .mechanisms
+            .iter()
+            .map(|mechanism| format!("{mechanism:?}").to_ascii_uppercase())
+            .collect(),
+        exchange_types: [
+            "direct",
+            "fanout",
+            "topic",
+            "headers",
+            "x-consistent-hash",
+            "x-modulus-hash",
+            "x-random",
+            "x-local-random",
+        ]
+        .map(str::to_owned)
+        .to_vec(),
+        default_queue_type: "classic".to_owned(),
+        journal_loss: crate::loss_log::unacknowledged(&config.data_dir),
+        cluster_mismatch: node.cluster.is_foreign(),
+        auth,
+        http_auth,
+        journal: node.cluster.pairs.journals.total_with(&node.journal),
+    }
+}
+
+fn listener_info(node: &Node, bound: &BoundListener) -> Listener {
+    Listener {
+        protocol: bound.protocol.to_owned(),
+        address: bound.address.ip().to_string(),
+        port: bound.address.port(),
+        tls: match bound.protocol {
+            "clustering" => node.config.cluster.tls.is_some(),
+            protocol => protocol == "amqp/ssl",
+        },
+    }
+}
+
+/// The certificates that the open TLS listeners use. These differ from the files after a failed
+/// reload.
+pub(super) fn certificates(node: &Node) -> Vec<ListenerCertificates> {
+    let config = &node.config;
+    let describe = |bound: &BoundListener| {
+        let ([chain, authorities], chain_path, authorities_path) = match bound.protocol {
+            "amqp/ssl" => {
+                let tls = node.amqps.lock().clone()?;
+                (tls.certificates(), config.tls.certificate.as_ref(), config.tls.ca.as_ref())
+            }
+            "clustering" => {
+                let (links, files) =
+                    (node.cluster.transport.links()?, config.cluster.tls.as_ref()?);
+                (links.certificates()?, Some(&files.certificate), Some(&files.authorities))
+            }
+            _ => return None,
+        };
+        let [chain, authorities] =
+            [(chain, chain_path), (authorities, authorities_path)].map(|(all, path)| {
+                CertificateFile {
+                    path: path.cloned(),
+                    expires_at_ms: all.iter().map(|der| expires_at_ms(der)).collect(),
+                }
+            });
+        Some(ListenerCertificates { listener: listener_info(node, bound), chain, authorities })
+    };
+    let bound = node.listeners.lock().clone();
+    bound.iter().filter_map(describe).collect()
+}
+
+/// A certificate without a readable date counts as expired.
+fn expires_at_ms(der: &[u8]) -> u64 {
+    let validity = amqp::certificate::validity(der);
+    validity.and_then(|(_, end)| end.timestamp_millis().try_into().ok()).unwrap_or(0)
+}
+
+/// Describes the other nodes, including configured peers that have not joined yet.
+pub(super) fn other_nodes(node: &Node) -> Vec<RemoteNodeStatus> {
+    let links = node.cluster.transport.links().map(|links| links.peers()).unwrap_or_default();
+    let state = node.router.state();
+    let local_name = node.config.node.name.as_str();
+    let known = state.nodes().filter(|known| !known.lost).map(|known| known.name.to_string());
+    let mut names: BTreeSet<String> = known.collect();
+    names.extend(links.iter().map(|peer| peer.name.to_string()));
+    names.remove(local_name);
+    let describe = |name: String| {
+        let link = links.iter().find(|peer| *peer.name == *name);
+        let up = link.and_then(|link| link.up.as_ref());
+        let alarms = up.map(|up| node.resource_alarms.remote_alarms(up.id)).unwrap_or_default();
+        RemoteNodeStatus {
+            memory_alarm: alarms.memory,
+            disk_alarm: alarms.disk,
+            running: link.is_some_and(|link| link.up.is_some()),
+            error: link.and_then(|link| link.error.clone()),
+            name: qualified_node_name(&name),
+        }
+    };
+    names.into_iter().map(describe).collect()
+}

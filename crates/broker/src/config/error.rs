@@ -1,0 +1,83 @@
+//! Configuration errors and the origin of configuration values.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::keys::{self, Key};
+use super::value::RawValue;
+
+/// The source of a value. Variants are in increasing order of precedence.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Origin {
+    Default,
+    File {
+        /// The path as given by the user.
+        path: Arc<PathBuf>,
+        /// 1-based line number.
+        line: usize,
+    },
+    /// The named environment variable.
+    Environment(String),
+    /// A command-line option, usually `--set`.
+    CommandLine,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::File { path, line } => write!(f, "{}:{line}", path.display()),
+            Self::Environment(variable) => write!(f, "environment {variable}"),
+            Self::CommandLine => f.write_str("command line"),
+        }
+    }
+}
+
+/// A configuration error. Displays the origin, the key, the problem and the allowed values.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigError {
+    pub origin: Origin,
+    /// One sentence without a final full stop.
+    pub message: String,
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.origin, self.message)
+    }
+}
+
+impl ConfigError {
+    pub(crate) fn new(origin: Origin, message: impl Into<String>) -> Self {
+        Self { origin, message: message.into() }
+    }
+
+    /// Reports an unknown key and suggests a similar key if there is one.
+    pub(crate) fn unknown_key(origin: Origin, name: &str) -> Self {
+        let hint = match keys::suggest(name) {
+            Some(suggestion) => format!("; did you mean {suggestion}?"),
+            None => "; config/leveret.toml lists all keys".to_owned(),
+        };
+        Self::new(origin, format!("unknown key {name}{hint}"))
+    }
+
+    /// Reports a value that `key` does not accept, without revealing secrets.
+    pub(crate) fn invalid_value(origin: Origin, key: &Key, raw: &RawValue) -> Self {
+        let value = if key.secret { "the value".to_owned() } else { format_raw(raw) };
+        Self::new(origin, format!("{}: {value} is not {}", key.name, key.kind.describe_allowed()))
+    }
+}
+
+fn format_raw(raw: &RawValue) -> String {
+    match raw {
+        RawValue::Text(text) => format!("{text:?}"),
+        RawValue::Integer(number) => number.to_string(),
+        RawValue::Float(number) => number.to_string(),
+        RawValue::Bool(flag) => flag.to_string(),
+        RawValue::List(items) => {
+            format!("[{}]", items.iter().map(format_raw).collect::<Vec<_>>().join(", "))
+        }
+        RawValue::Other(kind) => format!("a {kind}"),
+    }
+}

@@ -1,0 +1,244 @@
+//! Startup of a clustered node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use metadata::command::{Command, PutNode};
+use metadata::objects::Name;
+use metadata::objects::node::NodeRole;
+use metadata::state::State;
+use metadata::store;
+use model::address::Address;
+use model::id::Seq;
+use peer::identity::Identity;
+use peer::links::Links;
+use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
+use peer::secret::Secret;
+use quorum::recovered::RecoveredLog;
+use tokio::sync::{Notify, watch};
+
+use crate::cluster::admission::HandshakeInfo;
+use crate::cluster::controller::ClusterController;
+use crate::cluster::discovered_peers::is_dialable;
+use crate::cluster::metadata_replica::MetadataReplica;
+use crate::cluster::proposer::Proposer;
+use crate::cluster::transport::PeerTransport;
+use crate::cluster::{Cluster, METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
+use crate::config::Role;
+use crate::critical_task;
+use crate::metadata_store::MetadataStore;
+use crate::replicated::version;
+use crate::router::Router;
+use crate::start::{ClusterComponents, OpenedStorage, StartError, standalone};
+
+/// Replays the metadata that this node knows to be committed and starts connecting to its peers.
+///
+/// # Errors
+/// Fails if the data directory belongs to a standalone node, the local metadata replica is corrupt,
+/// or the peer listener cannot be bound.
+pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, StartError> {
+    let config = &opened.config;
+    let formed = opened.cluster_id.is_some();
+    let standalone_applied =
+        store::last_applied(&*opened.kv).map_err(|error| StartError(error.to_string()))?;
+    if standalone_applied.is_some() && !formed {
+        return Err(StartError(format!(
+            "data_dir {} belongs to a standalone node; to migrate to a cluster, export its \
+             definitions and move its messages to a new node",
+            config.data_dir.display()
+        )));
+    }
+    let router = Arc::new(Router::new(State::new()));
+    let proposer = Arc::new(Proposer::new(opened.local));
+    let local_node = opened.local_node(Some(Arc::clone(&proposer)));
+    let metadata_store = Arc::new(MetadataStore::new(
+        opened.metadata_store_parts(&router, local_node),
+        State::new(),
+        0,
+        0,
+    ));
+    let transport = PeerTransport::default();
+    let changed = Arc::new(Notify::new());
+    let replica = Arc::new(MetadataReplica {
+        local_id: opened.local.node,
+        metadata: Arc::clone(&metadata_store),
+        proposer: Arc::clone(&proposer),
+        transport: transport.clone(),
+        changed: Arc::clone(&changed),
+        failed: opened.failed_sender.clone(),
+        retained: parking_lot::Mutex::default(),
+    });
+    let group = MetadataGroup {
+        data_dir: config.data_dir.clone(),
+        configured_peers: config.cluster.peers.iter().map(|peer| peer.name.clone()).collect(),
+        proposer: Arc::clone(&proposer),
+        replica,
+        changed,
+        started: tokio::sync::Mutex::new(false),
+        formed: AtomicBool::new(formed),
+        membership_change: tokio::sync::Mutex::default(),
+    };
+    let parts = opened.host_parts();
+    let cluster = Arc::new(Cluster::clustered(
+        opened.local,
+        &config.node.name,
+        parts,
+        transport.clone(),
+        group,
+    ));
+    if formed && !opened.resync {
+        cluster.replicas.add_recovered([(METADATA_GROUP.stream(), recover_metadata_log(opened)?)]);
+        cluster.start_metadata_group().await.map_err(StartError)?;
+    }
+    let state = router.state();
+    let local_record = state.node(opened.local.node).filter(|_| state.is_bootstrapped());
+    let initial_number = local_record.map(|node| node.number);
+    let (number_sender, number) = watch::channel(initial_number);
+
+    let links = bind_peer_listener(opened).await?;
+    let address = links.local_identity().address.clone();
+    transport.set_links(Arc::clone(&links));
+    let role = match config.node.role {
+        Role::Full => NodeRole::Full,
+        Role::Witness => NodeRole::Witness,
+    };
+    let zone: Option<Name> = config.node.zone.as_deref().map(Into::into);
+    if formed {
+        // This must be the first command of this boot, because it cleans up after the previous
+        // boot.
+        metadata_store.submit_detached(Command::PutNode(PutNode {
+            id: opened.local.node.0,
+            name: config.node.name.as_str().into(),
+            address: address.clone(),
+            role,
+            boot: opened.local.boot,
+            boot_nonces: opened.boot_nonces.clone(),
+            zone: zone.clone(),
+        }));
+    }
+    let dispatcher = Arc::new(PeerDispatcher(Arc::downgrade(&cluster)));
+    let proposer_loop = Arc::clone(&proposer).run(Arc::clone(&dispatcher));
+    let controller = ClusterController {
+        cluster: Arc::clone(&cluster),
+        metadata: Arc::clone(&metadata_store),
+        router: Arc::clone(&router),
+        address,
+        role,
+        zone,
+        bootstrap: standalone::bootstrap_command(config),
+        node_number: number_sender,
+        data_dir: config.data_dir.clone(),
+        registration_persisted: parking_lot::Mutex::new(false),
+        last_logged_reason: parking_lot::Mutex::default(),
+    };
+    let mut tasks = vec![critical_task::spawn_critical(
+        "metadata proposer",
+        &opened.failed_sender,
+        proposer_loop,
+    )];
+    links.serve(dispatcher);
+    if opened.resync {
+        let limits = &opened.resource_limits;
+        let memory = budget::MemoryBudget::new(limits.memory_limit);
+        let sockets = sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
+        let mut failed = opened.failed.clone();
+        tokio::select! {
+            result = cluster.resync(highest_metadata_seq(opened)) => result.map_err(StartError)?,
+            error = crate::run::serve_unavailable(config, sockets, resync::STATUS_MESSAGE) => {
+                return Err(StartError(error));
+            }
+            Ok(reason) = failed.wait_for(Option::is_some) => {
+                return Err(StartError(reason.clone().unwrap_or_default()));
+            }
+        }
+    }
+    tasks.push(critical_task::spawn_critical(
+        "cluster controller",
+        &opened.failed_sender,
+        controller.run(),
+    ));
+    Ok(ClusterComponents { router, metadata_store, cluster, number, tasks })
+}
+
+/// Collects the records of the metadata Raft group from the journal.
+pub(super) fn recover_metadata_log(opened: &OpenedStorage) -> Result<RecoveredLog, StartError> {
+    let mut recovered = RecoveredLog::new(highest_metadata_seq(opened));
+    opened
+        .recovery
+        .for_each_in_stream(METADATA_GROUP.stream(), |seq, meta, bytes| {
+            recovered.add_record(seq, meta, bytes)
+        })
+        .map_err(|error| StartError(format!("journal: {error}")))?;
+    Ok(recovered)
+}
+
+/// The highest sequence number in the metadata group's stream.
+fn highest_metadata_seq(opened: &OpenedStorage) -> Seq {
+    let stream =
+        opened.recovery.streams().iter().find(|info| info.stream == METADATA_GROUP.stream());
+    stream.map_or(Seq(0), |known| known.highest_seq)
+}
+
+async fn bind_peer_listener(opened: &OpenedStorage) -> Result<Arc<Links>, StartError> {
+    let config = &opened.config;
+    let Some(listener) = &config.listeners.peer else {
+        return Err(StartError("listeners.peer: required when cluster.peers is set".into()));
+    };
+    let advertised = &config.cluster.advertised;
+    let options = Options {
+        identity: Identity {
+            name: config.node.name.as_str().into(),
+            id: opened.local.node,
+            boot: opened.local.boot,
+            address: advertised.as_ref().map(Address::to_string).unwrap_or_default(),
+            handshake_info: HandshakeInfo {
+                boot_nonces: opened.boot_nonces.clone(),
+                cluster_id: opened.cluster_id,
+                machine_version: version::LATEST,
+            }
+            .encode(),
+        },
+        cluster: config.cluster.configured_name.as_str().into(),
+        secret: Secret::new(config.cluster.secret.as_bytes()),
+        listen: resolve(listener).await?,
+        peers: config
+            .cluster
+            .peers
+            .iter()
+            .map(|peer| (peer.name.as_str().into(), peer.address.to_string()))
+            .collect(),
+        silence_timeout: config.cluster.silence_timeout,
+        max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
+        tls: config.cluster.tls.clone(),
+    };
+    let links = Links::bind(options)
+        .await
+        .map_err(|error| StartError(format!("listeners.peer: {error}")))?;
+    tracing::info!(address = %links.local_addr(), "clustering listener started");
+    let announced = advertised.as_ref().unwrap_or(listener);
+    if announced.is_loopback()
+        && config.cluster.peers.iter().any(|peer| !peer.address.is_loopback())
+    {
+        tracing::warn!(
+            address = %announced,
+            "this node advertises a loopback address but has remote peers; set listeners.peer or \
+             this node's entry in cluster.peers to an address that they can reach"
+        );
+    }
+    if !is_dialable(&links.local_identity().address) {
+        tracing::warn!(
+            "listeners.peer is a wildcard address, so nodes that do not list this node cannot \
+             connect to it; add this node's address to cluster.peers"
+        );
+    }
+    Ok(links)
+}
+
+async fn resolve(address: &Address) -> Result<SocketAddr, StartError> {
+    let resolve_error = |reason: String| StartError(format!("listeners.peer {address}: {reason}"));
+    let mut addresses = tokio::net::lookup_host(address.to_string())
+        .await
+        .map_err(|error| resolve_error(error.to_string()))?;
+    addresses.next().ok_or_else(|| resolve_error("the host name resolved to no address".into()))
+}

@@ -1,0 +1,99 @@
+//! The `join` file, in which `leveretctl join` stores the address of a seed node.
+//!
+//! The file holds one entry in the format of `cluster.peers` and is treated as part of that list,
+//! so the configuration need not name any peer. Resetting the node deletes the file, which makes
+//! the node standalone again.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use model::address::Peer;
+
+use crate::config::{Config, MIN_SECRET_LEN};
+use crate::start::StartError;
+
+const FILE_NAME: &str = "join";
+
+/// Adds the seed node from the `join` file, if present, to the configured peers.
+///
+/// # Errors
+/// Fails if the file is unreadable or invalid, or if `cluster.secret` or `listeners.peer` is
+/// missing.
+pub(crate) fn add_seed(config: &mut Config) -> Result<(), StartError> {
+    let path = config.data_dir.join(FILE_NAME);
+    let Some(peer) = read_seed(&path)? else { return Ok(()) };
+    if peer.name == config.node.name {
+        return Err(StartError(format!(
+            "{}: node {} cannot join itself",
+            path.display(),
+            peer.name
+        )));
+    }
+    if config.cluster.secret.len() < MIN_SECRET_LEN {
+        return Err(StartError(format!(
+            "cluster.secret: must have at least {MIN_SECRET_LEN} characters to join {}",
+            peer.name
+        )));
+    }
+    if config.listeners.peer.is_none() {
+        return Err(StartError(format!("listeners.peer: required to join {}", peer.name)));
+    }
+    if !config.cluster.peers.iter().any(|listed| listed.name == peer.name) {
+        config.cluster.peers.push(peer);
+    }
+    Ok(())
+}
+
+fn read_seed(path: &Path) -> Result<Option<Peer>, StartError> {
+    let text = match fs::read_to_string(path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(StartError(format!("{}: {error}", path.display()))),
+    };
+    let entry = text.trim();
+    let peer = Peer::parse(entry).ok_or_else(|| {
+        StartError(format!("{}: {entry:?} is not \"NAME@ADDRESS:PORT\"", path.display()))
+    })?;
+    Ok(Some(peer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_is_validated_and_added_to_peers() {
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = directory.path().to_owned();
+        let mut config = Config { data_dir, ..Config::default() };
+        add_seed(&mut config).unwrap();
+        assert_eq!(config.cluster.peers, []);
+        let write_file = |text: &str| fs::write(directory.path().join(FILE_NAME), text).unwrap();
+        write_file("a@10.0.0.1:25672\n");
+        let error_message = |config: &mut Config| add_seed(config).unwrap_err().0;
+        assert_eq!(
+            error_message(&mut config),
+            "cluster.secret: must have at least 16 characters to join a"
+        );
+        config.cluster.secret = "0123456789abcdef".into();
+        let listener = config.listeners.peer.take();
+        assert_eq!(error_message(&mut config), "listeners.peer: required to join a");
+        config.listeners.peer = listener;
+        for _ in 0..2 {
+            add_seed(&mut config).unwrap();
+            let peers: Vec<String> = config
+                .cluster
+                .peers
+                .iter()
+                .map(|peer| format!("{}@{}", peer.name, peer.address))
+                .collect();
+            assert_eq!(peers, ["a@10.0.0.1:25672"]);
+        }
+        write_file("a@10.0.0.1\n");
+        let reason = error_message(&mut config);
+        assert!(reason.ends_with("join: \"a@10.0.0.1\" is not \"NAME@ADDRESS:PORT\""), "{reason}");
+        write_file(&format!("{}@10.0.0.1:25672", config.node.name));
+        assert!(error_message(&mut config).contains("cannot join itself"));
+    }
+}

@@ -1,0 +1,224 @@
+//! Test fixture: a node without listeners, and clients that call gateways directly.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use amq_protocol_types::{AMQPValue, FieldTable};
+use amqp::client_session::ClientSession;
+use amqp::mailbox::Mailbox;
+use amqp::request::{
+    Consume, Delivery, Flow, Outcome, Publish, QueueDeclare, Reply, Request, SaslCredentials,
+    Unsettled,
+};
+use model::id::{ConsumerId, QueueId};
+use model::message::Message;
+use tempfile::TempDir;
+use tokio::sync::oneshot;
+
+use crate::config::{Config, MemoryLimit};
+use crate::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::event_sink::EventSink;
+use crate::gateway::{ClientEndpoint, Gateway};
+use crate::node::Node;
+use crate::shard::command::{Command, Consume as Subscribe, ConsumeResult};
+use crate::shard::view::QueueView;
+use crate::start::{self, RunningNode};
+
+/// A standalone node in a temporary directory.
+pub(super) struct Fixture {
+    pub(super) running: RunningNode,
+    pub(super) dir: TempDir,
+}
+
+fn config(dir: &Path) -> Config {
+    let mut config = Config { data_dir: dir.join("data"), ..Config::default() };
+    // With a single shard, commands run in the order in which the test posts them.
+    config.node.shards = 1;
+    config
+}
+
+impl Fixture {
+    pub(super) fn start() -> Self {
+        Self::start_with(|_| ())
+    }
+
+    pub(super) fn start_with(configure: impl FnOnce(&mut Config)) -> Self {
+        let dir = tempfile::tempdir().expect("create temporary directory");
+        let mut config = config(dir.path());
+        configure(&mut config);
+        let running = start::start_standalone(config, None).expect("the node starts");
+        Self { running, dir }
+    }
+
+    /// Starts a node with a memory limit of 0, which spills transient messages as soon as one is in
+    /// memory.
+    pub(super) fn start_without_memory() -> Self {
+        Self::start_with(|config| config.memory.limit = MemoryLimit::Bytes(0))
+    }
+
+    pub(super) async fn restart(self) -> Self {
+        let Self { running, dir } = self;
+        let config = running.node.config.clone();
+        running.stop(Duration::from_secs(10)).await;
+        let running = start::start_standalone(config, None).expect("the node starts again");
+        Self { running, dir }
+    }
+
+    pub(super) async fn client(&self) -> Client {
+        let node = &self.running.node;
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
+        let peer =
+            ClientEndpoint { local: address, remote: address, tls: None, certificate_user: None };
+        let record = node.connections.add(peer, |id| ConnectionHandle {
+            id,
+            sink: EventSink::new(Mailbox::new()),
+            totals: Arc::clone(&node.totals),
+            in_flight: InFlightBytes::default(),
+        });
+        let origin = Arc::clone(&record.handle);
+        let gateway = Gateway::new(Arc::clone(node), record);
+        let mut client = Client { gateway, origin, node: Arc::clone(node) };
+        let mechanism = SaslCredentials::Password {
+            name: "PLAIN",
+            user: "guest".into(),
+            password: b"guest".to_vec(),
+        };
+        let client_properties = FieldTable::default();
+        client.call(Request::Authenticate { mechanism, client_properties }).await;
+        client.call(Request::Open { vhost: "/".into() }).await;
+        client.call(Request::ChannelOpen { channel: 1 }).await;
+        client
+    }
+
+    pub(super) fn queue_id(&self, queue: &str) -> Option<QueueId> {
+        self.running.node.router.state().queue("/", queue).map(|queue| queue.id)
+    }
+
+    /// Returns the view of a queue. Panics if the queue does not exist.
+    pub(super) async fn view(&self, queue: &str) -> QueueView {
+        let id = self.queue_id(queue).expect("the queue is known");
+        let views = self.running.node.all_queue_views().await;
+        views.into_iter().find(|view| view.id == id).expect("the shard has the queue")
+    }
+}
+
+/// A connection without a socket.
+pub(super) struct Client {
+    pub(super) gateway: Gateway,
+    origin: Arc<ConnectionHandle>,
+    node: Arc<Node>,
+}
+
+impl Client {
+    pub(super) async fn call(&mut self, request: Request) -> Reply {
+        let reply = self.gateway.call(request).await;
+        self.gateway.wait_until_durable().await;
+        assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+        reply
+    }
+
+    pub(super) async fn declare(&mut self, queue: QueueDeclare) {
+        self.call(Request::QueueDeclare(queue)).await;
+    }
+
+    pub(super) fn publish(&mut self, queue: &str, persistent: bool, body: &[u8]) {
+        let properties = wire::properties::Properties {
+            delivery_mode: persistent.then_some(2),
+            ..wire::properties::Properties::default()
+        };
+        let message = Message::from_parts("", queue, &properties.encode(), body);
+        let publish = Publish { channel: 1, confirm: None, mandatory: false, message };
+        self.gateway.publish(publish).expect("the publish is accepted");
+        self.gateway.end_of_batch();
+    }
+
+    pub(super) async fn consume(&mut self, queue: &str, no_ack: bool, prefetch: u16) -> ConsumerId {
+        let consume = Consume {
+            channel: 1,
+            queue: queue.into(),
+            tag: "t".into(),
+            no_ack,
+            exclusive: false,
+            arguments: FieldTable::default(),
+            flow: Flow::Prefetch(prefetch),
+        };
+        match self.call(Request::Consume(consume)).await {
+            Reply::Consuming { consumer, .. } => consumer,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Builds a consume command to post to the shard, with its consumer ID and reply receiver.
+    pub(super) fn consume_command(
+        &self,
+        queue: QueueId,
+        no_ack: bool,
+    ) -> (ConsumerId, Command, oneshot::Receiver<ConsumeResult>) {
+        let consumer = self.node.next_consumer_id();
+        let (reply, reply_rx) = oneshot::channel();
+        let consume = Subscribe {
+            credit: crate::credit::StandingCredit::default(),
+            queue,
+            consumer,
+            connection: Arc::clone(&self.origin),
+            channel: 1,
+            tag: "t".into(),
+            no_ack,
+            exclusive: false,
+            priority: 0,
+            timeout: None,
+            flow: Flow::Prefetch(0),
+            arguments: FieldTable::default(),
+            user: "guest".into(),
+            reply_tx: reply,
+        };
+        (consumer, Command::Consume(Box::new(consume)), reply_rx)
+    }
+
+    pub(super) async fn get(&mut self, queue: &str) -> Option<Delivery> {
+        let get =
+            Request::Get { channel: 1, queue: queue.into(), no_ack: false, max_bytes: u64::MAX };
+        match self.call(get).await {
+            Reply::Get(result) => result.map(|fetched| fetched.delivery),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(super) fn settle(&mut self, delivery: &Delivery, outcome: Outcome) {
+        let unsettled = vec![Unsettled {
+            queue: delivery.queue,
+            seq: delivery.seq,
+            consumer: delivery.consumer,
+        }];
+        self.gateway.cast(Request::Settle { channel: 1, unsettled, outcome });
+        self.gateway.end_of_batch();
+    }
+
+    /// Simulates a panic in the connection's task.
+    pub(super) async fn panic(self) {
+        let task = tokio::spawn(async move {
+            let _client = self;
+            panic!("on purpose");
+        });
+        assert!(task.await.expect_err("the task panics").is_panic());
+    }
+}
+
+pub(super) fn queue(name: &str) -> QueueDeclare {
+    QueueDeclare {
+        channel: 1,
+        queue: name.into(),
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        arguments: FieldTable::default(),
+    }
+}
+
+pub(super) fn with_argument(mut queue: QueueDeclare, argument: &str, value: i64) -> QueueDeclare {
+    queue.arguments.insert(argument.into(), AMQPValue::LongLongInt(value));
+    queue
+}

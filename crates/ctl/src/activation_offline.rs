@@ -1,0 +1,315 @@
+//! `activation list` and `activation set` on a data directory.
+//!
+//! `list` writes nothing, not even a lock file, so it is safe while the node runs. `set` takes the
+//! directory locks and records each change in `activation.audit` next to the state file.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use ::activation::class::classify;
+use ::activation::copy_state::{CopyState, LocalState, StateRecord};
+use ::activation::file::{self, JournalUid};
+use ::activation::force;
+use ::activation::register::{Incarnation, Register, RegisterView};
+use ::activation::sequence::ActivationSequence;
+use journal::disk::real::RealDisk;
+use journal::disk::{Disk as _, LockResult};
+use journal::{atomic_file, audit};
+use serde_json::{Value, json};
+
+use crate::cli::{ActivationCommand, Arguments};
+use crate::exit::{CommandError, Exit};
+use crate::output::Table;
+
+/// Holds one `NAME-UID` directory per journal copy.
+const JOURNALS_DIR: &str = "journals";
+const STATE_FILE: &str = "activation";
+const DATA_DIR: &str = "data";
+const AUDIT_FILE: &str = "activation.audit";
+
+/// A copy of a named journal found in the data directory.
+struct JournalCopy {
+    name: String,
+    uid: JournalUid,
+    dir: PathBuf,
+    /// The decoded state file (`None` if missing), or the decoding error.
+    record: Result<Option<StateRecord>, String>,
+    /// The process that holds the directory lock.
+    lock_pid: Option<u32>,
+    is_empty: bool,
+}
+
+/// Executes the command. Returns `false` if no data directory was given.
+///
+/// # Errors
+/// Returns [`Exit::Unavailable`] if the directory to change is in use, and [`Exit::Data`] if the
+/// change was not confirmed or a file cannot be accessed.
+pub(crate) fn execute(
+    command: &ActivationCommand,
+    arguments: &Arguments,
+    out: &mut dyn Write,
+) -> Result<bool, CommandError> {
+    match command {
+        ActivationCommand::List { directory: None, .. }
+        | ActivationCommand::Set { directory: None, .. } => return Ok(false),
+        ActivationCommand::List { directory: Some(directory), journal, coordinated, founder } => {
+            let register = coordinated.map(parse_register).transpose()?;
+            let copies = find_copies(directory, journal.as_deref())?;
+            let rows = copies.iter().map(|copy| copy_row(copy, register, *founder)).collect();
+            let columns = COLUMNS.map(str::to_owned).to_vec();
+            let headers = !arguments.no_table_headers && !arguments.silent;
+            Table { columns, rows }.print(arguments.formatter, headers, out)?;
+        }
+        ActivationCommand::Set {
+            directory: Some(directory),
+            journal,
+            to,
+            force,
+            confirm,
+            dry_run,
+            ..
+        } => {
+            let to = validate_sequence(*to)?;
+            let _node_lock = lock_dir(&directory.join("journal"))?;
+            let copy = find_copies(directory, Some(journal))?.remove(0);
+            let _journal_lock = lock_dir(&copy.dir)?;
+            let change = SequenceChange { copy: &copy, to };
+            if *dry_run {
+                change.print(out)?;
+                return Ok(true);
+            }
+            if change.may_lose_data() && !(*force && confirm.as_deref() == Some(journal)) {
+                return Err(change.confirmation_error());
+            }
+            change.apply(*force)?;
+            change.print(out)?;
+        }
+    }
+    Ok(true)
+}
+
+/// Converts the `--to` argument to an activation sequence.
+///
+/// # Errors
+/// Returns [`Exit::Usage`] if the number is too large.
+pub(crate) fn validate_sequence(number: u64) -> Result<ActivationSequence, CommandError> {
+    ActivationSequence::new_forced(number).ok_or_else(|| {
+        let reason = format!(
+            "{number} exceeds the maximum activation sequence {}",
+            ActivationSequence::MAX_FORCED
+        );
+        CommandError::new(Exit::Usage, reason)
+    })
+}
+
+const COLUMNS: [&str; 7] =
+    ["journal", "uid", "local_sequence", "state", "incarnation", "in_use_by", "class"];
+
+fn copy_row(copy: &JournalCopy, register: Option<Register>, is_initial_member: bool) -> Vec<Value> {
+    let record = copy.record.as_ref().map(|record| record.unwrap_or(StateRecord::NONE));
+    let (sequence, state, incarnation) = match &record {
+        Ok(record) => (
+            record.state.sequence().map_or(Value::Null, |sequence| json!(sequence.get())),
+            state_cell(record.state),
+            record.incarnation.map_or(Value::Null, |id| json!(format!("{:016x}", id.0))),
+        ),
+        Err(reason) => (Value::Null, json!(format!("damaged: {reason}")), Value::Null),
+    };
+    let class = match (record, register) {
+        (Err(_), _) => json!("held: the state file is damaged"),
+        (Ok(_), None) => Value::Null,
+        (Ok(record), Some(register)) => {
+            // Assume that `--coordinated` refers to the register incarnation stored in the copy.
+            let incarnation = record.incarnation.unwrap_or(Incarnation(0));
+            let local = LocalState { record, is_empty: copy.is_empty, is_initial_member };
+            let view =
+                RegisterView { register: Some(register), incarnation, adopted: None, holder: None };
+            json!(classify(&local, &view).to_string())
+        }
+    };
+    vec![
+        json!(copy.name),
+        json!(copy.uid.to_string()),
+        sequence,
+        state,
+        incarnation,
+        copy.lock_pid.map_or(Value::Null, |pid| json!(pid)),
+        class,
+    ]
+}
+
+fn state_cell(state: CopyState) -> Value {
+    match state {
+        CopyState::Empty => json!("none"),
+        CopyState::Valid(_) => json!("valid"),
+        CopyState::Syncing | CopyState::Marked(..) => json!(state.to_string()),
+    }
+}
+
+/// Parses a coordinated sequence. A negative value is a claim.
+fn parse_register(number: i64) -> Result<Register, CommandError> {
+    Register::from_signed(number).ok_or_else(|| {
+        CommandError::new(Exit::Usage, format!("{number} is not a valid coordinated sequence"))
+    })
+}
+
+/// Lists the journal copies in a data directory. If `name` is given, exactly one copy must match.
+fn find_copies(directory: &Path, name: Option<&str>) -> Result<Vec<JournalCopy>, CommandError> {
+    let journals = directory.join(JOURNALS_DIR);
+    let to_error = |error: std::io::Error| {
+        CommandError::new(Exit::Data, format!("{}: {error}", journals.display()))
+    };
+    let mut dirs = match RealDisk.list(&journals) {
+        Ok(dirs) => dirs,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && name.is_none() => {
+            // Having no named journals is valid, provided the data directory exists.
+            RealDisk.list(directory).map_err(to_error)?;
+            return Ok(Vec::new());
+        }
+        Err(error) => return Err(to_error(error)),
+    };
+    dirs.sort_unstable();
+    let mut copies = Vec::new();
+    for dir in dirs {
+        let Some((journal, uid)) = parse_dir_name(&dir) else { continue };
+        if name.is_none_or(|name| name == journal) {
+            copies.push(load_copy(journal, uid, journals.join(&dir))?);
+        }
+    }
+    if let (Some(name), true) = (name, copies.is_empty()) {
+        let reason = format!("there is no copy of journal '{name}' in {}", journals.display());
+        return Err(CommandError::new(Exit::Data, reason));
+    }
+    if let (Some(name), [_, _, ..]) = (name, copies.as_slice()) {
+        let reason = format!(
+            "found {} journal copies named '{name}' in {}; remove the obsolete copies",
+            copies.len(),
+            journals.display()
+        );
+        return Err(CommandError::new(Exit::Data, reason));
+    }
+    Ok(copies)
+}
+
+/// Splits `NAME-UID`.
+fn parse_dir_name(dir: &str) -> Option<(&str, JournalUid)> {
+    let (name, uid) = dir.rsplit_once('-')?;
+    let is_uid = uid.len() == 32 && uid.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let uid = u128::from_str_radix(uid, 16).ok().filter(|_| is_uid)?;
+    (!name.is_empty()).then_some((name, JournalUid(uid)))
+}
+
+fn load_copy(name: &str, uid: JournalUid, dir: PathBuf) -> Result<JournalCopy, CommandError> {
+    let to_error = |error: std::io::Error| {
+        CommandError::new(Exit::Data, format!("{}: {error}", dir.join(STATE_FILE).display()))
+    };
+    let record = match atomic_file::peek(&RealDisk, &dir, STATE_FILE).map_err(to_error)? {
+        None => Ok(None),
+        Some(bytes) => file::decode(uid, &bytes).map(Some).map_err(|error| error.to_string()),
+    };
+    let lock_pid = RealDisk.lock_holder(&atomic_file::lock_file(&dir)).map_err(to_error)?;
+    let is_empty =
+        if let Ok(inspection) = journal::inspect::inspect(&RealDisk, &dir.join(DATA_DIR), true) {
+            inspection.report.records == 0
+        } else {
+            // The journal is missing or unreadable.
+            match RealDisk.list(&dir.join(DATA_DIR)) {
+                Ok(files) => files.is_empty(),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
+                Err(error) => return Err(to_error(error)),
+            }
+        };
+    Ok(JournalCopy { name: name.to_owned(), uid, dir, record, lock_pid, is_empty })
+}
+
+/// Locks a journal directory. Returns `None` if it does not exist.
+fn lock_dir(directory: &Path) -> Result<Option<LockResult>, CommandError> {
+    match RealDisk.lock(&atomic_file::lock_file(directory)) {
+        Ok(LockResult::Busy(pid)) => {
+            let reason = format!("{} is in use by process {pid}", directory.display());
+            Err(CommandError::new(Exit::Unavailable, reason))
+        }
+        Ok(lock) => Ok(Some(lock)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => {
+            Err(CommandError::new(Exit::Data, format!("{}: {error}", directory.display())))
+        }
+    }
+}
+
+/// A requested change of a copy's activation sequence.
+struct SequenceChange<'c> {
+    copy: &'c JournalCopy,
+    to: ActivationSequence,
+}
+
+impl SequenceChange<'_> {
+    fn describe_current(&self) -> String {
+        match &self.copy.record {
+            Ok(record) => record.unwrap_or(StateRecord::NONE).state.to_string(),
+            Err(_) => "a damaged state file".to_owned(),
+        }
+    }
+
+    /// Whether the change could let this copy activate although another has more data. Lowering the
+    /// sequence is safe because it only makes the copy stale.
+    fn may_lose_data(&self) -> bool {
+        match &self.copy.record {
+            Ok(Some(record)) => force::promotes_copy(record.state, self.to),
+            Ok(None) | Err(_) => true,
+        }
+    }
+
+    fn confirmation_error(&self) -> CommandError {
+        let Self { copy, to } = self;
+        CommandError::new(
+            Exit::Data,
+            format!(
+                "nothing was changed: the activation sequence of journal '{name}' would change \
+                 from {before} to {to} on this node.\nWith a higher sequence this copy may become \
+                 active and overwrite the other copies; confirmed messages missing from it would \
+                 be lost.\nCompare the copies on all nodes first (leveretctl activation list); \
+                 then repeat with --force --confirm {name}",
+                name = copy.name,
+                before = self.describe_current()
+            ),
+        )
+    }
+
+    fn apply(&self, force: bool) -> Result<(), CommandError> {
+        let Self { copy, to } = self;
+        let to_error = |error: std::io::Error| {
+            CommandError::new(Exit::Data, format!("{}: {error}", copy.dir.display()))
+        };
+        let record = copy.record.as_ref().ok().copied().flatten();
+        let incarnation = record.and_then(|record| record.incarnation);
+        let record = StateRecord { state: CopyState::Valid(*to), incarnation };
+        // Write the audit line first so that no change goes unrecorded.
+        self.append_audit_line(force).map_err(to_error)?;
+        atomic_file::replace(&RealDisk, &copy.dir, STATE_FILE, &file::encode(copy.uid, &record))
+            .map_err(to_error)
+    }
+
+    fn append_audit_line(&self, force: bool) -> std::io::Result<()> {
+        let force = if force { " forced" } else { "" };
+        let line = format!(
+            "journal '{}' {} local sequence from {} to {}{force}",
+            self.copy.name,
+            self.copy.uid,
+            self.describe_current(),
+            self.to
+        );
+        audit::append(&RealDisk, &self.copy.dir, AUDIT_FILE, &line)
+    }
+
+    fn print(&self, out: &mut dyn Write) -> Result<(), CommandError> {
+        let Self { copy, to } = self;
+        writeln!(
+            out,
+            "journal '{}' local sequence from {} to {to}",
+            copy.name,
+            self.describe_current()
+        )?;
+        Ok(())
+    }
+}

@@ -1,0 +1,309 @@
+//! Status commands and health checks.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use crate::cli::Command;
+use crate::client::{Client, encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit};
+use crate::members::queue_response_body;
+use crate::output::Table;
+use crate::run::CommandContext;
+
+/// Executes the command. Returns `false` if it belongs to another module.
+///
+/// # Errors
+/// Returns [`Exit::Unavailable`] if a check fails.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+    match &cx.arguments.command {
+        Command::Ping => {
+            cx.client.get("version")?;
+            cx.print_info("Ping succeeded")?;
+        }
+        Command::ServerVersion => {
+            let overview = cx.client.get("overview")?;
+            let version = overview["product_version"].as_str().unwrap_or_default().to_owned();
+            writeln!(cx.out, "{version}")?;
+        }
+        Command::Status => print_status(cx)?,
+        Command::ClusterStatus => cluster_status(cx)?,
+        Command::Alarms => print_alarms(cx)?,
+        Command::CheckAlarms => {
+            run_health_check(cx, "alarms", "no alarms are in effect in the cluster")?;
+        }
+        Command::CheckLocalAlarms => {
+            run_health_check(cx, "local-alarms", "no alarms are in effect on the node")?;
+        }
+        Command::CheckRunning => run_health_check(cx, "is-in-service", "the node serves clients")?,
+        Command::AwaitStartup => await_startup(cx)?,
+        Command::HashPassword { cleartext } => {
+            cx.print_info("Will hash the password")?;
+            let hash =
+                cx.client.get(&format!("auth/hash_password/{}", encode_segment(cleartext)))?;
+            writeln!(cx.out, "{}", hash["ok"].as_str().unwrap_or_default())?;
+        }
+        Command::CheckVirtualHosts => {
+            run_health_check(cx, "virtual-hosts", "all virtual hosts are up")?;
+        }
+        Command::CheckPortListener { port } => {
+            let success_message = format!("a listener is open on port {port}");
+            run_health_check(cx, &format!("port-listener/{port}"), &success_message)?;
+        }
+        Command::CheckProtocolListener { protocol } => {
+            let success_message = format!("a listener for {protocol} is open");
+            run_health_check(
+                cx,
+                &format!("protocol-listener/{}", encode_segment(protocol)),
+                &success_message,
+            )?;
+        }
+        Command::QuorumStatus { queue } => quorum_status(cx, queue)?,
+        Command::CheckIfNodeIsQuorumCritical => {
+            let success_message = "no quorum queue would lose its majority if the node stopped";
+            run_health_check(cx, "node-is-quorum-critical", success_message)?;
+        }
+        Command::AwaitOnlineQuorumPlusOne => {
+            cx.print_info(
+                "Will wait for a quorum + 1 of nodes to be online for all quorum queues",
+            )?;
+            await_quorum_plus_one(cx)?;
+        }
+        Command::CheckIfJournalsAreServed => {
+            run_health_check(cx, "journals-are-served", "all journals are served")?;
+        }
+        Command::CheckIfJournalsAreInSync => {
+            let success_message = "all journals are served, and their copies are in sync";
+            run_health_check(cx, "journals-are-in-sync", success_message)?;
+        }
+        Command::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => {
+            let success_message = "all quorum queue members on the node are voters";
+            run_health_check(
+                cx,
+                "new-quorum-queue-replicas-have-finished-initial-sync",
+                success_message,
+            )?;
+        }
+        Command::CheckForQuorumQueuesWithGhostMembers => {
+            let success_message = "all members of quorum queues are on nodes of the cluster";
+            run_health_check(cx, "quorum-queues-without-ghost-members", success_message)?;
+        }
+        Command::CheckForQuorumQueuesWithoutAnElectedLeader { pattern, across_all_vhosts } => {
+            let scope = if *across_all_vhosts {
+                "all-vhosts".to_owned()
+            } else {
+                format!("vhost/{}", encode_segment(&cx.arguments.vhost))
+            };
+            let path = format!(
+                "quorum-queues-without-elected-leaders/{scope}/pattern/{}",
+                encode_segment(pattern)
+            );
+            run_health_check(cx, &path, "all quorum queues have a leader")?;
+        }
+        Command::AuthenticateUser { username, candidate } => {
+            authenticate(cx, username, candidate)?;
+        }
+        Command::Listeners => {
+            let overview = cx.client.get("overview")?;
+            let columns = ["protocol", "ip_address", "port", "node"].map(str::to_owned).to_vec();
+            let items = overview["listeners"].as_array().cloned().unwrap_or_default();
+            cx.print(&crate::list::select_columns(&items, columns, &[])?)?;
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+fn run_health_check(
+    cx: &mut CommandContext<'_>,
+    path: &str,
+    success_message: &str,
+) -> Result<(), CommandError> {
+    let path = format!("health/checks/{path}");
+    let response = cx.client.send(Method::GET, &path, None, &[])?;
+    if response.status == 503 {
+        let mut reason = response.reason();
+        for journal in response.body["journals"].as_array().into_iter().flatten() {
+            reason += &describe_unhealthy_journal(journal);
+        }
+        return Err(CommandError::new(Exit::Unavailable, reason));
+    }
+    error_for_status(response)?;
+    cx.print_info(success_message)
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Retries on connection errors as well as 503, because a starting node does not listen at first.
+fn await_startup(cx: &CommandContext<'_>) -> Result<(), CommandError> {
+    let deadline = Instant::now() + Duration::from_secs(cx.arguments.timeout);
+    loop {
+        let path = "health/checks/is-in-service";
+        let reason = match cx.client.send(Method::GET, path, None, &[]) {
+            Ok(response) if response.status != 503 => return error_for_status(response).map(drop),
+            Ok(response) => response.reason(),
+            Err(error) => error.reason,
+        };
+        if Instant::now() + POLL_INTERVAL > deadline {
+            return Err(CommandError::new(Exit::Timeout, reason));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn await_quorum_plus_one(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+    let deadline = Instant::now() + Duration::from_secs(cx.arguments.timeout);
+    loop {
+        let path = "health/checks/node-is-quorum-critical";
+        let response = cx.client.send(Method::GET, path, None, &[])?;
+        if response.status != 503 {
+            return error_for_status(response).map(drop);
+        }
+        if Instant::now() + POLL_INTERVAL > deadline {
+            return Err(CommandError::new(Exit::Timeout, response.reason()));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Formats a summary line followed by one line per waiting node.
+fn describe_unhealthy_journal(journal: &Value) -> String {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let journal_line =
+        format!("\njournal '{}': {}", text(&journal["name"]), text(&journal["summary"]));
+    let waiting = journal["waiting"].as_array().into_iter().flatten();
+    let node_line =
+        |entry: &Value| format!("\n  {}: {}", text(&entry["node"]), text(&entry["reason"]));
+    [journal_line].into_iter().chain(waiting.map(node_line)).collect()
+}
+
+/// Checks a password. Users without a management tag also get 401, but with a different `error`
+/// value than for a wrong password.
+fn authenticate(
+    cx: &mut CommandContext<'_>,
+    user: &str,
+    password: &str,
+) -> Result<(), CommandError> {
+    let arguments = cx.arguments;
+    let timeout = Duration::from_secs(arguments.timeout);
+    let client = Client::new(&arguments.url, user, password, timeout);
+    let response = client.send(Method::GET, "whoami", None, &[])?;
+    if response.status == 401 && response.body["error"] == "not_authorized" {
+        return Err(CommandError::new(
+            Exit::Data,
+            format!("failed to authenticate user \"{user}\""),
+        ));
+    }
+    cx.print_info("Success")
+}
+
+fn print_alarms(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+    let response = cx.client.send(Method::GET, "health/checks/alarms", None, &[])?;
+    let items = response.body["alarms"].as_array().cloned().unwrap_or_default();
+    if response.status != 503 {
+        error_for_status(response)?;
+    }
+    if items.is_empty() {
+        return cx.print_info("no alarms are in effect");
+    }
+    let columns = ["node", "resource"].map(str::to_owned).to_vec();
+    cx.print(&crate::list::select_columns(&items, columns, &[])?)
+}
+
+fn cluster_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+    let nodes = cx.client.get("nodes")?;
+    let row = |node: &Value| {
+        let error = node["link_error"].as_str().unwrap_or_default();
+        json!({"name": node["name"], "running": node["running"], "error": error})
+    };
+    let items: Vec<Value> = nodes.as_array().into_iter().flatten().map(row).collect();
+    let columns = ["name", "running", "error"].map(str::to_owned).to_vec();
+    cx.print(&crate::list::select_columns(&items, columns, &[])?)
+}
+
+fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<(), CommandError> {
+    let vhost = encode_segment(&cx.arguments.vhost);
+    let path = format!("queues/quorum/{vhost}/{}/status", encode_segment(queue));
+    let response = cx.client.send(Method::GET, &path, None, &[])?;
+    if response.status == 400 && response.reason() == "not a quorum queue" {
+        return Err(CommandError::new(Exit::Data, "Cannot get quorum status of a classic queue"));
+    }
+    let members = queue_response_body(cx, queue, "", response)?;
+    let items = members.as_array().cloned().unwrap_or_default();
+    let columns = [
+        "Node Name",
+        "Raft State",
+        "Membership",
+        "Last Log Index",
+        "Last Written",
+        "Last Applied",
+        "Commit Index",
+        "Snapshot Index",
+        "Term",
+        "Machine Version",
+    ];
+    cx.print(&crate::list::select_columns(&items, columns.map(str::to_owned).to_vec(), &[])?)
+}
+
+fn print_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+    let overview = cx.client.get("overview")?;
+    let nodes = cx.client.get("nodes")?;
+    // The overview names the target node.
+    let mut candidates = nodes.as_array().into_iter().flatten();
+    let node =
+        candidates.find(|node| node["name"] == overview["node"]).cloned().unwrap_or_default();
+    let flag = |on: &Value, name: &str| on.as_bool().unwrap_or(false).then(|| name.to_owned());
+    let alarms: Vec<String> =
+        [flag(&node["mem_alarm"], "memory"), flag(&node["disk_free_alarm"], "disk")]
+            .into_iter()
+            .flatten()
+            .collect();
+    let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
+    let totals = &overview["object_totals"];
+    let messages = &overview["queue_totals"];
+    let pairs = [
+        ("node", overview["node"].clone()),
+        ("cluster", overview["cluster_name"].clone()),
+        ("version", overview["product_version"].clone()),
+        ("compatible with RabbitMQ", overview["rabbitmq_version"].clone()),
+        ("OS process", node["os_pid"].clone()),
+        ("uptime (seconds)", json!(node["uptime"].as_u64().unwrap_or(0) / 1000)),
+        ("data directory", node["db_dir"].clone()),
+        ("alarms", json!(alarms)),
+        ("memory used (bytes)", node["mem_used"].clone()),
+        ("memory limit (bytes)", node["mem_limit"].clone()),
+        ("disk free (bytes)", node["disk_free"].clone()),
+        ("disk free limit (bytes)", node["disk_free_limit"].clone()),
+        ("file descriptors used", node["fd_used"].clone()),
+        ("file descriptors limit", node["fd_total"].clone()),
+        ("connections", totals["connections"].clone()),
+        ("channels", totals["channels"].clone()),
+        ("consumers", totals["consumers"].clone()),
+        ("queues", totals["queues"].clone()),
+        ("exchanges", totals["exchanges"].clone()),
+        ("messages ready", messages["messages_ready"].clone()),
+        ("messages unacknowledged", messages["messages_unacknowledged"].clone()),
+    ];
+    cx.print_pairs(&pairs)?;
+    let listeners = overview["listeners"].as_array().cloned().unwrap_or_default();
+    if cx.arguments.formatter == crate::cli::Formatter::Table {
+        let rows: Vec<Vec<Value>> = listeners
+            .iter()
+            .map(|listener| {
+                let address = listener["ip_address"].as_str().unwrap_or_default();
+                vec![
+                    json!("listener"),
+                    json!(format!(
+                        "{} on {address} port {}",
+                        listener["protocol"].as_str().unwrap_or_default(),
+                        listener["port"]
+                    )),
+                ]
+            })
+            .collect();
+        let rows = Table { columns: vec!["name".to_owned(), "value".to_owned()], rows };
+        rows.print(cx.arguments.formatter, false, cx.out)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! Groups the releases of one write by stream, so that thousands of individual acknowledgements
+//! become a few records with a few bytes per range.
+//!
+//! Releases are encoded after the puts of the same write. This order is safe because a torn write
+//! loses releases before it loses puts.
+
+use model::id::StreamId;
+
+use crate::format::{Encoder, MAX_RANGE_LEN, RELEASE_PREFIX_LEN, padded, push_range};
+use crate::index::Index;
+
+/// Size limit for a release record, which bounds the effect of a corrupt record.
+const MAX_RECORD_BYTES: usize = 16 << 10;
+
+/// The releases of one stream.
+#[derive(Debug)]
+struct StreamReleases {
+    stream: StreamId,
+    /// Position of the stream in the [`Index`].
+    stream_index: u32,
+    count: u32,
+    /// The end of the last range in `ranges`.
+    prev_end: u64,
+    /// The latest range, not yet encoded because it may still be extended.
+    open_range: (u64, u64),
+    ranges: Vec<u8>,
+}
+
+/// The releases that are not written yet.
+#[derive(Debug, Default)]
+pub(crate) struct ReleaseBatch {
+    streams: Vec<StreamReleases>,
+    /// Number of `streams` entries in use. The rest are kept to reuse their buffers.
+    used: usize,
+    bytes: usize,
+}
+
+impl ReleaseBatch {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.used == 0
+    }
+
+    /// Upper bound on the encoded size of the batch.
+    pub(crate) fn max_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Upper bound on the growth of [`ReleaseBatch::max_bytes`] per added range.
+    pub(crate) const MAX_BYTES_PER_RANGE: usize =
+        padded(RELEASE_PREFIX_LEN + 2 * MAX_RANGE_LEN + 8);
+
+    pub(crate) fn should_flush(&self) -> bool {
+        self.bytes > 256 << 10
+    }
+
+    /// Adds the inclusive range `first..=last`, merging it with the previous range if adjacent.
+    pub(crate) fn add(&mut self, index: &mut Index, stream_index: u32, first: u64, last: u64) {
+        let stream = index.stream_mut(stream_index);
+        if stream.release_batch_pos > 0 {
+            let releases = &mut self.streams[stream.release_batch_pos as usize - 1];
+            if releases.open_range.1.checked_add(1) == Some(first) {
+                releases.open_range.1 = last;
+                return;
+            }
+            if releases.ranges.len() < MAX_RECORD_BYTES {
+                let len_before = releases.ranges.len();
+                releases.close_range();
+                releases.open_range = (first, last);
+                // The new open range reuses the space reserved for the previous open range.
+                self.bytes += releases.ranges.len() - len_before;
+                return;
+            }
+        }
+        let id = stream.id;
+        if self.used == self.streams.len() {
+            let open_range = (0, 0);
+            let ranges = Vec::new();
+            self.streams.push(StreamReleases {
+                stream: id,
+                stream_index,
+                count: 0,
+                prev_end: 0,
+                open_range,
+                ranges,
+            });
+        }
+        let releases = &mut self.streams[self.used];
+        releases.stream = id;
+        releases.stream_index = stream_index;
+        releases.count = 0;
+        releases.prev_end = 0;
+        releases.open_range = (first, last);
+        releases.ranges.clear();
+        self.used += 1;
+        stream.release_batch_pos =
+            u32::try_from(self.used).expect("the number of streams in a batch fits in u32");
+        self.bytes += padded(RELEASE_PREFIX_LEN + MAX_RANGE_LEN + 8);
+    }
+
+    /// Encodes and clears the batch. Calls `on_record` with the buffer and each record's start
+    /// offset.
+    pub(crate) fn write(
+        &mut self,
+        index: &mut Index,
+        encoder: &mut Encoder<'_>,
+        mut on_record: impl FnMut(&mut Vec<u8>, usize),
+    ) {
+        for releases in &mut self.streams[..self.used] {
+            releases.close_range();
+            index.stream_mut(releases.stream_index).release_batch_pos = 0;
+            let start = encoder.out.len();
+            encoder.write_release(releases.stream, releases.count, &releases.ranges);
+            on_record(encoder.out, start);
+        }
+        self.used = 0;
+        self.bytes = 0;
+    }
+}
+
+impl StreamReleases {
+    fn close_range(&mut self) {
+        push_range(&mut self.ranges, self.prev_end, self.open_range.0, self.open_range.1);
+        self.prev_end = self.open_range.1;
+        self.count += 1;
+    }
+}

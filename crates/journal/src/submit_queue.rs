@@ -1,0 +1,162 @@
+//! The writer thread's input queue.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::op::{Lsn, Op};
+use crate::segment_worker::JobResult;
+
+/// Passes operations and job results to the writer, and wakes the writer when needed.
+#[derive(Debug, Default)]
+pub(crate) struct SubmitQueue {
+    pending: Mutex<PendingWork>,
+    wakeup: Condvar,
+}
+
+/// Input that the writer has not taken yet.
+#[derive(Debug, Default)]
+pub(crate) struct PendingWork {
+    pub(crate) batches: Vec<Vec<Op>>,
+    pub(crate) job_results: Vec<JobResult>,
+    /// Total number of operations submitted.
+    pub(crate) submitted: u64,
+    /// Payload bytes submitted but not yet written.
+    pub(crate) bytes: usize,
+    /// The writer should run without waiting for the write delay.
+    pub(crate) urgent: bool,
+    pub(crate) force_sync: bool,
+    /// Submission time of the oldest non-urgent operation.
+    pub(crate) deferred_since: Option<Instant>,
+    pub(crate) shutdown: ShutdownMode,
+    /// The writer has stopped or failed, so new operations are discarded.
+    pub(crate) closed: bool,
+}
+
+/// Whether and how the writer should stop.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShutdownMode {
+    #[default]
+    Running,
+    /// Stop once all operations are durable.
+    Close,
+    /// Stop immediately, as if the process had been killed.
+    Abort,
+}
+
+impl SubmitQueue {
+    /// Queues operations and returns the LSN of the last operation.
+    pub(crate) fn submit(&self, ops: Vec<Op>) -> Lsn {
+        let (mut urgent, mut bytes) = (false, 0);
+        for op in &ops {
+            urgent |= op.is_urgent();
+            if let Op::Put { payload, .. } = op {
+                let length = payload.len();
+                assert!(length < Op::MAX_PAYLOAD_BYTES, "payload of {length} bytes is too large");
+                bytes += length;
+            }
+        }
+        let mut pending = self.pending.lock();
+        pending.submitted += ops.len() as u64;
+        let lsn = Lsn(pending.submitted);
+        if ops.is_empty() || pending.closed {
+            return lsn;
+        }
+        pending.batches.push(ops);
+        pending.bytes += bytes;
+        // The writer was already notified of earlier input. Wake it only if its deadline changes.
+        let should_wake = if urgent {
+            !std::mem::replace(&mut pending.urgent, true)
+        } else if pending.deferred_since.is_none() {
+            pending.deferred_since = Some(Instant::now());
+            true
+        } else {
+            false
+        };
+        drop(pending);
+        if should_wake {
+            self.wakeup.notify_one();
+        }
+        lsn
+    }
+
+    pub(crate) fn push_job_result(&self, result: JobResult) {
+        self.pending.lock().job_results.push(result);
+        self.wakeup.notify_one();
+    }
+
+    pub(crate) fn request_sync(&self) {
+        let mut pending = self.pending.lock();
+        pending.force_sync = true;
+        pending.urgent = true;
+        drop(pending);
+        self.wakeup.notify_one();
+    }
+
+    /// Makes the writer run a step now, without requesting a sync.
+    pub(crate) fn wake_writer(&self) {
+        self.pending.lock().urgent = true;
+        self.wakeup.notify_one();
+    }
+
+    pub(crate) fn shutdown(&self, shutdown: ShutdownMode) {
+        self.pending.lock().shutdown = shutdown;
+        self.wakeup.notify_one();
+    }
+
+    /// Returns the pending payload bytes and the total number of operations submitted.
+    pub(crate) fn load(&self) -> (usize, u64) {
+        let pending = self.pending.lock();
+        (pending.bytes, pending.submitted)
+    }
+
+    pub(crate) fn on_bytes_consumed(&self, bytes: usize) {
+        self.pending.lock().bytes -= bytes;
+    }
+
+    /// Discards pending input and all operations submitted later.
+    pub(crate) fn close(&self) {
+        let mut pending = self.pending.lock();
+        pending.closed = true;
+        pending.batches.clear();
+        pending.job_results.clear();
+    }
+
+    /// Blocks until work is due or `deadline` passes, then calls `callback` with the pending input.
+    pub(crate) fn take<T>(
+        &self,
+        deadline: Option<Instant>,
+        write_delay: Duration,
+        callback: impl FnOnce(&mut PendingWork) -> T,
+    ) -> T {
+        let mut pending = self.pending.lock();
+        loop {
+            if pending.urgent
+                || !pending.job_results.is_empty()
+                || pending.shutdown != ShutdownMode::Running
+            {
+                break;
+            }
+            let write_deadline = pending.deferred_since.map(|since| since + write_delay);
+            let until = [deadline, write_deadline].into_iter().flatten().min();
+            match until {
+                Some(until) if until <= Instant::now() => break,
+                Some(until) => {
+                    let _timed_out = self.wakeup.wait_until(&mut pending, until);
+                }
+                None => self.wakeup.wait(&mut pending),
+            }
+        }
+        if pending.shutdown == ShutdownMode::Close
+            && pending.job_results.is_empty()
+            && pending.batches.is_empty()
+        {
+            // While closing, the writer only waits for job results and retry timers. Avoid
+            // spinning.
+            let _timed_out = self.wakeup.wait_for(&mut pending, Duration::from_millis(1));
+        }
+        pending.urgent = false;
+        pending.deferred_since = None;
+        callback(&mut pending)
+    }
+}

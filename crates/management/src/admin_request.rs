@@ -1,0 +1,199 @@
+//! Node-to-node requests for management operations.
+//!
+//! Requests and responses are JSON. A node does not respond to a request that it cannot decode.
+
+use model::id::{NodeId, QueueId};
+use serde::{Deserialize, Serialize};
+
+use crate::members::{MemberChangeOutcome, MemberError};
+use crate::view::copy::CopyAmendment;
+use crate::view::report::{node_id, queue_id};
+
+/// A management query or command sent to another node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum AdminRequest {
+    /// Collects statistics. Response: [`NodeReport`](crate::view::report::NodeReport).
+    Report(StatsQuery),
+    /// Reads the status of the node's member of a quorum queue. Response: an optional
+    /// [`RaftMember`](crate::view::raft::RaftMember).
+    MemberStatus(#[serde(with = "queue_id")] QueueId),
+    /// Transfers the leadership of a quorum queue. Response: [`AdminResult`].
+    TransferLeadership {
+        #[serde(with = "queue_id")]
+        queue: QueueId,
+        #[serde(with = "node_id")]
+        to: NodeId,
+    },
+    /// Adds a member to a quorum queue that the node leads. Response: [`MemberChangeResult`].
+    AddMember {
+        #[serde(with = "queue_id")]
+        queue: QueueId,
+        #[serde(with = "node_id")]
+        node: NodeId,
+    },
+    /// Removes a member from a quorum queue that the node leads. Response: [`MemberChangeResult`].
+    DeleteMember {
+        #[serde(with = "queue_id")]
+        queue: QueueId,
+        #[serde(with = "node_id")]
+        node: NodeId,
+        /// Remove the member even if the remaining running members are not a majority.
+        force: bool,
+    },
+    /// Reduces a quorum queue that has lost its majority to the node's member. Response:
+    /// [`MemberChangeResult`].
+    ForceShrink(#[serde(with = "queue_id")] QueueId),
+    /// Snapshots the node's members of these quorum queues. Response: the queue ID and error of
+    /// each failure.
+    Snapshot(Vec<u64>),
+    /// Peeks at a message in a quorum queue that the node leads. Response:
+    /// [`PeekedMessage`](crate::view::message::PeekedMessage) or
+    /// [`PeekError`](crate::view::message::PeekError).
+    Peek {
+        #[serde(with = "queue_id")]
+        queue: QueueId,
+        /// Zero-based position in delivery order.
+        offset: u64,
+        /// Maximum number of body bytes to return.
+        max_bytes: usize,
+    },
+    /// Enters maintenance mode. Response: [`DrainReport`](crate::members::DrainReport) or an error.
+    Drain,
+    /// Leaves maintenance mode. Response: [`AdminResult`].
+    Revive,
+    /// Removes a stopped node from the cluster. Sent to the metadata leader. Response:
+    /// [`AdminResult`].
+    Forget(#[serde(with = "node_id")] NodeId),
+    /// Checks whether `Forget` would be accepted. Response: [`AdminResult`].
+    CheckForget(#[serde(with = "node_id")] NodeId),
+    /// Lists the quorum queues of which the node is a member but has no data. Response: queue IDs.
+    LostMembers,
+    /// Reads the reconciler status. Response:
+    /// [`ReconciliationReport`](crate::view::reconciliation::ReconciliationReport).
+    Reconciliation,
+    /// Starts a reconciliation pass. Response: [`AdminResult`].
+    ReconcileNow,
+    /// Performs a reconciliation dry run for a queue that the node leads. Response: an optional
+    /// [`PlanReport`](crate::view::reconciliation::PlanReport).
+    ReconciliationPlan(#[serde(with = "queue_id")] QueueId),
+    /// Lists the node's copies of named journals. Response:
+    /// [`NodeCopies`](crate::view::copy::NodeCopies).
+    JournalCopies,
+    /// Lists journals that are on the node's disk but not in the metadata. Response:
+    /// [`NodeAbandonedJournals`](crate::view::copy::NodeAbandonedJournals).
+    AbandonedJournals,
+    /// Reads the declarations stored with an abandoned journal. Response: their text, or an error.
+    AbandonedDeclarations { uid: String },
+    /// Modifies a journal copy that is not in use. Response: a description of its previous state,
+    /// or an error.
+    AmendCopy { uid: String, amendment: CopyAmendment },
+    /// Closes a client connection. Response: [`AdminResult`].
+    CloseConnection {
+        name: String,
+        /// The reply text sent to the client.
+        reason: String,
+    },
+}
+
+/// The result of a command, with an error message on failure.
+pub type AdminResult = Result<(), String>;
+
+/// The result of a quorum queue membership change.
+pub type MemberChangeResult = Result<MemberChangeOutcome, MemberError>;
+
+/// Selects the statistics to collect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent selection flags")]
+pub struct StatsQuery {
+    /// Query all nodes instead of only the local node.
+    #[serde(skip, default)]
+    pub cluster_wide: bool,
+    /// Queues with their consumers.
+    pub queues: bool,
+    /// Quorum queue members, used to determine which are online.
+    #[serde(default = "default_true")]
+    pub members: bool,
+    /// Only this queue.
+    pub only_queue: Option<u64>,
+    /// Connections and channels.
+    pub clients: bool,
+    /// Node statistics.
+    #[serde(default)]
+    pub nodes: bool,
+    /// Exchange counters.
+    #[serde(default)]
+    pub exchanges: bool,
+    /// Read the oldest message of classic queues from disk if their timestamp needs it.
+    #[serde(default)]
+    pub head_timestamps: bool,
+}
+
+fn default_true() -> bool {
+    true
+}
+
+impl StatsQuery {
+    /// Everything except exchange counters and head timestamps.
+    pub const ALL: Self = Self {
+        cluster_wide: true,
+        queues: true,
+        members: true,
+        only_queue: None,
+        clients: true,
+        nodes: true,
+        exchanges: false,
+        head_timestamps: false,
+    };
+    /// All counters, for the sampler and for metrics.
+    pub const TOTALS: Self = Self { members: false, exchanges: true, ..Self::ALL };
+    pub const EXCHANGES: Self =
+        Self { queues: false, clients: false, nodes: false, ..Self::TOTALS };
+    /// Queues and consumers.
+    pub const QUEUES: Self =
+        Self { clients: false, nodes: false, head_timestamps: true, ..Self::ALL };
+    /// Connections and channels.
+    pub const CLIENTS: Self = Self { queues: false, nodes: false, ..Self::ALL };
+    pub const NODES: Self = Self { queues: false, clients: false, ..Self::ALL };
+
+    /// One queue and its consumers.
+    pub fn queue(queue: QueueId) -> Self {
+        Self { only_queue: Some(queue.0), ..Self::QUEUES }
+    }
+
+    /// Restricts the query to the local node.
+    #[must_use]
+    pub fn local_only(self) -> Self {
+        Self { cluster_wide: false, ..self }
+    }
+
+    pub fn includes_queue(&self, queue: QueueId) -> bool {
+        self.queues && self.only_queue.is_none_or(|only_queue| only_queue == queue.0)
+    }
+}
+
+impl AdminRequest {
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("all map keys are strings")
+    }
+
+    /// Decodes a request.
+    ///
+    /// # Errors
+    /// Returns an error if the request is malformed or unknown to this version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, serde_json::Error> {
+        serde_json::from_slice(bytes)
+    }
+}
+
+/// Encodes a response.
+pub fn encode<T: Serialize>(response: &T) -> Vec<u8> {
+    serde_json::to_vec(response).expect("all map keys are strings")
+}
+
+/// Decodes a response.
+///
+/// # Errors
+/// Returns an error if `bytes` is not a JSON encoding of `T`.
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, serde_json::Error> {
+    serde_json::from_slice(bytes)
+}

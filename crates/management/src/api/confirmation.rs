@@ -1,0 +1,42 @@
+//! Operator confirmation of journal operations that may lose messages.
+
+use super::context::RequestContext;
+use crate::http::error::{ApiError, ApiResult};
+use crate::node::Node;
+
+/// The `force`, `confirm` and `dry_run` fields of a request.
+pub(super) struct Confirmation {
+    /// The operator accepted the risks by setting `force` and naming the journal in `confirm`.
+    pub(super) confirmed: bool,
+    /// Report the effects without changing anything.
+    pub(super) dry_run: bool,
+}
+
+impl Confirmation {
+    /// Parses the fields from the request body. Requires an administrator.
+    pub(super) fn from_request<N: Node>(
+        cx: &RequestContext<'_, N>,
+        journal: &str,
+    ) -> ApiResult<Self> {
+        cx.require_administrator()?;
+        let force = cx.body.bool_or("force", false)?;
+        let confirm = cx.body.string_or("confirm", Some(""))?;
+        let dry_run = cx.body.bool_or("dry_run", false)?;
+        Ok(Self { confirmed: force && confirm == journal, dry_run })
+    }
+
+    /// Checks that `action` may proceed.
+    ///
+    /// # Errors
+    /// Returns 412 with the list of `dangers` if the operator has not accepted them.
+    pub(super) fn check(&self, action: &str, dangers: &[String]) -> ApiResult<()> {
+        if self.confirmed || self.dry_run || dangers.is_empty() {
+            return Ok(());
+        }
+        Err(ApiError::precondition_failed(format!(
+            "nothing was changed: this would {action}.\n{}\nTo accept these risks, repeat the \
+             request with force and the journal's name as confirmation.",
+            dangers.iter().map(|danger| format!("- {danger}")).collect::<Vec<_>>().join("\n")
+        )))
+    }
+}

@@ -1,0 +1,454 @@
+//! Merges the reports of individual nodes into cluster-wide statistics.
+//!
+//! A classic queue is reported by its home node and a quorum queue by its leader; if two nodes
+//! claim leadership, the higher term wins. If a node did not respond, its classic queues are shown
+//! as down and its quorum queue members as offline.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use metadata::objects::queue::{Queue, QueueKind};
+use metadata::state::State;
+use model::id::{ConnectionId, NodeId, QueueId};
+use smallvec::{SmallVec, smallvec};
+
+use crate::admin_request::StatsQuery;
+use crate::view::connection::{ChannelInfo, ConnectionInfo};
+use crate::view::consumer::{ConsumerActivity, ConsumerInfo};
+use crate::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
+use crate::view::node::NodeStats;
+use crate::view::queue::{QueueState, QueueStats};
+use crate::view::report::{ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport};
+
+/// The merged reports of the nodes that responded to a [`StatsQuery`].
+#[derive(Debug, Clone, Default)]
+pub struct ClusterStats {
+    /// The requested queues. For a local query, only those that this node hosts or leads.
+    pub queues: QueueInfoMap,
+    pub connections: Vec<ConnectionInfo>,
+    pub channels: Vec<ChannelInfo>,
+    /// The name and peer address of each connection.
+    pub clients: BTreeMap<ConnectionId, ClientReport>,
+    /// The nodes that responded, by name.
+    pub nodes: BTreeMap<String, NodeInfo>,
+}
+
+/// The node-wide counters and statistics from a node's report.
+#[derive(Debug, Clone, Default)]
+pub struct NodeInfo {
+    pub messages: MessageCounters,
+    /// Client message counters by virtual host.
+    pub vhosts: BTreeMap<String, MessageCounters>,
+    pub churn: ChurnCounters,
+    /// Present if node statistics were requested.
+    pub stats: Option<NodeStats>,
+}
+
+/// Queues by ID. A sorted vector, because the entries are large and numerous, and a tree would move
+/// them on insertion.
+#[derive(Debug, Clone, Default)]
+pub struct QueueInfoMap(Vec<(QueueId, QueueInfo)>);
+
+impl QueueInfoMap {
+    pub fn get(&self, queue: &QueueId) -> Option<&QueueInfo> {
+        let index = self.0.binary_search_by_key(queue, |(id, _)| *id).ok()?;
+        Some(&self.0[index].1)
+    }
+
+    pub fn values(&self) -> impl ExactSizeIterator<Item = &QueueInfo> + Clone {
+        self.0.iter().map(|(_, info)| info)
+    }
+}
+
+impl IntoIterator for QueueInfoMap {
+    type Item = (QueueId, QueueInfo);
+    type IntoIter = std::vec::IntoIter<Self::Item>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.into_iter()
+    }
+}
+
+/// The statistics, consumers and placement of a queue.
+#[derive(Debug, Clone)]
+pub struct QueueInfo {
+    /// All zero if no node reported the queue.
+    pub stats: QueueStats,
+    /// Whether the numbers in `stats` are known. If not, they must not be shown as zeros.
+    pub has_stats: bool,
+    /// Omits consumers that are connected to a node that did not respond.
+    pub consumers: Vec<ConsumerInfo>,
+    /// Shared, because many queues have the same placement.
+    pub placement: Arc<QueuePlacement>,
+}
+
+/// The nodes that host a queue, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QueuePlacement {
+    /// The home node or leader, or the first member if no leader is known.
+    pub node: String,
+    /// The leader of a quorum queue, or the home node of a classic queue.
+    pub leader: Option<String>,
+    /// The nodes that have a replica.
+    pub members: Vec<String>,
+    /// The members that responded.
+    pub online: Vec<String>,
+    /// Whether the leader or home node itself responded.
+    pub has_leader: bool,
+    /// The number of voters, and the number of online voters.
+    pub votes: (usize, usize),
+}
+
+/// Maps between node IDs and node names.
+#[derive(Debug, Clone)]
+pub struct NodeNames {
+    local_name: String,
+    by_id: BTreeMap<NodeId, String>,
+}
+
+impl NodeNames {
+    pub fn new(local_name: String, by_id: BTreeMap<NodeId, String>) -> Self {
+        Self { local_name, by_id }
+    }
+
+    /// The name of `node`. ID 0, used by the queues of a standalone node, means the local node.
+    pub fn name_of(&self, node: NodeId) -> &str {
+        match self.by_id.get(&node) {
+            Some(name) => name,
+            None if node == NodeId(0) => &self.local_name,
+            None => "unknown",
+        }
+    }
+
+    /// The IDs of all incarnations of a node: the current ID first, then the IDs from before it
+    /// lost its data.
+    pub fn incarnations(&self, name: &str) -> Vec<NodeId> {
+        let lost_name = format!("{name} (lost)");
+        let lost = self
+            .by_id
+            .iter()
+            .filter(|(_, node_name)| **node_name == lost_name)
+            .map(|(node, _)| *node);
+        self.find(name).into_iter().chain(lost).collect()
+    }
+
+    pub fn find(&self, name: &str) -> Option<NodeId> {
+        self.by_id.iter().find(|(_, node_name)| *node_name == name).map(|(node, _)| *node)
+    }
+}
+
+impl ClusterStats {
+    /// The consumers of all queues.
+    pub fn consumers(&self) -> impl Iterator<Item = &ConsumerInfo> {
+        self.queues.values().flat_map(|queue| &queue.consumers)
+    }
+}
+
+/// Stored inline, since queues rarely have more than five members.
+type NodeIds = SmallVec<[NodeId; 5]>;
+
+/// A [`QueuePlacement`] with node IDs instead of names.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PlacementIds {
+    node: NodeId,
+    leader: Option<NodeId>,
+    members: NodeIds,
+    online: NodeIds,
+    has_leader: bool,
+    votes: (usize, usize),
+}
+
+impl PlacementIds {
+    fn from_metadata(queue: &Queue) -> Self {
+        let members: NodeIds = match queue.kind {
+            QueueKind::Classic => smallvec![queue.home],
+            QueueKind::Quorum => queue.nodes().collect(),
+        };
+        Self {
+            node: members.first().copied().unwrap_or(NodeId(0)),
+            leader: members.first().copied(),
+            online: members.clone(),
+            members,
+            has_leader: true,
+            votes: (1, 1),
+        }
+    }
+
+    fn resolve_names(&self, names: &NodeNames) -> QueuePlacement {
+        let name = |node: &NodeId| names.name_of(*node).to_owned();
+        let sorted = |nodes: &NodeIds| {
+            let mut nodes: Vec<String> = nodes.iter().map(name).collect();
+            nodes.sort_unstable();
+            nodes
+        };
+        QueuePlacement {
+            node: name(&self.node),
+            leader: self.leader.as_ref().map(name),
+            members: sorted(&self.members),
+            online: sorted(&self.online),
+            has_leader: self.has_leader,
+            votes: self.votes,
+        }
+    }
+}
+
+/// Merges node reports. The local node's report must come first.
+pub fn merge(
+    state: &State,
+    names: &NodeNames,
+    query: &StatsQuery,
+    reports: Vec<NodeReport>,
+) -> ClusterStats {
+    let mut cluster_stats = ClusterStats::default();
+    for report in &reports {
+        let (messages, churn, stats) = (report.messages, report.churn, report.node.clone());
+        let info = NodeInfo { messages, vhosts: report.vhosts.clone(), churn, stats };
+        cluster_stats.nodes.insert(names.name_of(report.id).to_owned(), info);
+    }
+    let mut connection_nodes = BTreeMap::new();
+    for report in &reports {
+        for client in &report.clients {
+            connection_nodes.insert(client.id, names.name_of(report.id));
+            cluster_stats.clients.insert(client.id, client.clone());
+        }
+        for connection in &report.connections {
+            connection_nodes.insert(connection.id, names.name_of(report.id));
+            cluster_stats.clients.insert(
+                connection.id,
+                ClientReport {
+                    id: connection.id,
+                    name: connection.name.clone(),
+                    peer_host: connection.peer_host.clone(),
+                    peer_port: connection.peer_port,
+                },
+            );
+        }
+    }
+    let mut cursors: Vec<ReportCursor<'_>> = reports.iter().map(ReportCursor::new).collect();
+    let mut placements: BTreeMap<PlacementIds, Arc<QueuePlacement>> = BTreeMap::new();
+    let mut queues = Vec::with_capacity(reports.iter().map(|report| report.queues.len()).sum());
+    for queue in requested_queues(state, query) {
+        let entries: QueueEntries<'_> =
+            cursors.iter_mut().map(|cursor| cursor.advance_to(queue.id)).collect();
+        // A local query covers only the queues that this node hosts or leads.
+        if !query.cluster_wide && entries.iter().all(|entry| entry.hosted.is_none()) {
+            continue;
+        }
+        let (report, ids) = match queue.kind {
+            QueueKind::Classic => merge_classic(queue, &entries),
+            QueueKind::Quorum => merge_quorum(queue, &entries),
+        };
+        let reported_state = report.map(|report| report.stats.state).unwrap_or_default();
+        let state = derive_state(queue.kind, reported_state, &ids);
+        let report = report
+            .or_else(|| most_advanced_replica(&entries).filter(|_| state == QueueState::Minority));
+        let has_stats = report.is_some() || state == QueueState::Running;
+        let stats =
+            QueueStats { state, ..report.map(|report| report.stats.clone()).unwrap_or_default() };
+        let consumers = report.map_or(&[][..], |report| report.consumers.as_slice());
+        let single_active = !consumers.is_empty() && queue.is_single_active();
+        let consumer = |consumer: &ConsumerReport| {
+            let client = cluster_stats.clients.get(&consumer.connection)?;
+            let home = connection_nodes.get(&consumer.connection)?;
+            Some(consumer_info(queue, consumer, single_active, client, home))
+        };
+        let consumers = consumers.iter().filter_map(consumer).collect();
+        let placement = if let Some(placement) = placements.get(&ids) {
+            Arc::clone(placement)
+        } else {
+            let placement = Arc::new(ids.resolve_names(names));
+            Arc::clone(placements.entry(ids).or_insert(placement))
+        };
+        queues.push((queue.id, QueueInfo { stats, has_stats, consumers, placement }));
+    }
+    cluster_stats.queues = QueueInfoMap(queues);
+    for report in reports {
+        cluster_stats.connections.extend(report.connections);
+        cluster_stats.channels.extend(report.channels);
+    }
+    cluster_stats
+}
+
+/// Sums exchange counters over all nodes, keyed by virtual host and exchange name.
+pub fn sum_exchange_counters(
+    reports: &[NodeReport],
+) -> BTreeMap<(String, String), ExchangeCounters> {
+    let mut sums: BTreeMap<_, ExchangeCounters> = BTreeMap::new();
+    for report in reports.iter().flat_map(|report| &report.exchanges) {
+        sums.entry((report.vhost.clone(), report.name.clone())).or_default().add(&report.counters);
+    }
+    sums
+}
+
+/// The queues selected by `query`, sorted by ID.
+fn requested_queues<'a>(
+    state: &'a State,
+    query: &StatsQuery,
+) -> Box<dyn Iterator<Item = &'a Arc<Queue>> + 'a> {
+    match query.only_queue {
+        _ if !query.queues => Box::new(std::iter::empty()),
+        Some(queue) => Box::new(state.queue_by_id(QueueId(queue)).into_iter()),
+        None => Box::new(state.all_queues()),
+    }
+}
+
+/// A cursor over the lists in a node's report, which are sorted by queue ID.
+struct ReportCursor<'a> {
+    node: NodeId,
+    queues: &'a [QueueReport],
+    leaderless: &'a [QueueReport],
+    members: &'a [ReplicaReport],
+}
+
+/// The data that one node reported for one queue.
+struct QueueEntry<'a> {
+    node: NodeId,
+    /// Present if the node hosts or leads the queue.
+    hosted: Option<&'a QueueReport>,
+    /// The state of the node's replica, if it has no leader.
+    leaderless: Option<&'a QueueReport>,
+    /// Present if the node is a member of the quorum queue.
+    replica: Option<&'a ReplicaReport>,
+}
+
+/// The entries of all nodes for one queue, starting with the local node.
+type QueueEntries<'a> = SmallVec<[QueueEntry<'a>; 5]>;
+
+impl<'a> ReportCursor<'a> {
+    fn new(report: &'a NodeReport) -> Self {
+        Self {
+            node: report.id,
+            queues: &report.queues,
+            leaderless: &report.leaderless,
+            members: &report.members,
+        }
+    }
+
+    /// Returns the entry for `queue`. Must be called with ascending IDs.
+    fn advance_to(&mut self, queue: QueueId) -> QueueEntry<'a> {
+        QueueEntry {
+            node: self.node,
+            hosted: seek(&mut self.queues, queue, |report| report.id),
+            leaderless: seek(&mut self.leaderless, queue, |report| report.id),
+            replica: seek(&mut self.members, queue, |report| report.queue),
+        }
+    }
+}
+
+fn seek<'a, T>(rest: &mut &'a [T], queue: QueueId, id: fn(&T) -> QueueId) -> Option<&'a T> {
+    while let Some((first, others)) = rest.split_first() {
+        if id(first) > queue {
+            return None;
+        }
+        *rest = others;
+        if id(first) == queue {
+            return Some(first);
+        }
+    }
+    None
+}
+
+/// The most advanced replica of a quorum queue that has no leader.
+fn most_advanced_replica<'a>(entries: &QueueEntries<'a>) -> Option<&'a QueueReport> {
+    entries.iter().filter_map(|entry| entry.leaderless).max_by_key(|replica| {
+        let counters = &replica.stats.counters;
+        counters.publish + counters.deliver_get() + counters.ack
+    })
+}
+
+fn merge_classic<'a>(
+    queue: &Queue,
+    entries: &QueueEntries<'a>,
+) -> (Option<&'a QueueReport>, PlacementIds) {
+    // The queues of a standalone node have home node 0.
+    let home = entries.iter().find(|entry| entry.node == queue.home);
+    let home = home.or_else(|| entries.first().filter(|_| queue.home == NodeId(0)));
+    // A running node does not necessarily serve the named journal that it served last.
+    let home = home.filter(|home| queue.journal.is_none() || home.hosted.is_some());
+    let mut ids = PlacementIds::from_metadata(queue);
+    if home.is_none() {
+        ids.online.clear();
+        ids.has_leader = false;
+        ids.votes = (1, 0);
+    }
+    (home.and_then(|home| home.hosted), ids)
+}
+
+fn merge_quorum<'a>(
+    queue: &Queue,
+    entries: &QueueEntries<'a>,
+) -> (Option<&'a QueueReport>, PlacementIds) {
+    let leaders = entries.iter().filter_map(|entry| Some((entry.node, entry.hosted?)));
+    let leader_report = leaders.max_by_key(|(_, hosted)| hosted.term);
+    let (voters, learners): (NodeIds, &[NodeId]) = match leader_report {
+        Some((_, hosted)) if !hosted.voters.is_empty() => {
+            (SmallVec::from_slice(&hosted.voters), &hosted.learners)
+        }
+        _ => (queue.nodes().collect(), &[]),
+    };
+    let is_online =
+        |node: &NodeId| entries.iter().any(|entry| entry.node == *node && entry.replica.is_some());
+    let leader_hint = || {
+        let replicas = entries.iter().filter_map(|entry| entry.replica);
+        let with_leader = replicas.filter(|replica| replica.leader != NodeId(0));
+        with_leader.max_by_key(|replica| replica.term).map(|replica| replica.leader)
+    };
+    let leader = leader_report.map(|(node, _)| node).or_else(leader_hint);
+    let votes = (voters.len(), voters.iter().filter(|node| is_online(node)).count());
+    let mut members = voters;
+    members.extend_from_slice(learners);
+    let ids = PlacementIds {
+        node: leader.or_else(|| queue.nodes().next()).unwrap_or(NodeId(0)),
+        leader,
+        online: members.iter().copied().filter(is_online).collect(),
+        members,
+        has_leader: leader_report.is_some(),
+        votes,
+    };
+    (leader_report.map(|(_, hosted)| hosted), ids)
+}
+
+/// Applies RabbitMQ's rules: a quorum queue is `minority` if too few members are online, and `down`
+/// if none is online or if it has a majority but no leader.
+fn derive_state(kind: QueueKind, reported: QueueState, ids: &PlacementIds) -> QueueState {
+    let (members, online) = (ids.members.len(), ids.online.len());
+    match kind {
+        QueueKind::Classic if ids.has_leader => reported,
+        QueueKind::Classic => QueueState::Down,
+        QueueKind::Quorum if online == 0 => QueueState::Down,
+        QueueKind::Quorum if online < members / 2 + 1 => QueueState::Minority,
+        QueueKind::Quorum if !ids.has_leader => QueueState::Down,
+        QueueKind::Quorum => reported,
+    }
+}
+
+fn consumer_info(
+    queue: &Queue,
+    consumer: &ConsumerReport,
+    single_active: bool,
+    client: &ClientReport,
+    node: &str,
+) -> ConsumerInfo {
+    ConsumerInfo {
+        tag: consumer.tag.clone(),
+        vhost: queue.vhost.to_string(),
+        queue: queue.name.to_string(),
+        ack_required: consumer.ack_required,
+        exclusive: consumer.exclusive,
+        prefetch_count: consumer.prefetch_count,
+        arguments: consumer.arguments.clone(),
+        activity: match (single_active, consumer.is_active) {
+            _ if consumer.timed_out => ConsumerActivity::TimedOut,
+            (false, _) => ConsumerActivity::Up,
+            (true, true) => ConsumerActivity::SingleActive,
+            (true, false) => ConsumerActivity::Waiting,
+        },
+        timeout_ms: consumer.timeout_ms,
+        node: node.to_owned(),
+        channel: consumer.channel,
+        connection_name: client.name.clone(),
+        peer_host: client.peer_host.clone(),
+        peer_port: client.peer_port,
+        user: consumer.user.clone(),
+    }
+}

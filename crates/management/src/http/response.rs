@@ -1,0 +1,83 @@
+//! Responses of API handlers.
+
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::Value;
+
+use super::streaming::JsonArrayStream;
+
+/// The response of a handler that did not fail with an `ApiError`.
+#[derive(Debug)]
+pub enum ApiResponse {
+    /// 200 with JSON.
+    Json(Value),
+    /// 200 with JSON that is already serialized.
+    RawJson(Vec<u8>),
+    /// 200 with a JSON array that is serialized while it is sent.
+    ArrayStream(JsonArrayStream),
+    /// 200 with JSON that is streamed.
+    Stream(axum::body::Body),
+    /// 200 with JSON as an attachment with the given file name.
+    Download(Value, String),
+    /// Another status with JSON.
+    Status(StatusCode, Value),
+    /// 201.
+    Created,
+    /// 201 with a relative `Location` header.
+    CreatedAt(String),
+    /// 202.
+    Accepted,
+    /// 204.
+    NoContent,
+}
+
+impl ApiResponse {
+    /// Returns 201 if the object was created, otherwise 204.
+    pub fn for_put(is_new: bool) -> Self {
+        if is_new { Self::Created } else { Self::NoContent }
+    }
+}
+
+impl IntoResponse for ApiResponse {
+    fn into_response(self) -> Response {
+        let json = |status: StatusCode, value: &Value| {
+            (status, [(header::CONTENT_TYPE, "application/json")], value.to_string())
+                .into_response()
+        };
+        let mut response = match self {
+            Self::Json(value) => json(StatusCode::OK, &value),
+            Self::RawJson(text) => {
+                ([(header::CONTENT_TYPE, "application/json")], text).into_response()
+            }
+            Self::ArrayStream(stream) => {
+                ([(header::CONTENT_TYPE, "application/json")], stream.into_body()).into_response()
+            }
+            Self::Stream(body) => {
+                ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+            }
+            Self::Download(value, name) => {
+                let mut response = json(StatusCode::OK, &value);
+                let name: String = name.chars().filter(|c| !c.is_control() && *c != '"').collect();
+                let disposition = format!("attachment; filename=\"{name}\"");
+                if let Ok(disposition) = HeaderValue::from_str(&disposition) {
+                    response.headers_mut().insert(header::CONTENT_DISPOSITION, disposition);
+                }
+                response
+            }
+            Self::Status(status, value) => json(status, &value),
+            Self::Created => StatusCode::CREATED.into_response(),
+            Self::CreatedAt(location) => {
+                let mut response = StatusCode::CREATED.into_response();
+                if let Ok(location) = HeaderValue::from_str(&location) {
+                    response.headers_mut().insert(header::LOCATION, location);
+                }
+                response
+            }
+            Self::Accepted => StatusCode::ACCEPTED.into_response(),
+            Self::NoContent => StatusCode::NO_CONTENT.into_response(),
+        };
+        let no_cache = HeaderValue::from_static("no-cache");
+        response.headers_mut().insert(header::CACHE_CONTROL, no_cache);
+        response
+    }
+}

@@ -1,0 +1,228 @@
+//! The statistics that a node reports about its queues and clients.
+//!
+//! Reports are sent as JSON. Missing fields get defaults and unknown fields are ignored, so nodes
+//! of different versions interoperate.
+
+use std::collections::BTreeMap;
+
+use amq_protocol_types::FieldTable;
+use model::id::{ConnectionId, NodeId, QueueId};
+use serde::{Deserialize, Serialize};
+
+use super::connection::{ChannelInfo, ConnectionInfo};
+use super::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
+use super::node::NodeStats;
+use super::queue::QueueStats;
+
+/// One node's response to a statistics query.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NodeReport {
+    #[serde(with = "node_id")]
+    pub id: NodeId,
+    /// The classic queues that the node hosts and the quorum queues that it leads, sorted by ID.
+    #[serde(default)]
+    pub queues: Vec<QueueReport>,
+    /// The last known state of local quorum queue replicas that have no leader, sorted by ID.
+    #[serde(default)]
+    pub leaderless: Vec<QueueReport>,
+    /// The local quorum queue members, sorted by queue ID.
+    #[serde(default)]
+    pub members: Vec<ReplicaReport>,
+    #[serde(default)]
+    pub connections: Vec<ConnectionInfo>,
+    #[serde(default)]
+    pub channels: Vec<ChannelInfo>,
+    /// Connection names and addresses, sent if `connections` was not requested.
+    #[serde(default)]
+    pub clients: Vec<ClientReport>,
+    /// Empty unless exchanges were requested.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exchanges: Vec<ExchangeReport>,
+    #[serde(default)]
+    pub messages: MessageCounters,
+    /// Client message counters by virtual host. Empty unless clients were requested.
+    #[serde(default)]
+    pub vhosts: BTreeMap<String, MessageCounters>,
+    #[serde(default)]
+    pub churn: ChurnCounters,
+    /// Present if node statistics were requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeStats>,
+}
+
+/// A queue, as reported by its home node or leader.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct QueueReport {
+    #[serde(with = "queue_id")]
+    pub id: QueueId,
+    /// The leader's Raft term; 0 for a classic queue.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub term: u64,
+    pub stats: QueueStats,
+    /// Empty for a classic queue.
+    #[serde(default, with = "node_ids", skip_serializing_if = "Vec::is_empty")]
+    pub voters: Vec<NodeId>,
+    /// Empty for a classic queue.
+    #[serde(default, with = "node_ids", skip_serializing_if = "Vec::is_empty")]
+    pub learners: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub consumers: Vec<ConsumerReport>,
+}
+
+/// A consumer, as reported by its queue.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
+pub struct ConsumerReport {
+    #[serde(with = "connection_id")]
+    pub connection: ConnectionId,
+    pub channel: u16,
+    pub tag: String,
+    pub ack_required: bool,
+    pub exclusive: bool,
+    /// Maximum number of unsettled deliveries; 0 means unlimited.
+    pub prefetch_count: u32,
+    /// Arguments of `basic.consume`.
+    #[serde(with = "metadata::arguments::text")]
+    pub arguments: FieldTable,
+    pub user: String,
+    /// The consumer timeout, if any.
+    pub timeout_ms: Option<u64>,
+    /// Whether this is the active consumer. Only used for single-active-consumer queues.
+    pub is_active: bool,
+    /// Whether the consumer is suspended because it did not settle in time.
+    pub timed_out: bool,
+}
+
+/// A node's replica of a quorum queue. Serialized as a tuple to keep large reports small.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(from = "(u64, u64, u64)", into = "(u64, u64, u64)")]
+pub struct ReplicaReport {
+    pub queue: QueueId,
+    pub term: u64,
+    /// The leader known to the replica; 0 if there is none.
+    pub leader: NodeId,
+}
+
+impl From<(u64, u64, u64)> for ReplicaReport {
+    fn from((queue, term, leader): (u64, u64, u64)) -> Self {
+        Self { queue: QueueId(queue), term, leader: NodeId(leader) }
+    }
+}
+
+impl From<ReplicaReport> for (u64, u64, u64) {
+    fn from(member: ReplicaReport) -> Self {
+        (member.queue.0, member.term, member.leader.0)
+    }
+}
+
+/// The counters of an exchange that has had traffic.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExchangeReport {
+    pub vhost: String,
+    pub name: String,
+    pub counters: ExchangeCounters,
+}
+
+/// The name and peer address of a connection.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ClientReport {
+    #[serde(with = "connection_id")]
+    pub id: ConnectionId,
+    pub name: String,
+    pub peer_host: String,
+    pub peer_port: u16,
+}
+
+impl NodeReport {
+    pub fn empty(id: NodeId) -> Self {
+        Self {
+            id,
+            queues: Vec::new(),
+            leaderless: Vec::new(),
+            vhosts: BTreeMap::new(),
+            members: Vec::new(),
+            connections: Vec::new(),
+            channels: Vec::new(),
+            clients: Vec::new(),
+            exchanges: Vec::new(),
+            messages: MessageCounters::default(),
+            churn: ChurnCounters::default(),
+            node: None,
+        }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        // Preallocate the estimated size, to avoid repeatedly copying a buffer of several
+        // megabytes.
+        let capacity = 1024 + self.queues.len() * 384 + self.members.len() * 24;
+        let mut text = Vec::with_capacity(capacity);
+        serde_json::to_writer(&mut text, self).expect("all map keys are strings");
+        text
+    }
+
+    /// Decodes a report.
+    ///
+    /// # Errors
+    /// Returns an error if the report is malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Self, serde_json::Error> {
+        serde_json::from_slice(bytes)
+    }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
+pub(crate) fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+macro_rules! number {
+    ($(#[$doc:meta])* $module:ident, $id:ident) => {
+        $(#[$doc])*
+        pub(crate) mod $module {
+            use model::id::$id;
+            use serde::{Deserialize as _, Deserializer, Serializer};
+
+            pub(crate) fn serialize<S: Serializer>(id: &$id, to: S) -> Result<S::Ok, S::Error> {
+                to.serialize_u64(id.0)
+            }
+
+            pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<$id, D::Error> {
+                u64::deserialize(from).map($id)
+            }
+        }
+    };
+}
+
+number!(
+    /// Serializes the ID as an integer.
+    connection_id,
+    ConnectionId
+);
+number!(
+    /// Serializes the ID as an integer.
+    queue_id,
+    QueueId
+);
+number!(
+    /// Serializes the ID as an integer.
+    node_id,
+    NodeId
+);
+
+/// Serializes node IDs as an array of integers.
+mod node_ids {
+    use model::id::NodeId;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        ids: &[NodeId],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(ids.iter().map(|id| id.0))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<NodeId>, D::Error> {
+        Ok(Vec::<u64>::deserialize(deserializer)?.into_iter().map(NodeId).collect())
+    }
+}

@@ -1,0 +1,187 @@
+//! An in-process API client and response assertions.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::http::{HeaderMap, Request};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use management::api::context::Api;
+use management::sampler::SharedRates;
+use management::server::{metrics_router, router, take_sample};
+use serde_json::{Value, json};
+use tower::ServiceExt as _;
+
+use crate::fake::FakeNode;
+
+/// Sends requests to the management router of a fake node.
+#[derive(Clone)]
+pub(crate) struct TestApi {
+    pub(crate) node: Arc<FakeNode>,
+    rates: Arc<SharedRates>,
+    credentials: Option<(String, String)>,
+}
+
+/// A fully buffered response.
+#[derive(Debug)]
+pub(crate) struct TestResponse {
+    pub(crate) status: u16,
+    pub(crate) headers: HeaderMap,
+    /// The body as text.
+    pub(crate) text: String,
+    /// The parsed body; `Null` if it is not JSON.
+    pub(crate) json: Value,
+}
+
+/// Creates a fake node and returns a client authenticated as its administrator.
+pub(crate) fn test_api() -> TestApi {
+    let credentials = Some(("guest".into(), "guest".into()));
+    TestApi { node: Arc::new(FakeNode::new()), rates: Arc::default(), credentials }
+}
+
+impl TestApi {
+    pub(crate) fn with_credentials(&self, user: &str, password: &str) -> Self {
+        Self { credentials: Some((user.into(), password.into())), ..self.clone() }
+    }
+
+    pub(crate) fn anonymous(&self) -> Self {
+        Self { credentials: None, ..self.clone() }
+    }
+
+    /// Creates a user with the password `pw` and returns a client for that user.
+    pub(crate) async fn create_user(
+        &self,
+        name: &str,
+        tag: &str,
+        grant_default_vhost: bool,
+    ) -> Self {
+        let body = json!({"password": "pw", "tags": tag});
+        assert_eq!(self.put(&format!("users/{name}"), body).await.status, 201);
+        if grant_default_vhost {
+            let permissions = json!({"configure": ".*", "write": ".*", "read": ".*"});
+            assert_eq!(self.put(&format!("permissions/%2F/{name}"), permissions).await.status, 201);
+        }
+        self.with_credentials(name, "pw")
+    }
+
+    /// Records a rate sample with the given timestamp, in place of the periodic sampler.
+    pub(crate) async fn sample_at(&self, at_ms: u64) {
+        let mut sample = take_sample(self.node.as_ref()).await;
+        sample.at_ms = at_ms;
+        self.rates.push(sample);
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> TestResponse {
+        self.send("GET", path, &[], String::new()).await
+    }
+
+    pub(crate) async fn put(&self, path: &str, body: Value) -> TestResponse {
+        self.send("PUT", path, &[], body.to_string()).await
+    }
+
+    pub(crate) async fn post(&self, path: &str, body: Value) -> TestResponse {
+        self.send("POST", path, &[], body.to_string()).await
+    }
+
+    pub(crate) async fn delete_with_body(&self, path: &str, body: Value) -> TestResponse {
+        self.send("DELETE", path, &[], body.to_string()).await
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> TestResponse {
+        self.send("DELETE", path, &[], String::new()).await
+    }
+
+    pub(crate) async fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: String,
+    ) -> TestResponse {
+        self.send_body(method, path, headers, Body::from(body)).await
+    }
+
+    pub(crate) async fn send_body(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Body,
+    ) -> TestResponse {
+        let api = Api {
+            node: Arc::clone(&self.node),
+            rates: Arc::clone(&self.rates),
+            client_runtime: tokio::runtime::Handle::current(),
+        };
+        let mut request = Request::builder().method(method).uri(format!("/api/{path}"));
+        if let Some((user, password)) = &self.credentials {
+            let encoded = STANDARD.encode(format!("{user}:{password}"));
+            request = request.header("authorization", format!("Basic {encoded}"));
+        }
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        dispatch(router(api), request.body(body).unwrap()).await
+    }
+
+    /// Sends a GET request to the metrics router.
+    pub(crate) async fn scrape(&self, path: &str) -> TestResponse {
+        let request = Request::builder().uri(path).body(Body::empty()).unwrap();
+        dispatch(metrics_router(Arc::clone(&self.node)), request).await
+    }
+}
+
+async fn dispatch(router: Router, request: Request<Body>) -> TestResponse {
+    let response = router.oneshot(request).await.unwrap();
+    let (parts, body) = response.into_parts();
+    let bytes = to_bytes(body, usize::MAX).await.unwrap();
+    let text = String::from_utf8(bytes.to_vec()).unwrap();
+    let json = serde_json::from_str(&text).unwrap_or_default();
+    TestResponse { status: parts.status.as_u16(), headers: parts.headers, text, json }
+}
+
+impl TestResponse {
+    /// Returns the status and the `reason` of an error response.
+    pub(crate) fn refusal(&self) -> (u16, &str) {
+        (self.status, self.json["reason"].as_str().unwrap_or_default())
+    }
+
+    /// Returns the `name` of each item in a list response.
+    pub(crate) fn names(&self) -> Vec<&str> {
+        self.json.as_array().unwrap().iter().map(|item| item["name"].as_str().unwrap()).collect()
+    }
+}
+
+/// Asserts that `object` has the fields in `shape`, a space-separated list of `key:type`. The types
+/// are `s` (string), `n` (number), `b` (boolean), `o` (object) and `a` (array). An upper-case type
+/// also allows null.
+#[track_caller]
+pub(crate) fn assert_shape(object: &Value, shape: &str) {
+    for field in shape.split_whitespace() {
+        let (key, kind) = field.split_once(':').unwrap();
+        let value = object.get(key).unwrap_or_else(|| panic!("{key} is missing in {object:#}"));
+        let type_matches = match kind.to_ascii_lowercase().as_str() {
+            "s" => value.is_string(),
+            "n" => value.is_number(),
+            "b" => value.is_boolean(),
+            "o" => value.is_object(),
+            "a" => value.is_array(),
+            other => panic!("unknown kind {other}"),
+        };
+        let may_be_null = kind.chars().all(char::is_uppercase);
+        assert!(type_matches || may_be_null && value.is_null(), "{key} is {value}");
+    }
+}
+
+/// Asserts that every rate in a `*_details` field is finite.
+#[track_caller]
+pub(crate) fn assert_finite_rates(object: &Value) {
+    for (key, value) in object.as_object().unwrap() {
+        if key.ends_with("_details")
+            && let Some(rate) = value.get("rate")
+        {
+            assert!(rate.as_f64().is_some_and(f64::is_finite), "{key} has rate {rate}");
+        }
+    }
+}

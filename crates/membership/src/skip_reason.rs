@@ -1,0 +1,235 @@
+//! Reasons for skipping a reconciliation step.
+
+use std::fmt;
+
+use crate::observed::NodeLabel;
+
+/// The reason a step was not planned. The `Display` output is shown to operators.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SkipReason {
+    Disabled,
+    /// The list of the cluster's nodes could not be read.
+    NodesUnknown,
+    /// The planning node is not in the list of the cluster's nodes.
+    NotInCluster,
+    /// The local node is not the queue's leader.
+    NotLeader {
+        leader: Option<NodeLabel>,
+    },
+    /// The leadership check timed out.
+    Unconfirmed,
+    /// The leader's node is in maintenance.
+    Maintenance {
+        node: NodeLabel,
+    },
+    /// Another membership change is in progress.
+    Changing,
+    /// The member's node has left the cluster, but `auto_remove` is off.
+    Dangling {
+        node: NodeLabel,
+    },
+    /// Removing the member on `node` would leave no running majority.
+    NoMajority {
+        node: NodeLabel,
+        /// Running voters after the removal.
+        running: u64,
+        /// Total voters after the removal.
+        remaining: u64,
+    },
+    /// The destination node is down.
+    NodeDown {
+        node: NodeLabel,
+    },
+    /// The destination node is in maintenance.
+    NodeDrained {
+        node: NodeLabel,
+    },
+    /// No node is eligible for a new member.
+    NoCandidate {
+        size: u64,
+        target: u64,
+    },
+    /// Only one node is eligible, and adding it would leave the group with an even size.
+    EvenSize {
+        size: u64,
+        target: u64,
+    },
+    /// Growth is blocked by a member that is down.
+    MemberDown {
+        node: NodeLabel,
+    },
+    /// Growth is blocked by a learner that has not been promoted.
+    MemberWithoutVote {
+        node: NodeLabel,
+    },
+    /// Growth is blocked by a lagging member.
+    MemberLags {
+        node: NodeLabel,
+        /// The lag in log entries, if known.
+        lag: Option<u64>,
+        limit: u64,
+    },
+    /// The data to copy to a new member exceeds the limit.
+    LogTooLarge {
+        /// Size of the log and the message bodies.
+        bytes: u64,
+        limit: u64,
+    },
+    /// Adding a member recently failed on every eligible node.
+    Avoided {
+        /// The first such node.
+        node: NodeLabel,
+    },
+}
+
+/// The variant of a [`SkipReason`], used as a key in statistics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SkipKind {
+    Disabled,
+    NodesUnknown,
+    NotInCluster,
+    NotLeader,
+    Unconfirmed,
+    Maintenance,
+    Changing,
+    Dangling,
+    NoMajority,
+    NodeDown,
+    NodeDrained,
+    NoCandidate,
+    EvenSize,
+    MemberDown,
+    MemberWithoutVote,
+    MemberLags,
+    LogTooLarge,
+    Avoided,
+}
+
+impl SkipKind {
+    /// The stable name used in metrics and machine-readable output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Disabled => "disabled",
+            Self::NodesUnknown => "nodes_unknown",
+            Self::NotInCluster => "not_in_cluster",
+            Self::NotLeader => "not_leader",
+            Self::Unconfirmed => "unconfirmed",
+            Self::Maintenance => "maintenance",
+            Self::Changing => "changing",
+            Self::Dangling => "dangling",
+            Self::NoMajority => "no_majority",
+            Self::NodeDown => "node_down",
+            Self::NodeDrained => "node_drained",
+            Self::NoCandidate => "no_candidate",
+            Self::EvenSize => "even_size",
+            Self::MemberDown => "member_down",
+            Self::MemberWithoutVote => "member_without_vote",
+            Self::MemberLags => "member_lags",
+            Self::LogTooLarge => "log_too_large",
+            Self::Avoided => "avoided",
+        }
+    }
+}
+
+impl SkipReason {
+    pub fn kind(&self) -> SkipKind {
+        match self {
+            Self::Disabled => SkipKind::Disabled,
+            Self::NodesUnknown => SkipKind::NodesUnknown,
+            Self::NotInCluster => SkipKind::NotInCluster,
+            Self::NotLeader { .. } => SkipKind::NotLeader,
+            Self::Unconfirmed => SkipKind::Unconfirmed,
+            Self::Maintenance { .. } => SkipKind::Maintenance,
+            Self::Changing => SkipKind::Changing,
+            Self::Dangling { .. } => SkipKind::Dangling,
+            Self::NoMajority { .. } => SkipKind::NoMajority,
+            Self::NodeDown { .. } => SkipKind::NodeDown,
+            Self::NodeDrained { .. } => SkipKind::NodeDrained,
+            Self::NoCandidate { .. } => SkipKind::NoCandidate,
+            Self::EvenSize { .. } => SkipKind::EvenSize,
+            Self::MemberDown { .. } => SkipKind::MemberDown,
+            Self::MemberWithoutVote { .. } => SkipKind::MemberWithoutVote,
+            Self::MemberLags { .. } => SkipKind::MemberLags,
+            Self::LogTooLarge { .. } => SkipKind::LogTooLarge,
+            Self::Avoided { .. } => SkipKind::Avoided,
+        }
+    }
+
+    /// Whether the condition can clear without a trigger event, so that the queue must be polled.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::NodesUnknown
+            | Self::Unconfirmed
+            | Self::Changing
+            | Self::MemberWithoutVote { .. }
+            | Self::MemberLags { .. }
+            | Self::LogTooLarge { .. }
+            | Self::Avoided { .. } => true,
+            Self::Disabled
+            | Self::NotInCluster
+            | Self::NotLeader { .. }
+            | Self::Maintenance { .. }
+            | Self::Dangling { .. }
+            | Self::NoMajority { .. }
+            | Self::NodeDown { .. }
+            | Self::NodeDrained { .. }
+            | Self::NoCandidate { .. }
+            | Self::EvenSize { .. }
+            | Self::MemberDown { .. } => false,
+        }
+    }
+}
+
+impl fmt::Display for SkipReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Disabled => f.write_str("continuous membership reconciliation is switched off"),
+            Self::NodesUnknown => f.write_str("the nodes of the cluster are not known yet"),
+            Self::NotInCluster => f.write_str("this node is not in the cluster's list of nodes"),
+            Self::NotLeader { leader: Some(leader) } => write!(f, "{leader} leads the queue"),
+            Self::NotLeader { leader: None } => f.write_str("the queue has no leader"),
+            Self::Unconfirmed => f.write_str("timed out confirming queue leadership"),
+            Self::Maintenance { node } => write!(f, "leader node {node} is in maintenance"),
+            Self::Changing => f.write_str("a membership change is in progress"),
+            Self::Dangling { node } => write!(
+                f,
+                "the member on {node} is dangling: the node has left the cluster, and \
+                 auto_remove is off"
+            ),
+            Self::NoMajority { node, running, remaining } => write!(
+                f,
+                "cannot remove the member on {node}: {running} of {remaining} remaining voters \
+                 are running, no majority"
+            ),
+            Self::NodeDown { node } => write!(f, "waiting for {node}, which is down"),
+            Self::NodeDrained { node } => write!(f, "waiting for {node}, which is in maintenance"),
+            Self::NoCandidate { size, target } => {
+                write!(f, "{size} of {target} members; no eligible node")
+            }
+            Self::EvenSize { size, target } => write!(
+                f,
+                "{size} of {target} members; adding the only eligible node would make the size \
+                 even"
+            ),
+            Self::MemberDown { node } => {
+                write!(f, "cannot grow: the member on {node} is down")
+            }
+            Self::MemberWithoutVote { node } => {
+                write!(f, "cannot grow: the member on {node} is still a learner")
+            }
+            Self::MemberLags { node, lag: Some(lag), limit } => write!(
+                f,
+                "cannot grow: the member on {node} is {lag} entries behind, limit {limit}"
+            ),
+            Self::MemberLags { node, lag: None, limit: _ } => {
+                write!(f, "cannot grow: replication progress of the member on {node} is unknown")
+            }
+            Self::LogTooLarge { bytes, limit } => {
+                write!(f, "cannot grow: {bytes} bytes would have to be copied, limit {limit}")
+            }
+            Self::Avoided { node } => {
+                write!(f, "adding a member on {node} failed; will retry later")
+            }
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Selects one binding by a number modulo the binding count, for `x-modulus-hash`, `x-random` and
+//! `x-local-random`.
+
+use imbl::Vector;
+
+use crate::arguments;
+use crate::objects::Name;
+use crate::objects::binding::Binding;
+use crate::routes::hop::Hop;
+use crate::routes::index;
+
+/// A sorted list of bindings, so that the selection does not depend on insertion order.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ModuloTable {
+    entries: Vector<Entry>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Entry {
+    hop: Hop,
+    key: Name,
+    arguments: Name,
+}
+
+impl ModuloTable {
+    pub(crate) fn bind(&mut self, hop: Hop, binding: &Binding) {
+        let entry = Entry::new(hop, binding);
+        if let Err(position) = self.entries.binary_search(&entry) {
+            self.entries.insert(position, entry);
+        }
+    }
+
+    pub(crate) fn unbind(&mut self, hop: &Hop, binding: &Binding) {
+        if let Ok(position) = self.entries.binary_search(&Entry::new(hop.clone(), binding)) {
+            self.entries.remove(position);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(crate) fn select_by_key(&self, routing_keys: &[&str]) -> Option<&Hop> {
+        self.select(index::hash(routing_keys.first()?))
+    }
+
+    pub(crate) fn select(&self, number: u64) -> Option<&Hop> {
+        let count = self.entries.len() as u64;
+        let position = usize::try_from(number.checked_rem(count)?)
+            .expect("the remainder is less than the length");
+        self.entries.get(position).map(|entry| &entry.hop)
+    }
+}
+
+impl Entry {
+    fn new(hop: Hop, binding: &Binding) -> Self {
+        Self {
+            hop,
+            key: Name::clone(&binding.routing_key),
+            arguments: arguments::canonical(&binding.arguments).into(),
+        }
+    }
+}

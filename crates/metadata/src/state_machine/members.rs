@@ -1,0 +1,432 @@
+//! Changes to the recorded members of quorum queues.
+
+use std::sync::Arc;
+
+use model::id::{NodeId, QueueId, StreamId};
+
+use crate::command::MemberRef;
+use crate::objects::member::{Member, MemberStage};
+use crate::objects::node::NodeRole;
+use crate::objects::queue::{Queue, QueueKind};
+use crate::outcome::Outcome;
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::store::record::{self, Record};
+
+impl State {
+    pub(super) fn add_member(
+        &mut self,
+        id: QueueId,
+        node: NodeId,
+        out: &mut Outcome,
+    ) -> Result<(), Refusal> {
+        let queue = self.queue_by_id(id).map(Arc::clone);
+        let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
+        if queue.kind != QueueKind::Quorum {
+            return Err(Refusal::precondition("only quorum queues have members"));
+        }
+        match self.node(node) {
+            None => return Err(Refusal::not_found(format!("no node '{node}'"))),
+            Some(record) if record.lost => {
+                return Err(Refusal::not_allowed(format!("node {node} was replaced")));
+            }
+            Some(record) if record.role != NodeRole::Full => {
+                return Err(Refusal::not_allowed(format!(
+                    "node '{}' cannot host queues",
+                    record.name
+                )));
+            }
+            Some(_) => {}
+        }
+        if queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost) {
+            out.queue = Some(queue);
+            return Ok(());
+        }
+        // Queue and stream IDs share a counter, because the initial members use the queue ID as
+        // their stream ID.
+        self.last_queue_id += 1;
+        out.records.push(record::put(&Record::LastQueue(QueueId(self.last_queue_id))));
+        let mut changed = Queue::clone(&queue);
+        changed.members.retain(|member| member.node != node);
+        // All members have the same group ID.
+        let group = queue.members.first().map_or(0, |member| member.group);
+        let member = Member::unstarted(StreamId(self.last_queue_id), node);
+        changed.members.push(Member { group, ..member });
+        out.created = true;
+        out.queue = Some(self.change_members(changed, out));
+        Ok(())
+    }
+
+    pub(super) fn mark_members_started(&mut self, started: &[MemberRef], out: &mut Outcome) {
+        for member_ref in started {
+            let Some(queue) = self.queue_by_id(member_ref.queue.0) else { continue };
+            let is_newly_started =
+                |candidate: &Member| matches_ref(candidate, member_ref) && is_starting(candidate);
+            if !queue.members.iter().any(is_newly_started) {
+                continue;
+            }
+            let mut changed = Queue::clone(queue);
+            for candidate in &mut changed.members {
+                if matches_ref(candidate, member_ref) {
+                    candidate.stage = MemberStage::Started;
+                }
+            }
+            end_bootstrap(&mut changed);
+            self.change_members(changed, out);
+        }
+    }
+
+    pub(super) fn mark_member_lost(&mut self, member_ref: MemberRef, out: &mut Outcome) {
+        let Some(queue) = self.queue_by_id(member_ref.queue.0) else { return };
+        let mut changed = Queue::clone(queue);
+        // Applies at any stage, because an initial member votes before it is recorded as started.
+        let is_newly_lost = |candidate: &&mut Member| {
+            matches_ref(candidate, &member_ref) && candidate.stage != MemberStage::Lost
+        };
+        let Some(member) = changed.members.iter_mut().find(is_newly_lost) else { return };
+        member.stage = MemberStage::Lost;
+        self.change_members(changed, out);
+    }
+
+    pub(super) fn force_shrink(
+        &mut self,
+        member_ref: MemberRef,
+        out: &mut Outcome,
+    ) -> Result<(), Refusal> {
+        let queue = self.queue_by_id(member_ref.queue.0).map(Arc::clone);
+        let queue =
+            queue.ok_or_else(|| Refusal::not_found(format!("no {}", member_ref.queue.0)))?;
+        let member =
+            queue.members.iter().find(|candidate| matches_ref(candidate, &member_ref)).copied();
+        let member = member.ok_or_else(|| {
+            Refusal::not_found(format!(
+                "node {} has no member of {}",
+                member_ref.node, member_ref.queue.0
+            ))
+        })?;
+        if !matches!(
+            member.stage,
+            MemberStage::Initial | MemberStage::Started | MemberStage::SoleSurvivor
+        ) {
+            return Err(Refusal::precondition(format!(
+                "the member of {} on node {} has no data to recover from",
+                member_ref.queue.0, member_ref.node
+            )));
+        }
+        if member.stage == MemberStage::SoleSurvivor && queue.members.len() == 1 {
+            out.queue = Some(queue);
+            return Ok(());
+        }
+        // Allocate the group ID from the queue ID counter, so that it is unique.
+        self.last_queue_id += 1;
+        out.records.push(record::put(&Record::LastQueue(QueueId(self.last_queue_id))));
+        let mut changed = Queue::clone(&queue);
+        changed.members =
+            vec![Member { stage: MemberStage::SoleSurvivor, group: self.last_queue_id, ..member }];
+        out.created = true;
+        out.queue = Some(self.change_members(changed, out));
+        Ok(())
+    }
+
+    pub(super) fn remove_member(&mut self, member_ref: MemberRef, out: &mut Outcome) {
+        let Some(queue) = self.queue_by_id(member_ref.queue.0) else { return };
+        if !queue.members.iter().any(|candidate| matches_ref(candidate, &member_ref)) {
+            return;
+        }
+        let mut changed = Queue::clone(queue);
+        changed.members.retain(|candidate| !matches_ref(candidate, &member_ref));
+        end_bootstrap(&mut changed);
+        out.deleted = true;
+        self.change_members(changed, out);
+    }
+
+    pub(super) fn withdraw_member(&mut self, member_ref: MemberRef, out: &mut Outcome) {
+        let mut members =
+            self.queue_by_id(member_ref.queue.0).into_iter().flat_map(|queue| &queue.members);
+        let is_new = |candidate: &Member| {
+            matches!(candidate.stage, MemberStage::Initial | MemberStage::Unstarted)
+        };
+        if members.any(|candidate| matches_ref(candidate, &member_ref) && is_new(candidate)) {
+            self.remove_member(member_ref, out);
+        }
+    }
+
+    fn change_members(&mut self, queue: Queue, out: &mut Outcome) -> Arc<Queue> {
+        let queue = Arc::new(queue);
+        out.records.push(record::put(&Record::Queue(&queue)));
+        self.replace_queue(Arc::clone(&queue));
+        if !out.queues_changed.contains(&queue.id) {
+            out.queues_changed.push(queue.id);
+        }
+        queue
+    }
+}
+
+/// Whether the member has yet to be recorded as started.
+fn is_starting(member: &Member) -> bool {
+    matches!(
+        member.stage,
+        MemberStage::Initial | MemberStage::Unstarted | MemberStage::SoleSurvivor
+    )
+}
+
+fn matches_ref(member: &Member, member_ref: &MemberRef) -> bool {
+    (member.node.0, member.stream.0) == (member_ref.node, member_ref.stream)
+}
+
+/// Once the group exists, initial members that have not started must join it instead of
+/// bootstrapping it again.
+fn end_bootstrap(queue: &mut Queue) {
+    for member in &mut queue.members {
+        if member.stage == MemberStage::Initial {
+            member.stage = MemberStage::Unstarted;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Command, DeclareQueue, PutNode, SerdeQueueId};
+    use crate::fixture::{StateExt, queue, state, table, text};
+
+    fn add_node(state: &mut State, id: u64, role: NodeRole) {
+        let name = format!("n{id}").into();
+        let put = PutNode {
+            id,
+            name,
+            address: String::new(),
+            role,
+            boot: 1,
+            boot_nonces: Vec::new(),
+            zone: None,
+        };
+        state.apply(Command::PutNode(put)).unwrap();
+    }
+
+    /// Creates nodes 1 to 3, a witness, and a queue on nodes 1 and 2 declared while node 2 is
+    /// offline.
+    fn cluster() -> (State, QueueId) {
+        let mut state = state();
+        for id in 1..=3 {
+            add_node(&mut state, id, NodeRole::Full);
+        }
+        add_node(&mut state, 4, NodeRole::Witness);
+        let declare = DeclareQueue {
+            arguments: table([("x-queue-type", text("quorum"))]),
+            home: NodeId(1),
+            members: vec![NodeId(1), NodeId(2)],
+            offline_members: vec![NodeId(2)],
+            ..queue("q")
+        };
+        let declared = state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap();
+        (state, declared.id)
+    }
+
+    fn stages(state: &State, id: QueueId) -> Vec<(u64, u64, MemberStage)> {
+        let queue = state.queue_by_id(id).unwrap();
+        assert_eq!(state.queue("/", "q").unwrap(), queue, "all indexes agree");
+        let summarize = |member: &Member| (member.node.0, member.stream.0, member.stage);
+        queue.members.iter().map(summarize).collect()
+    }
+
+    fn member_ref(queue: QueueId, node: u64, stream: u64) -> MemberRef {
+        MemberRef { queue: SerdeQueueId(queue), node, stream }
+    }
+
+    #[test]
+    fn members_are_added_started_and_removed() {
+        let (mut state, id) = cluster();
+        let initial_stream = id.0;
+        assert_eq!(
+            stages(&state, id),
+            [
+                (1, initial_stream, MemberStage::Initial),
+                (2, initial_stream, MemberStage::Unstarted)
+            ],
+            "an offline member must not bootstrap the group"
+        );
+        let add = |node| Command::AddMember { queue: SerdeQueueId(id), node };
+        let outcome = state.apply(add(3)).unwrap();
+        assert!(outcome.created && outcome.queues_changed == [id]);
+        let third = initial_stream + 1;
+        assert!(!state.apply(add(3)).unwrap().created, "already a member");
+        let started =
+            Command::MembersStarted(vec![member_ref(id, 1, initial_stream), member_ref(id, 9, 9)]);
+        state.apply(started).unwrap();
+        assert_eq!(
+            stages(&state, id),
+            [
+                (1, initial_stream, MemberStage::Started),
+                (2, initial_stream, MemberStage::Unstarted),
+                (3, third, MemberStage::Unstarted)
+            ]
+        );
+        // A command for an earlier member does not affect a later member on the same node.
+        let remove = |stream| Command::RemoveMember(member_ref(id, 3, stream));
+        assert!(!state.apply(remove(initial_stream)).unwrap().deleted);
+        assert!(state.apply(remove(third)).unwrap().deleted);
+        assert!(!state.apply(remove(third)).unwrap().deleted);
+        state.apply(add(3)).unwrap();
+        assert_eq!(stages(&state, id)[2], (3, third + 1, MemberStage::Unstarted), "a new stream");
+        // Queue IDs do not collide with stream IDs.
+        let next = state.apply(Command::DeclareQueue(queue("next"))).unwrap().queue.unwrap();
+        assert_eq!(next.id.0, third + 2);
+    }
+
+    #[test]
+    fn started_member_is_not_withdrawn() {
+        let (mut state, id) = cluster();
+        let initial_stream = id.0;
+        let withdraw = |node, stream| Command::WithdrawMember(member_ref(id, node, stream));
+        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 3 }).unwrap();
+        let third = initial_stream + 1;
+        assert!(
+            !state.apply(withdraw(3, initial_stream)).unwrap().deleted,
+            "the stream ID does not match"
+        );
+        let outcome = state.apply(withdraw(3, third)).unwrap();
+        assert!(outcome.deleted && outcome.queues_changed == [id]);
+        assert!(!state.apply(withdraw(3, third)).unwrap().deleted);
+        state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_stream)])).unwrap();
+        let before = stages(&state, id);
+        assert!(!state.apply(withdraw(2, initial_stream)).unwrap().deleted);
+        state.apply(Command::MemberLost(member_ref(id, 2, initial_stream))).unwrap();
+        assert!(!state.apply(withdraw(2, initial_stream)).unwrap().deleted);
+        assert_eq!(before.len(), stages(&state, id).len());
+    }
+
+    #[test]
+    fn lost_member_is_kept_until_replaced() {
+        let (mut state, id) = cluster();
+        let initial_stream = id.0;
+        let lost = |node, stream| Command::MemberLost(member_ref(id, node, stream));
+        let mut early = state.clone();
+        early.apply(lost(1, initial_stream)).unwrap();
+        assert_eq!(stages(&early, id)[0].2, MemberStage::Lost, "an initial member may have voted");
+        state.apply(Command::MembersStarted(vec![member_ref(id, 1, initial_stream)])).unwrap();
+        state.apply(lost(1, initial_stream + 9)).unwrap();
+        assert_eq!(stages(&state, id)[0].2, MemberStage::Started, "the stream ID does not match");
+        state.apply(lost(1, initial_stream)).unwrap();
+        assert_eq!(stages(&state, id)[0], (1, initial_stream, MemberStage::Lost));
+        let initial_members =
+            crate::objects::member::initial_members(&state.queue_by_id(id).unwrap().members);
+        assert_eq!(initial_members, []);
+        // A lost member cannot start again, but can be replaced on the same node.
+        state.apply(Command::MembersStarted(vec![member_ref(id, 1, initial_stream)])).unwrap();
+        assert_eq!(stages(&state, id)[0].2, MemberStage::Lost);
+        let add = Command::AddMember { queue: SerdeQueueId(id), node: 1 };
+        assert!(state.apply(add.clone()).unwrap().created);
+        let next = initial_stream + 1;
+        assert_eq!(
+            stages(&state, id),
+            [(2, initial_stream, MemberStage::Unstarted), (1, next, MemberStage::Unstarted)]
+        );
+        assert!(!state.apply(add).unwrap().created);
+        state.apply(lost(1, initial_stream)).unwrap();
+        assert_eq!(
+            stages(&state, id)[1],
+            (1, next, MemberStage::Unstarted),
+            "a stale report must be ignored"
+        );
+    }
+
+    #[test]
+    fn force_shrink_assigns_new_group_id() {
+        let (mut state, id) = cluster();
+        let initial_stream = id.0;
+        let force_shrink = |node, stream| Command::ForceShrink(member_ref(id, node, stream));
+        assert!(
+            state.expect_refusal(force_shrink(3, initial_stream)).text.contains("has no member")
+        );
+        assert!(
+            state
+                .expect_refusal(Command::ForceShrink(member_ref(QueueId(999), 1, 1)))
+                .text
+                .contains("no queue")
+        );
+        state
+            .apply(Command::MembersStarted(vec![
+                member_ref(id, 1, initial_stream),
+                member_ref(id, 2, initial_stream),
+            ]))
+            .unwrap();
+        let outcome = state.apply(force_shrink(2, initial_stream)).unwrap();
+        assert!(outcome.created && outcome.queues_changed == [id]);
+        assert_eq!(stages(&state, id), [(2, initial_stream, MemberStage::SoleSurvivor)]);
+        let group = |state: &State| -> Vec<u64> {
+            state.queue_by_id(id).unwrap().members.iter().map(|member| member.group).collect()
+        };
+        assert_eq!(group(&state), [initial_stream + 1]);
+        assert!(!state.apply(force_shrink(2, initial_stream)).unwrap().created, "already shrunk");
+        let initial_members =
+            crate::objects::member::initial_members(&state.queue_by_id(id).unwrap().members);
+        assert_eq!(initial_members, []);
+        state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_stream)])).unwrap();
+        // Members added later get the new group ID.
+        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 1 }).unwrap();
+        assert!(
+            state
+                .expect_refusal(force_shrink(1, initial_stream + 2))
+                .text
+                .contains("no data to recover from")
+        );
+        assert_eq!(
+            stages(&state, id),
+            [
+                (2, initial_stream, MemberStage::Started),
+                (1, initial_stream + 2, MemberStage::Unstarted)
+            ]
+        );
+        assert_eq!(group(&state), [initial_stream + 1, initial_stream + 1]);
+        // The group can be shrunk again.
+        state.apply(force_shrink(2, initial_stream)).unwrap();
+        assert_eq!(group(&state), [initial_stream + 3]);
+    }
+
+    #[test]
+    fn force_shrink_accepts_initial_member() {
+        let (mut state, id) = cluster();
+        state.apply(Command::ForceShrink(member_ref(id, 1, id.0))).unwrap();
+        assert_eq!(stages(&state, id), [(1, id.0, MemberStage::SoleSurvivor)]);
+    }
+
+    #[test]
+    fn removing_a_member_ends_bootstrap() {
+        let (mut state, id) = cluster();
+        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 3 }).unwrap();
+        state.apply(Command::RemoveMember(member_ref(id, 3, id.0 + 1))).unwrap();
+        let members = &state.queue_by_id(id).unwrap().members;
+        assert_eq!(crate::objects::member::initial_members(members), []);
+    }
+
+    #[test]
+    fn add_member_rejects_ineligible_nodes_and_queues() {
+        let (mut state, id) = cluster();
+        let classic = state.apply(Command::DeclareQueue(queue("classic"))).unwrap().queue.unwrap();
+        // Node 3 was wiped, so its previous incarnation is marked as lost.
+        let put = |id| PutNode {
+            id,
+            name: "n3".into(),
+            address: String::new(),
+            role: NodeRole::Full,
+            boot: 1,
+            boot_nonces: Vec::new(),
+            zone: None,
+        };
+        state.apply(Command::PutNode(put(33))).unwrap();
+        for (queue, node, expected) in [
+            (QueueId(999), 1, "no queue#999"),
+            (classic.id, 1, "only quorum queues"),
+            (id, 77, "no node"),
+            (id, 3, "was replaced"),
+            (id, 4, "cannot host queues"),
+        ] {
+            let add = Command::AddMember { queue: SerdeQueueId(queue), node };
+            assert!(state.expect_refusal(add).text.contains(expected), "{expected}");
+        }
+        assert!(
+            state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 33 }).unwrap().created
+        );
+    }
+}

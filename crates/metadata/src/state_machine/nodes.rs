@@ -1,0 +1,320 @@
+//! Node registration, restart, replacement and removal.
+
+use std::sync::Arc;
+
+use model::id::NodeId;
+
+use crate::command::PutNode;
+use crate::objects::node::Node;
+use crate::objects::queue::{Queue, QueueKind};
+use crate::outcome::Outcome;
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::state_machine::primitives::not_found;
+use crate::store::record::{self, Record};
+
+impl State {
+    /// Maximum number of nodes that can ever join. The node number must fit into a connection ID.
+    pub const MAX_NODES: u16 = 4095;
+
+    pub(super) fn put_node(&mut self, put: PutNode, out: &mut Outcome) -> Result<(), Refusal> {
+        let PutNode { id, name, address, role, boot, boot_nonces, zone } = put;
+        let id = NodeId(id);
+        if self.was_forgotten(id) {
+            return Err(Refusal::not_allowed(format!("node {id} was forgotten")));
+        }
+        let number = match self.node(id).map(Arc::clone) {
+            Some(existing) if existing.lost => {
+                return Err(Refusal::not_allowed(format!(
+                    "node {id} was replaced by a new node named '{}'",
+                    existing.name
+                )));
+            }
+            Some(existing) if existing.supersedes(boot, &boot_nonces) => {
+                return Err(Refusal::not_allowed(format!(
+                    "boot {boot} of node {id} conflicts with registered boot {}; the data \
+                     directory is outdated or a copy",
+                    existing.boot
+                )));
+            }
+            Some(existing) => {
+                if existing.boot < boot {
+                    self.drop_transient_queues(&existing, out);
+                    self.release_locks_of_earlier_boots(id.0, boot, out);
+                }
+                existing.number
+            }
+            None => {
+                if self.last_node_number >= Self::MAX_NODES {
+                    return Err(Refusal::not_allowed(format!(
+                        "cannot add node '{name}': the cluster has reached its lifetime limit of \
+                         {} nodes",
+                        Self::MAX_NODES
+                    )));
+                }
+                self.last_node_number += 1;
+                out.records.push(record::put(&Record::LastNode(self.last_node_number)));
+                out.created = true;
+                self.last_node_number
+            }
+        };
+        let replaced: Vec<Arc<Node>> = self
+            .nodes()
+            .filter(|node| node.name == name && node.id != id)
+            .map(Arc::clone)
+            .collect();
+        for old in replaced.into_iter().filter(|node| !node.lost) {
+            self.drop_transient_queues(&old, out);
+            self.insert_node(Node { lost: true, ..Node::clone(&old) }, out);
+        }
+        let same_boot = self.node(id).filter(|existing| existing.boot == boot);
+        let maintenance = same_boot.is_some_and(|existing| existing.maintenance);
+        let lost = false;
+        // A command without nonces keeps the recorded nonce.
+        let recorded_nonce = same_boot.map_or(0, |existing| existing.boot_nonce);
+        let boot_nonce = boot_nonces.last().copied().unwrap_or(recorded_nonce);
+        let node =
+            Node { id, name, number, address, role, boot, boot_nonce, zone, lost, maintenance };
+        let (can_host, name) = (node.can_host_queues(), Arc::clone(&node.name));
+        self.insert_node(node, out);
+        if can_host {
+            self.inherit_copies(&name, id, out);
+        }
+        Ok(())
+    }
+
+    /// Assigns the journal copies of a wiped node's previous incarnations to its new incarnation.
+    fn inherit_copies(&mut self, name: &str, id: NodeId, out: &mut Outcome) {
+        let wiped: Vec<NodeId> = self
+            .nodes()
+            .filter(|node| node.lost && *node.name == *name)
+            .map(|node| node.id)
+            .collect();
+        for old in wiped {
+            self.reassign_copies(old, id, out);
+        }
+    }
+
+    pub(super) fn set_maintenance(
+        &mut self,
+        id: NodeId,
+        enabled: bool,
+        out: &mut Outcome,
+    ) -> Result<(), Refusal> {
+        let node = self.node(id).map(Arc::clone);
+        let node = node.ok_or_else(|| not_found("node", &id.to_string().into()))?;
+        if node.maintenance != enabled {
+            self.insert_node(Node { maintenance: enabled, ..Node::clone(&node) }, out);
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_boot_ended(&mut self, id: NodeId, boot: u64, out: &mut Outcome) {
+        // If a later boot is registered, the transient queues belong to that boot.
+        if let Some(node) = self.node(id).filter(|node| node.boot <= boot).map(Arc::clone) {
+            self.drop_transient_queues(&node, out);
+        }
+    }
+
+    pub(super) fn forget_node(&mut self, id: NodeId, out: &mut Outcome) -> Result<(), Refusal> {
+        let node = self
+            .node(id)
+            .map(Arc::clone)
+            .ok_or_else(|| not_found("node", &id.to_string().into()))?;
+        self.drop_transient_queues(&node, out);
+        // Delete the classic queues stored only on this node.
+        self.drop_queues(
+            |queue| queue.kind == QueueKind::Classic && queue.home == id && queue.journal.is_none(),
+            out,
+        );
+        self.forget_copies(id, out);
+        self.nodes.remove(&id.0);
+        out.records.push(record::delete(&Record::Node(&node)));
+        self.forgotten.insert(id.0);
+        out.records.push(record::put(&Record::Forgotten(id)));
+        out.deleted = true;
+        Ok(())
+    }
+
+    fn insert_node(&mut self, node: Node, out: &mut Outcome) {
+        let node = Arc::new(node);
+        out.records.push(record::put(&Record::Node(&node)));
+        self.nodes.insert(node.id.0, node);
+    }
+
+    /// Deletes the queues that do not survive a restart of the node: the exclusive queues of its
+    /// connections and the non-durable queues it hosts.
+    fn drop_transient_queues(&mut self, node: &Node, out: &mut Outcome) {
+        self.drop_queues(|queue| is_transient_on(queue, node), out);
+    }
+
+    /// Whether any queue would be deleted by a restart of the node.
+    pub fn has_transient_queues(&self, node: &Node) -> bool {
+        self.all_queues().any(|queue| is_transient_on(queue, node))
+    }
+
+    fn drop_queues(&mut self, predicate: impl Fn(&Queue) -> bool, out: &mut Outcome) {
+        let to_delete: Vec<_> =
+            self.all_queues().filter(|queue| predicate(queue)).map(Arc::clone).collect();
+        for queue in to_delete {
+            self.drop_queue(&queue, out);
+        }
+    }
+}
+
+fn is_transient_on(queue: &Queue, node: &Node) -> bool {
+    match queue.exclusive_owner {
+        Some(owner) => owner.node() == node.number,
+        None => !queue.durable && queue.home == node.id,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::id::ConnectionId;
+
+    use super::*;
+    use crate::command::{Command, DeclareQueue};
+    use crate::fixture::{StateExt, exclusive, queue, state};
+    use crate::objects::node::NodeRole;
+
+    fn put(id: u64, name: &str, boot: u64) -> Command {
+        Command::PutNode(PutNode {
+            id,
+            name: name.into(),
+            address: format!("{name}:25672"),
+            role: NodeRole::Full,
+            boot,
+            boot_nonces: Vec::new(),
+            zone: None,
+        })
+    }
+
+    #[test]
+    fn boot_from_copied_data_directory_is_refused() {
+        let register_boot = |boot, boot_nonces: &[u64]| match put(7, "a", boot) {
+            Command::PutNode(put) => {
+                Command::PutNode(PutNode { boot_nonces: boot_nonces.to_vec(), ..put })
+            }
+            other => other,
+        };
+        let mut state = state();
+        state.apply(register_boot(1, &[11])).unwrap();
+        state.apply(register_boot(1, &[11])).unwrap();
+        // Two copies of the directory diverge after the first boot.
+        state.apply(register_boot(2, &[11, 22])).unwrap();
+        for copy in [register_boot(2, &[11, 12]), register_boot(3, &[11, 12, 13])] {
+            let refusal = state.expect_refusal(copy);
+            assert!(refusal.text.contains("conflicts with registered boot"), "{refusal}");
+        }
+        // Gaps in boot numbers are accepted if the list contains the registered nonce.
+        state.apply(register_boot(5, &[22, 24, 25])).unwrap();
+        state.apply(register_boot(6, &[22, 24, 25, 26])).unwrap();
+        assert_eq!(state.node(NodeId(7)).unwrap().boot_nonce, 26);
+        // A record without a nonce skips the check.
+        state.apply(put(7, "a", 7)).unwrap();
+        state.apply(register_boot(8, &[88])).unwrap();
+    }
+
+    #[test]
+    fn node_numbers_are_never_reused() {
+        let mut state = state();
+        assert!(state.apply(put(7, "a", 1)).unwrap().created);
+        assert!(state.apply(put(5, "b", 1)).unwrap().created);
+        let rebooted = state.apply(put(7, "a", 2)).unwrap();
+        assert!(!rebooted.created);
+        let numbers: Vec<_> =
+            state.nodes().map(|node| (node.id.0, node.number, node.boot)).collect();
+        assert_eq!(numbers, [(5, 2, 1), (7, 1, 2)]);
+        let refusal = state.expect_refusal(put(7, "a", 1));
+        assert!(
+            refusal
+                .text
+                .contains("boot 1 of node 0000000000000007 conflicts with registered boot 2"),
+            "{refusal}"
+        );
+        state.apply(Command::ForgetNode { id: 5 }).unwrap();
+        state.apply(put(9, "c", 1)).unwrap();
+        assert_eq!(state.node(NodeId(9)).unwrap().number, 3);
+        state.expect_refusal(Command::ForgetNode { id: 5 });
+    }
+
+    #[test]
+    fn forgotten_node_cannot_rejoin() {
+        let mut state = state();
+        state.apply(put(7, "a", 1)).unwrap();
+        state.apply(put(5, "b", 1)).unwrap();
+        assert!(!state.was_forgotten(NodeId(5)));
+        state.apply(Command::ForgetNode { id: 5 }).unwrap();
+        assert!(state.was_forgotten(NodeId(5)) && !state.was_forgotten(NodeId(7)));
+        assert_eq!(
+            state.expect_refusal(put(5, "b", 2)).text,
+            "node 0000000000000005 was forgotten"
+        );
+        state.apply(put(6, "b", 1)).unwrap();
+    }
+
+    #[test]
+    fn wiped_node_replaces_previous_incarnation() {
+        let mut state = state();
+        state.apply(put(7, "a", 4)).unwrap();
+        let outcome = state.apply(put(8, "a", 1)).unwrap();
+        assert!(outcome.created);
+        assert!(state.node(NodeId(7)).unwrap().lost);
+        let new = state.node(NodeId(8)).unwrap();
+        assert!(!new.lost && new.number == 2);
+        assert!(state.expect_refusal(put(7, "a", 5)).text.contains("was replaced"));
+        assert_eq!(state.node_by_name("a").unwrap().id, NodeId(8));
+    }
+
+    #[test]
+    fn restart_ends_maintenance_mode() {
+        let mut state = state();
+        state.apply(put(7, "a", 1)).unwrap();
+        let set = |id, enabled| Command::SetMaintenance { id, enabled };
+        let in_maintenance = |state: &State| state.node(NodeId(7)).unwrap().maintenance;
+        state.apply(set(7, true)).unwrap();
+        state.apply(put(7, "a", 1)).unwrap();
+        assert!(in_maintenance(&state) && !state.node(NodeId(7)).unwrap().accepts_new_queues());
+        state.apply(put(7, "a", 2)).unwrap();
+        assert!(!in_maintenance(&state));
+        state.apply(set(7, true)).unwrap();
+        state.apply(set(7, false)).unwrap();
+        assert!(!in_maintenance(&state) && state.node(NodeId(7)).unwrap().accepts_new_queues());
+        state.expect_refusal(set(8, true));
+    }
+
+    #[test]
+    fn restart_deletes_only_the_nodes_transient_queues() {
+        let mut state = state();
+        state.apply(put(7, "a", 1)).unwrap();
+        state.apply(put(8, "b", 1)).unwrap();
+        for (name, node, home) in [("mine", 1, 7), ("other", 2, 8)] {
+            let owner = ConnectionId::new(node, 1, 3);
+            let declare = DeclareQueue { home: NodeId(home), ..exclusive(name, owner.0) };
+            state.apply(Command::DeclareQueue(declare)).unwrap();
+            for durable in [true, false] {
+                let name = format!("{name}-{durable}");
+                let declare = DeclareQueue { durable, home: NodeId(home), ..queue(&name) };
+                state.apply(Command::DeclareQueue(declare)).unwrap();
+            }
+        }
+        // Registering the same boot again deletes nothing.
+        assert!(state.apply(put(7, "a", 1)).unwrap().queues_deleted.is_empty());
+        let outcome = state.apply(put(7, "a", 2)).unwrap();
+        let deleted: Vec<_> = outcome.queues_deleted.iter().map(|queue| &*queue.name).collect();
+        assert_eq!(deleted, ["mine", "mine-false"]);
+        // The end of a superseded boot is ignored.
+        let ended = Command::BootEnded { id: 7, boot: 1 };
+        assert!(state.apply(ended).unwrap().queues_deleted.is_empty());
+        assert!(state.has_transient_queues(state.node(NodeId(8)).unwrap()));
+        let mut copy = state.clone();
+        let outcome = copy.apply(Command::BootEnded { id: 8, boot: 1 }).unwrap();
+        let deleted: Vec<_> = outcome.queues_deleted.iter().map(|queue| &*queue.name).collect();
+        assert_eq!(deleted, ["other", "other-false"]);
+        let outcome = state.apply(Command::ForgetNode { id: 8 }).unwrap();
+        let deleted: Vec<_> = outcome.queues_deleted.iter().map(|queue| &*queue.name).collect();
+        assert_eq!(deleted, ["other", "other-false", "other-true"]);
+        assert!(state.queue("/", "mine-true").is_some());
+    }
+}

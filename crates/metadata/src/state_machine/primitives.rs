@@ -1,0 +1,149 @@
+//! Primitive mutations that keep the indexes, routing table and store records consistent.
+
+use std::sync::Arc;
+
+use crate::limits::Footprint as _;
+use crate::objects::Name;
+use crate::objects::binding::{Binding, Destination};
+use crate::objects::exchange::Exchange;
+use crate::objects::queue::Queue;
+use crate::outcome::Outcome;
+use crate::refusal::Refusal;
+use crate::state::{ByDestination, BySource, State, VhostState};
+use crate::store::record::{self, Record};
+
+impl State {
+    /// Returns a vhost for mutation, making a shallow copy if a snapshot shares it.
+    pub(super) fn vhost_mut(&mut self, name: &str) -> Option<&mut VhostState> {
+        self.vhosts.get_mut(name).map(Arc::make_mut)
+    }
+
+    /// Like `vhost_mut`, but refuses with 404 if the vhost is missing.
+    pub(super) fn require_vhost_mut(&mut self, name: &str) -> Result<&mut VhostState, Refusal> {
+        self.vhost_mut(name).ok_or_else(|| vhost_not_found(name))
+    }
+
+    /// # Panics
+    /// If the vhost is missing.
+    pub(crate) fn insert_exchange(&mut self, exchange: &Arc<Exchange>) {
+        let vhost = self.vhost_mut(&exchange.vhost).expect("the vhost was checked");
+        let alternate = vhost.alternate_exchange(exchange);
+        vhost.footprint += exchange.footprint();
+        vhost.exchanges.insert(Arc::clone(&exchange.name), Arc::clone(exchange));
+        self.routes.vhost_mut(&exchange.vhost).add_exchange(exchange, alternate);
+    }
+
+    /// # Panics
+    /// If the vhost is missing.
+    pub(crate) fn insert_queue(&mut self, queue: Arc<Queue>) {
+        self.last_queue_id = self.last_queue_id.max(queue.id.0);
+        if let Some(owner) = queue.exclusive_owner {
+            self.exclusive_by_owner.insert((owner.0, queue.id.0));
+        }
+        self.queues_by_id.insert(queue.id.0, Arc::clone(&queue));
+        self.routes.vhost_mut(&queue.vhost).add_queue(&queue);
+        let vhost = self.vhost_mut(&queue.vhost).expect("the vhost was checked");
+        vhost.footprint += queue.footprint();
+        vhost.queues.insert(Arc::clone(&queue.name), queue);
+    }
+
+    /// Replaces the record of an existing queue without changing its routes.
+    ///
+    /// # Panics
+    /// If the vhost is missing.
+    pub(super) fn replace_queue(&mut self, queue: Arc<Queue>) {
+        self.queues_by_id.insert(queue.id.0, Arc::clone(&queue));
+        let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
+        vhost.queues.insert(Arc::clone(&queue.name), queue);
+    }
+
+    /// # Panics
+    /// If the source or destination is missing.
+    pub(crate) fn insert_binding(&mut self, binding: Arc<Binding>) {
+        self.routes.vhost_mut(&binding.vhost).bind(&binding);
+        let vhost = self.vhost_mut(&binding.vhost).expect("the vhost was checked");
+        vhost.footprint += binding.footprint();
+        vhost.by_source.insert(BySource(Arc::clone(&binding)));
+        vhost.by_destination.insert(ByDestination(binding));
+    }
+
+    /// Removes bindings and cascades to auto-delete exchanges that lose their last outgoing
+    /// binding. Uses a work list instead of recursion, because exchange chains can be long.
+    pub(super) fn remove_bindings(&mut self, mut to_delete: Vec<Arc<Binding>>, out: &mut Outcome) {
+        while let Some(binding) = to_delete.pop() {
+            let Some(vhost) = self.vhost_mut(&binding.vhost) else { continue };
+            if vhost.by_source.remove(&BySource(Arc::clone(&binding))).is_none() {
+                continue;
+            }
+            vhost.footprint -= binding.footprint();
+            vhost.by_destination.remove(&ByDestination(Arc::clone(&binding)));
+            let was_last = vhost.bindings_from(&binding.source).next().is_none();
+            let source = vhost.exchanges.get(&binding.source).map(Arc::clone);
+            self.routes.vhost_mut(&binding.vhost).unbind(&binding);
+            out.routes_changed = true;
+            out.records.push(record::delete(&Record::Binding(&binding)));
+            if let Some(source) = source.filter(|source| was_last && source.auto_delete) {
+                to_delete.extend(self.remove_exchange(&source, out));
+            }
+            out.bindings_deleted.push(binding);
+        }
+    }
+
+    /// Removes an exchange without outgoing bindings; returns the bindings that lead to it.
+    fn remove_exchange(
+        &mut self,
+        exchange: &Arc<Exchange>,
+        out: &mut Outcome,
+    ) -> Vec<Arc<Binding>> {
+        let vhost = self.vhost_mut(&exchange.vhost).expect("an exchange has a vhost");
+        vhost.footprint -= vhost.exchanges.remove(&exchange.name).map_or(0, |old| old.footprint());
+        let incoming = vhost
+            .bindings_to(&Destination::Exchange(Arc::clone(&exchange.name)))
+            .map(Arc::clone)
+            .collect();
+        self.routes.vhost_mut(&exchange.vhost).remove_exchange(&exchange.name);
+        out.routes_changed = true;
+        out.records.push(record::delete(&Record::Exchange(exchange)));
+        out.exchanges_deleted.push(Arc::clone(exchange));
+        incoming
+    }
+
+    /// Removes an exchange with all bindings from and to it.
+    pub(super) fn drop_exchange(&mut self, exchange: &Arc<Exchange>, out: &mut Outcome) {
+        let outgoing =
+            self.bindings_from(&exchange.vhost, &exchange.name).map(Arc::clone).collect();
+        self.remove_bindings(outgoing, out);
+        // An auto-delete exchange was already removed with its last binding.
+        if self.exchange(&exchange.vhost, &exchange.name).is_some() {
+            let incoming = self.remove_exchange(exchange, out);
+            self.remove_bindings(incoming, out);
+        }
+    }
+
+    /// Removes a queue with all bindings to it.
+    pub(super) fn drop_queue(&mut self, queue: &Arc<Queue>, out: &mut Outcome) {
+        let incoming = self
+            .bindings_to(&queue.vhost, &Destination::Queue(Arc::clone(&queue.name)))
+            .map(Arc::clone)
+            .collect();
+        self.remove_bindings(incoming, out);
+        if let Some(owner) = queue.exclusive_owner {
+            self.exclusive_by_owner.remove(&(owner.0, queue.id.0));
+        }
+        self.queues_by_id.remove(&queue.id.0);
+        self.routes.vhost_mut(&queue.vhost).remove_queue(&queue.name);
+        let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
+        vhost.footprint -= vhost.queues.remove(&queue.name).map_or(0, |old| old.footprint());
+        out.routes_changed = true;
+        out.records.push(record::delete(&Record::Queue(queue)));
+        out.queues_deleted.push(Arc::clone(queue));
+    }
+}
+
+pub(super) fn vhost_not_found(name: &str) -> Refusal {
+    Refusal::not_found(format!("vhost '{name}' not found"))
+}
+
+pub(super) fn not_found(object_type: &str, name: &Name) -> Refusal {
+    Refusal::not_found(format!("no {object_type} '{name}'"))
+}

@@ -1,0 +1,250 @@
+//! Dials and accepts peer connections and runs their handshakes with a timeout.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use ring::rand::{SecureRandom, SystemRandom};
+use sockets::{Protocol, SocketBudget};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::connection::Stream;
+use crate::handshake::{Acceptor, Dialer, HandshakeError, Nonce, RemotePeer, put_refusal};
+use crate::identity::ProcessIdentity;
+use crate::link::DialFailure;
+use crate::refusal::Refusal;
+use crate::shared::Shared;
+use crate::task::Command;
+
+/// Time limit for an inbound connection to authenticate.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A connection whose remote end has proved its identity.
+pub(crate) struct Authenticated {
+    pub(crate) stream: Box<dyn Stream>,
+    /// Bytes read past the end of the handshake.
+    pub(crate) input: BytesMut,
+    pub(crate) process: Arc<ProcessIdentity>,
+    /// The peer's session number; see [`link`](crate::link).
+    pub(crate) session: u64,
+}
+
+impl std::fmt::Debug for Authenticated {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Authenticated").field("process", &self.process).finish_non_exhaustive()
+    }
+}
+
+/// An authenticated inbound connection that has not been sent `Welcome` yet.
+#[derive(Debug)]
+pub(crate) struct IncomingConnection {
+    pub(crate) authenticated: Authenticated,
+    pub(crate) acceptor: Acceptor,
+    pub(crate) address: SocketAddr,
+}
+
+impl IncomingConnection {
+    /// Sends the refusal and closes the connection in a background task.
+    pub(crate) fn refuse(self, refusal: Refusal) {
+        let name = &self.authenticated.process.identity.name;
+        tracing::warn!(peer = &**name, address = %self.address, %refusal, "refused a peer connection");
+        tokio::spawn(async move {
+            let mut stream = self.authenticated.stream;
+            let mut out = BytesMut::new();
+            put_refusal(&mut out, &refusal);
+            write_and_close(&mut stream, &out).await;
+        });
+    }
+}
+
+/// A failed outbound connection attempt.
+#[derive(Debug)]
+pub(crate) struct DialError {
+    pub(crate) failure: DialFailure,
+    pub(crate) message: String,
+    /// Set if the peer refused the handshake.
+    pub(crate) refusal: Option<Refusal>,
+}
+
+/// Connects to the peer `name` and authenticates, within the silence timeout.
+pub(crate) async fn dial(
+    shared: Arc<Shared>,
+    name: Arc<str>,
+    address: String,
+    session: u64,
+) -> Result<Authenticated, DialError> {
+    let error = |message: String| DialError {
+        failure: DialFailure::Other,
+        message: format!("failed to connect to {address}: {message}"),
+        refusal: None,
+    };
+    let connect = async {
+        let stream = TcpStream::connect(address.as_str()).await.map_err(|failure| DialError {
+            failure: match failure.kind() {
+                io::ErrorKind::ConnectionRefused => DialFailure::Refused,
+                _ => DialFailure::Other,
+            },
+            ..error(failure.to_string())
+        })?;
+        // Nagle's algorithm would delay small frames.
+        stream.set_nodelay(true).map_err(|failure| error(failure.to_string()))?;
+        let stream: Box<dyn Stream> = match &shared.tls {
+            None => Box::new(stream),
+            Some(tls) => tls
+                .connect(stream, &address)
+                .await
+                .map_err(|failure| error(format!("TLS: {failure}")))?,
+        };
+        handshake_outbound(&shared, name, session, stream).await.map_err(|cause| {
+            let refusal = match &cause {
+                DialHandshakeError::Handshake(HandshakeError::RefusedByPeer(refusal)) => {
+                    Some(refusal.clone())
+                }
+                DialHandshakeError::Handshake(_)
+                | DialHandshakeError::Io(_)
+                | DialHandshakeError::Closed => None,
+            };
+            DialError { refusal, ..error(cause.to_string()) }
+        })
+    };
+    match tokio::time::timeout(shared.silence_timeout, connect).await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(error(format!("no response within {:?}", shared.silence_timeout))),
+    }
+}
+
+/// A failure of the outbound handshake.
+#[derive(Debug, thiserror::Error)]
+enum DialHandshakeError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("connection closed during the handshake")]
+    Closed,
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+}
+
+async fn handshake_outbound(
+    shared: &Shared,
+    name: Arc<str>,
+    session: u64,
+    mut stream: Box<dyn Stream>,
+) -> Result<Authenticated, DialHandshakeError> {
+    let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
+    let mut dialer =
+        Dialer::new(shared.credentials(), Some(name), session, random_nonce(), &mut out);
+    loop {
+        stream.write_all(&out.split()).await?;
+        stream.flush().await?;
+        if stream.read_buf(&mut input).await? == 0 {
+            return Err(DialHandshakeError::Closed);
+        }
+        if let Some(RemotePeer { process, session }) = dialer.read(&mut input, &mut out)? {
+            return Ok(Authenticated { stream, input, process: Arc::new(process), session });
+        }
+    }
+}
+
+/// The socket on which peer connections arrive.
+pub(crate) type PeerListener = TcpListener;
+
+/// Binds the listener and returns it with its actual address.
+pub(crate) async fn bind(address: SocketAddr) -> io::Result<(PeerListener, SocketAddr)> {
+    let listener = TcpListener::bind(address).await?;
+    let address = listener.local_addr()?;
+    Ok((listener, address))
+}
+
+/// Accepts connections until the future is dropped, which also aborts pending handshakes.
+pub(crate) async fn accept_loop(listener: PeerListener, shared: Arc<Shared>) {
+    let sockets = SocketBudget::for_peers();
+    let mut handshakes = JoinSet::new();
+    loop {
+        let (stream, address, permit) = sockets.accept(&listener, Protocol::Peer).await;
+        while handshakes.try_join_next().is_some() {}
+        let shared = Arc::clone(&shared);
+        handshakes.spawn(async move {
+            let result = tokio::select! {
+                result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_inbound(stream, address, shared)) => result,
+                () = permit.evicted() => return,
+            };
+            match result {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%address, "inbound peer handshake failed: {error}"),
+                Err(_) => tracing::warn!(%address, "inbound peer handshake timed out"),
+            }
+        });
+    }
+}
+
+async fn handshake_inbound(
+    stream: TcpStream,
+    address: SocketAddr,
+    shared: Arc<Shared>,
+) -> Result<(), String> {
+    stream.set_nodelay(true).map_err(|error| error.to_string())?;
+    let mut stream: Box<dyn Stream> = match &shared.tls {
+        None => Box::new(stream),
+        Some(tls) => tls.accept(stream).await.map_err(|error| format!("TLS: {error}"))?,
+    };
+    let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
+    let mut acceptor = Acceptor::new(shared.credentials(), random_nonce());
+    let RemotePeer { process, session } = loop {
+        match stream.read_buf(&mut input).await {
+            // A port probe, such as a TCP health check.
+            Ok(0) if input.is_empty() => return Ok(()),
+            Ok(0) => return Err("connection closed during the handshake".to_owned()),
+            Ok(_) => {}
+            Err(error) => return Err(error.to_string()),
+        }
+        match acceptor.read(&mut input, &mut out) {
+            Ok(Some(remote)) => break remote,
+            Ok(None) => {
+                stream.write_all(&out.split()).await.map_err(|error| error.to_string())?;
+                stream.flush().await.map_err(|error| error.to_string())?;
+            }
+            Err(error) => {
+                write_and_close(&mut stream, &out).await;
+                return Err(match error {
+                    HandshakeError::RefusedLocally(refusal) => format!("refused: {refusal}"),
+                    other => other.to_string(),
+                });
+            }
+        }
+    };
+    let authenticated = Authenticated { stream, input, process: Arc::new(process), session };
+    let incoming = IncomingConnection { authenticated, acceptor, address };
+    let identity = &incoming.authenticated.process.identity;
+    if let Err(refusal) = shared.handler().admit(identity) {
+        incoming.refuse(refusal);
+        return Ok(());
+    }
+    if let Some(commands) = shared.register_incoming(identity) {
+        // The task has exited if the node is stopping or the peer was just removed.
+        let _closed = commands.send(Command::Incoming(Box::new(incoming))).is_err();
+    }
+    Ok(())
+}
+
+/// Sends a final message and closes the connection, on a best-effort basis.
+async fn write_and_close(stream: &mut Box<dyn Stream>, message: &[u8]) {
+    let close = async {
+        stream.write_all(message).await?;
+        stream.shutdown().await?;
+        // Closing with unread bytes sends a TCP reset, which could discard the message at the peer.
+        let mut rest = [0; 1024];
+        while stream.read(&mut rest).await? > 0 {}
+        io::Result::Ok(())
+    };
+    let _timed_out = tokio::time::timeout(Duration::from_secs(1), close).await.is_err();
+}
+
+pub(crate) fn random_nonce() -> Nonce {
+    let mut nonce = [0; 32];
+    SystemRandom::new().fill(&mut nonce).expect("system random number generator failed");
+    nonce
+}

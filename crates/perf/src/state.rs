@@ -1,0 +1,135 @@
+//! State shared by the threads of a run.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+
+use amq_protocol::types::FieldTable;
+use anyhow::Result;
+use hdrhistogram::Histogram;
+
+use crate::options::Options;
+use crate::tracker::DeliveryTracker;
+
+/// Options and counters of a run. Counters are updated once per batch of messages.
+#[derive(Debug)]
+pub struct RunState {
+    pub options: Options,
+    /// Names of the queues.
+    pub queues: Vec<String>,
+    /// Arguments of the queues.
+    pub arguments: FieldTable,
+    /// Embedded in each message to distinguish it from those of other runs.
+    pub run_id: u16,
+    /// The number of threads that have finished their setup.
+    pub ready: AtomicUsize,
+    /// Set when publishers may begin.
+    pub started: AtomicBool,
+    pub stop_publishing: AtomicBool,
+    pub stop_consuming: AtomicBool,
+    pub publishers_done: AtomicUsize,
+    /// Messages written.
+    pub published: AtomicU64,
+    /// Messages confirmed.
+    pub confirmed: AtomicU64,
+    /// Nacked or returned messages, which consumers do not wait for.
+    pub refused: AtomicU64,
+    /// Deliveries, including duplicates.
+    pub consumed: AtomicU64,
+    /// Distinct messages received. Only counted with `--verify`.
+    pub distinct: AtomicU64,
+    /// One tracker per publisher. Empty without `--verify`.
+    pub trackers: Vec<Mutex<DeliveryTracker>>,
+    /// The first error of any thread.
+    failure: Mutex<Option<String>>,
+    failed: AtomicBool,
+}
+
+impl RunState {
+    pub fn new(options: Options, arguments: FieldTable, run_id: u16) -> Self {
+        // A consume-only run verifies another run's messages, so allow any publisher index.
+        let publishers = if options.publishers == 0 { 4096 } else { options.publishers };
+        let publishers = if options.verify { publishers } else { 0 };
+        Self {
+            queues: options.queue_names(),
+            options,
+            arguments,
+            run_id,
+            ready: AtomicUsize::new(0),
+            started: AtomicBool::new(false),
+            stop_publishing: AtomicBool::new(false),
+            stop_consuming: AtomicBool::new(false),
+            publishers_done: AtomicUsize::new(0),
+            published: AtomicU64::new(0),
+            confirmed: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            consumed: AtomicU64::new(0),
+            distinct: AtomicU64::new(0),
+            trackers: (0..publishers).map(|_| Mutex::new(DeliveryTracker::default())).collect(),
+            failure: Mutex::new(None),
+            failed: AtomicBool::new(false),
+        }
+    }
+
+    /// The queue assigned to publisher or consumer `index`, round-robin.
+    pub fn queue_for(&self, index: u16) -> &str {
+        &self.queues[usize::from(index) % self.queues.len()]
+    }
+
+    /// Publisher `index`'s share of `--messages`.
+    pub fn message_quota(&self, index: u16) -> Option<u64> {
+        let messages = self.options.messages?;
+        let publishers = u64::from(self.options.publishers);
+        Some(messages / publishers + u64::from(u64::from(index) < messages % publishers))
+    }
+
+    /// Stops the run with an error. Only the first error is kept.
+    pub fn fail(&self, error: String) {
+        let mut failure = self.failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        failure.get_or_insert(error);
+        self.failed.store(true, Ordering::Release);
+        self.stop();
+    }
+
+    /// The first error, if the run has failed.
+    pub fn failure(&self) -> Option<String> {
+        if !self.failed.load(Ordering::Acquire) {
+            return None;
+        }
+        self.failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+    }
+
+    /// Signals all threads to stop.
+    pub fn stop(&self) {
+        self.stop_publishing.store(true, Ordering::Release);
+        self.stop_consuming.store(true, Ordering::Release);
+    }
+}
+
+/// Creates a nanosecond histogram with three significant digits, sized for up to ten minutes.
+///
+/// # Errors
+/// Does not fail with these bounds.
+pub fn latency_histogram() -> Result<Histogram<u64>> {
+    let mut histogram = Histogram::new_with_bounds(1_000, 600_000_000_000, 3)?;
+    histogram.auto(true);
+    Ok(histogram)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::options::CommandLine;
+
+    #[test]
+    fn messages_and_queues_are_distributed_evenly() {
+        let line = "p --publishers 3 --messages 8 --queues 2 --queue q";
+        let options = CommandLine::parse_from(line.split(' ')).options;
+        let state = RunState::new(options, FieldTable::default(), 0);
+        let shares: Vec<_> = (0..3).map(|index| state.message_quota(index).unwrap()).collect();
+        assert_eq!(shares, [3, 3, 2]);
+        let queues: Vec<_> = (0..3).map(|index| state.queue_for(index)).collect();
+        assert_eq!(queues, ["q-1", "q-2", "q-1"]);
+    }
+}

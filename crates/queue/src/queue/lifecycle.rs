@@ -1,0 +1,141 @@
+//! Queue-wide operations: purge, deletion, reconfiguration and timers.
+
+use model::id::Seq;
+use model::time::Timestamp;
+
+use super::{Queue, release};
+use crate::command::Reply;
+use crate::consumers::Consumers;
+use crate::delayed::DelayedMessages;
+use crate::effect::Effect;
+use crate::message::NEVER;
+use crate::settings::{QueueType, Settings};
+use crate::unsettled::Unsettled;
+
+impl Queue {
+    /// The time at which [`crate::command::Command::Tick`] is due, if any. Cheap enough to call
+    /// after every command. The deadline may be early, in which case the tick does nothing.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        let next = self
+            .ready
+            .deadline()
+            .min(self.delayed.deadline())
+            .min(self.next_timeout)
+            .min(self.idle_deadline());
+        (next != NEVER).then_some(next)
+    }
+
+    pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
+        let count = self.ready.len() + self.delayed.len();
+        self.removals.get_or_insert_default().purged += count;
+        if !self.dead_letters.is_empty() {
+            effects.push(Effect::DeadLettersPurged);
+            for (message, _) in std::mem::take(&mut self.dead_letters).iter() {
+                release(effects, message.seq);
+            }
+        }
+        if self.delayed.is_empty() {
+            self.ready.clear(|seq| release(effects, seq));
+        } else {
+            let mut seqs: Vec<Seq> = self.delayed.seqs().collect();
+            self.ready.clear(|seq| seqs.push(seq));
+            self.delayed = DelayedMessages::default();
+            seqs.sort_unstable();
+            for seq in seqs {
+                release(effects, seq);
+            }
+        }
+        Reply::Count(count)
+    }
+
+    pub(super) fn delete(
+        &mut self,
+        if_unused: bool,
+        if_empty: bool,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
+        let count = self.ready.len() + self.delayed.len();
+        if if_empty && count > 0 {
+            return Reply::NotEmpty;
+        }
+        if if_unused && self.consumers.live_count() > 0 {
+            return Reply::InUse;
+        }
+        for consumer in self.consumers.iter().filter(|consumer| !consumer.cancelled) {
+            effects.push(Effect::ConsumerCancelled { consumer: consumer.subscription.consumer });
+        }
+        self.ready.clear(|_| {});
+        self.delayed = DelayedMessages::default();
+        self.removals.get_or_insert_default().deleted += count + self.unsettled_count;
+        self.consumers = Consumers::default();
+        self.consumers.set_single_active(Self::single_active_policy(&self.settings));
+        self.unsettled_gets = Unsettled::default();
+        self.unsettled_count = 0;
+        self.unsettled_bytes = 0;
+        self.next_timeout = NEVER;
+        Reply::Count(count)
+    }
+
+    /// Applies new settings, except for the queue type, which is immutable.
+    pub(super) fn configure(
+        &mut self,
+        now: Timestamp,
+        settings: &Settings,
+        effects: &mut Vec<Effect>,
+    ) {
+        let queue_type = self.settings.queue_type;
+        let settings = Settings { queue_type, ..settings.clone() }.normalize();
+        let previous = std::mem::replace(&mut self.settings, settings);
+        // Idle time before the change must not count towards the new `x-expires`.
+        if previous.expires != self.settings.expires {
+            self.mark_used(now);
+        }
+        if previous.single_active_consumer != self.settings.single_active_consumer {
+            self.consumers.set_single_active(Self::single_active_policy(&self.settings));
+            self.elect_active(effects);
+        }
+        if previous.consumer_timeout != self.settings.consumer_timeout {
+            self.next_timeout = self
+                .consumers
+                .iter()
+                .filter_map(|consumer| {
+                    let timeout =
+                        consumer.subscription.timeout.or(self.settings.consumer_timeout)?;
+                    let awaits_credit = !consumer.credit.waiting().is_empty();
+                    Some(
+                        consumer.unsettled_since.min(if awaits_credit { now } else { NEVER })
+                            + timeout,
+                    )
+                })
+                .min()
+                .unwrap_or(NEVER);
+        }
+        self.catch_up(now, effects);
+    }
+
+    pub(super) fn tick(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
+        self.check_consumer_timeouts(now, effects);
+        self.catch_up(now, effects);
+        if self.idle_deadline() <= now {
+            self.expired = true;
+            effects.push(Effect::Expired);
+        }
+    }
+
+    fn idle_deadline(&self) -> Timestamp {
+        match self.settings.expires {
+            Some(expires) if self.is_unused() && !self.expired => self.last_used_at + expires,
+            _ => NEVER,
+        }
+    }
+
+    /// Whether the queue has no consumers, no pending dead letters and, for a quorum queue, no
+    /// unsettled messages.
+    fn is_unused(&self) -> bool {
+        self.dead_letters.is_empty()
+            && match self.settings.queue_type {
+                QueueType::Classic => self.consumers.live_count() == 0,
+                QueueType::Quorum => self.consumers.is_empty() && self.unsettled_gets.is_empty(),
+            }
+    }
+}

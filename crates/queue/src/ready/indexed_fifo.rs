@@ -1,0 +1,68 @@
+//! A FIFO of messages with lookup by sequence number.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use model::id::Seq;
+
+use crate::message::Message;
+
+/// Holds the requeued messages of a quorum queue, or the messages that wait for a consumer's
+/// credit.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct IndexedFifo {
+    messages: VecDeque<Message>,
+    /// Position of each message, counted from the first push.
+    positions: BTreeMap<Seq, u64>,
+    front_position: u64,
+}
+
+impl IndexedFifo {
+    pub(crate) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    pub(crate) fn push(&mut self, message: Message) {
+        let position = self.front_position + self.messages.len() as u64;
+        let previous = self.positions.insert(message.seq, position);
+        debug_assert!(previous.is_none(), "message pushed twice");
+        self.messages.push_back(message);
+    }
+
+    pub(crate) fn front(&self) -> Option<&Message> {
+        self.messages.front()
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<Message> {
+        let message = self.messages.pop_front()?;
+        self.positions.remove(&message.seq);
+        self.front_position += 1;
+        Some(message)
+    }
+
+    pub(crate) fn oldest(&self) -> Option<Seq> {
+        self.positions.keys().next().copied()
+    }
+
+    pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
+        let index = self.positions.get(&seq)? - self.front_position;
+        self.messages.get(usize::try_from(index).ok()?).copied()
+    }
+
+    /// Iterates in insertion order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Message> {
+        self.messages.iter()
+    }
+
+    /// Sequence numbers in ascending order.
+    pub(crate) fn seqs(&self) -> impl Iterator<Item = Seq> {
+        self.positions.keys().copied()
+    }
+
+    pub(crate) fn shrink(&mut self) {
+        self.messages.shrink_to_fit();
+    }
+}

@@ -1,0 +1,152 @@
+//! LEB128 varints: seven bits per byte, least significant first, top bit set if more bytes follow.
+
+use model::time::{Millis, Timestamp};
+
+use crate::error::DecodeError;
+
+pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        out.push(value.to_le_bytes()[0] | 0x80);
+        value >>= 7;
+    }
+    out.push(value.to_le_bytes()[0]);
+}
+
+/// Writes `value - base` in zigzag encoding.
+pub(crate) fn put_delta(out: &mut Vec<u8>, base: u64, value: u64) {
+    let delta = value.wrapping_sub(base).cast_signed();
+    put(out, ((delta << 1) ^ (delta >> 63)).cast_unsigned());
+}
+
+/// Writes a signed integer in zigzag encoding.
+pub(crate) fn put_signed(out: &mut Vec<u8>, value: i64) {
+    put_delta(out, 0, value.cast_unsigned());
+}
+
+pub(crate) fn put_len(out: &mut Vec<u8>, len: usize) {
+    put(out, len as u64);
+}
+
+/// A cursor that decodes varints and raw bytes from a slice.
+pub(crate) struct Reader<'a> {
+    remaining: &'a [u8],
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+        Self { remaining: bytes }
+    }
+
+    pub(crate) fn byte(&mut self) -> Result<u8, DecodeError> {
+        let (byte, remaining) = self.remaining.split_first().ok_or(DecodeError::Truncated)?;
+        self.remaining = remaining;
+        Ok(*byte)
+    }
+
+    /// Reads a flags byte, rejecting bits outside `mask`.
+    pub(crate) fn flags(&mut self, mask: u8) -> Result<u8, DecodeError> {
+        let flags = self.byte()?;
+        if flags & !mask == 0 { Ok(flags) } else { Err(DecodeError::Flags(flags)) }
+    }
+
+    pub(crate) fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
+        let (bytes, remaining) =
+            self.remaining.split_at_checked(len).ok_or(DecodeError::Truncated)?;
+        self.remaining = remaining;
+        Ok(bytes)
+    }
+
+    pub(crate) fn take(&mut self) -> Result<u64, DecodeError> {
+        let mut value = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.byte()?;
+            let bits = u64::from(byte & 0x7f);
+            if bits << shift >> shift != bits {
+                break;
+            }
+            value |= bits << shift;
+            if byte < 0x80 {
+                return Ok(value);
+            }
+        }
+        Err(DecodeError::Value("integer out of range"))
+    }
+
+    /// Reads a value written by [`put_delta`].
+    pub(crate) fn take_delta(&mut self, base: u64) -> Result<u64, DecodeError> {
+        let zigzag = self.take()?;
+        Ok(base.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg()))
+    }
+
+    pub(crate) fn signed(&mut self) -> Result<i64, DecodeError> {
+        Ok(self.take_delta(0)?.cast_signed())
+    }
+
+    /// Reads a varint that must fit in `T`.
+    pub(crate) fn take_as<T: TryFrom<u64>>(&mut self) -> Result<T, DecodeError> {
+        T::try_from(self.take()?).map_err(|_| DecodeError::Value("integer out of range"))
+    }
+
+    pub(crate) fn timestamp(&mut self) -> Result<Timestamp, DecodeError> {
+        self.take().map(Timestamp)
+    }
+
+    pub(crate) fn millis(&mut self) -> Result<Millis, DecodeError> {
+        self.take().map(Millis)
+    }
+
+    /// Fails if there are trailing bytes.
+    pub(crate) fn finish(&self) -> Result<(), DecodeError> {
+        if self.remaining.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError::Length(self.remaining.len()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn varints_round_trip() {
+        let mut numbers = vec![0, u64::MAX];
+        for shift in 0..64 {
+            numbers.extend([(1 << shift) - 1, 1 << shift, (1 << shift) + 1]);
+        }
+        let mut out = Vec::new();
+        for &number in &numbers {
+            put(&mut out, number);
+            put_delta(&mut out, 1 << 40, number);
+            put_signed(&mut out, number.cast_signed());
+        }
+        let mut reader = Reader::new(&out);
+        for &number in &numbers {
+            assert_eq!(reader.take(), Ok(number));
+            assert_eq!(reader.take_delta(1 << 40), Ok(number));
+            assert_eq!(reader.signed(), Ok(number.cast_signed()));
+        }
+        assert_eq!(reader.finish(), Ok(()));
+        assert_eq!(reader.take(), Err(DecodeError::Truncated));
+    }
+
+    #[test]
+    fn small_deltas_take_one_byte() {
+        for number in 1_000_000 - 64..1_000_000 + 64 {
+            let mut out = Vec::new();
+            put_delta(&mut out, 1_000_000, number);
+            assert_eq!(out.len(), 1);
+        }
+    }
+
+    #[test]
+    fn overlong_varint_is_rejected() {
+        let mut bytes = [0xff; 10];
+        bytes[9] = 2;
+        assert_eq!(Reader::new(&bytes).take(), Err(DecodeError::Value("integer out of range")));
+        assert!(Reader::new(&[0x80; 11]).take().is_err());
+        assert_eq!(Reader::new(&[0x80; 9]).take(), Err(DecodeError::Truncated));
+        assert_eq!(Reader::new(&[1, 2]).finish(), Err(DecodeError::Length(2)));
+    }
+}

@@ -1,0 +1,179 @@
+//! The traits that users of this crate implement: [`StateMachine`] and [`Transport`].
+
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::id::{NodeId, Seq};
+use tokio::sync::oneshot;
+
+use crate::records::GroupRecords;
+
+/// A node's role in a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// The node may propose. All entries of earlier terms that can ever commit have been applied.
+    Leader { term: u64 },
+    /// The node is not the leader; this includes candidates and learners.
+    Follower {
+        /// The latest known term.
+        term: u64,
+        /// The leader of that term, if known.
+        leader: Option<NodeId>,
+    },
+}
+
+/// A committed log entry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommittedEntry {
+    /// Log index; entries are applied without gaps.
+    pub index: u64,
+    /// The term in which the entry was proposed.
+    pub term: u64,
+    /// Position in the group's journal stream of the record that holds `payload`.
+    pub position: Seq,
+    /// The proposed bytes. Empty for a leader's no-op entry and for membership changes.
+    pub payload: Bytes,
+}
+
+/// A journal record that may hold message bodies referenced by a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BodyRecord {
+    /// A log entry with its entire payload.
+    Entry { index: u64, position: Seq },
+    /// A single body, relocated locally or received with a snapshot.
+    Standalone {
+        /// The key passed to [`GroupRecords::relocate`] or returned by
+        /// [`StateMachine::export_bodies`].
+        key: u64,
+        position: Seq,
+    },
+}
+
+/// The location of a body to send in a snapshot transfer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BodySource {
+    /// The body is in memory.
+    Bytes(Bytes),
+    /// A byte range of a record in the group's stream.
+    Record {
+        position: Seq,
+        /// Byte offset in the record's payload.
+        offset: u32,
+        /// Length in bytes, clamped to the end of the record.
+        length: u32,
+    },
+}
+
+/// A group's state machine on one node.
+///
+/// Calls are serialized and ordered, but may come from different threads. Methods must return
+/// promptly and must not wait for the host.
+pub trait StateMachine: Send + Sync + 'static {
+    /// Called first when the group starts, with a handle to its journal records.
+    fn on_open(&self, records: GroupRecords);
+
+    /// Applies committed entries.
+    fn apply(&self, entries: Vec<CommittedEntry>);
+
+    /// Called when this node's role changes.
+    ///
+    /// `Leader` is reported only after the first entry of the term was applied. After a subsequent
+    /// `Follower`, proposals not yet applied may be lost or may still commit.
+    fn on_role_change(&self, new_role: Role);
+
+    /// Requests the serialized state after all entries applied so far. The state should be small
+    /// and reference bodies rather than contain them. Dropping `reply` stops the group.
+    fn snapshot(&self, reply: oneshot::Sender<Bytes>);
+
+    /// Replaces the state with a snapshot taken at `index`, on this or another node.
+    ///
+    /// `bodies` lists the records that the snapshot may reference, ordered by position. The state
+    /// machine releases those it does not need; entry records only after `on_purged` covers them.
+    /// Dropping `done` stops the group.
+    fn install_snapshot(
+        &self,
+        index: u64,
+        state: Bytes,
+        bodies: Vec<BodyRecord>,
+        done: oneshot::Sender<()>,
+    );
+
+    /// Returns the live bodies referenced by the snapshot `state`, each with a unique key.
+    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)>;
+
+    /// Approximate total size of the bodies that [`export_bodies`](Self::export_bodies) would
+    /// return for a snapshot taken now.
+    fn body_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Called when the log is purged through index `up_to`. The state machine now owns those
+    /// records and may release them at any time.
+    fn on_purged(&self, up_to: u64);
+
+    /// Reports the committed membership.
+    fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>);
+
+    /// Called when the group has failed permanently on this node.
+    fn on_failure(&self, error: String);
+}
+
+/// A message could not be sent: there is no connection.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("not connected")]
+pub struct NotConnected;
+
+/// Error returned by [`Transport::request`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// There is no connection, or it was lost.
+    #[error("not connected")]
+    NotConnected,
+    #[error("request timed out")]
+    TimedOut,
+    /// The peer rejected the request.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// A boxed `Send` future.
+pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Delivers Raft traffic to other nodes.
+pub trait Transport: Send + Sync + 'static {
+    /// Sends a message without blocking. Messages to one node are delivered in order. A disconnect
+    /// loses the messages in flight and is reported to both hosts through `on_down`.
+    ///
+    /// # Errors
+    /// Fails if the node is not connected.
+    fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected>;
+
+    /// Returns whether the send queue to `to` is short enough to accept more appends.
+    fn has_capacity(&self, to: NodeId) -> bool;
+
+    /// Waits until the send queue has capacity. Completes immediately if the node is not connected.
+    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()>;
+
+    /// Sends a request and waits up to `timeout` for the response.
+    fn request(
+        &self,
+        to: NodeId,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>>;
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Leader { term } => write!(f, "leader of term {term}"),
+            Self::Follower { term, leader: Some(leader) } => {
+                write!(f, "follower of {leader} in term {term}")
+            }
+            Self::Follower { term, leader: None } => write!(f, "leaderless in term {term}"),
+        }
+    }
+}

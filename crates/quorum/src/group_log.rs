@@ -1,0 +1,935 @@
+//! The Raft log of one group: an in-memory index over records in the node's journal.
+//!
+//! ```text
+//!  purged   first index                   applied            next index
+//!    |        |                              |                   |
+//!    | purged |  slots: term, position       |  + payload        |
+//!             |  (payload if budget allows)  |                   |
+//! ```
+//!
+//! Positions are allocated and operations submitted under one lock, so operations reach the journal
+//! in position order. The journal is FIFO, except that on a full disk reserved puts overtake bulk
+//! puts (such as queue entries) that are waiting for free space.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, io};
+
+use bytes::{Bytes, BytesMut};
+use journal::op::{self, Lsn, Op, PutClass};
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+
+use crate::api::BodyRecord;
+use crate::bootstrap::Bootstrap;
+use crate::cache_budget::EntryCacheBudget;
+use crate::codec::{Reader, WriteExt};
+use crate::log::RaftJournal;
+use crate::record::{EntryKind, RecordHeader};
+use crate::recovered::{RecoveredEntry, RecoveredLog};
+use crate::snapshot::{self, StoredSnapshot};
+use crate::state_machine_handle::StateMachineHandle;
+use crate::types::{
+    Entry, FlushCallback, LogId, Payload, ProposalData, SnapshotMeta, StoredMembership, Vote,
+    log_id,
+};
+use crate::watermark::{Durability, Watermark};
+
+mod cache;
+pub(crate) mod storage;
+
+/// Storage resources shared by all group logs of a node.
+#[derive(Clone)]
+pub(crate) struct SharedStorage {
+    pub(crate) log: Arc<dyn RaftJournal>,
+    pub(crate) watermark: Arc<Watermark>,
+    pub(crate) budget: Arc<EntryCacheBudget>,
+    pub(crate) limits: LogLimits,
+}
+
+/// Snapshot thresholds and log retention; see [`Options`](crate::host::Options).
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LogLimits {
+    pub(crate) snapshot_entries: u64,
+    pub(crate) snapshot_bytes: u64,
+    pub(crate) retain_entries: u64,
+    pub(crate) retain_bytes: u64,
+}
+
+/// The Raft log, vote and snapshot of one group.
+pub(crate) struct GroupLog {
+    stream: StreamId,
+    /// Journal class of log entries, which determines their behaviour on a full disk.
+    class: PutClass,
+    storage: SharedStorage,
+    state_machine: Arc<StateMachineHandle>,
+    state: Mutex<State>,
+    /// LSN of the last operation submitted to the journal.
+    submitted_lsn: AtomicU64,
+}
+
+struct State {
+    next_position: u64,
+    vote: Option<(Vote, Seq)>,
+    purged: Option<(LogId, Seq)>,
+    committed: Option<(LogId, Seq)>,
+    snapshot: Option<(LogId, Seq)>,
+    /// Size of the last snapshot stored since the group was started.
+    snapshot_bytes: u64,
+    /// See [`GroupLog::received_snapshot_id`].
+    received_snapshot_id: Option<LogId>,
+    /// Log index of the first slot.
+    first_index: u64,
+    slots: VecDeque<EntrySlot>,
+    /// No payload is cached below this index.
+    cached_from: u64,
+    cached_bytes: usize,
+    /// Total payload size of all entries.
+    bytes: u64,
+    /// Index at which a snapshot was last requested.
+    snapshot_request_index: u64,
+    bytes_since_request: u64,
+    /// The stream has been dropped and must not be written again.
+    deleted: bool,
+    /// Bootstrap records, submitted together with the next operation.
+    bootstrap_ops: Vec<Op>,
+    /// Recovered body records, kept until the state machine installs the snapshot.
+    bodies: Vec<BodyRecord>,
+}
+
+/// Positions and sizes of a log, for status reporting.
+#[derive(Debug)]
+pub(crate) struct LogStats {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) last: Option<LogId>,
+    pub(crate) purged: Option<LogId>,
+    pub(crate) snapshot_id: Option<LogId>,
+    /// Total payload size of all entries.
+    pub(crate) bytes: u64,
+    /// Size of the last snapshot stored since the group was started.
+    pub(crate) snapshot_bytes: u64,
+}
+
+/// Index data for one log entry.
+struct EntrySlot {
+    term: u64,
+    position: Seq,
+    /// The entry is durable once the watermark reaches this LSN.
+    lsn: Lsn,
+    kind: EntryKind,
+    bytes: u32,
+    cached: Option<Payload>,
+}
+
+/// An entry that must be read from the journal, with its offset in the result.
+struct CacheMiss {
+    offset: usize,
+    id: LogId,
+    kind: EntryKind,
+    position: Seq,
+}
+
+/// The positions of a new record and of the record it supersedes.
+#[derive(Clone, Copy)]
+struct Replacement {
+    position: Seq,
+    old: Option<Seq>,
+}
+
+/// Payload bytes that a hibernating group keeps cached.
+const HIBERNATION_CACHE_BYTES: usize = 1024;
+
+/// Per-entry overhead charged to the cache budget.
+const SLOT_BYTES: usize = size_of::<EntrySlot>();
+
+impl fmt::Debug for GroupLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupLog").field("stream", &self.stream).finish_non_exhaustive()
+    }
+}
+
+impl EntrySlot {
+    fn id(&self, index: u64) -> LogId {
+        log_id(self.term, index)
+    }
+}
+
+impl State {
+    fn next_index(&self) -> u64 {
+        self.first_index + self.slots.len() as u64
+    }
+
+    /// The ID of the last entry, or of the last purged entry if the log is empty.
+    fn last(&self) -> Option<LogId> {
+        let last = self.slots.back().map(|slot| slot.id(self.next_index() - 1));
+        last.or(self.purged.map(|(id, _)| id))
+    }
+
+    fn slot(&self, index: u64) -> Option<&EntrySlot> {
+        let offset = index.checked_sub(self.first_index)?;
+        self.slots.get(usize::try_from(offset).ok()?)
+    }
+
+    fn allocate_position(&mut self) -> Seq {
+        let position = Seq(self.next_position);
+        self.next_position += 1;
+        position
+    }
+
+    fn evict_payload(&mut self, offset: usize, budget: &EntryCacheBudget) {
+        if self.slots[offset].cached.take().is_some() {
+            let bytes = self.slots[offset].bytes as usize + SLOT_BYTES;
+            self.cached_bytes -= bytes;
+            budget.sub(bytes);
+        }
+    }
+}
+
+impl GroupLog {
+    /// Builds the log from recovered records (possibly none) and releases stale records.
+    pub(crate) fn new(
+        stream: StreamId,
+        class: PutClass,
+        storage: SharedStorage,
+        state_machine: Arc<StateMachineHandle>,
+        mut recovered: RecoveredLog,
+    ) -> Self {
+        let snapshot = recovered.snapshot;
+        let bodies = snapshot_bodies(&recovered);
+        let orphans = recovered.received_bodies.iter().map(|(_, position)| *position);
+        let orphans: Vec<Seq> = orphans
+            .filter(|position| {
+                snapshot.is_none_or(|(_, snapshot_position)| *position > snapshot_position)
+            })
+            .collect();
+        let mut stale = std::mem::take(&mut recovered.stale);
+        stale.extend(orphans);
+        let first_index = recovered.purged.map_or(0, |(id, _)| id.index + 1);
+        let slot = |entry: &RecoveredEntry| EntrySlot {
+            term: entry.id.leader_id.term,
+            position: entry.position,
+            lsn: Lsn(0),
+            kind: entry.kind,
+            bytes: entry.bytes,
+            cached: None,
+        };
+        let slots: VecDeque<EntrySlot> = recovered.entries.iter().map(slot).collect();
+        let bytes = slots.iter().map(|slot| u64::from(slot.bytes)).sum();
+        let snapshot_request_index = snapshot.map_or(0, |(id, _)| id.index);
+        let after_snapshot =
+            recovered.entries.iter().filter(|entry| entry.id.index > snapshot_request_index);
+        let bytes_since_request = after_snapshot.map(|entry| u64::from(entry.bytes)).sum();
+        let last = recovered.entries.last().map(|entry| entry.id);
+        let last = last.or(recovered.purged.map(|(id, _)| id));
+        // On a full disk the commit hint may have overtaken entries that were then lost.
+        let committed = recovered.committed.filter(|(id, _)| Some(*id) <= last);
+        stale.extend(recovered.committed.filter(|_| committed.is_none()).map(|(_, at)| at));
+        let state = State {
+            next_position: recovered.highest + 1,
+            vote: recovered.vote,
+            purged: recovered.purged,
+            committed,
+            snapshot,
+            snapshot_bytes: 0,
+            received_snapshot_id: None,
+            first_index,
+            cached_from: first_index + slots.len() as u64,
+            slots,
+            cached_bytes: 0,
+            bytes,
+            snapshot_request_index,
+            bytes_since_request,
+            deleted: false,
+            bootstrap_ops: Vec::new(),
+            bodies,
+        };
+        let log = Self {
+            stream,
+            class,
+            storage,
+            state_machine,
+            state: Mutex::new(state),
+            submitted_lsn: AtomicU64::new(0),
+        };
+        log.release(&stale);
+        log
+    }
+
+    /// Initializes an empty log with the bootstrap vote and membership. The records are submitted
+    /// with the next operation or by [`GroupLog::flush_bootstrap`].
+    pub(crate) fn bootstrap(&self, bootstrap: &Bootstrap) {
+        let Some(vote) = bootstrap.vote() else { return };
+        let mut state = self.state.lock();
+        let position = state.allocate_position();
+        let old = state.vote.replace((vote, position));
+        let vote_op = self.put_op(position, &RecordHeader::Vote(vote), Bytes::new());
+        let payload = Payload::Membership(bootstrap.membership());
+        let (kind, bytes) = encode_payload(&payload);
+        let (id, position) = (Bootstrap::entry_id(), state.allocate_position());
+        let membership_op = self.put_op(position, &RecordHeader::Entry { kind, id }, bytes.clone());
+        (state.first_index, state.cached_from) = (id.index, id.index);
+        state.bytes += bytes.len() as u64;
+        state.cached_bytes += bytes.len() + SLOT_BYTES;
+        self.storage.budget.add(bytes.len() + SLOT_BYTES);
+        state.slots.push_back(EntrySlot {
+            term: id.leader_id.term,
+            position,
+            lsn: Lsn(0),
+            kind,
+            bytes: u32::try_from(bytes.len()).expect("the membership size fits in u32"),
+            cached: Some(payload),
+        });
+        let old = old.map(|(_, at)| Op::Release { stream: self.stream, first: at, last: at });
+        state.bootstrap_ops = [vote_op, membership_op].into_iter().chain(old).collect();
+    }
+
+    /// Submits the bootstrap records if they are still pending.
+    pub(crate) fn flush_bootstrap(&self) {
+        let mut state = self.state.lock();
+        if !state.bootstrap_ops.is_empty() {
+            self.submit(&mut state, Vec::new());
+        }
+    }
+
+    /// Submits `ops` to the journal, preceded by any pending bootstrap records.
+    fn submit(&self, state: &mut State, mut ops: Vec<Op>) -> Lsn {
+        if state.deleted {
+            // LSN 0 is always durable, so remaining waiters complete immediately.
+            return Lsn(0);
+        }
+        let has_bootstrap_ops = !state.bootstrap_ops.is_empty();
+        if has_bootstrap_ops {
+            let later_ops = std::mem::replace(&mut ops, std::mem::take(&mut state.bootstrap_ops));
+            ops.extend(later_ops);
+        }
+        let lsn = self.storage.log.submit(ops);
+        if has_bootstrap_ops && let Some(slot) = state.slots.front_mut() {
+            slot.lsn = lsn;
+        }
+        self.submitted_lsn.fetch_max(lsn.0, Ordering::AcqRel);
+        lsn
+    }
+
+    /// Returns whether all submitted operations are durable.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.storage.watermark.durable().0 >= self.submitted_lsn.load(Ordering::Acquire)
+    }
+
+    /// Waits until all submitted operations are durable.
+    pub(crate) async fn wait_synced(&self) -> io::Result<()> {
+        let lsn = Lsn(self.submitted_lsn.load(Ordering::Acquire));
+        self.storage.watermark.wait_for(Durability::All, lsn).await
+    }
+
+    /// Shrinks the cache for hibernation, keeping enough that a short log need not be read on
+    /// wake-up. All entries must be durable.
+    pub(crate) fn trim_cache(&self) {
+        let mut state = self.state.lock();
+        let mut kept = 0;
+        for offset in 0..state.slots.len() {
+            kept += state.slots[offset].bytes as usize;
+            if kept > HIBERNATION_CACHE_BYTES {
+                state.evict_payload(offset, &self.storage.budget);
+            }
+        }
+        // The retained payloads are evicted normally once the log grows.
+        state.cached_from = state.first_index;
+        state.slots.shrink_to_fit();
+        state.bodies.shrink_to_fit();
+    }
+
+    /// Returns the membership entries after `index`, oldest first.
+    pub(crate) async fn memberships_after(
+        &self,
+        index: Option<u64>,
+    ) -> io::Result<Vec<StoredMembership>> {
+        let indexes: Vec<u64> = {
+            let state = self.state.lock();
+            let from = index.map_or(state.first_index, |index| (index + 1).max(state.first_index));
+            let is_membership = |index: &u64| {
+                state.slot(*index).is_some_and(|slot| slot.kind == EntryKind::Membership)
+            };
+            (from..state.next_index()).filter(is_membership).collect()
+        };
+        let mut memberships = Vec::new();
+        for index in indexes {
+            let entries = self.read(index..index + 1, u64::MAX).await?;
+            memberships.extend(entries.into_iter().filter_map(|entry| match entry.payload {
+                Payload::Membership(membership) => {
+                    Some(StoredMembership::new(Some(entry.log_id), membership))
+                }
+                Payload::Blank | Payload::Normal(_) => None,
+            }));
+        }
+        Ok(memberships)
+    }
+
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.state.lock().vote.map(|(vote, _)| vote)
+    }
+
+    /// The ID of the last entry, or of the last purged entry if the log is empty.
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.state.lock().last()
+    }
+
+    /// Returns the last log ID of each term in `first..=last`.
+    fn key_log_ids(&self, first: u64, last: u64) -> Vec<LogId> {
+        let state = self.state.lock();
+        let mut keys: Vec<LogId> = Vec::new();
+        for id in (first..=last).filter_map(|index| Some(state.slot(index)?.id(index))) {
+            match keys.last_mut() {
+                Some(key) if key.leader_id == id.leader_id => *key = id,
+                Some(_) | None => keys.push(id),
+            }
+        }
+        keys
+    }
+
+    pub(crate) fn purged(&self) -> Option<LogId> {
+        self.state.lock().purged.map(|(id, _)| id)
+    }
+
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        self.state.lock().committed.map(|(id, _)| id)
+    }
+
+    pub(crate) fn snapshot_id(&self) -> Option<LogId> {
+        self.state.lock().snapshot.map(|(id, _)| id)
+    }
+
+    pub(crate) fn stats(&self) -> LogStats {
+        let state = self.state.lock();
+        LogStats {
+            vote: state.vote.map(|(vote, _)| vote),
+            last: state.last(),
+            purged: state.purged.map(|(id, _)| id),
+            snapshot_id: state.snapshot.map(|(id, _)| id),
+            bytes: state.bytes,
+            snapshot_bytes: state.snapshot_bytes,
+        }
+    }
+
+    /// Returns the highest index that is covered by the snapshot and outside the retention limits.
+    pub(crate) fn purgeable_index(&self) -> Option<u64> {
+        let limits = &self.storage.limits;
+        let state = self.state.lock();
+        let (snapshot, _) = state.snapshot?;
+        let mut up_to = snapshot.index;
+        let (mut entries, mut bytes) = (0, 0);
+        while let Some(slot) = state.slot(up_to) {
+            entries += 1;
+            bytes += u64::from(slot.bytes);
+            if entries > limits.retain_entries || bytes > limits.retain_bytes {
+                return Some(up_to);
+            }
+            up_to = up_to.checked_sub(1)?;
+        }
+        None
+    }
+
+    /// Appends entries; `flushed` is called once they are durable.
+    fn append(&self, entries: impl IntoIterator<Item = Entry>, flushed: FlushCallback) {
+        let mut state = self.state.lock();
+        let mut ops = Vec::new();
+        let mut added = 0;
+        let old_len = state.slots.len();
+        for entry in entries {
+            let (id, payload) = (entry.log_id, entry.payload);
+            if state.slots.is_empty() && state.purged.is_none() {
+                state.first_index = id.index;
+                state.cached_from = id.index;
+            }
+            assert_eq!(id.index, state.next_index(), "log indexes must be contiguous");
+            let position = state.allocate_position();
+            let (kind, bytes) = encode_payload(&payload);
+            added += bytes.len() + SLOT_BYTES;
+            state.bytes += bytes.len() as u64;
+            state.bytes_since_request += bytes.len() as u64;
+            let slot = EntrySlot {
+                term: id.leader_id.term,
+                position,
+                lsn: Lsn(0),
+                kind,
+                bytes: u32::try_from(bytes.len()).expect("a proposal is smaller than 1 GiB"),
+                cached: Some(payload),
+            };
+            state.slots.push_back(slot);
+            ops.push(self.put_op(position, &RecordHeader::Entry { kind, id }, bytes));
+        }
+        let lsn = self.submit(&mut state, ops);
+        state.slots.range_mut(old_len..).for_each(|slot| slot.lsn = lsn);
+        state.cached_bytes += added;
+        self.storage.budget.add(added);
+        drop(state);
+        let watermark = &self.storage.watermark;
+        watermark.on_reached(self.durability(), lsn, move |result| flushed.io_completed(result));
+    }
+
+    /// Removes all entries after `last`.
+    fn truncate(&self, last: Option<LogId>) {
+        let keep = last.map_or(0, |id| id.index + 1);
+        let mut state = self.state.lock();
+        let mut removed = Vec::new();
+        while state.next_index() > keep && !state.slots.is_empty() {
+            let offset = state.slots.len() - 1;
+            state.evict_payload(offset, &self.storage.budget);
+            if let Some(slot) = state.slots.pop_back() {
+                state.bytes -= u64::from(slot.bytes);
+                removed.push(slot.position);
+            }
+        }
+        let end = state.next_index();
+        state.cached_from = state.cached_from.min(end);
+        removed.reverse();
+        let ops = release_ops(self.stream, &removed);
+        if !ops.is_empty() {
+            self.submit(&mut state, ops);
+        }
+    }
+
+    /// Removes all entries through `up_to`. Ownership of their records passes to the state machine.
+    pub(crate) fn purge(&self, up_to: LogId) {
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        while state.first_index <= up_to.index && !state.slots.is_empty() {
+            state.evict_payload(0, &self.storage.budget);
+            if let Some(slot) = state.slots.pop_front() {
+                state.bytes -= u64::from(slot.bytes);
+            }
+            state.first_index += 1;
+        }
+        state.first_index = state.first_index.max(up_to.index + 1);
+        state.cached_from = state.cached_from.max(state.first_index);
+        let position = state.allocate_position();
+        let old = state.purged.replace((up_to, position)).map(|(_, at)| at);
+        self.replace_record(
+            state,
+            &RecordHeader::Purged(up_to),
+            Bytes::new(),
+            Replacement { position, old },
+        );
+    }
+
+    /// The watermark that determines when this log's entries are durable.
+    fn durability(&self) -> Durability {
+        match self.class {
+            PutClass::Reserved => Durability::Reserved,
+            PutClass::Bulk => Durability::All,
+        }
+    }
+
+    /// Writes a record and releases its predecessor. The record must be of the reserved class so
+    /// that the release cannot overtake it on a full disk.
+    fn replace_record(
+        &self,
+        state: &mut State,
+        header: &RecordHeader,
+        payload: Bytes,
+        replacement: Replacement,
+    ) -> Lsn {
+        let Replacement { position, old } = replacement;
+        let mut ops = vec![self.put_op(position, header, payload)];
+        ops.extend(old.map(|at| Op::Release { stream: self.stream, first: at, last: at }));
+        self.submit(state, ops)
+    }
+
+    async fn save_vote(&self, vote: Vote) -> io::Result<()> {
+        let (entries_lsn, lsn) = {
+            let mut state = self.state.lock();
+            let position = state.allocate_position();
+            let old = state.vote.replace((vote, position)).map(|(_, at)| at);
+            let replacement = Replacement { position, old };
+            let lsn = self.replace_record(
+                &mut state,
+                &RecordHeader::Vote(vote),
+                Bytes::new(),
+                replacement,
+            );
+            (state.slots.back().map_or(Lsn(0), |slot| slot.lsn), lsn)
+        };
+        self.state_machine.on_vote(vote);
+        self.storage.watermark.wait_for(Durability::Reserved, lsn).await?;
+        // openraft assumes that earlier appends are durable once the vote is, and reports them to
+        // the next leader. So also wait for entries that are blocked on a full disk.
+        self.storage.watermark.wait_for(self.durability(), entries_lsn).await
+    }
+
+    /// Updates the commit hint without waiting for a sync.
+    fn save_committed(&self, id: LogId) {
+        let mut state = self.state.lock();
+        let header = RecordHeader::Committed(id);
+        if let Some((old, position)) = &mut state.committed {
+            *old = id;
+            let update =
+                Op::UpdateMeta { stream: self.stream, seq: *position, meta: header.encode() };
+            self.submit(&mut state, vec![update]);
+        } else {
+            let position = state.allocate_position();
+            state.committed = Some((id, position));
+            self.replace_record(
+                &mut state,
+                &header,
+                Bytes::new(),
+                Replacement { position, old: None },
+            );
+        }
+    }
+
+    /// Returns the journal positions of entries, which must be in the log.
+    pub(crate) fn positions(&self, indexes: Range<u64>) -> Vec<Seq> {
+        let state = self.state.lock();
+        let position = |index| state.slot(index).expect("applied entries are in the log").position;
+        indexes.map(position).collect()
+    }
+
+    /// Evicts durable entries through the applied `index` and returns whether a snapshot is due.
+    pub(crate) fn on_applied(self: &Arc<Self>, index: u64) -> bool {
+        self.evict(index);
+        let mut state = self.state.lock();
+        let limits = &self.storage.limits;
+        let is_due = index.saturating_sub(state.snapshot_request_index) >= limits.snapshot_entries
+            // Bound write amplification: the log must grow by at least the snapshot size.
+            || state.bytes_since_request >= limits.snapshot_bytes.max(state.snapshot_bytes);
+        if is_due {
+            (state.snapshot_request_index, state.bytes_since_request) = (index, 0);
+        }
+        is_due
+    }
+
+    /// Reads the entries in `range` that the log contains, up to `max_bytes`. The first entry is
+    /// returned regardless of its size.
+    pub(crate) async fn read(&self, range: Range<u64>, max_bytes: u64) -> io::Result<Vec<Entry>> {
+        // A read can fail because the entry was concurrently truncated or purged. Retry only in
+        // that case, which cannot recur indefinitely.
+        loop {
+            let (mut entries, missing) = self.read_cached(range.clone(), max_bytes);
+            if missing.is_empty() {
+                return Ok(entries.into_iter().flatten().collect());
+            }
+            let positions = missing.iter().map(|missing| missing.position).collect();
+            let payloads = self.read_payloads(positions).await?;
+            let mut failure = None;
+            for (missing, payload) in missing.iter().zip(payloads) {
+                match payload.and_then(|bytes| decode_payload(missing.kind, bytes)) {
+                    Ok(payload) => {
+                        entries[missing.offset] = Some(Entry { log_id: missing.id, payload });
+                    }
+                    Err(error) => failure = Some(error),
+                }
+            }
+            let Some(error) = failure else {
+                return Ok(entries.into_iter().flatten().collect());
+            };
+            let state = self.state.lock();
+            let is_current = |missing: &CacheMiss| {
+                let slot = state.slot(missing.id.index);
+                slot.is_some_and(|slot| slot.position == missing.position)
+            };
+            if missing.iter().all(is_current) {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Returns the entries in `range`, with `None` and a [`CacheMiss`] for each uncached entry.
+    fn read_cached(
+        &self,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> (Vec<Option<Entry>>, Vec<CacheMiss>) {
+        let state = self.state.lock();
+        let range = range.start.max(state.first_index)..range.end.min(state.next_index());
+        let (mut entries, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for index in range {
+            let Some(slot) = state.slot(index) else { break };
+            bytes += u64::from(slot.bytes);
+            if bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            let (id, kind, position) = (slot.id(index), slot.kind, slot.position);
+            if slot.cached.is_none() {
+                missing.push(CacheMiss { offset: entries.len(), id, kind, position });
+            }
+            entries.push(slot.cached.clone().map(|payload| Entry { log_id: id, payload }));
+        }
+        (entries, missing)
+    }
+
+    /// Reads record payloads on a blocking thread. Fails with `Interrupted` if the journal is
+    /// closing.
+    pub(crate) async fn read_payloads(
+        &self,
+        positions: Vec<Seq>,
+    ) -> io::Result<Vec<io::Result<Bytes>>> {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let callback = Box::new(move |payloads| drop(sender.send(payloads)));
+        Arc::clone(&self.storage.log).read_in_background(self.stream, positions, callback);
+        let payloads: Vec<_> = receiver.await.map_err(|_| io::ErrorKind::Interrupted)?;
+        Ok(payloads.into_iter().map(|result| result.map_err(io::Error::other)).collect())
+    }
+
+    /// Stores each body in its own record. Returns the positions and the LSN of the write.
+    pub(crate) fn store_bodies(
+        &self,
+        class: PutClass,
+        headers: Vec<(RecordHeader, op::Payload)>,
+    ) -> (Vec<Seq>, Lsn) {
+        let mut state = self.state.lock();
+        let mut positions = Vec::with_capacity(headers.len());
+        let put = |(header, payload): (RecordHeader, op::Payload)| {
+            let seq = state.allocate_position();
+            positions.push(seq);
+            Op::Put { stream: self.stream, seq, class, meta: header.encode(), payload }
+        };
+        let ops = headers.into_iter().map(put).collect();
+        let lsn = self.submit(&mut state, ops);
+        (positions, lsn)
+    }
+
+    /// Invokes `callback` once all reserved puts through `lsn` are durable.
+    pub(crate) fn on_reserved_durable(
+        &self,
+        lsn: Lsn,
+        callback: impl FnOnce(io::Result<()>) + Send + 'static,
+    ) {
+        self.storage.watermark.on_reached(Durability::Reserved, lsn, callback);
+    }
+
+    /// Releases records, coalescing consecutive positions into ranges.
+    pub(crate) fn release(&self, positions: &[Seq]) {
+        let ops = release_ops(self.stream, positions);
+        let mut state = self.state.lock();
+        if !ops.is_empty() {
+            self.submit(&mut state, ops);
+        }
+    }
+
+    /// Waits until all operations through `lsn` are durable.
+    pub(crate) async fn wait_durable(&self, lsn: Lsn) -> io::Result<()> {
+        self.storage.watermark.wait_for(Durability::All, lsn).await
+    }
+
+    /// The log ID of the last snapshot received from another node since the group was started.
+    pub(crate) fn received_snapshot_id(&self) -> Option<LogId> {
+        self.state.lock().received_snapshot_id
+    }
+
+    /// Replaces the stored snapshot. Returns once the new snapshot is durable.
+    pub(crate) async fn save_snapshot(&self, meta: &SnapshotMeta, state: &Bytes) -> io::Result<()> {
+        let Some(id) = meta.last_log_id else { return Ok(()) };
+        let payload = snapshot::encode(meta, state);
+        let snapshot_bytes = payload.len() as u64;
+        // The snapshot references bodies in log entries, so it must not overtake entries that are
+        // blocked on a full disk.
+        let entries_lsn = self.state.lock().slot(id.index).map_or(Lsn(0), |slot| slot.lsn);
+        self.storage.watermark.wait_for(Durability::All, entries_lsn).await?;
+        let (position, lsn) = {
+            let mut state = self.state.lock();
+            let position = state.allocate_position();
+            let ops = vec![self.put_op(position, &RecordHeader::Snapshot(id), payload)];
+            (position, self.submit(&mut state, ops))
+        };
+        // The snapshot is a bulk put, so the reserved watermark does not cover it.
+        self.storage.watermark.wait_for(Durability::All, lsn).await?;
+        // Publish the position only now that the record is readable. A newer snapshot may have been
+        // received in the meantime.
+        let old = {
+            let mut state = self.state.lock();
+            state.snapshot_bytes = snapshot_bytes;
+            match state.snapshot {
+                Some((newer, _)) if newer > id => position,
+                _ => match state.snapshot.replace((id, position)) {
+                    Some((_, old)) => old,
+                    None => return Ok(()),
+                },
+            }
+        };
+        self.release(&[old]);
+        Ok(())
+    }
+
+    /// Durably stores a snapshot received from another node. Its bodies start at position `first`
+    /// and were written by `bodies_lsn`.
+    ///
+    /// Older records are released only afterwards, because on a full disk a release would overtake
+    /// the blocked snapshot.
+    pub(crate) async fn save_received_snapshot(
+        &self,
+        meta: &SnapshotMeta,
+        data: &Bytes,
+        first: Option<Seq>,
+        bodies_lsn: Lsn,
+    ) -> io::Result<()> {
+        let Some(id) = meta.last_log_id else { return Ok(()) };
+        // The snapshot must not overtake bodies that are blocked on a full disk.
+        self.storage.watermark.wait_for(Durability::All, bodies_lsn).await?;
+        let payload = snapshot::encode(meta, data);
+        let (release_before, position, lsn) = {
+            let mut state = self.state.lock();
+            let state = &mut *state;
+            let mut ops = Vec::new();
+            let release_before = first.map_or(state.next_position, |first| first.0);
+            let position = state.allocate_position();
+            ops.push(self.put_op(position, &RecordHeader::Snapshot(id), payload));
+            // Rewrite the few live records after the snapshot so that one range releases the rest.
+            if let Some((vote, at)) = &mut state.vote {
+                *at = Seq(state.next_position);
+                ops.push(self.put_op(*at, &RecordHeader::Vote(*vote), Bytes::new()));
+                state.next_position += 1;
+            }
+            if let Some((committed, at)) = &mut state.committed {
+                *at = Seq(state.next_position);
+                ops.push(self.put_op(*at, &RecordHeader::Committed(*committed), Bytes::new()));
+                state.next_position += 1;
+            }
+            if let Some((purged, at)) = &mut state.purged {
+                *at = Seq(state.next_position);
+                ops.push(self.put_op(*at, &RecordHeader::Purged(*purged), Bytes::new()));
+                state.next_position += 1;
+            }
+            (release_before, position, self.submit(state, ops))
+        };
+        self.storage.watermark.wait_for(Durability::All, lsn).await?;
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        state.snapshot_bytes = data.len() as u64;
+        (state.snapshot_request_index, state.bytes_since_request, state.received_snapshot_id) =
+            (id.index, 0, Some(id));
+        let old = state.snapshot.replace((id, position)).map(|(_, at)| at);
+        let mut ops: Vec<Op> = Vec::new();
+        ops.extend(old.map(|at| Op::Release { stream: self.stream, first: at, last: at }));
+        // Keep any entries that follow the snapshot.
+        let older_count = state.slots.partition_point(|slot| slot.position.0 < release_before);
+        let older_slots = state.slots.iter().take(older_count);
+        let first_retained =
+            older_slots.zip(state.first_index..).find(|(_, index)| *index > id.index);
+        let end = first_retained.map_or(release_before, |(slot, _)| slot.position.0);
+        if end > 1 {
+            ops.push(Op::Release { stream: self.stream, first: Seq(1), last: Seq(end - 1) });
+        }
+        if !ops.is_empty() {
+            self.submit(state, ops);
+        }
+        Ok(())
+    }
+
+    fn put_op(&self, seq: Seq, header: &RecordHeader, payload: Bytes) -> Op {
+        let (class, payload) = (self.record_class(header), op::Payload::Bytes(payload));
+        Op::Put { stream: self.stream, seq, class, meta: header.encode(), payload }
+    }
+
+    /// Small records that Raft needs to make progress on a full disk use the reserved class.
+    fn record_class(&self, header: &RecordHeader) -> PutClass {
+        match header {
+            RecordHeader::Vote(_) | RecordHeader::Purged(_) | RecordHeader::Committed(_) => {
+                PutClass::Reserved
+            }
+            // Must match the watermark chosen by `durability`.
+            RecordHeader::Entry { .. } => self.class,
+            RecordHeader::Snapshot(_)
+            | RecordHeader::RelocatedBody { .. }
+            | RecordHeader::ReceivedBody { .. } => PutClass::Bulk,
+        }
+    }
+
+    /// Reads the latest snapshot from the journal.
+    pub(crate) async fn read_snapshot(&self) -> io::Result<Option<StoredSnapshot>> {
+        loop {
+            let Some((_, position)) = self.state.lock().snapshot else { return Ok(None) };
+            let payload = self.read_payloads(vec![position]).await?.pop();
+            let payload = payload.unwrap_or_else(|| {
+                Err(io::Error::other("the journal returned no snapshot record"))
+            });
+            match payload {
+                Ok(payload) => {
+                    return snapshot::decode(payload).map(Some).map_err(io::Error::other);
+                }
+                // A newer snapshot replaced the record during the read; retry.
+                Err(_) if self.state.lock().snapshot.is_some_and(|(_, at)| at != position) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Takes the recovered body records. Later calls return an empty list.
+    pub(crate) fn take_bodies(&self) -> Vec<BodyRecord> {
+        std::mem::take(&mut self.state.lock().bodies)
+    }
+
+    /// Drops the group's stream from the journal.
+    pub(crate) fn delete(&self) -> Lsn {
+        let mut state = self.state.lock();
+        state.bootstrap_ops.clear();
+        let lsn = self.submit(&mut state, vec![Op::Drop { stream: self.stream }]);
+        state.deleted = true;
+        lsn
+    }
+}
+
+impl Drop for GroupLog {
+    fn drop(&mut self) {
+        self.storage.budget.sub(self.state.lock().cached_bytes);
+    }
+}
+
+/// Returns the records that the snapshot may reference: the entries it covers and standalone
+/// bodies.
+fn snapshot_bodies(recovered: &RecoveredLog) -> Vec<BodyRecord> {
+    let Some((snapshot, snapshot_position)) = recovered.snapshot else { return Vec::new() };
+    let entries = recovered.purged_entries.iter().chain(&recovered.entries);
+    let entries = entries.filter(|entry| entry.id.index <= snapshot.index);
+    let entries =
+        entries.map(|entry| BodyRecord::Entry { index: entry.id.index, position: entry.position });
+    let received =
+        recovered.received_bodies.iter().filter(|(_, position)| *position < snapshot_position);
+    let standalone = recovered.relocated_bodies.iter().chain(received);
+    let standalone = standalone.map(|&(key, position)| BodyRecord::Standalone { key, position });
+    let mut bodies: Vec<BodyRecord> = entries.chain(standalone).collect();
+    bodies.sort_by_key(|body| match body {
+        BodyRecord::Entry { position, .. } | BodyRecord::Standalone { position, .. } => *position,
+    });
+    bodies
+}
+
+fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {
+    match payload {
+        Payload::Blank => (EntryKind::Blank, Bytes::new()),
+        Payload::Normal(data) => (EntryKind::Normal, data.0.clone()),
+        Payload::Membership(membership) => {
+            let mut bytes = BytesMut::new();
+            bytes.put_membership(membership);
+            (EntryKind::Membership, bytes.freeze())
+        }
+    }
+}
+
+fn decode_payload(kind: EntryKind, bytes: Bytes) -> io::Result<Payload> {
+    Ok(match kind {
+        EntryKind::Blank => Payload::Blank,
+        EntryKind::Normal => Payload::Normal(ProposalData(bytes)),
+        EntryKind::Membership => {
+            let mut reader = Reader::new(bytes);
+            let membership = reader.membership().map_err(io::Error::other)?;
+            reader.finish().map_err(io::Error::other)?;
+            Payload::Membership(membership)
+        }
+    })
+}
+
+/// Builds release operations, coalescing consecutive positions.
+fn release_ops(stream: StreamId, positions: &[Seq]) -> Vec<Op> {
+    let mut ops: Vec<Op> = Vec::new();
+    for &position in positions {
+        if let Some(Op::Release { last, .. }) = ops.last_mut()
+            && last.next() == position
+        {
+            *last = position;
+        } else {
+            ops.push(Op::Release { stream, first: position, last: position });
+        }
+    }
+    ops
+}

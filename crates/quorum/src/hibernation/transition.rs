@@ -1,0 +1,391 @@
+//! Transitions into and out of hibernation.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use model::id::NodeId;
+use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::{MembershipSummary, Phase, ProposalGate, RaftInstance, Transition};
+use crate::group_log::storage::LogStore;
+use crate::hibernation_policy::Activity;
+use crate::host::{FailureDetection, Group, GroupError, HostShared, NotLeader};
+use crate::inbox::Raft;
+use crate::network::NetworkFactory;
+use crate::rpc::Message;
+use crate::session::{AppendSessions, HibernatingLeader};
+use crate::snapshot_transfer::SnapshotSender;
+use crate::state_machine_adapter::StateMachineAdapter;
+use crate::types::{LogId, ProposalData, Types, vote};
+use crate::{bootstrap, config};
+
+static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(1);
+
+impl Transition {
+    /// Wakes all waiters so that they re-check the phase.
+    fn finish(self) {
+        for waiter in self.waiters {
+            // The waiter may have been cancelled.
+            let _ignored = waiter.send(());
+        }
+    }
+}
+
+/// Returns a predicate that holds once openraft accepts leader operations in `term`, has moved to a
+/// later term, or has stopped.
+fn leadership_resolved(term: u64) -> impl Fn(&openraft::RaftMetrics<Types>) -> bool + Send {
+    move |metrics| {
+        let voters = metrics.membership_config.membership().voter_ids().count();
+        metrics.last_quorum_acked.is_some()
+            || voters == 1
+            || metrics.current_term > term
+            || metrics.running_state.is_err()
+    }
+}
+
+/// Passes a proposal to openraft without blocking.
+pub(super) fn submit_proposal(instance: &RaftInstance, payload: Bytes) -> Result<(), NotLeader> {
+    let proposed = instance.raft.client_write_ff(ProposalData(payload), None);
+    // The future only waits for capacity in a channel far larger than the number of proposals in
+    // flight. `unconstrained` keeps Tokio's cooperative budget from making it yield.
+    match tokio::task::unconstrained(proposed).now_or_never() {
+        Some(Ok(())) => Ok(()),
+        Some(Err(_)) | None => Err(NotLeader),
+    }
+}
+
+impl Group {
+    /// Starts waking the group in the background if it is hibernating.
+    pub(super) fn start_waking(self: &Arc<Self>, phase: &mut Phase, transition: Transition) {
+        let Phase::Hibernating(summary) = phase else { return };
+        let summary = std::mem::take(summary);
+        *phase = Phase::Waking(transition, summary);
+        let group = Arc::clone(self);
+        drop(Types::spawn(async move { group.finish_waking().await }));
+    }
+
+    async fn finish_waking(self: Arc<Self>) {
+        let Some(shared) = self.host.upgrade() else { return };
+        // A leader with an unchanged vote resumes its term. Any other replica starts as it would
+        // after a restart, even if it voted for itself.
+        let committed_vote = self.log.vote().filter(|vote| vote.committed);
+        let resumed_term = self.state_machine.leader_term().filter(|term| {
+            committed_vote.is_some_and(|vote| {
+                vote.leader_id.term == *term
+                    && vote.leader_id.voted_for == shared.options.local_id.0
+            })
+        });
+        let result = self.start_instance(&shared, resumed_term.is_some()).await;
+        if self.detection == FailureDetection::Supervised
+            && shared.options.hibernation.idle_timeout.is_some()
+        {
+            shared.awake_groups.lock().insert(self.id);
+        }
+        let mut phase = self.hibernation.phase.lock();
+        let Phase::Waking(transition, summary) = &mut *phase else { return };
+        let (mut transition, summary) = (std::mem::take(transition), summary.clone());
+        match result {
+            Ok(instance) => {
+                let instance = Arc::new(instance);
+                if !transition.leader_hibernated {
+                    instance.touch(self.now_millis());
+                }
+                let mut proposals = std::mem::take(&mut transition.proposals);
+                if bootstrap::is_initial_log(self.log.last()) {
+                    // A bootstrapped leader has not written the usual no-op entry, and openraft
+                    // rejects membership changes until an entry of the current term is committed.
+                    proposals.insert(0, Bytes::new());
+                }
+                let gate = resumed_term.map(|_| ProposalGate { proposals });
+                if let Some(term) = resumed_term {
+                    let (group, instance) = (Arc::clone(&self), Arc::clone(&instance));
+                    drop(Types::spawn(async move { group.open_gate(instance, term).await }));
+                }
+                self.inbox.serve_pending(&instance.raft);
+                *phase = Phase::Awake(instance, gate);
+            }
+            Err(error) => {
+                *phase = Phase::Stopped(error.clone(), summary.clone());
+                drop(phase);
+                if shared.group(self.id).is_some_and(|group| Arc::ptr_eq(&group, &self)) {
+                    tracing::error!(group = %self.id, error, "failed to wake Raft group; the local replica is offline until the node \
+                         restarts");
+                    self.notify_followers_of_stop(&summary);
+                    self.state_machine.fail(error);
+                }
+                return transition.finish();
+            }
+        }
+        drop(phase);
+        transition.finish();
+    }
+
+    /// Creates an openraft instance on the existing log.
+    async fn start_instance(
+        &self,
+        shared: &Arc<HostShared>,
+        resume_leadership: bool,
+    ) -> Result<RaftInstance, String> {
+        let (id, log, state_machine) =
+            (self.id, Arc::clone(&self.log), Arc::clone(&self.state_machine));
+        let sessions = Arc::new(AppendSessions::default());
+        *self.sessions.lock() = Some(Arc::clone(&sessions));
+        let transport = Arc::clone(&shared.transport);
+        let address = self.address.clone();
+        let network = NetworkFactory {
+            address: address.clone(),
+            transport: Arc::clone(&transport),
+            links: Arc::clone(&shared.links),
+            sessions: Arc::clone(&sessions),
+            state_machine: Arc::clone(&state_machine),
+            snapshot_sender: SnapshotSender {
+                address,
+                transport,
+                log: Arc::clone(&log),
+                state_machine: Arc::clone(&state_machine),
+            },
+        };
+        let instance_id = NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed);
+        let (alive, adapter_dropped) = oneshot::channel();
+        let applied_state = Arc::clone(&self.applied_state);
+        let adapter = StateMachineAdapter::new(
+            id,
+            instance_id,
+            log,
+            state_machine,
+            applied_state,
+            shared.events.clone(),
+            alive,
+        );
+        let store = LogStore(Arc::clone(&self.log));
+        let config = if resume_leadership {
+            config::for_resumed_leader()
+        } else {
+            config::for_detection(self.detection)
+        };
+        let local_id = shared.options.local_id.0;
+        let raft = Raft::new(local_id, config, network, store, adapter).await;
+        let raft = raft.map_err(|error| error.to_string())?;
+        // After one round trip through the Raft core, the metrics contain the membership.
+        let ready = raft.with_raft_state(|_| ()).await;
+        ready.map_err(|error| error.to_string())?;
+        let adapter_dropped = Mutex::new(Some(adapter_dropped));
+        Ok(RaftInstance {
+            raft,
+            sessions,
+            id: instance_id,
+            last_used: AtomicU64::new(0),
+            adapter_dropped,
+        })
+    }
+
+    /// Submits the buffered proposals once a majority has acknowledged the resumed leader; openraft
+    /// would reject them earlier. Drops them if leadership is lost.
+    async fn open_gate(self: Arc<Self>, instance: Arc<RaftInstance>, term: u64) {
+        // An error means that openraft has stopped.
+        drop(
+            instance
+                .raft
+                .wait(None)
+                .metrics(leadership_resolved(term), "leader acknowledged by a majority")
+                .await,
+        );
+        let mut phase = self.hibernation.phase.lock();
+        let Phase::Awake(_, gate) = &mut *phase else { return };
+        let Some(gate) = gate.take() else { return };
+        if self.state_machine.leader_term() != Some(term) {
+            // The proposer has been notified of the role change.
+            return;
+        }
+        for payload in gate.proposals {
+            // A rejected proposal is also reported as a role change.
+            let _ignored = submit_proposal(&instance, payload);
+        }
+    }
+
+    /// Wakes the group for a leader-only operation. Waits up to `timeout` for a majority to
+    /// acknowledge a resumed leader, as openraft requires.
+    pub(crate) async fn wake_as_leader(
+        self: &Arc<Self>,
+        timeout: Duration,
+    ) -> Result<Arc<RaftInstance>, GroupError> {
+        let instance = self.wake().await?;
+        if let Some(term) = self.state_machine.leader_term() {
+            let result = instance
+                .raft
+                .wait(Some(timeout))
+                .metrics(leadership_resolved(term), "leader acknowledged by a majority")
+                .await;
+            result.map_err(|error| GroupError::Refused(error.to_string()))?;
+        }
+        Ok(instance)
+    }
+
+    /// Collects the inputs of the hibernation policy.
+    fn activity(&self, shared: &HostShared, instance: &RaftInstance) -> Activity {
+        let last = self.log.last();
+        let (elected_term, leader_term) =
+            (self.state_machine.elected_term(), self.state_machine.leader_term());
+        let applied = self.applied_state.lock().applied;
+        let is_receiving = !self.inbox.is_empty() || self.incoming_snapshot.lock().is_some();
+        let idle = self.now_millis().saturating_sub(instance.last_used());
+        instance.with_metrics(|metrics| {
+            let mut followers = metrics.replication.iter().flatten();
+            let is_lagging = |(node, matched): (&u64, &Option<LogId>)| {
+                shared.is_up(NodeId(*node)) && *matched < last && *node != shared.options.local_id.0
+            };
+            Activity {
+                idle: Duration::from_millis(idle),
+                last,
+                committed: metrics.local_committed,
+                applied,
+                is_durable: self.log.is_durable(),
+                has_failed: metrics.running_state.is_err(),
+                elected_term,
+                leader_term,
+                is_changing: metrics.membership_config != metrics.committed_membership_config
+                    || metrics.membership_config.membership().get_joint_config().len() > 1,
+                has_lagging_follower: followers.any(is_lagging),
+                is_receiving,
+                is_sending_snapshot: instance.sessions.is_sending_snapshot(),
+                is_voting: self.state_machine.ballot.is_busy(|node| shared.is_up(node)),
+            }
+        })
+    }
+
+    /// Hibernates the group if it has been idle for `idle_timeout` and has no work in progress.
+    /// Returns whether the group hibernated.
+    pub(crate) async fn try_hibernate(
+        self: &Arc<Self>,
+        shared: &HostShared,
+        idle_timeout: Duration,
+    ) -> bool {
+        let instance = {
+            let mut phase = self.hibernation.phase.lock();
+            let Phase::Awake(instance, None) = &*phase else { return false };
+            let is_in_use = Arc::strong_count(instance) > 1;
+            if is_in_use || self.activity(shared, instance).check_hibernation(idle_timeout).is_err()
+            {
+                return false;
+            }
+            let instance = Arc::clone(instance);
+            *phase = Phase::Suspending(Transition::default(), Arc::clone(&instance));
+            instance
+        };
+        // Barrier: once this call returns, openraft has processed all earlier requests.
+        let is_running = instance.raft.with_raft_state(|_| ()).await.is_ok();
+        let activity = self.activity(shared, &instance);
+        if !is_running || activity.check_hibernation(Duration::ZERO).is_err() {
+            self.cancel_suspend();
+            return false;
+        }
+        // Announce the state that was checked above, even if it has advanced since.
+        let leader_term = activity
+            .leader_term
+            .filter(|_| self.state_machine.leader_term() == activity.leader_term);
+        let vote = leader_term.map(|term| vote(term, shared.options.local_id.0, true));
+        instance
+            .sessions
+            .set_hibernating(vote.map(|vote| HibernatingLeader { vote, last: activity.committed }));
+        // An error means that openraft had already stopped, which its metrics report.
+        drop(instance.raft.shutdown().await);
+        let adapter_dropped = instance.adapter_dropped.lock().take();
+        if let Some(adapter_dropped) = adapter_dropped {
+            // Nothing is ever sent; the channel closes when the adapter is dropped.
+            drop(adapter_dropped.await);
+        }
+        let summary = instance.summary(self);
+        let synced = self.log.wait_synced().await;
+        self.log.trim_cache();
+        let mut phase = self.hibernation.phase.lock();
+        let Phase::Suspending(transition, _) = &mut *phase else { return false };
+        let mut transition = std::mem::take(transition);
+        if let Err(error) = synced {
+            *phase = Phase::Stopped(error.to_string(), summary);
+            drop(phase);
+            transition.finish();
+            return false;
+        }
+        *self.sessions.lock() = None;
+        shared.awake_groups.lock().remove(&self.id);
+        shared.hibernation_count.fetch_add(1, Ordering::Relaxed);
+        *phase = Phase::Hibernating(summary);
+        if transition.wake_requested || !transition.proposals.is_empty() || self.inbox.has_pending()
+        {
+            let waiters = std::mem::take(&mut transition.waiters);
+            self.start_waking(&mut phase, transition);
+            drop(phase);
+            Transition { waiters, ..Transition::default() }.finish();
+        }
+        true
+    }
+
+    /// Returns a suspending group to the awake phase because of new activity.
+    fn cancel_suspend(self: &Arc<Self>) {
+        let mut phase = self.hibernation.phase.lock();
+        let Phase::Suspending(transition, instance) = &mut *phase else { return };
+        let (transition, instance) = (std::mem::take(transition), Arc::clone(instance));
+        let mut transition = transition;
+        instance.touch(self.now_millis());
+        for payload in std::mem::take(&mut transition.proposals) {
+            // The proposer learns of a rejection through the role change.
+            let _ignored = submit_proposal(&instance, payload);
+        }
+        self.inbox.serve_pending(&instance.raft);
+        *phase = Phase::Awake(instance, None);
+        drop(phase);
+        transition.finish();
+    }
+
+    /// Stops the group permanently. A hibernating leader notifies its followers.
+    pub(crate) async fn stop(&self) {
+        let previous = loop {
+            match self.try_mark_stopped() {
+                Ok(previous) => break previous,
+                // The transition has finished even if the sender was dropped.
+                Err(finished) => drop(finished.await),
+            }
+        };
+        match previous {
+            // An error means that openraft had already stopped.
+            Phase::Awake(instance, _) => drop(instance.raft.shutdown().await),
+            Phase::Hibernating(summary) => self.notify_followers_of_stop(&summary),
+            // Already stopped by another caller.
+            Phase::Waking(..) | Phase::Suspending(..) | Phase::Stopped(..) => {}
+        }
+        self.state_machine.close();
+    }
+
+    /// Marks the group as stopped and returns the previous phase. During a transition, returns a
+    /// receiver to wait on before retrying.
+    fn try_mark_stopped(&self) -> Result<Phase, oneshot::Receiver<()>> {
+        let mut phase = self.hibernation.phase.lock();
+        if let Phase::Waking(transition, _) | Phase::Suspending(transition, _) = &mut *phase {
+            let (sender, finished) = oneshot::channel();
+            transition.waiters.push(sender);
+            return Err(finished);
+        }
+        let stopped =
+            Phase::Stopped("the Raft group was stopped".into(), MembershipSummary::default());
+        Ok(std::mem::replace(&mut *phase, stopped))
+    }
+
+    fn notify_followers_of_stop(&self, summary: &MembershipSummary) {
+        let (Some(shared), Some(_)) = (self.host.upgrade(), self.state_machine.leader_term())
+        else {
+            return;
+        };
+        let message = Message::LeaderClosed { group: self.address.get(), session: 0 }.encode();
+        for (node, _) in &summary.matched {
+            if *node != shared.options.local_id {
+                // A disconnected follower already considers this leader lost.
+                drop(shared.transport.send(*node, message.clone()));
+            }
+        }
+    }
+}

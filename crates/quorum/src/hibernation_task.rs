@@ -1,0 +1,70 @@
+//! The per-host task that hibernates idle groups and flushes bootstrap records.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use openraft::type_config::TypeConfigExt;
+
+use crate::hibernation_policy;
+use crate::host::{Group, HostShared};
+use crate::types::Types;
+
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_SUSPENDS: usize = 16;
+
+/// Runs until the host is closed or dropped. Returns immediately if hibernation is disabled.
+pub(crate) async fn run(shared: Weak<HostShared>) {
+    let Some(idle_timeout) =
+        shared.upgrade().and_then(|shared| shared.options.hibernation.idle_timeout)
+    else {
+        return;
+    };
+    let interval = (idle_timeout / 4).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
+    loop {
+        Types::sleep(interval).await;
+        let Some(host) = shared.upgrade() else { return };
+        if host.is_closed() {
+            return;
+        }
+        host.flush_bootstraps();
+        hibernate_idle_groups(&host).await;
+    }
+}
+
+/// Hibernates groups whose idle timeout has expired, least recently used first.
+async fn hibernate_idle_groups(shared: &Arc<HostShared>) {
+    let ids: Vec<_> = shared.awake_groups.lock().iter().copied().collect();
+    let mut groups: Vec<(u64, Arc<Group>)> = Vec::with_capacity(ids.len());
+    for id in ids {
+        let Some(group) = shared.group(id) else {
+            shared.awake_groups.lock().remove(&id);
+            continue;
+        };
+        if let Some(last_used) = group.instance().map(|instance| instance.last_used()) {
+            groups.push((last_used, group));
+        }
+    }
+    groups.sort_by_key(|(last_used, group)| (*last_used, group.id));
+    let mut awake = groups.len();
+    let mut candidates = Vec::new();
+    for (last_used, group) in groups {
+        let Some(idle_timeout) =
+            hibernation_policy::effective_idle_timeout(shared.options.hibernation, awake)
+        else {
+            return;
+        };
+        let idle = Duration::from_millis(group.now_millis().saturating_sub(last_used));
+        if idle < idle_timeout {
+            break;
+        }
+        awake -= 1;
+        candidates.push((group, idle_timeout));
+    }
+    let hibernate = |(group, idle_timeout): (Arc<Group>, Duration)| async move {
+        group.try_hibernate(shared, idle_timeout).await
+    };
+    let results = stream::iter(candidates).map(hibernate).buffer_unordered(MAX_CONCURRENT_SUSPENDS);
+    results.for_each(|_| std::future::ready(())).await;
+}

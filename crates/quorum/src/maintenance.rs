@@ -1,0 +1,90 @@
+//! The per-host task that takes snapshots as logs grow and reports groups that have failed.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::type_config::TypeConfigExt;
+use tokio::sync::mpsc;
+
+use crate::group::GroupId;
+use crate::host::{Group, GroupError, HostShared};
+use crate::types::Types;
+
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// An event sent by a group's state machine adapter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MaintenanceEvent {
+    /// The log has reached a snapshot threshold.
+    SnapshotDue(GroupId),
+    /// The openraft instance with this ID dropped its state machine adapter.
+    InstanceStopped(GroupId, u64),
+}
+
+/// Runs until the host is dropped.
+pub(crate) async fn run(
+    shared: Weak<HostShared>,
+    mut events: mpsc::UnboundedReceiver<MaintenanceEvent>,
+) {
+    while let Some(event) = events.recv().await {
+        let Some(shared) = shared.upgrade() else { return };
+        match event {
+            MaintenanceEvent::SnapshotDue(id) => {
+                if let Some(group) = shared.group(id) {
+                    drop(Types::spawn(async move {
+                        if let Err(error) = group.take_snapshot().await {
+                            tracing::warn!(group = %id, %error, "failed to take snapshot; the Raft log was not purged");
+                        }
+                    }));
+                }
+            }
+            MaintenanceEvent::InstanceStopped(id, instance_id) => {
+                shared.on_instance_stopped(id, instance_id)
+            }
+        }
+    }
+}
+
+impl HostShared {
+    /// Marks the group as failed unless the instance was stopped or hibernated deliberately.
+    fn on_instance_stopped(&self, id: GroupId, instance_id: u64) {
+        let Some(group) = self.group(id) else { return };
+        let Some(instance) = group.instance_with_id(instance_id) else { return };
+        let state = instance.raft.metrics().borrow_watched().running_state.clone();
+        let error = state
+            .err()
+            .map_or_else(|| "openraft stopped unexpectedly".into(), |error| error.to_string());
+        tracing::error!(group = %id, error, "Raft group failed; the local replica is offline until the node restarts");
+        group.state_machine.fail(error);
+    }
+}
+
+impl Group {
+    /// Takes a snapshot and purges the log entries that are no longer needed.
+    pub(crate) async fn take_snapshot(self: &Arc<Self>) -> Result<(), GroupError> {
+        let instance = self.wake().await?;
+        let to_error = |error: &dyn std::fmt::Display| GroupError::Refused(error.to_string());
+        let previous = self.log.snapshot_id();
+        // Do not use openraft's metrics here: they lag, and a skipped snapshot is not retried.
+        let applied = self.applied_state.lock().applied;
+        if applied > previous {
+            instance.raft.trigger().snapshot().await.map_err(|error| to_error(&error))?;
+            let is_newer = move |metrics: &openraft::RaftMetrics<Types>| {
+                metrics.snapshot > previous || metrics.running_state.is_err()
+            };
+            let wait = instance.raft.wait(Some(SNAPSHOT_TIMEOUT));
+            wait.metrics(is_newer, "snapshot built").await.map_err(|error| to_error(&error))?;
+        }
+        if let Some(up_to) = self.log.purgeable_index() {
+            instance.raft.trigger().purge_log(up_to).await.map_err(|error| to_error(&error))?;
+            // After openraft has processed the trigger, end sessions to disconnected members if
+            // they block the purge.
+            instance.raft.with_raft_state(|_| ()).await.map_err(|error| to_error(&error))?;
+            if self.log.purged().is_none_or(|purged| purged.index < up_to) {
+                instance.sessions.interrupt_disconnected();
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,409 @@
+//! Snapshot transfer to a member that lags behind the purged log.
+//!
+//! The snapshot and the message bodies it references are sent in chunks. Each chunk is a request,
+//! and its response permits the next chunk. The receiver stores bodies on arrival, under the keys
+//! chosen by the sender's state machine. They become valid once the snapshot is stored, and are
+//! released if the transfer is aborted.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use journal::op::{Lsn, Payload, PutClass};
+use model::id::{NodeId, Seq};
+
+use crate::api::{BodySource, RequestError, Transport};
+use crate::codec::{DecodeError, Reader, WriteExt};
+use crate::group::GroupAddress;
+use crate::group_log::GroupLog;
+use crate::inbox::Raft;
+use crate::record::RecordHeader;
+use crate::rpc::Request;
+use crate::snapshot::{self, SnapshotPayload};
+use crate::state_machine_handle::StateMachineHandle;
+use crate::types::{Snapshot, Vote};
+
+const CHUNK_BYTES: usize = 1 << 20;
+/// Response timeouts for a regular chunk and for the final chunk, which includes installing the
+/// snapshot.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+const INSTALL_TIMEOUT: Duration = Duration::from_mins(10);
+
+static NEXT_TRANSFER_ID: AtomicU64 = AtomicU64::new(1);
+
+/// One request of a snapshot transfer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Chunk {
+    /// A fragment of the serialized state.
+    State(Bytes),
+    /// Body fragments, as (key, is last fragment of the body, data).
+    Bodies(Vec<(u64, bool, Bytes)>),
+    /// The final chunk: the leader's vote and the encoded snapshot metadata.
+    End(Vote, Bytes),
+}
+
+const STATE: u8 = 1;
+const BODIES: u8 = 2;
+const END: u8 = 3;
+
+impl Chunk {
+    pub(crate) fn encode(&self, bytes: &mut BytesMut) {
+        match self {
+            Self::State(part) => {
+                bytes.put_u8(STATE);
+                bytes.put_len_prefixed(part);
+            }
+            Self::Bodies(bodies) => {
+                bytes.put_u8(BODIES);
+                bytes.put_count(bodies.len());
+                for (key, is_last, part) in bodies {
+                    bytes.put_u64_le(*key);
+                    bytes.put_bool(*is_last);
+                    bytes.put_len_prefixed(part);
+                }
+            }
+            Self::End(vote, meta) => {
+                bytes.put_u8(END);
+                bytes.put_vote(vote);
+                bytes.put_len_prefixed(meta);
+            }
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        match reader.u8()? {
+            STATE => Ok(Self::State(reader.slice()?)),
+            BODIES => {
+                let count = reader.count(13)?;
+                let mut body = || Ok((reader.u64()?, reader.bool()?, reader.slice()?));
+                Ok(Self::Bodies((0..count).map(|_| body()).collect::<Result<_, _>>()?))
+            }
+            END => Ok(Self::End(reader.vote()?, reader.slice()?)),
+            _ => Err(DecodeError("unknown snapshot chunk type")),
+        }
+    }
+}
+
+/// Sends the snapshots of one group.
+#[derive(Clone)]
+pub(crate) struct SnapshotSender {
+    pub(crate) address: GroupAddress,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) log: Arc<GroupLog>,
+    pub(crate) state_machine: Arc<StateMachineHandle>,
+}
+
+/// Body keys with their locations.
+type BodyLocations = Vec<(u64, BodySource)>;
+
+/// The cause of a failed snapshot transfer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("failed to read from the journal: {0}")]
+    Disk(#[from] io::Error),
+    #[error(transparent)]
+    Malformed(#[from] DecodeError),
+}
+
+/// The sender's state of one snapshot transfer.
+struct OutgoingTransfer<'a> {
+    sender: &'a SnapshotSender,
+    to: NodeId,
+    session: u64,
+    seq: u64,
+    bodies: Vec<(u64, bool, Bytes)>,
+    bytes: usize,
+}
+
+impl SnapshotSender {
+    /// Sends a snapshot and waits until the receiver has installed or rejected it. Returns the
+    /// receiver's vote.
+    pub(crate) async fn send(
+        &self,
+        to: NodeId,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<Vote, SendError> {
+        let session = NEXT_TRANSFER_ID.fetch_add(1, Ordering::Relaxed);
+        let (bodies, bytes) = (Vec::new(), 0);
+        let mut transfer = OutgoingTransfer { sender: self, to, session, seq: 0, bodies, bytes };
+        let state = snapshot.snapshot.state().clone();
+        // The first chunk opens the transfer, so send it even if the state is empty.
+        transfer.send_chunk(Chunk::State(state.slice(..state.len().min(CHUNK_BYTES)))).await?;
+        let mut offset = state.len().min(CHUNK_BYTES);
+        while offset < state.len() {
+            let end = state.len().min(offset + CHUNK_BYTES);
+            transfer.send_chunk(Chunk::State(state.slice(offset..end))).await?;
+            offset = end;
+        }
+        transfer.send_all_bodies(&state).await?;
+        let mut meta = BytesMut::new();
+        snapshot::encode_meta(&mut meta, &snapshot.meta);
+        let response = transfer.send_chunk(Chunk::End(vote, meta.freeze())).await?;
+        let mut reader = Reader::new(response);
+        let vote = reader.vote()?;
+        reader.finish()?;
+        Ok(vote)
+    }
+}
+
+impl OutgoingTransfer<'_> {
+    async fn send_chunk(&mut self, chunk: Chunk) -> Result<Bytes, SendError> {
+        let timeout = if matches!(chunk, Chunk::End(..)) { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
+        let group = self.sender.address.get();
+        let (session, seq) = (self.session, self.seq);
+        self.seq += 1;
+        let request = Request::SnapshotChunk { group, session, seq, chunk };
+        Ok(self.sender.transport.request(self.to, request.encode(), timeout).await?)
+    }
+
+    /// Sends the bodies referenced by `state`.
+    ///
+    /// Bodies can be relocated or settled concurrently, so after a failed read the state machine is
+    /// queried again. The read error is fatal only if the location has not changed.
+    async fn send_all_bodies(&mut self, state: &Bytes) -> Result<(), SendError> {
+        let (mut sent, mut unreadable) = (BTreeSet::new(), Vec::new());
+        loop {
+            let mut locations =
+                self.sender.state_machine.call(|machine| machine.export_bodies(state));
+            if unreadable.iter().any(|body| locations.contains(body)) {
+                return Err(SendError::Disk(io::Error::other(
+                    "a message body referenced by the snapshot is unreadable",
+                )));
+            }
+            locations.retain(|(key, _)| !sent.contains(key));
+            unreadable = self.send_bodies(&locations).await?;
+            if unreadable.is_empty() {
+                return Ok(());
+            }
+            sent.extend(locations.into_iter().map(|(key, _)| key));
+            for (key, _) in &unreadable {
+                sent.remove(key);
+            }
+        }
+    }
+
+    /// Sends bodies and returns those that could not be read.
+    async fn send_bodies(
+        &mut self,
+        locations: &[(u64, BodySource)],
+    ) -> Result<BodyLocations, SendError> {
+        let mut unreadable = Vec::new();
+        let mut locations = locations.iter().cloned().peekable();
+        while locations.peek().is_some() {
+            // Read about one chunk's worth of records at a time.
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while bytes < CHUNK_BYTES
+                && let Some(location) = locations.next()
+            {
+                bytes += match &location.1 {
+                    BodySource::Bytes(body) => body.len(),
+                    BodySource::Record { length, .. } => (*length as usize).min(CHUNK_BYTES),
+                };
+                batch.push(location);
+            }
+            self.send_batch(batch, &mut unreadable).await?;
+        }
+        self.flush().await?;
+        Ok(unreadable)
+    }
+
+    async fn send_batch(
+        &mut self,
+        bodies: BodyLocations,
+        unreadable: &mut BodyLocations,
+    ) -> Result<(), SendError> {
+        let position = |location: &(u64, BodySource)| match &location.1 {
+            BodySource::Record { position, .. } => Some(*position),
+            BodySource::Bytes(_) => None,
+        };
+        let mut positions: Vec<Seq> = bodies.iter().filter_map(position).collect();
+        positions.sort_unstable();
+        positions.dedup();
+        let records = self.sender.log.read_payloads(positions.clone()).await?;
+        for (key, location) in bodies {
+            let body = match location {
+                BodySource::Bytes(body) => body,
+                BodySource::Record { position, offset, length } => {
+                    let index = positions
+                        .binary_search(&position)
+                        .expect("the position is in the read batch");
+                    let Ok(record) = &records[index] else {
+                        unreadable.push((key, BodySource::Record { position, offset, length }));
+                        continue;
+                    };
+                    let start = record.len().min(offset as usize);
+                    let end = record.len().min(start.saturating_add(length as usize));
+                    record.slice(start..end)
+                }
+            };
+            self.send_body(key, body).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_body(&mut self, key: u64, mut data: Bytes) -> Result<(), SendError> {
+        loop {
+            let part = data.split_to(data.len().min(CHUNK_BYTES - self.bytes));
+            self.bytes += part.len() + 16;
+            let is_last = data.is_empty();
+            self.bodies.push((key, is_last, part));
+            if self.bytes >= CHUNK_BYTES {
+                self.flush().await?;
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), SendError> {
+        self.bytes = 0;
+        let bodies = std::mem::take(&mut self.bodies);
+        if !bodies.is_empty() {
+            self.send_chunk(Chunk::Bodies(bodies)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The receiver's state of one snapshot transfer.
+#[derive(Debug)]
+pub(crate) struct IncomingTransfer {
+    from: NodeId,
+    session: u64,
+    next_seq: u64,
+    state: BytesMut,
+    bodies: Vec<(u64, Seq)>,
+    /// LSN of the most recently stored bodies.
+    last_lsn: Lsn,
+    /// Fragments received so far of a body that spans chunks.
+    partial_body: BytesMut,
+}
+
+/// The state of an incoming transfer after a chunk.
+pub(crate) enum TransferProgress {
+    /// Acknowledge the chunk once all earlier chunks are durable.
+    InProgress {
+        /// LSN of the last put of the earlier chunks.
+        last_lsn: Lsn,
+    },
+    /// The snapshot is ready to install.
+    Complete(Box<ReceivedSnapshot>),
+}
+
+/// A fully received snapshot.
+pub(crate) struct ReceivedSnapshot {
+    /// The sender's vote.
+    vote: Vote,
+    snapshot: Snapshot,
+    /// Journal positions of the received bodies.
+    positions: Vec<Seq>,
+}
+
+impl IncomingTransfer {
+    /// Adds a chunk to the transfer in `slot`; chunk 0 starts a new transfer. Returns `None` if the
+    /// chunk is out of sequence or malformed.
+    pub(crate) fn on_chunk(
+        slot: &mut Option<Self>,
+        log: &GroupLog,
+        from: NodeId,
+        session: u64,
+        seq: u64,
+        chunk: Chunk,
+    ) -> Option<TransferProgress> {
+        if seq == 0 {
+            Self::abort(slot, log);
+            let (state, partial_body) = (BytesMut::new(), BytesMut::new());
+            let (bodies, last_lsn) = (Vec::new(), Lsn(0));
+            *slot =
+                Some(Self { from, session, next_seq: 0, state, bodies, last_lsn, partial_body });
+        }
+        let is_expected = |transfer: &&mut Self| {
+            transfer.from == from && transfer.session == session && transfer.next_seq == seq
+        };
+        let transfer = slot.as_mut().filter(is_expected)?;
+        transfer.next_seq += 1;
+        let last_lsn = transfer.last_lsn;
+        match chunk {
+            Chunk::State(part) => transfer.state.put_slice(&part),
+            Chunk::Bodies(parts) => transfer.store_bodies(log, parts),
+            Chunk::End(vote, meta) => {
+                let transfer = slot.take()?;
+                let mut reader = Reader::new(meta);
+                let Ok(meta) = snapshot::decode_meta(&mut reader) else {
+                    Self::abort(&mut Some(transfer), log);
+                    return None;
+                };
+                let positions = transfer.bodies.iter().map(|(_, position)| *position).collect();
+                let Self { state, bodies, last_lsn, .. } = transfer;
+                let data = SnapshotPayload::Received { state: state.freeze(), bodies, last_lsn };
+                let snapshot = Snapshot { meta, snapshot: data };
+                return Some(TransferProgress::Complete(Box::new(ReceivedSnapshot {
+                    vote,
+                    snapshot,
+                    positions,
+                })));
+            }
+        }
+        Some(TransferProgress::InProgress { last_lsn })
+    }
+
+    fn store_bodies(&mut self, log: &GroupLog, parts: Vec<(u64, bool, Bytes)>) {
+        let mut complete = Vec::new();
+        for (key, is_last, part) in parts {
+            if is_last && self.partial_body.is_empty() {
+                complete.push((key, part));
+            } else {
+                self.partial_body.put_slice(&part);
+                if is_last {
+                    complete.push((key, self.partial_body.split().freeze()));
+                }
+            }
+        }
+        let keys: Vec<u64> = complete.iter().map(|(key, _)| *key).collect();
+        let to_record = |(key, body)| (RecordHeader::ReceivedBody { key }, Payload::Bytes(body));
+        let complete = complete.into_iter().map(to_record).collect();
+        let (positions, lsn) = log.store_bodies(PutClass::Bulk, complete);
+        self.last_lsn = lsn;
+        self.bodies.extend(keys.into_iter().zip(positions));
+    }
+
+    /// Aborts the transfer if `node` is its sender.
+    pub(crate) fn on_down(slot: &mut Option<Self>, log: &GroupLog, node: NodeId) {
+        if slot.as_ref().is_some_and(|transfer| transfer.from == node) {
+            Self::abort(slot, log);
+        }
+    }
+
+    /// Discards an unfinished transfer and releases the bodies stored so far.
+    pub(crate) fn abort(slot: &mut Option<Self>, log: &GroupLog) {
+        if let Some(transfer) = slot.take() {
+            let positions: Vec<Seq> =
+                transfer.bodies.iter().map(|(_, position)| *position).collect();
+            log.release(&positions);
+        }
+    }
+}
+
+/// Installs a received snapshot. Returns this node's vote, or `None` if openraft has stopped.
+pub(crate) async fn install(
+    raft: &Raft,
+    log: &GroupLog,
+    complete: ReceivedSnapshot,
+) -> Option<Vote> {
+    let ReceivedSnapshot { vote, snapshot, positions } = complete;
+    let last = snapshot.meta.last_log_id;
+    let response = raft.install_full_snapshot(vote, snapshot).await.ok()?;
+    if log.received_snapshot_id() != last {
+        // The snapshot was rejected or not needed. Compare with the last received snapshot, because
+        // a newer local snapshot does not show whether this one was installed.
+        log.release(&positions);
+    }
+    Some(response.vote)
+}

@@ -1,0 +1,323 @@
+//! Snapshots, lagging members, membership changes and leadership transfer.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::id::NodeId;
+use tokio::time::Instant;
+
+use crate::api::{BodyRecord, Role};
+use crate::change::MembershipChange;
+use crate::group::GroupId;
+use crate::rpc::Request;
+use crate::tests::support::{Cluster, GROUP, Recorded, digest, node};
+use crate::types::{VoteRequest, vote};
+
+fn groups() -> BTreeSet<GroupId> {
+    BTreeSet::from([GROUP])
+}
+
+/// Returns a test payload; every 40th is large.
+fn payload(number: usize) -> Bytes {
+    let length = if number % 40 == 7 { 1_500_000 } else { 20 + number % 200 };
+    let mut payload = vec![u8::try_from(number % 251).unwrap(); length];
+    payload[..8].copy_from_slice(&(number as u64).to_le_bytes());
+    Bytes::from(payload)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_purges_log_and_is_restored_on_restart() {
+    let mut cluster = Cluster::new(3);
+    cluster.minimize_retention();
+    let leader = cluster.create_group().await;
+    (0..50).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.wait_for_entries(&cluster.ids(), 50).await;
+    cluster.host(node(2)).take_snapshot(GROUP).await.unwrap();
+    cluster.recorder(node(2)).wait_until("log purge", |recorded| recorded.purged > 0).await;
+    let status = cluster.host(node(2)).status(GROUP).unwrap();
+    assert_eq!(status.snapshot, status.applied);
+    assert_eq!(status.purged.map(|purged| purged + 1), status.snapshot);
+    (50..60).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.wait_for_entries(&cluster.ids(), 60).await;
+    let before = cluster.recorded(node(2));
+    cluster.kill(node(2)).await;
+    cluster.restart(node(2), &groups()).await;
+    let after = cluster
+        .recorder(node(2))
+        .wait_until("recovery", |recorded| recorded.entries.len() == 60)
+        .await;
+    assert_eq!(before.entries, after.entries);
+    assert_eq!(after.installs, 1);
+    // The purged entries remain at their positions as body records.
+    for (index, position) in &before.positions {
+        assert_eq!(after.positions.get(index), Some(position));
+    }
+    assert!(after.purged > 0);
+    // The log still accepts entries.
+    cluster.propose(leader, "more");
+    cluster.wait_for_entries(&cluster.ids(), 61).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lagging_member_receives_snapshot_and_bodies() {
+    let mut cluster = Cluster::new(3);
+    cluster.minimize_retention();
+    let leader = cluster.create_group().await;
+    (0..10).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.wait_for_entries(&cluster.ids(), 10).await;
+    cluster.kill(node(3)).await;
+    (10..100).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.wait_for_entries(&[leader, node(2)], 100).await;
+    cluster.host(leader).take_snapshot(GROUP).await.unwrap();
+    cluster.recorder(leader).wait_until("log purge", |recorded| recorded.purged > 90).await;
+    (100..110).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.restart(node(3), &groups()).await;
+    cluster.wait_for_entries(&cluster.ids(), 110).await;
+    let recorded = cluster.recorded(node(3));
+    assert_eq!(recorded.installs, 1);
+    let standalone =
+        recorded.bodies.iter().filter(|body| matches!(body, BodyRecord::Standalone { .. })).count();
+    assert_eq!(standalone, 100);
+    check_bodies(&cluster, &recorded).await;
+    // The received snapshot and bodies survive a restart.
+    cluster.kill(node(3)).await;
+    cluster.restart(node(3), &groups()).await;
+    let restarted = cluster
+        .recorder(node(3))
+        .wait_until("recovery", |recorded| recorded.entries.len() == 110)
+        .await;
+    assert_eq!(restarted.entries, recorded.entries);
+    assert_eq!(restarted.positions, recorded.positions);
+    check_bodies(&cluster, &restarted).await;
+}
+
+/// Asserts that every body on node 3 matches the proposed payload.
+async fn check_bodies(cluster: &Cluster, recorded: &Recorded) {
+    let log = cluster.host(node(3)).shared.group(GROUP).unwrap().log.clone();
+    for (index, entry) in &recorded.entries {
+        let position = recorded.positions[index];
+        let read = log.read_payloads(vec![position]).await.unwrap().pop().unwrap();
+        assert_eq!(&digest(&read.unwrap()), entry, "entry {index}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_growth_triggers_snapshot() {
+    let mut cluster = Cluster::new(3);
+    cluster.minimize_retention();
+    cluster.snapshot_entries = 100;
+    cluster.restart_hosts();
+    let leader = cluster.create_group().await;
+    (0..1000).for_each(|number| cluster.propose(leader, format!("{number}")));
+    cluster.wait_for_entries(&cluster.ids(), 1000).await;
+    for id in cluster.ids() {
+        cluster.recorder(id).wait_until("log purge", |recorded| recorded.purged > 50).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_is_replaced_by_promoted_learner() {
+    let mut cluster = Cluster::new(4);
+    cluster.minimize_retention();
+    let initial = [node(1), node(2), node(3)];
+    for id in initial {
+        cluster.start(id, GROUP).await;
+    }
+    cluster.host(node(1)).initialise(GROUP, &initial).await.unwrap();
+    cluster.wait_for_leader(node(1)).await;
+    (0..60).for_each(|number| cluster.propose(node(1), payload(number)));
+    cluster.wait_for_entries(&initial, 60).await;
+    cluster.host(node(1)).take_snapshot(GROUP).await.unwrap();
+    cluster.recorder(node(1)).wait_until("log purge", |recorded| recorded.purged > 50).await;
+    cluster.start(node(4), GROUP).await;
+    let host = cluster.host(node(1)).clone();
+    host.change(GROUP, MembershipChange::AddLearner(node(4))).await.unwrap();
+    cluster.wait_for_entries(&cluster.ids(), 60).await;
+    host.change(GROUP, MembershipChange::Promote(node(4))).await.unwrap();
+    host.change(GROUP, MembershipChange::Remove(node(3))).await.unwrap();
+    let remaining = [node(1), node(2), node(4)];
+    for id in remaining {
+        cluster
+            .recorder(id)
+            .wait_until("membership change", |recorded| recorded.voters == remaining)
+            .await;
+    }
+    let status = host.status(GROUP).unwrap();
+    assert!(!status.is_changing);
+    let members: Vec<_> = status.members.iter().map(|member| member.node).collect();
+    assert_eq!(members, remaining);
+    cluster.propose(node(1), "more");
+    cluster.wait_for_entries(&remaining, 61).await;
+    // The new member can lead.
+    cluster.kill(node(1)).await;
+    let new_leader = cluster.wait_for_any_leader(GROUP, &[node(2), node(4)]).await;
+    cluster.propose(new_leader, "and more");
+    cluster.wait_for_entries(&[node(2), node(4)], 62).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_transfer_keeps_entries() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    (0..100).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.host(leader).transfer_leadership(GROUP, node(3)).await.unwrap();
+    assert!(cluster.host(leader).propose(GROUP, Bytes::from("no")).is_err());
+    cluster.wait_for_leader(node(3)).await;
+    cluster.propose(node(3), "more");
+    cluster.wait_for_entries(&cluster.ids(), 101).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn group_accepts_proposals_after_failed_transfer() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    cluster.kill(node(3)).await;
+    assert!(cluster.host(leader).transfer_leadership(GROUP, node(3)).await.is_err());
+    let has_left_term =
+        |recorded: &Recorded| !matches!(recorded.role, Some(Role::Leader { term: 1 }));
+    cluster.recorder(leader).wait_until("the end of term 1", has_left_term).await;
+    let new_leader = cluster.wait_for_any_leader(GROUP, &[leader, node(2)]).await;
+    cluster.propose(new_leader, "more");
+    cluster.wait_for_entries(&[leader, node(2)], 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_index_requires_leader_with_majority() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    (0..10).for_each(|number| cluster.propose(leader, payload(number)));
+    let index = cluster.host(leader).read_index(GROUP).await.unwrap();
+    assert!(cluster.recorded(leader).last >= Some(index));
+    assert!(cluster.host(node(2)).read_index(GROUP).await.is_err());
+    cluster.net.disconnect(leader, node(2));
+    cluster.net.disconnect(leader, node(3));
+    assert!(cluster.host(leader).read_index(GROUP).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn journal_failure_is_reported_to_state_machine() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    cluster.nodes[&node(2)].log.set_stalled(true);
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&[leader, node(3)], 1).await;
+    drop(cluster.nodes[&node(2)].log.crash());
+    cluster
+        .recorder(node(2))
+        .wait_until("group failure", |recorded| recorded.failed.is_some())
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_leader_is_replaced() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+    cluster.nodes[&leader].log.set_stalled(true);
+    cluster.propose(leader, "two");
+    drop(cluster.nodes[&leader].log.crash());
+    cluster
+        .recorder(leader)
+        .wait_until("group failure", |recorded| recorded.failed.is_some())
+        .await;
+    // The failed leader is still connected and may have the longest log.
+    let others: Vec<NodeId> = cluster.ids().into_iter().filter(|node| *node != leader).collect();
+    let new_leader = cluster.wait_for_any_leader(GROUP, &others).await;
+    cluster.propose(new_leader, "three");
+    assert!(!matches!(cluster.host(leader).role(GROUP), Some(Role::Leader { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_releases_journal_promptly() {
+    // Close the leader's host after it has lost zero, one or both followers.
+    for lost in 0..=2 {
+        let mut cluster = Cluster::new(3);
+        let leader = cluster.create_group().await;
+        cluster.propose(leader, "one");
+        cluster.wait_for_entries(&cluster.ids(), 1).await;
+        cluster.net.delay(Duration::from_millis(10));
+        for number in 0..lost {
+            cluster.kill(node(3 - number)).await;
+        }
+        if lost == 0 {
+            // Put a probe and an election in flight.
+            cluster.host(leader).stop(GROUP).await;
+            cluster.start(leader, GROUP).await;
+            cluster.host(leader).campaign(GROUP).await.unwrap();
+        }
+        // Leave a request waiting for a group that is never started.
+        let request = VoteRequest::new(vote(1, 2, false), None);
+        let request = Request::Vote { group: GroupId(1), request };
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let reply = Box::new(move |bytes| drop(sender.send(bytes)));
+        cluster.host(leader).on_request(node(2), request.encode(), reply);
+        tokio::task::yield_now().await;
+        let started_at = Instant::now();
+        let log = cluster.close(leader).await;
+        assert!(receiver.await.is_err());
+        // Only messages already in flight may delay the release.
+        while Arc::strong_count(&log) > 1 {
+            assert!(started_at.elapsed() <= Duration::from_millis(20), "with {lost} lost");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+}
+
+/// Chunks stay in memory until they are synced, so the sender must wait for the disk.
+#[tokio::test(start_paused = true)]
+async fn stalled_disk_throttles_snapshot_transfer() {
+    let mut cluster = Cluster::new(3);
+    cluster.minimize_retention();
+    let leader = cluster.create_group().await;
+    cluster.wait_for_entries(&cluster.ids(), 0).await;
+    cluster.kill(node(3)).await;
+    let body = Bytes::from(vec![7; 1 << 20]);
+    (0..12).for_each(|_| cluster.propose(leader, body.clone()));
+    cluster.wait_for_entries(&[leader, node(2)], 12).await;
+    cluster.host(leader).take_snapshot(GROUP).await.unwrap();
+    cluster.recorder(leader).wait_until("log purge", |recorded| recorded.purged > 10).await;
+    cluster.crashed_journal(node(3)).set_stalled(true);
+    cluster.restart(node(3), &groups()).await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let unsynced = cluster.nodes[&node(3)].log.unsynced_bytes();
+    assert!((1 << 20..4 << 20).contains(&unsynced), "{unsynced} bytes");
+    cluster.nodes[&node(3)].log.set_stalled(false);
+    cluster.wait_for_entries(&cluster.ids(), 12).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_for_unknown_groups_do_not_leak_waiters() {
+    let cluster = Cluster::new(2);
+    let shared = &cluster.host(node(1)).shared;
+    for number in 500..600 {
+        let request = Request::Vote {
+            group: GroupId(number),
+            request: VoteRequest::new(vote(1, 2, false), None),
+        };
+        cluster.host(node(1)).on_request(node(2), request.encode(), Box::new(|_| ()));
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(shared.start_waiters.lock().len(), 100);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(shared.start_waiters.lock().len(), 0);
+}
+
+/// The caller drops the transfer future, and the target never takes over.
+#[tokio::test(start_paused = true)]
+async fn group_recovers_from_cancelled_transfer_to_stalled_node() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+    cluster.nodes[&node(2)].log.set_stalled(true);
+    let host = cluster.host(leader).clone();
+    let transfer = host.transfer_leadership(GROUP, node(2));
+    let cancelled = tokio::time::timeout(Duration::from_millis(100), transfer).await;
+    assert!(cancelled.is_err(), "{cancelled:?}");
+    let successor = cluster.wait_for_any_leader(GROUP, &[leader, node(3)]).await;
+    cluster.propose(successor, "two");
+    cluster.wait_for_entries(&[leader, node(3)], 2).await;
+}

@@ -1,0 +1,157 @@
+//! Snapshot transfer while bodies are concurrently relocated or settled.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use journal::op::{Payload, PutClass};
+use model::id::{NodeId, Seq};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::api::{
+    BodyRecord, BodySource, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role,
+    StateMachine, Transport,
+};
+use crate::cache_budget::EntryCacheBudget;
+use crate::codec::WriteExt;
+use crate::group::{GroupAddress, GroupId};
+use crate::group_log::{GroupLog, SharedStorage};
+use crate::record::RecordHeader;
+use crate::records::GroupRecords;
+use crate::recovered::RecoveredLog;
+use crate::rpc::Request;
+use crate::snapshot::SnapshotPayload;
+use crate::snapshot_transfer::{Chunk, SendError, SnapshotSender};
+use crate::state_machine_handle::StateMachineHandle;
+use crate::supervisor::ballot::Ballot;
+use crate::tests::support::{LIMITS, MemoryJournal, node};
+use crate::types::{Snapshot, SnapshotMeta, vote};
+
+const GROUP: GroupId = GroupId(40);
+
+/// Returns the next list of body locations on each export, repeating the last list.
+struct RelocatingStateMachine(Mutex<Vec<Vec<(u64, BodySource)>>>);
+
+impl StateMachine for RelocatingStateMachine {
+    fn on_open(&self, _: GroupRecords) {}
+    fn apply(&self, _: Vec<CommittedEntry>) {}
+    fn on_role_change(&self, _: Role) {}
+    fn snapshot(&self, _: oneshot::Sender<Bytes>) {}
+    fn install_snapshot(&self, _: u64, _: Bytes, _: Vec<BodyRecord>, _: oneshot::Sender<()>) {}
+
+    fn export_bodies(&self, _: &Bytes) -> Vec<(u64, BodySource)> {
+        let mut locations = self.0.lock();
+        if locations.len() > 1 { locations.remove(0) } else { locations[0].clone() }
+    }
+
+    fn on_purged(&self, _: u64) {}
+    fn on_membership_change(&self, _: Vec<NodeId>, _: Vec<NodeId>) {}
+    fn on_failure(&self, _: String) {}
+}
+
+/// Accepts every chunk and records the bodies.
+#[derive(Default)]
+struct RecordingTransport(Mutex<Vec<(u64, Bytes)>>);
+
+impl Transport for RecordingTransport {
+    fn send(&self, _: NodeId, _: Bytes) -> Result<(), NotConnected> {
+        Ok(())
+    }
+
+    fn has_capacity(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn request(
+        &self,
+        _: NodeId,
+        payload: Bytes,
+        _: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
+        if let Ok(Request::SnapshotChunk { chunk: Chunk::Bodies(bodies), .. }) =
+            Request::decode(payload)
+        {
+            self.0.lock().extend(bodies.into_iter().map(|(key, _, body)| (key, body)));
+        }
+        let mut response = BytesMut::new();
+        response.put_vote(&vote(1, 1, true));
+        Box::pin(std::future::ready(Ok(response.freeze())))
+    }
+}
+
+fn record_at(position: u64) -> BodySource {
+    BodySource::Record { position: Seq(position), offset: 0, length: u32::MAX }
+}
+
+/// Sends a snapshot and returns the result and the received bodies. Only records 1 and 2 exist.
+async fn send_snapshot(
+    locations: Vec<Vec<(u64, BodySource)>>,
+) -> (Result<(), SendError>, Vec<(u64, Bytes)>) {
+    let log = MemoryJournal::new();
+    let budget = Arc::new(EntryCacheBudget::new(0));
+    let storage = SharedStorage {
+        log: Arc::clone(&log) as _,
+        watermark: log.watermark(),
+        budget,
+        limits: LIMITS,
+    };
+    let machine = Arc::new(RelocatingStateMachine(Mutex::new(locations)));
+    let state_machine =
+        Arc::new(StateMachineHandle::new(node(1), machine, 0, Ballot::new(GROUP, Arc::default())));
+    let recovered = RecoveredLog::new(Seq(0));
+    let log = Arc::new(GroupLog::new(
+        GROUP.stream(),
+        PutClass::Bulk,
+        storage,
+        Arc::clone(&state_machine),
+        recovered,
+    ));
+    let record = |key: u64| {
+        (RecordHeader::RelocatedBody { key }, Payload::Bytes(Bytes::from(format!("body {key}"))))
+    };
+    log.store_bodies(PutClass::Reserved, vec![record(1), record(2)]);
+    let transport = Arc::new(RecordingTransport::default());
+    let sender = SnapshotSender {
+        address: GroupAddress::new(GROUP),
+        transport: Arc::clone(&transport) as _,
+        log,
+        state_machine,
+    };
+    let payload = SnapshotPayload::Local { state: Bytes::from("state") };
+    let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: payload };
+    let result = sender.send(node(2), vote(1, 1, true), snapshot).await.map(drop);
+    let received = transport.0.lock().clone();
+    (result, received)
+}
+
+#[tokio::test]
+async fn relocated_body_is_sent_from_new_location() {
+    let (result, received) = send_snapshot(vec![
+        // The second body's record was released after the body was relocated.
+        vec![(1, record_at(1)), (2, record_at(9))],
+        vec![(1, record_at(1)), (3, record_at(2))],
+    ])
+    .await;
+    result.unwrap();
+    assert_eq!(received, [(1, Bytes::from("body 1")), (3, Bytes::from("body 2"))]);
+}
+
+#[tokio::test]
+async fn settled_body_is_skipped() {
+    let (result, received) =
+        send_snapshot(vec![vec![(1, record_at(1)), (2, record_at(9))], vec![(1, record_at(1))]])
+            .await;
+    result.unwrap();
+    assert_eq!(received.len(), 1);
+}
+
+#[tokio::test]
+async fn unreadable_body_fails_transfer() {
+    let (result, _) = send_snapshot(vec![vec![(1, record_at(1)), (2, record_at(9))]]).await;
+    assert!(matches!(result, Err(SendError::Disk(_))));
+}
