@@ -14,11 +14,11 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use amqp::config::SessionConfig;
 use amqp::request::{Delivery, Error, Event, FetchedMessage, Reply, Request};
 use amqp::session::Session;
+use amqp_codec::frame;
+use amqp_codec::method::write_method;
 use bytes::BytesMut;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
-use wire::frame;
-use wire::method::write_method;
 
 const MAX_ROUND_DURATION: Duration = Duration::from_secs(2);
 /// The limit for peak memory. Inputs are small, so exceeding it indicates a leak.
@@ -234,9 +234,9 @@ impl RandomBroker {
             let mut table = FieldTable::default();
             let long = vec![7; self.rng.below(9000)];
             table.insert("x-death".into(), AMQPValue::LongString(long.into()));
-            let table = wire::table::encode(&table);
+            let table = amqp_codec::table::encode(&table);
             let headers = Some(&table[4..]);
-            wire::properties::Properties { headers, ..Default::default() }.encode()
+            amqp_codec::properties::Properties { headers, ..Default::default() }.encode()
         } else {
             vec![0, 0]
         };
@@ -346,7 +346,7 @@ fn client_frame(rng: &mut Rng, number: u16) -> Vec<u8> {
             let mut bytes = BytesMut::new();
             let bound = [20, 200, 9000, 25_000][rng.below(4)];
             let body = vec![3; rng.below(bound)];
-            wire::publish::write(&mut bytes, number, "x", name, flag, &[0, 0], &body, 4096);
+            amqp_codec::publish::write(&mut bytes, number, "x", name, flag, &[0, 0], &body, 4096);
             return bytes.to_vec();
         }
         6..=8 => basic(basic::AMQPMethod::Ack(basic::Ack { delivery_tag: tag, multiple: flag })),

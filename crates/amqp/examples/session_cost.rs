@@ -33,7 +33,7 @@ fn main() {
 
 fn open_session() -> Session {
     use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
-    use wire::method::write_method;
+    use amqp_codec::method::write_method;
     let mut session = Session::new(Arc::new(SessionConfig::default()), 1, 0);
     let mut input = BytesMut::from(&b"AMQP\x00\x00\x09\x01"[..]);
     let start_ok = connection::StartOk {
@@ -86,7 +86,7 @@ fn bench_publishes(size: usize, confirms: bool) {
         let select = amq_protocol::protocol::confirm::AMQPMethod::Select(
             amq_protocol::protocol::confirm::Select::default(),
         );
-        wire::method::write_method(
+        amqp_codec::method::write_method(
             &mut input,
             1,
             &amq_protocol::protocol::AMQPClass::Confirm(select),
@@ -96,7 +96,7 @@ fn bench_publishes(size: usize, confirms: bool) {
     let mut batch = BytesMut::new();
     let per_batch = (65536 / (size as u64 + 70)).max(1);
     for _ in 0..per_batch {
-        wire::publish::write(
+        amqp_codec::publish::write(
             &mut batch,
             1,
             "",
@@ -146,8 +146,8 @@ fn bench_deliveries(size: usize) {
             drain(&mut session);
             // Acknowledge everything to keep the unsettled list short.
             let mut input = BytesMut::new();
-            let all = wire::ack::Settlement::Ack { delivery_tag: seq, multiple: true };
-            wire::ack::write(&mut input, 1, all);
+            let all = amqp_codec::ack::Settlement::Ack { delivery_tag: seq, multiple: true };
+            amqp_codec::ack::write(&mut input, 1, all);
             black_box(session.next_request(&mut input));
         }
     }
@@ -163,8 +163,9 @@ fn bench_acks(every: u64) {
         for seq in batch * BATCH_SIZE + 1..=(batch + 1) * BATCH_SIZE {
             session.on_event(delivery_event(seq, &message));
             if seq % every == 0 {
-                let ack = wire::ack::Settlement::Ack { delivery_tag: seq, multiple: every > 1 };
-                wire::ack::write(&mut input, 1, ack);
+                let ack =
+                    amqp_codec::ack::Settlement::Ack { delivery_tag: seq, multiple: every > 1 };
+                amqp_codec::ack::write(&mut input, 1, ack);
             }
         }
         drain(&mut session);

@@ -7,9 +7,9 @@
 //!    └───────────────────┴────────────────────────────────┘
 //! ```
 
+use amqp_codec::content::MessageAssembler;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
-use wire::content::MessageAssembler;
 
 use crate::confirms::ConfirmTracker;
 use crate::consumers::Consumers;

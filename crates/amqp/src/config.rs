@@ -1,7 +1,7 @@
 //! Session configuration.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use budget::MemoryBudget;
+use memory_budget::MemoryBudget;
 
 /// The smallest `frame_max` that a client may ask for.
 pub const MIN_FRAME_MAX: u32 = 4096;

@@ -4,11 +4,11 @@ use std::io;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, connection};
+use amqp_codec::frame::{self, FrameKind};
+use amqp_codec::method;
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
-use wire::frame::{self, FrameKind};
-use wire::method;
 
 /// How long a client may keep its socket open after `connection.close-ok`, as in RabbitMQ.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);

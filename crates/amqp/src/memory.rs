@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use budget::{Pool, Reservation, Reserve};
+use memory_budget::{Pool, Reservation, Reserve};
 use model::id::{ConsumerId, Seq};
 
 use crate::config::SessionConfig;
@@ -104,7 +104,7 @@ impl ConnectionMemory {
             });
             self.granted_bytes = self.granted.values().map(|(request, _)| request.bytes).sum();
         }
-        let is_active = session.output_held() > wire::output::MAX_COPY_LEN as u64
+        let is_active = session.output_held() > amqp_codec::output::MAX_COPY_LEN as u64
             || session.input_held() > UNRESERVED_BYTES
             || self.input.reserved() + self.granted_bytes > 0
             || !self.waiting.is_empty()

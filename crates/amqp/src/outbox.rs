@@ -9,12 +9,12 @@
 use std::collections::VecDeque;
 
 use amq_protocol::protocol::AMQPClass;
+use amqp_codec::deliver::{self, Deliver};
+use amqp_codec::output::OutputBuffer;
+use amqp_codec::{frame, method};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
-use wire::deliver::{self, Deliver};
-use wire::output::OutputBuffer;
-use wire::{frame, method};
 
 /// A mark stops growing at this size, so that the queue gets its credit back promptly.
 const MAX_MARK_BYTES: u64 = 64 * 1024;
@@ -93,9 +93,9 @@ impl Outbox {
         self.output.tail().extend_from_slice(bytes);
     }
 
-    pub(crate) fn write_settlement(&mut self, channel: u16, confirm: wire::ack::Settlement) {
+    pub(crate) fn write_settlement(&mut self, channel: u16, confirm: amqp_codec::ack::Settlement) {
         self.frames += 1;
-        wire::ack::write(self.output.tail(), channel, confirm);
+        amqp_codec::ack::write(self.output.tail(), channel, confirm);
     }
 
     pub(crate) fn write_deliver(
@@ -162,7 +162,7 @@ impl Outbox {
         if end - self.frame_ends.back().unwrap_or(&self.written) < MAX_MARK_BYTES {
             return;
         }
-        let chunks = message.body().chunks(wire::content::max_payload_len(self.frame_max));
+        let chunks = message.body().chunks(amqp_codec::content::max_payload_len(self.frame_max));
         let mut position = end - (message.body().len() + chunks.len() * frame::OVERHEAD) as u64;
         self.large_buffers.push_back(position..end);
         for chunk in chunks {

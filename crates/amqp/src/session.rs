@@ -31,9 +31,9 @@ mod timers;
 
 use std::sync::Arc;
 
+use amqp_codec::frame::{self, FrameError, FrameKind, ProtocolHeader};
+use amqp_codec::output::OutputBuffer;
 use bytes::{Buf, BytesMut};
-use wire::frame::{self, FrameError, FrameKind, ProtocolHeader};
-use wire::output::OutputBuffer;
 
 use crate::channel::{ChannelSlot, Channels};
 use crate::config::SessionConfig;
@@ -247,7 +247,7 @@ impl Session {
 
     /// Handles the broker's refusal of the most recently pulled publish.
     pub fn on_publish_refused(&mut self, channel: ChannelId, error: Error) {
-        self.fail(MethodFailure { channel, ids: wire::publish::IDS, error });
+        self.fail(MethodFailure { channel, ids: amqp_codec::publish::IDS, error });
     }
 
     /// Handles the reply to the pending request.

@@ -12,10 +12,10 @@ use management::version;
 use parking_lot::Mutex;
 
 use crate::config::{LoginFrom, Mechanism};
-use crate::connection_handle::{ConnectionHandle, InFlightBytes};
-use crate::event_sink::EventSink;
 use crate::gateway::{ClientEndpoint, Gateway};
 use crate::node::Node;
+use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::queue_shard::event_sink::EventSink;
 
 /// Registers each accepted connection and creates its [`Gateway`]. There is one acceptor per
 /// listener.

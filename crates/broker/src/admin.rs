@@ -50,7 +50,7 @@ use crate::admin::rpc::AdminRpcClient;
 use crate::cluster::proposer::no_majority;
 use crate::gateway::Gateway;
 use crate::gateway::declare::delete_command;
-use crate::login::{self, Attempt, Protocol};
+use crate::gateway::login::{self, Attempt, Protocol};
 use crate::node::Node;
 use crate::{audit, maintenance};
 
@@ -113,7 +113,7 @@ impl ManagedNode for AdminBackend {
         self.node.router.state()
     }
 
-    fn memory(&self) -> &budget::MemoryBudget {
+    fn memory(&self) -> &memory_budget::MemoryBudget {
         &self.node.memory
     }
 
@@ -249,7 +249,7 @@ impl ManagedNode for AdminBackend {
     async fn get(
         &self,
         request: GetRequest,
-        memory: &mut budget::Reservation,
+        memory: &mut memory_budget::Reservation,
     ) -> Result<Vec<FetchedMessage>, Refusal> {
         let gateway = self.gateway(&request.user, &request.vhost)?;
         let mut guard = SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };

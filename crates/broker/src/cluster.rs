@@ -12,27 +12,19 @@
 
 pub(crate) mod admission;
 mod alarms;
-pub(crate) mod change_executor;
-pub(crate) mod change_recovery;
 pub(crate) mod channel;
 pub(crate) mod controller;
 pub(crate) mod discovered_peers;
-mod forget;
 pub(crate) mod formation;
-mod handle;
-pub(crate) mod id_generator;
 pub(crate) mod identity;
-pub(crate) mod local_replicas;
-pub(crate) mod members;
-pub(crate) mod membership_backend;
 pub(crate) mod metadata_replica;
+pub(crate) mod metadata_store;
 pub(crate) mod proposal;
 pub(crate) mod proposer;
-pub(crate) mod reconciler;
+pub(crate) mod resource_alarms;
 pub(crate) mod resync;
 pub(crate) mod send_queues;
 pub(crate) mod transport;
-pub(crate) mod triggers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -52,33 +44,33 @@ use peer::handler::{DisconnectReason, Handler};
 use peer::identity::Identity;
 use peer::refusal::Refusal;
 use peer::responder::Responder;
-use quorum::group::GroupId;
-use quorum::hibernation_policy::HibernationPolicy;
-use quorum::host::{FailureDetection, Host, Options};
-use quorum::log::RaftJournal;
-use quorum::watermark::Watermark;
+use raft::group::GroupId;
+use raft::hibernation_policy::HibernationPolicy;
+use raft::host::{FailureDetection, Host, Options};
+use raft::log::RaftJournal;
+use raft::watermark::Watermark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::cluster::discovered_peers::{DiscoveredPeers, peer_addresses};
 use crate::cluster::formation::{FormationRequest, FormationStatus};
-use crate::cluster::local_replicas::LocalReplicas;
 use crate::cluster::metadata_replica::MetadataReplica;
 use crate::cluster::proposer::Proposer;
+use crate::cluster::resource_alarms::ResourceAlarms;
 use crate::cluster::send_queues::SendQueues;
 use crate::cluster::transport::PeerTransport;
-use crate::cluster::triggers::Triggers;
-use crate::connection_limits::ConnectionLimits;
-use crate::discards::{DiscardReason, Discards};
+use crate::gateway::connection_limits::ConnectionLimits;
+use crate::gateway::reply_to::{self, ReplyToRegistry};
+use crate::journal_pair::registry::PairRegistry;
 use crate::limits::alarms::Alarms;
-use crate::pair::registry::PairRegistry;
-use crate::replicated::client::Leader;
-use crate::replicated::cluster_handle::ClusterHandle;
-use crate::replicated::sequencing::NodeBoot;
-use crate::reply_to::{self, ReplyToRegistry};
-use crate::resource_alarms::ResourceAlarms;
-use crate::shard::command::Command;
-use crate::shards::Shards;
+use crate::queue_quorum::local_replicas::LocalReplicas;
+use crate::queue_quorum::sequencing::NodeBoot;
+use crate::queue_rpc::client::Leader;
+use crate::queue_rpc::cluster_handle::ClusterHandle;
+use crate::queue_shard::command::Command;
+use crate::queue_shard::discards::{DiscardReason, Discards};
+use crate::queue_shard::shards::Shards;
+use crate::reconciler::triggers::Triggers;
 
 /// ID of the metadata Raft group and of its journal stream. Stream 1 is the metadata log of a
 /// standalone node.
@@ -107,13 +99,13 @@ pub(crate) struct Cluster {
     pub(crate) host: Host,
     pub(crate) transport: PeerTransport,
     /// Carries messages that must not be dropped while the peer is connected.
-    send_queues: Arc<SendQueues<PeerTransport>>,
+    pub(crate) send_queues: Arc<SendQueues<PeerTransport>>,
     /// `None` on a standalone node.
     pub(crate) metadata_group: Option<MetadataGroup>,
     /// Currently connected peers.
     pub(crate) peers: Mutex<BTreeMap<NodeId, Identity>>,
     pub(crate) replicas: LocalReplicas,
-    shards: Arc<Shards>,
+    pub(crate) shards: Arc<Shards>,
     /// Journal pairs that have a copy on this node.
     pub(crate) pairs: Arc<PairRegistry>,
     /// Direct reply-to consumers on this node.
@@ -125,12 +117,12 @@ pub(crate) struct Cluster {
     /// Wakes the task that completes interrupted membership changes.
     pub(crate) recovery_wakeup: Notify,
     /// Queues that this node leads.
-    led_queues: Mutex<BTreeMap<QueueId, Leader>>,
+    pub(crate) led_queues: Mutex<BTreeMap<QueueId, Leader>>,
     /// Leaders announced by peers. Cached because an announcement can arrive before the queue's
     /// declaration is applied locally.
-    remote_leaders: Mutex<BTreeMap<QueueId, Leader>>,
+    pub(crate) remote_leaders: Mutex<BTreeMap<QueueId, Leader>>,
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
-    node_grace_period: Duration,
+    pub(crate) node_grace_period: Duration,
     pub(crate) alarms: Arc<ResourceAlarms>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,

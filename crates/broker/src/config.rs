@@ -8,6 +8,8 @@
 //! All errors are reported together. Components receive plain values and never read the file, the
 //! environment or the arguments themselves.
 
+pub mod reconciliation;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -15,7 +17,6 @@ use std::time::Duration;
 
 pub mod error;
 pub mod keys;
-pub mod reconciliation;
 pub mod sources;
 #[cfg(test)]
 mod tests;
@@ -25,9 +26,10 @@ use error::{ConfigError, Origin};
 use keys::{KEYS, Key};
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
-use reconciliation::ReconciliationConfig;
 use sources::ConfigEntry;
 use value::Value;
+
+use crate::config::reconciliation::ReconciliationConfig;
 
 /// Minimum length of `cluster.secret`, in bytes.
 pub(crate) const MIN_SECRET_LEN: usize = 16;

@@ -12,10 +12,19 @@
 //! flushed before any request that needs a reply, so a client's requests are never reordered.
 
 mod calls;
+pub(crate) mod connection_limits;
+pub(crate) mod connections;
 pub(crate) mod declare;
+pub(crate) mod exchange_counts;
 mod firehose;
+pub(crate) mod id_generator;
 pub(crate) mod lifecycle;
+pub(crate) mod login;
+pub(crate) mod message_sizes;
 mod publish;
+pub(crate) mod queue_reaper;
+pub(crate) mod reply_to;
+pub(crate) mod revocation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -39,17 +48,16 @@ use metadata::routes::targets::{RouteSet, Target};
 use metadata::state::State;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::time::Millis;
-use queue::command::Detach;
+use queue_core::command::Detach;
 use tokio::sync::oneshot;
 
-use crate::connection_handle::ConnectionHandle;
-use crate::connection_limits::Permit;
-use crate::connections::ConnectionRecord;
+use crate::gateway::connection_limits::Permit;
+use crate::gateway::connections::ConnectionRecord;
 use crate::node::Node;
-use crate::shard::command::{Batch, Command, Settlement};
-use crate::totals::Counters;
-use crate::traffic::TrafficMeter;
-use crate::{exchange_counts, message_sizes, reply_to};
+use crate::queue_shard::command::{Batch, Command, Settlement};
+use crate::queue_shard::connection_handle::ConnectionHandle;
+use crate::queue_shard::totals::Counters;
+use crate::queue_shard::traffic::TrafficMeter;
 
 /// The addresses and TLS identity of a connection, as reported by its listener.
 #[derive(Debug, Clone)]
@@ -119,7 +127,7 @@ pub(crate) struct Gateway {
     /// The direct reply-to consumer of each channel, with its reply address.
     reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
     /// This connection's share of the standing credit of the node.
-    consumer_credit: budget::Pool,
+    consumer_credit: memory_budget::Pool,
     pending_counters: Counters,
     meter: TrafficMeter,
     sizes: message_sizes::SizeMeter,
@@ -157,7 +165,7 @@ impl Gateway {
         let (handle, peer) = (Arc::clone(&record.handle), record.peer.clone());
         let staged = (0..node.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
-            consumer_credit: budget::Pool::new(node.memory.consumer_credit.capacity() / 4),
+            consumer_credit: memory_budget::Pool::new(node.memory.consumer_credit.capacity() / 4),
             node,
             handle,
             peer,

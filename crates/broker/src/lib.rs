@@ -8,9 +8,16 @@
 
 pub mod cli;
 pub mod config;
+pub(crate) mod journal_pair;
 pub mod limits;
 pub mod logging;
+pub(crate) mod queue_classic;
+pub(crate) mod queue_quorum;
+pub(crate) mod queue_rpc;
+pub(crate) mod queue_shard;
+pub(crate) mod reconciler;
 pub mod run;
+pub(crate) mod runtime;
 
 mod start;
 
@@ -21,38 +28,10 @@ mod admin;
 mod gateway;
 
 mod cluster;
-mod metadata_store;
-mod router;
-
-mod shard;
-mod shards;
 
 mod audit;
-mod cc_bcc;
-mod clock;
-mod connection_handle;
-mod connection_limits;
-mod connections;
-mod credit;
-mod critical_task;
-mod dead_letter;
-mod discards;
-mod event_sink;
-mod exchange_counts;
-mod inbox;
-mod login;
 mod loss_log;
 mod maintenance;
-mod message_sizes;
-mod pair;
-mod queue_reaper;
-mod replicated;
-mod reply_to;
-mod resource_alarms;
-mod revocation;
-mod sparse_map;
-mod totals;
-mod traffic;
 
 #[cfg(test)]
 mod tests;

@@ -11,24 +11,24 @@ use model::id::{ConsumerId, QueueId};
 use tokio::sync::{oneshot, watch};
 
 use crate::cluster::Cluster;
-use crate::cluster::id_generator::IdGenerator;
-use crate::cluster::members::MembershipService;
-use crate::cluster::reconciler::Reconciler;
+use crate::cluster::metadata_store::MetadataStore;
+use crate::cluster::resource_alarms::ResourceAlarms;
 use crate::config::Config;
-use crate::connections::Connections;
-use crate::exchange_counts::ExchangeCounts;
+use crate::gateway::connections::Connections;
 use crate::gateway::declare::delete_command;
+use crate::gateway::exchange_counts::ExchangeCounts;
+use crate::gateway::id_generator::IdGenerator;
+use crate::gateway::login::Throttle;
+use crate::gateway::message_sizes::SizeHistogram;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
-use crate::login::Throttle;
-use crate::message_sizes::SizeHistogram;
-use crate::metadata_store::MetadataStore;
-use crate::resource_alarms::ResourceAlarms;
-use crate::router::Router;
-use crate::shard::command::{Batch, Command};
-use crate::shard::view::QueueView;
-use crate::shards::Shards;
-use crate::totals::Totals;
+use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::router::Router;
+use crate::queue_shard::shards::Shards;
+use crate::queue_shard::totals::Totals;
+use crate::queue_shard::view::QueueView;
+use crate::reconciler::Reconciler;
+use crate::reconciler::members::MembershipService;
 
 /// Configured limits and login settings that gateways enforce.
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) config_file: Option<PathBuf>,
     pub(crate) resource_limits: ResourceLimits,
-    pub(crate) memory: budget::MemoryBudget,
+    pub(crate) memory: memory_budget::MemoryBudget,
     pub(crate) sockets: sockets::SocketBudget,
     pub(crate) limits: GatewayLimits,
     pub(crate) started_at_ms: u64,

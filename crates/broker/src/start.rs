@@ -33,40 +33,41 @@ use metadata::state::State;
 use metadata::store::{KvStore, RocksDbStore};
 use model::id::{QueueId, Seq, StreamId};
 use model::time::Millis;
-use quorum::hibernation_policy::HibernationPolicy;
-use quorum::recovered::RecoveredLog;
-use quorum::watermark::Watermark;
+use raft::hibernation_policy::HibernationPolicy;
+use raft::recovered::RecoveredLog;
+use raft::watermark::Watermark;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::cluster::identity::{self, NodeIdentity};
-use crate::cluster::members::MembershipService;
-use crate::cluster::reconciler::Reconciler;
-use crate::cluster::{Cluster, METADATA_GROUP, change_recovery};
+use crate::cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
+use crate::cluster::resource_alarms::ResourceAlarms;
+use crate::cluster::{Cluster, METADATA_GROUP};
 use crate::config::Config;
-use crate::exchange_counts::ExchangeCounts;
+use crate::gateway::exchange_counts::ExchangeCounts;
+use crate::journal_pair;
+use crate::journal_pair::active::PairContext;
+use crate::journal_pair::registry::PairRegistry;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
-use crate::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use crate::node::{BoundListener, GatewayLimits, Node};
-use crate::pair::active::PairContext;
-use crate::pair::registry::PairRegistry;
-use crate::replicated::cluster_handle::ClusterHandle;
-use crate::replicated::sequencing::NodeBoot;
-use crate::resource_alarms::ResourceAlarms;
-use crate::router::Router;
-use crate::shard::body_cache::MemoryUsage;
-use crate::shard::classic::ClassicQueue;
-use crate::shard::command::{Batch, Command as ShardCommand};
-use crate::shard::context::ShardContext;
-use crate::shard::memory::ShardMemory;
-use crate::shard::outboxes::Outboxes;
-use crate::shard::storage::ShardStorage;
-use crate::shard::{self, Shard};
-use crate::shards::Shards;
+use crate::queue_classic::ClassicQueue;
+use crate::queue_quorum::sequencing::NodeBoot;
+use crate::queue_rpc::cluster_handle::ClusterHandle;
+use crate::queue_shard::body_cache::MemoryUsage;
+use crate::queue_shard::command::{Batch, Command as ShardCommand};
+use crate::queue_shard::context::ShardContext;
+use crate::queue_shard::memory::ShardMemory;
+use crate::queue_shard::outboxes::Outboxes;
+use crate::queue_shard::router::Router;
+use crate::queue_shard::shards::Shards;
+use crate::queue_shard::storage::ShardStorage;
+use crate::queue_shard::totals::{Counters, Totals};
+use crate::queue_shard::{self, Shard};
+use crate::reconciler::members::MembershipService;
+use crate::reconciler::{Reconciler, change_recovery};
+use crate::runtime::critical_task;
 use crate::start::standalone::MetadataLoader;
-use crate::totals::{Counters, Totals};
-use crate::{critical_task, pair};
 
 /// Bodies that exist only in memory (queued transient messages) may use the memory limit divided by
 /// this number. The excess is spilled to the journal.
@@ -443,7 +444,7 @@ impl OpenedStorage {
             Arc::clone(&members),
             config.quorum_queues.reconciliation,
         ));
-        let memory = budget::MemoryBudget::new(resource_limits.memory_limit);
+        let memory = memory_budget::MemoryBudget::new(resource_limits.memory_limit);
         let node = Arc::new(Node {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
@@ -455,7 +456,7 @@ impl OpenedStorage {
             ),
             resource_limits: resource_limits.clone(),
             memory,
-            started_at_ms: shard::now().0,
+            started_at_ms: queue_shard::now().0,
             shards: Arc::clone(&shards),
             router,
             metadata_store,
@@ -463,10 +464,10 @@ impl OpenedStorage {
             number: number.clone(),
             journal: Arc::clone(&journal),
             totals: Arc::clone(&totals),
-            login_throttle: crate::login::Throttle::default(),
-            connections: crate::connections::Connections::default(),
+            login_throttle: crate::gateway::login::Throttle::default(),
+            connections: crate::gateway::connections::Connections::default(),
             exchange_counts,
-            sizes: crate::message_sizes::SizeHistogram::default(),
+            sizes: crate::gateway::message_sizes::SizeHistogram::default(),
             publishers: AtomicU64::new(0),
             resource_alarms: Arc::clone(&resource_alarms),
             usage,
@@ -474,7 +475,7 @@ impl OpenedStorage {
             amqps: parking_lot::Mutex::default(),
             stopping: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
-            consumer_ids: crate::cluster::id_generator::IdGenerator::default(),
+            consumer_ids: crate::gateway::id_generator::IdGenerator::default(),
             config,
         });
         if let Some(links) = node.cluster.transport.links() {
@@ -483,7 +484,7 @@ impl OpenedStorage {
         }
         crate::admin::rpc::register_server(&node);
         let init_ids = Arc::clone(&node).init_id_generators(number, local.boot);
-        let revocation = crate::revocation::run(Arc::clone(&node));
+        let revocation = crate::gateway::revocation::run(Arc::clone(&node));
 
         let (delete_tx, delete_rx) = mpsc::unbounded_channel();
         let body_budget = MemoryUsage {
@@ -495,7 +496,7 @@ impl OpenedStorage {
         let mut shard_tasks = Vec::new();
         for (index, queues) in restored.into_iter().enumerate() {
             let cx = ShardContext {
-                now: shard::now(),
+                now: queue_shard::now(),
                 discards: Arc::clone(&totals.discards),
                 outboxes: Outboxes::default(),
                 ops: Vec::new(),
@@ -521,7 +522,7 @@ impl OpenedStorage {
             local: node.cluster.local,
             transport: Arc::clone(&node.cluster) as _,
             cluster: Arc::clone(&node.cluster) as _,
-            dirs: Arc::new(pair::storage::FsJournalDirs(data_dir.clone())),
+            dirs: Arc::new(journal_pair::storage::FsJournalDirs(data_dir.clone())),
             metadata: Arc::clone(&node.metadata_store),
             router: Arc::clone(&node.router),
             shards: Arc::clone(&shards),
@@ -574,7 +575,7 @@ impl OpenedStorage {
         tasks.extend(cluster_tasks);
         let queue_reaper =
             critical_task::spawn_critical("queue reaper", &failed_sender, queue_reaper);
-        let supervisor = pair::supervisor::run(pair_context, pairs_stop);
+        let supervisor = journal_pair::supervisor::run(pair_context, pairs_stop);
         let pair_supervisor =
             critical_task::spawn_critical("journal pair supervisor", &failed_sender, supervisor);
         Ok(RunningNode {
@@ -662,7 +663,7 @@ fn restore_queues(
     delivery_marks: Option<&HashMap<QueueId, Seq>>,
     shards: &Shards,
 ) -> Result<RestoredQueues, StartError> {
-    let now = shard::now();
+    let now = queue_shard::now();
     // Without the marks of a clean shutdown, any message may already have been delivered.
     let marks = delivery_marks.filter(|_| recovery.is_clean());
     let mut queues: HashMap<StreamId, ClassicQueue> = HashMap::new();

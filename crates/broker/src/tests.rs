@@ -13,11 +13,11 @@ use amqp::request::{Outcome, QueueDeclare, Reply, Request};
 use fixture::{Fixture, queue, with_argument};
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use model::id::{ConnectionId, Seq};
-use queue::command::Detach;
+use queue_core::command::Detach;
 use tokio::sync::oneshot;
 
 use crate::gateway::declare::delete_command;
-use crate::shard::command::{Batch, Command, DeleteConditions, DeleteResult};
+use crate::queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult};
 
 #[tokio::test]
 async fn connection_panic_releases_messages_and_queues() {
@@ -294,7 +294,7 @@ async fn startup_fails_if_metadata_replay_is_refused() {
     let seq = node.metadata_store.applied() + 1;
     // Simulate the loss of the earlier command that registered this node.
     let payload = Payload::Bytes(metadata::command::Command::ForgetNode { id: 99 }.encode());
-    let (stream, class) = (crate::metadata_store::METADATA_STREAM, PutClass::Reserved);
+    let (stream, class) = (crate::cluster::metadata_store::METADATA_STREAM, PutClass::Reserved);
     let put = Op::Put { stream, seq: Seq(seq), class, meta: RecordMeta::default(), payload };
     node.journal.submit(vec![put]);
     let config = node.config.clone();

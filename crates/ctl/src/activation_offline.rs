@@ -6,15 +6,15 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use ::activation::class::classify;
-use ::activation::copy_state::{CopyState, LocalState, StateRecord};
-use ::activation::file::{self, JournalUid};
-use ::activation::force;
-use ::activation::register::{Incarnation, Register, RegisterView};
-use ::activation::sequence::ActivationSequence;
 use journal::disk::real::RealDisk;
 use journal::disk::{Disk as _, LockResult};
 use journal::{atomic_file, audit};
+use journal_activation::class::classify;
+use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
+use journal_activation::file::{self, JournalUid};
+use journal_activation::force;
+use journal_activation::register::{Incarnation, Register, RegisterView};
+use journal_activation::sequence::ActivationSequence;
 use serde_json::{Value, json};
 
 use crate::cli::{ActivationCommand, Arguments};

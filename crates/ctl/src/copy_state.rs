@@ -3,10 +3,10 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use ::activation::file::decode_any;
-use ::activation::sequence::ActivationSequence;
 use journal::atomic_file;
 use journal::disk::real::RealDisk;
+use journal_activation::file::decode_any;
+use journal_activation::sequence::ActivationSequence;
 use serde_json::{Value, json};
 
 use crate::exit::{CommandError, Exit};

@@ -1,10 +1,10 @@
 //! Cluster-wide status of named journals: classifies each copy and explains which nodes may
 //! activate. Performs no I/O.
 
-use activation::class::{BlockReason, CopyClass, classify};
-use activation::copy_state::LocalState;
-use activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
-use activation::sequence::ActivationSequence;
+use journal_activation::class::{BlockReason, CopyClass, classify};
+use journal_activation::copy_state::LocalState;
+use journal_activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
+use journal_activation::sequence::ActivationSequence;
 use metadata::objects::journal::Journal;
 use metadata::state::State;
 use model::id::NodeId;

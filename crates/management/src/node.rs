@@ -43,7 +43,7 @@ pub trait Node: Send + Sync + 'static {
     fn state(&self) -> Arc<State>;
 
     /// The memory budget of this node.
-    fn memory(&self) -> &budget::MemoryBudget;
+    fn memory(&self) -> &memory_budget::MemoryBudget;
 
     /// Applies a metadata command without checking permissions. Returns `true` if it created an
     /// object.
@@ -150,7 +150,7 @@ pub trait Node: Send + Sync + 'static {
     fn get(
         &self,
         request: GetRequest,
-        memory: &mut budget::Reservation,
+        memory: &mut memory_budget::Reservation,
     ) -> impl Future<Output = Result<Vec<FetchedMessage>, Refusal>> + Send;
 
     /// Collects a report from each queried node. The local report comes first, and nodes that time

@@ -13,13 +13,13 @@ use amq_protocol::protocol::channel::{self, AMQPMethod as Channel};
 use amq_protocol::protocol::connection::{self, AMQPMethod as Connection};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amq_protocol::uri::{AMQPScheme, AMQPUri};
+use amqp_codec::frame::{self, FrameKind, FrameRef};
+use amqp_codec::method;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
-use wire::frame::{self, FrameKind, FrameRef};
-use wire::method;
 
 /// Holds several maximum-size frames, or a full socket buffer.
 const READ_BUFFER_BYTES: usize = 1 << 20;

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use wire::ack::Settlement;
+use amqp_codec::ack::Settlement;
 
 /// The send times of one channel's unconfirmed publishes, oldest first.
 ///

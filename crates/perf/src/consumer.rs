@@ -7,12 +7,12 @@ use std::time::Instant;
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Consume, Qos};
 use amq_protocol::types::FieldTable;
+use amqp_codec::ack::{self, Settlement};
+use amqp_codec::content::ContentHeader;
+use amqp_codec::deliver;
+use amqp_codec::frame::{self, FrameKind, FrameRef};
 use anyhow::{Result, bail};
 use hdrhistogram::Histogram;
-use wire::ack::{self, Settlement};
-use wire::content::ContentHeader;
-use wire::deliver;
-use wire::frame::{self, FrameKind, FrameRef};
 
 use crate::client::{BrokerEvent, CHANNEL, Client};
 use crate::stamp::{self, MessageId};

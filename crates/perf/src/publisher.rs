@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::confirm::{AMQPMethod as Confirm, Select};
+use amqp_codec::frame::{self, FrameKind};
+use amqp_codec::{ack, publish};
 use anyhow::{Result, anyhow, bail};
 use bytes::BytesMut;
 use hdrhistogram::Histogram;
-use wire::frame::{self, FrameKind};
-use wire::{ack, publish};
 
 use crate::client::{BrokerEvent, CHANNEL, Client};
 use crate::confirms::ConfirmTracker;

@@ -42,13 +42,13 @@ fault() {
 }
 
 members() {
-plan=crates/membership/src/plan.rs
-schedule=crates/membership/src/scheduler.rs
-fault BM-1 crates/membership/src/desired.rs '\[policy, operator_policy, argument\]' \
+plan=crates/reconciler-planner/src/plan.rs
+schedule=crates/reconciler-planner/src/scheduler.rs
+fault BM-1 crates/reconciler-planner/src/desired.rs '\[policy, operator_policy, argument\]' \
   '[policy, operator_policy, argument.map(|_| u64::MAX)]' membership bm_1_
 fault BM-3 $plan 'filter\(\|member\| !observed\.runs\(member\)\)\.collect' 'filter(|_| false).collect' \
   membership bm_3_
-fault BM-5 crates/membership/src/skip_reason.rs \
+fault BM-5 crates/reconciler-planner/src/skip_reason.rs \
   '\| Self::Unconfirmed\n(\s+\| Self::Changing.*?)Self::Disabled\n' \
   '\n$1Self::Disabled | Self::Unconfirmed\n' membership bm_5_
 fault BM-6 $plan 'if observed\.nodes\.is_empty\(\)' 'if false' membership bm_6_
@@ -68,12 +68,12 @@ fault BO-6 crates/metadata/src/state_machine/members.rs \
 }
 
 pairs() {
-machine=crates/activation/src/machine.rs
-class=crates/activation/src/class.rs
-candidate=crates/activation/src/machine/candidate.rs
-receiver=crates/replication/src/receiver.rs
+machine=crates/journal-activation/src/machine.rs
+class=crates/journal-activation/src/class.rs
+candidate=crates/journal-activation/src/machine/candidate.rs
+receiver=crates/journal-replication/src/receiver.rs
 fault BA-1 $machine 'Why::ReplicaLost => Gate::Replica' 'Why::ReplicaLost => Gate::Alone' activation ba_1_
-fault BA-3 crates/activation/src/machine/serving.rs 'Some\(Why::SyncUnheard\)' 'None' activation ba_3_
+fault BA-3 crates/journal-activation/src/machine/serving.rs 'Some\(Why::SyncUnheard\)' 'None' activation ba_3_
 fault BA-4 $candidate 'Class::Held\(_\) => self\.read_linearizable\(out\)' \
   'Class::Held(held) => self.hold(held, view.register, out)' activation ba_4_
 fault BA-5 $class \
@@ -94,9 +94,9 @@ fault BA-13 $machine 'Some\(_\) => Phase::Closing \{[^}]*then: Then::Written \{ 
 fault BR-1 $receiver 'out\.push\(Effect::Store\(number, request\)\);' \
   'out.push(Effect::Store(number, request));\nself.durable = number;\nself.answer(out);' \
   replication acks_follow_durability
-fault BR-3 crates/replication/src/sender.rs '\|deadline\| now >= deadline' '|deadline| now > deadline.max(now)' \
+fault BR-3 crates/journal-replication/src/sender.rs '\|deadline\| now >= deadline' '|deadline| now > deadline.max(now)' \
   replication slow_backup_times_out
-fault BR-12 crates/replication/src/confirms.rs 'let dropped = self\.appended - self\.confirmed;\n\s+self\.confirmed = self\.appended;' \
+fault BR-12 crates/journal-replication/src/confirms.rs 'let dropped = self\.appended - self\.confirmed;\n\s+self\.confirmed = self\.appended;' \
   'let dropped = self.appended - self.confirmed;' replication br_12_
 }
 

@@ -7,52 +7,62 @@ use super::repository::{report, root};
 /// Each crate of the workspace and the crates of the workspace that it may use.
 const ARROWS: &[(&str, &[&str])] = &[
     ("model", &[]),
-    ("budget", &[]),
+    ("memory-budget", &[]),
     ("journal", &["model"]),
-    ("queue", &["model"]),
-    ("quorum", &["model", "journal"]),
-    ("membership", &["model"]),
+    ("queue-core", &["model"]),
+    ("raft", &["model", "journal"]),
+    ("reconciler-planner", &["model"]),
     ("metadata", &["model"]),
-    ("activation", &["model"]),
-    ("replication", &["model", "activation"]),
-    ("wire", &["model"]),
-    ("sockets", &["budget"]),
+    ("journal-activation", &["model"]),
+    ("journal-replication", &["model", "journal-activation"]),
+    ("amqp-codec", &["model"]),
+    ("sockets", &["memory-budget"]),
     ("peer", &["model", "sockets"]),
-    ("amqp", &["model", "budget", "sockets", "wire"]),
-    ("management", &["model", "budget", "sockets", "metadata", "activation", "wire"]),
+    ("amqp", &["model", "memory-budget", "sockets", "amqp-codec"]),
+    (
+        "management",
+        &["model", "memory-budget", "sockets", "metadata", "journal-activation", "amqp-codec"],
+    ),
     (
         "broker",
         &[
             "model",
-            "budget",
+            "memory-budget",
             "journal",
-            "queue",
-            "quorum",
-            "membership",
+            "queue-core",
+            "raft",
+            "reconciler-planner",
             "metadata",
-            "activation",
-            "replication",
+            "journal-activation",
+            "journal-replication",
             "sockets",
-            "wire",
+            "amqp-codec",
             "peer",
             "amqp",
             "management",
         ],
     ),
-    ("ctl", &["model", "journal", "activation"]),
-    ("perf", &["model", "wire"]),
+    ("ctl", &["model", "journal", "journal-activation"]),
+    ("perf", &["model", "amqp-codec"]),
 ];
 
 /// Crates whose every file is pure: no driver's crate, however small.
-const PURE: &[&str] = &["model", "queue", "activation", "membership", "replication"];
+const PURE: &[&str] =
+    &["model", "queue-core", "journal-activation", "reconciler-planner", "journal-replication"];
 
 /// Crates that lend clock, entropy, files, sockets, locks or threads.
 const DRIVERS: &[&str] =
     &["tokio", "rustix", "libc", "rand", "parking_lot", "tracing", "rocksdb", "axum", "arc-swap"];
 
 /// Crates that obey `clippy-pure.toml`.
-const CHECKED_PURE: &[&str] =
-    &["model", "queue", "metadata", "activation", "membership", "replication"];
+const CHECKED_PURE: &[&str] = &[
+    "model",
+    "queue-core",
+    "metadata",
+    "journal-activation",
+    "reconciler-planner",
+    "journal-replication",
+];
 
 fn manifest(name: &str) -> toml::Table {
     let path = root().join("crates").join(name).join("Cargo.toml");

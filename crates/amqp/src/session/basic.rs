@@ -1,7 +1,7 @@
 //! Handlers for the `basic` methods that manage consumers and settle deliveries.
 
 use amq_protocol::protocol::{AMQPClass, basic};
-use wire::ack::Settlement;
+use amqp_codec::ack::Settlement;
 
 use super::Session;
 use super::reply::{ClientResponse, PendingConsumer};

@@ -1,8 +1,8 @@
 //! Error handling and the closing of channels and connections.
 
 use amq_protocol::protocol::{AMQPClass, channel, connection};
-use wire::frame::{FrameError, FrameKind, PROTOCOL_HEADER};
-use wire::method;
+use amqp_codec::frame::{FrameError, FrameKind, PROTOCOL_HEADER};
+use amqp_codec::method;
 
 use super::{MethodFailure, Phase, Session};
 use crate::channel::ChannelSlot;

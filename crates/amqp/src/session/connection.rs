@@ -2,8 +2,8 @@
 
 use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::AMQPValue;
-use wire::frame::FrameKind;
-use wire::{method, table};
+use amqp_codec::frame::FrameKind;
+use amqp_codec::{method, table};
 
 use super::malformed::malformed_method;
 use super::reply::PendingRequest;

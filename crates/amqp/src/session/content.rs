@@ -1,10 +1,10 @@
 //! Assembles published messages from method, header and body frames.
 
+use amqp_codec::content::{ContentHeader, MessageAssembler};
+use amqp_codec::frame::{self, FrameKind};
+use amqp_codec::publish;
 use bytes::BytesMut;
 use model::message::Message;
-use wire::content::{ContentHeader, MessageAssembler};
-use wire::frame::{self, FrameKind};
-use wire::publish;
 
 use super::malformed::malformed_method;
 use super::{MethodFailure, Session, unknown_frame};

@@ -1,9 +1,9 @@
 //! Handles asynchronous events from the broker.
 
 use amq_protocol::protocol::{AMQPClass, basic};
+use amqp_codec::ack::Settlement;
+use amqp_codec::deliver::Deliver;
 use model::id::ConsumerId;
-use wire::ack::Settlement;
-use wire::deliver::Deliver;
 
 use super::{Phase, Session};
 use crate::confirms::ConfirmFrame;

@@ -1,6 +1,6 @@
 //! Errors for malformed methods, using RabbitMQ's codes and texts where they exist.
 
-use wire::method::{ArgumentsError, MethodError};
+use amqp_codec::method::{ArgumentsError, MethodError};
 
 use super::MethodFailure;
 use crate::error::code;

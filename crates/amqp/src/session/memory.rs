@@ -66,6 +66,6 @@ impl Session {
             "uncommitted transactions and incomplete messages of this connection exceed {limit} \
              bytes; commit more often or raise memory.limit"
         ));
-        Err(MethodFailure { channel, ids: wire::publish::IDS, error })
+        Err(MethodFailure { channel, ids: amqp_codec::publish::IDS, error })
     }
 }

@@ -1,8 +1,8 @@
 //! Dispatches channel methods: validates them against session state and turns them into requests.
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchange, queue, tx};
-use wire::frame::FrameKind;
-use wire::{ack, method};
+use amqp_codec::frame::FrameKind;
+use amqp_codec::{ack, method};
 
 use super::content::out_of_order;
 use super::malformed::malformed_method;
@@ -72,7 +72,7 @@ impl Session {
         let Some(ids) = method::ids(payload) else {
             return Err(unknown_frame(kind, number, payload));
         };
-        if ids == wire::publish::IDS {
+        if ids == amqp_codec::publish::IDS {
             return self.on_publish_method(number, payload);
         }
         let result = if let Some(settlement) = ack::parse(payload) {

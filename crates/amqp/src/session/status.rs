@@ -106,7 +106,8 @@ impl Session {
             user: self.client.user.clone(),
             vhost: self.client.vhost.clone(),
             mechanism: self.client.mechanism.map_or("", SaslMechanism::name),
-            client_properties: wire::table::parse(&self.client.properties).unwrap_or_default(),
+            client_properties: amqp_codec::table::parse(&self.client.properties)
+                .unwrap_or_default(),
             frame_max: self.frame_max_in,
             channel_max: self.channel_max,
             heartbeat: self.timers.heartbeat_secs(),

@@ -173,7 +173,7 @@ impl ClientSession for EchoBroker {
     async fn wait_for_capacity(&mut self) {
         let capacity_freed = self.shared.capacity_freed.notified();
         tokio::pin!(capacity_freed);
-        notified.as_mut().enable();
+        capacity_freed.as_mut().enable();
         if self.has_capacity() {
             return;
         }

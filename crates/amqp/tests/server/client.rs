@@ -1,10 +1,10 @@
 //! A minimal frame-level AMQP client.
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection};
+use amqp_codec::frame::{self, Frame, FrameKind};
+use amqp_codec::method;
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use wire::frame::{self, Frame, FrameKind};
-use wire::method;
 
 pub(crate) struct Client<S> {
     pub(crate) stream: S,
@@ -62,14 +62,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     pub(crate) async fn publish(&mut self, size: usize) {
         let mut bytes = BytesMut::new();
         let body = vec![7; size];
-        wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &body, 131_072);
+        amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &body, 131_072);
         self.stream.write_all(&bytes).await.unwrap();
     }
 
     pub(crate) async fn ack(&mut self, tag: u64, multiple: bool) {
         let mut bytes = BytesMut::new();
-        let ack = wire::ack::Settlement::Ack { delivery_tag: tag, multiple };
-        wire::ack::write(&mut bytes, 1, ack);
+        let ack = amqp_codec::ack::Settlement::Ack { delivery_tag: tag, multiple };
+        amqp_codec::ack::write(&mut bytes, 1, ack);
         self.stream.write_all(&bytes).await.unwrap();
     }
 

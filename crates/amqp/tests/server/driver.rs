@@ -115,7 +115,7 @@ async fn unread_replies_are_bounded() {
     let get = basic::AMQPMethod::Get(basic::Get { queue: "q".into(), no_ack: true });
     let mut bytes = bytes::BytesMut::new();
     for _ in 0..500 {
-        wire::method::write_method(&mut bytes, 1, &AMQPClass::Basic(get.clone()));
+        amqp_codec::method::write_method(&mut bytes, 1, &AMQPClass::Basic(get.clone()));
     }
     client.stream.write_all(&bytes).await.unwrap();
     // Poll until the driver pauses reading.
@@ -149,7 +149,7 @@ async fn backpressure_pauses_only_reading() {
     server.mailbox.request_status().await.unwrap();
     let mut bytes = bytes::BytesMut::new();
     for _ in 0..20 {
-        wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[7; 300], 4096);
+        amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[7; 300], 4096);
     }
     let sent = client.stream.write_all(&bytes);
     assert!(
@@ -172,7 +172,7 @@ async fn backpressure_applies_within_a_read() {
     server.shared.full_after.store(3, Ordering::SeqCst);
     let mut bytes = bytes::BytesMut::new();
     for length in 0..20 {
-        wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &vec![7; length], 4096);
+        amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &vec![7; length], 4096);
     }
     client.stream.write_all(&bytes).await.unwrap();
     let published = |log: &[String]| {
@@ -219,7 +219,7 @@ async fn the_broker_closes_a_connection() {
     ));
     let mut bytes = bytes::BytesMut::new();
     let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
-    wire::method::write_method(&mut bytes, 0, &AMQPClass::Connection(ok));
+    amqp_codec::method::write_method(&mut bytes, 0, &AMQPClass::Connection(ok));
     client.stream.write_all(&bytes).await.unwrap();
     assert_eq!(client.next_frame().await, None);
     let summary = server.task.await.unwrap();
@@ -245,7 +245,7 @@ async fn missed_heartbeats_close_connection() {
     // The negotiated heartbeat interval is 10 s.
     let mut heartbeats = 0;
     while let Some(frame) = client.next_frame().await {
-        assert_eq!(frame.kind, wire::frame::FrameKind::Heartbeat);
+        assert_eq!(frame.kind, amqp_codec::frame::FrameKind::Heartbeat);
         heartbeats += 1;
     }
     assert!((3..=5).contains(&heartbeats), "{heartbeats} heartbeats");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amqp::config::SessionConfig;
 use amqp::request::{CreditRequest, Error, Event};
-use budget::{MemoryBudget, Pool};
+use memory_budget::{MemoryBudget, Pool};
 use model::id::{ConsumerId, QueueId, Seq};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
@@ -110,7 +110,7 @@ async fn an_oversized_transaction_closes_its_channel() {
 async fn stalled_partial_messages_are_evicted_for_active_publisher() {
     let memory = budget();
     let mut bytes = bytes::BytesMut::new();
-    wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &vec![7; MIB], 4096);
+    amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &vec![7; MIB], 4096);
     let mut stalled = Vec::new();
     for _ in 0..30 {
         let (mut client, _server) = connect(&memory).await;

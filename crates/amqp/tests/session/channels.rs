@@ -253,7 +253,7 @@ fn get_reply_for_closed_channel_is_requeued() {
     harness.take_frames();
     let mut input = bytes::BytesMut::new();
     let get = basic::Get { queue: "q".into(), no_ack: false };
-    wire::method::write_method(&mut input, 1, &AMQPClass::Basic(basic::AMQPMethod::Get(get)));
+    amqp_codec::method::write_method(&mut input, 1, &AMQPClass::Basic(basic::AMQPMethod::Get(get)));
     assert!(matches!(harness.session.next_request(&mut input), Some(Request::Get { .. })));
     harness.session.on_event(Event::CloseChannel { channel: 1, error: Error::not_found("x") });
     let delivery = crate::harness::delivery(1, None, 5, b"");

@@ -119,9 +119,9 @@ fn settlements_are_batched_in_order() {
     );
     let mut bytes = bytes::BytesMut::new();
     let (mut harness, _) = with_unsettled(2);
-    wire::method::write_method(&mut bytes, 1, &ack(1, false));
-    wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], b"x", 0);
-    wire::method::write_method(&mut bytes, 1, &ack(2, false));
+    amqp_codec::method::write_method(&mut bytes, 1, &ack(1, false));
+    amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], b"x", 0);
+    amqp_codec::method::write_method(&mut bytes, 1, &ack(2, false));
     harness.feed(&bytes);
     assert!(matches!(
         &harness.requests[..],
@@ -238,7 +238,7 @@ fn in_flight_deliveries_precede_cancel_ok() {
     let mut harness = Harness::open();
     let consumer = harness.consume("c", false);
     let mut input = bytes::BytesMut::new();
-    wire::method::write_method(&mut input, 1, &cancel("c"));
+    amqp_codec::method::write_method(&mut input, 1, &cancel("c"));
     assert!(matches!(harness.session.next_request(&mut input), Some(Request::Cancel { .. })));
     assert!(harness.session.wants_events_before_reply());
     harness.session.on_event(Event::Deliver(delivery(1, Some(consumer), 1, b"x")));
@@ -262,7 +262,7 @@ fn in_flight_deliveries_precede_cancel_ok() {
 fn consume_ok_comes_before_deliveries() {
     let mut harness = Harness::open();
     let mut input = bytes::BytesMut::new();
-    wire::method::write_method(&mut input, 1, &consume("q", "c", false));
+    amqp_codec::method::write_method(&mut input, 1, &consume("q", "c", false));
     assert!(matches!(harness.session.next_request(&mut input), Some(Request::Consume(_))));
     assert!(!harness.session.wants_events_before_reply());
 }

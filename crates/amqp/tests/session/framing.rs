@@ -3,8 +3,8 @@
 use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amqp::config::SessionConfig;
 use amqp::request::{Event, Request};
+use amqp_codec::frame::{self, FrameKind};
 use bytes::BytesMut;
-use wire::frame::{self, FrameKind};
 
 use crate::harness::{Harness, ReceivedFrame, capabilities, close_ok};
 
@@ -283,8 +283,8 @@ fn properties_larger_than_a_frame_are_delivered_unchanged() {
         let config = SessionConfig { frame_max: 4096, ..SessionConfig::default() };
         let mut harness = Harness::open_with(config, &capabilities());
         let consumer = harness.consume("c", true);
-        let table = wire::table::encode(headers);
-        let properties = wire::properties::Properties {
+        let table = amqp_codec::table::encode(headers);
+        let properties = amqp_codec::properties::Properties {
             headers: Some(&table[4..]),
             delivery_mode: Some(2),
             ..Default::default()

@@ -7,12 +7,12 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use amqp::config::SessionConfig;
 use amqp::request::{Delivery, Error, Event, Publish, Reply, Request};
 use amqp::session::Session;
+use amqp_codec::content::ContentHeader;
+use amqp_codec::frame::{self, Frame, FrameKind};
+use amqp_codec::method;
 use bytes::BytesMut;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
-use wire::content::ContentHeader;
-use wire::frame::{self, Frame, FrameKind};
-use wire::method;
 
 /// Drives a session synchronously and records its requests and output.
 pub(crate) struct Harness {
@@ -108,7 +108,16 @@ impl Harness {
 
     pub(crate) fn publish(&mut self, channel: u16, exchange: &str, key: &str, body: &[u8]) {
         let mut bytes = BytesMut::new();
-        wire::publish::write(&mut bytes, channel, exchange, key, false, &[0, 0], body, 131_072);
+        amqp_codec::publish::write(
+            &mut bytes,
+            channel,
+            exchange,
+            key,
+            false,
+            &[0, 0],
+            body,
+            131_072,
+        );
         self.feed(&bytes);
     }
 

@@ -1,8 +1,8 @@
 //! Property tests: no input causes a panic, and read boundaries do not affect the result.
 
+use amqp_codec::frame::{self, FrameKind};
 use bytes::BytesMut;
 use proptest::prelude::*;
-use wire::frame::{self, FrameKind};
 
 use crate::harness::{Harness, ReceivedFrame};
 

@@ -346,7 +346,7 @@ fn alarm_blocks_within_multi_frame_publish() {
     // Each channel can hold a partial message in memory, so reading stops within the message.
     let (mut harness, blocked) = with_alarm();
     let mut bytes = bytes::BytesMut::new();
-    wire::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[1; 9000], 4096);
+    amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[1; 9000], 4096);
     harness.feed(&bytes[..20]);
     assert_eq!(harness.take_frames(), []);
     harness.feed(&bytes[20..]);

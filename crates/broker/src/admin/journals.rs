@@ -4,13 +4,14 @@ use management::admin_request::{self, AdminRequest};
 use management::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 
 use crate::admin::{report, rpc};
+use crate::journal_pair::driver::AmendResult;
+use crate::journal_pair::{abandoned, registry};
 use crate::node::Node;
-use crate::pair::driver::AmendResult;
-use crate::pair::{abandoned, clock, registry};
+use crate::runtime::lease_clock;
 
 /// Returns the status of this node's journal copies.
 pub(super) fn copies(node: &Node) -> Vec<JournalCopy> {
-    let now = clock::now();
+    let now = lease_clock::now();
     let reports = node.cluster.pairs.reports().into_iter();
     reports.map(|(uid, report)| report.to_view(uid, now)).collect()
 }

@@ -10,9 +10,9 @@ use model::message::Message;
 use crate::admin::rpc::QUERY_TIMEOUT;
 use crate::cluster::channel;
 use crate::node::Node;
-use crate::replicated::replica::peek::{self, PeekRequest};
-use crate::shard::command::Command;
-use crate::{cc_bcc, dead_letter};
+use crate::queue_quorum::replica::peek::{self, PeekRequest};
+use crate::queue_shard::command::Command;
+use crate::queue_shard::{cc_bcc, dead_letter};
 
 type PeekResult = Result<PeekedMessage, PeekError>;
 

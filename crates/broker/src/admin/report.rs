@@ -11,15 +11,15 @@ use management::view::report::{
 };
 use metadata::objects::queue::QueueKind;
 use model::id::{NodeId, QueueId};
-use quorum::api::Role;
-use quorum::group::GroupId;
-use quorum::status::{GroupStatus, LeaderInfo};
+use raft::api::Role;
+use raft::group::GroupId;
+use raft::status::{GroupStatus, LeaderInfo};
 use tokio::sync::oneshot;
 
 use crate::admin::views;
 use crate::node::{Node, qualified_node_name};
-use crate::shard::command::{Batch, Command};
-use crate::shard::view::{ConsumerView, QueueView};
+use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::view::{ConsumerView, QueueView};
 
 /// How long one request waits for optional details: head timestamps on disk and machine versions.
 const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -121,12 +121,13 @@ fn consumer(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport {
 /// Returns the name and peer address of each local connection.
 fn client_summaries(node: &Node) -> Vec<ClientReport> {
     let records = node.connections.all();
-    let summarize = |record: &std::sync::Arc<crate::connections::ConnectionRecord>| ClientReport {
-        id: record.id,
-        name: record.name.clone(),
-        peer_host: record.peer.remote.ip().to_string(),
-        peer_port: record.peer.remote.port(),
-    };
+    let summarize =
+        |record: &std::sync::Arc<crate::gateway::connections::ConnectionRecord>| ClientReport {
+            id: record.id,
+            name: record.name.clone(),
+            peer_host: record.peer.remote.ip().to_string(),
+            peer_port: record.peer.remote.port(),
+        };
     records.iter().map(summarize).collect()
 }
 

@@ -15,7 +15,7 @@ use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use peer::frame::MAX_PAYLOAD_BYTES;
 use peer::responder::Responder;
-use quorum::group::GroupId;
+use raft::group::GroupId;
 use tokio::task::JoinSet;
 
 use crate::admin::{journals, peek, reconciliation, report};

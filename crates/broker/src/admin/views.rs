@@ -16,12 +16,12 @@ use management::view::node::{
 use management::view::queue::{QueueState, QueueStats};
 use management::view::report::ExchangeReport;
 
-use crate::connections::ConnectionRecord;
+use crate::gateway::connections::ConnectionRecord;
 use crate::limits::usage;
 use crate::node::{BoundListener, Node, qualified_node_name};
-use crate::shard;
-use crate::shard::view::QueueView;
-use crate::totals::Counters;
+use crate::queue_shard;
+use crate::queue_shard::totals::Counters;
+use crate::queue_shard::view::QueueView;
 
 /// How long to wait for connections to report their status. A busy connection replies between
 /// reads.
@@ -30,7 +30,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const IDLE_THRESHOLD_MS: u64 = 10_000;
 
 pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
-    let now = shard::now();
+    let now = queue_shard::now();
     let messages = view.ready + view.unsettled + view.delayed + view.dead_letters;
     let bytes =
         view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_letter_bytes;

@@ -25,8 +25,8 @@ use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 
 use crate::cluster::{Cluster, MetadataGroup, identity};
-use crate::replicated::sequencing::NodeBoot;
-use crate::replicated::version;
+use crate::queue_quorum::sequencing::NodeBoot;
+use crate::queue_quorum::version;
 
 const VERSION: u8 = 3;
 

@@ -16,27 +16,27 @@ use metadata::objects::node::NodeRole;
 use metadata::state::State;
 use model::id::{NodeId, StreamId};
 use parking_lot::Mutex;
-use quorum::change::MembershipChange;
-use quorum::host::GroupError;
+use raft::change::MembershipChange;
+use raft::host::GroupError;
 use tokio::sync::watch;
 
 use crate::cluster::discovered_peers::peer_addresses;
 use crate::cluster::formation::{
     self, FormationRequest, FormationStatus, FormationStep, PeerStatus,
 };
+use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::{Cluster, METADATA_GROUP, channel, identity};
-use crate::metadata_store::MetadataStore;
-use crate::replicated::sequencing::NodeBoot;
-use crate::router::Router;
+use crate::queue_quorum::sequencing::NodeBoot;
+use crate::queue_shard::router::Router;
 
 /// Poll interval while work remains.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Poll interval when there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for fetching a peer's formation status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for bootstrap, join and leave requests. A join replicates the whole metadata state.
-pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The background task that manages this node's cluster membership.
 pub(crate) struct ClusterController {
@@ -237,7 +237,7 @@ impl ClusterController {
 
 /// Returns the previous incarnations in the metadata group whose successor is a voter or has been
 /// forgotten.
-pub(super) fn removable_incarnations(
+pub(crate) fn removable_incarnations(
     state: &State,
     voters: &[NodeId],
     learners: &[NodeId],
@@ -332,7 +332,7 @@ impl Cluster {
     }
 
     /// Fetches the formation status of each connected peer and dials the nodes that it reports.
-    pub(super) async fn poll_peers(&self, configured: &[String]) -> Vec<PeerStatus> {
+    pub(crate) async fn poll_peers(&self, configured: &[String]) -> Vec<PeerStatus> {
         let mut peers = Vec::new();
         for peer in self.connected_peers() {
             let request = FormationRequest::Status.encode();
@@ -388,7 +388,7 @@ impl Cluster {
         self.host.initialise(METADATA_GROUP, &members).await.map_err(|error| error.to_string())
     }
 
-    pub(super) async fn send_formation_request(
+    pub(crate) async fn send_formation_request(
         &self,
         node: NodeId,
         request: &FormationRequest,
@@ -406,7 +406,7 @@ impl Cluster {
     /// # Errors
     /// Fails if this node is standalone or already has a group, if the node lists disagree, or if
     /// the replica cannot start.
-    pub(super) async fn on_bootstrap_request(
+    pub(crate) async fn on_bootstrap_request(
         &self,
         from: NodeId,
         names: &[String],
@@ -439,7 +439,7 @@ impl Cluster {
     /// # Errors
     /// Fails if this node is not the leader, a membership change fails or the learner does not
     /// catch up in time.
-    pub(super) async fn on_join_request(&self, node: NodeId, name: &str) -> Result<(), String> {
+    pub(crate) async fn on_join_request(&self, node: NodeId, name: &str) -> Result<(), String> {
         let Some(group) = &self.metadata_group else {
             return Err("this node is not clustered".into());
         };
@@ -477,7 +477,7 @@ impl Cluster {
     ///
     /// A voter change takes two log entries. openraft accepts another change between them and then
     /// fails the first one, which has already taken partial effect.
-    pub(super) async fn change_metadata_members(
+    pub(crate) async fn change_metadata_members(
         &self,
         change: MembershipChange,
     ) -> Result<(), GroupError> {

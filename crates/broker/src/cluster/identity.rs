@@ -26,7 +26,7 @@ use std::path::Path;
 
 use model::id::NodeId;
 
-use crate::replicated::sequencing::NodeBoot;
+use crate::queue_quorum::sequencing::NodeBoot;
 
 const FILE_NAME: &str = "identity";
 const HEADER_PREFIX: &str = "leveret identity ";

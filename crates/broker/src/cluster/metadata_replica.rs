@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
-use quorum::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
-use quorum::records::GroupRecords;
+use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
+use raft::records::GroupRecords;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::cluster::channel;
+use crate::cluster::metadata_store::{ApplyResult, MetadataStore};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::transport::PeerTransport;
-use crate::metadata_store::{ApplyResult, MetadataStore};
 
 /// Adapts the [`MetadataStore`] to the Raft [`StateMachine`] interface.
 pub(crate) struct MetadataReplica {

@@ -8,7 +8,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::NodeId;
 
-use crate::replicated::sequencing::NodeBoot;
+use crate::queue_quorum::sequencing::NodeBoot;
 
 const VERSION: u8 = 1;
 

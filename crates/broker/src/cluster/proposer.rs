@@ -24,7 +24,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::cluster::proposal::Proposal;
-use crate::replicated::sequencing::{NodeBoot, ResendBuffer};
+use crate::queue_quorum::sequencing::{NodeBoot, ResendBuffer};
 
 const MAX_BATCH_COMMANDS: usize = 256;
 /// Bytes of commands in one proposal; a single command may exceed it.

@@ -17,13 +17,14 @@ use metadata::command::Command;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use model::id::{NodeId, Seq};
-use quorum::change::MembershipChange;
-use quorum::recovered::RecoveredLog;
+use raft::change::MembershipChange;
+use raft::recovered::RecoveredLog;
 
 use crate::cluster::controller::{JOIN_TIMEOUT, RETRY_INTERVAL};
 use crate::cluster::formation::FormationRequest;
-use crate::cluster::{Cluster, METADATA_GROUP, MetadataGroup, change_executor, identity};
-use crate::metadata_store::MetadataStore;
+use crate::cluster::metadata_store::MetadataStore;
+use crate::cluster::{Cluster, METADATA_GROUP, MetadataGroup, identity};
+use crate::reconciler::change_executor;
 
 /// Reported in the log and by the HTTP API during a resynchronisation.
 pub(crate) const STATUS_MESSAGE: &str = "this node's journal has lost data; the node does not vote or \

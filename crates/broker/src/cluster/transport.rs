@@ -9,7 +9,7 @@ use bytes::Bytes;
 use model::id::NodeId;
 use peer::links::Links;
 use peer::outbox::SendError;
-use quorum::api::{BoxedFuture, NotConnected, RequestError, Transport};
+use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
 
 use crate::cluster::channel;
 use crate::cluster::send_queues::MessageSink;

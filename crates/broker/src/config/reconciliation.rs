@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use membership::desired::{DesiredState, SafetyLimits, TargetSize};
-use membership::scheduler::SchedulerConfig;
 use model::time::Millis;
+use reconciler_planner::desired::{DesiredState, SafetyLimits, TargetSize};
+use reconciler_planner::scheduler::SchedulerConfig;
 
-use super::EffectiveConfig;
-use super::value::DisplayDuration;
+use crate::config::EffectiveConfig;
+use crate::config::value::DisplayDuration;
 
 const PREFIX: &str = "quorum_queue.continuous_membership_reconciliation";
 const INTERVAL: &str = "quorum_queue.continuous_membership_reconciliation.interval";

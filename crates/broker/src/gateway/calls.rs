@@ -7,10 +7,9 @@ use metadata::arguments;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
-use crate::credit::StandingCredit;
-use crate::gateway::{Gateway, to_amqp_error};
-use crate::reply_to;
-use crate::shard::command::{Command, Consume as Subscribe, ConsumeResult, GetResult};
+use crate::gateway::{Gateway, reply_to, to_amqp_error};
+use crate::queue_shard::command::{Command, Consume as Subscribe, ConsumeResult, GetResult};
+use crate::queue_shard::credit::StandingCredit;
 
 impl Gateway {
     /// Handles a request that has a reply, after flushing the commands staged before it.

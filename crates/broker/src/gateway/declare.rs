@@ -13,10 +13,9 @@ use metadata::outcome::Outcome;
 use model::id::{NodeId, QueueId};
 
 use crate::cluster::proposer::no_majority;
-use crate::gateway::{Gateway, ShardReply, to_amqp_error};
-use crate::replicated::cluster_handle::ClusterHandle;
-use crate::reply_to;
-use crate::shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
+use crate::gateway::{Gateway, ShardReply, reply_to, to_amqp_error};
+use crate::queue_rpc::cluster_handle::ClusterHandle;
+use crate::queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
 /// minimum to the maximum, about eight seconds in total.

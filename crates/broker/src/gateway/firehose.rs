@@ -12,16 +12,16 @@ use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString};
 use amqp::request::{ChannelId, Delivery, Publish};
+use amqp_codec::properties::Properties;
+use amqp_codec::table;
 use metadata::routes::targets::Target;
 use model::message::Message;
-use wire::properties::Properties;
-use wire::table;
 
-use crate::cc_bcc::ExtraRoutingKeys;
 use crate::gateway::Gateway;
 use crate::node::qualified_node_name;
-use crate::router::{DeliveryOptions, MessageContent};
-use crate::shard::command::ConfirmTarget;
+use crate::queue_shard::cc_bcc::ExtraRoutingKeys;
+use crate::queue_shard::command::ConfirmTarget;
+use crate::queue_shard::router::{DeliveryOptions, MessageContent};
 
 const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 /// Size of the length prefix of an encoded table, in bytes.

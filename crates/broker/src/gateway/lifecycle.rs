@@ -11,10 +11,9 @@ use metadata::objects::Name;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::{access, arguments, limits};
 
-use crate::connection_limits::{Counter, Permit};
-use crate::gateway::{Gateway, VhostSession, to_amqp_error};
-use crate::login::{self, Attempt, Protocol};
-use crate::revocation;
+use crate::gateway::connection_limits::{Counter, Permit};
+use crate::gateway::login::{self, Attempt, Protocol};
+use crate::gateway::{Gateway, VhostSession, revocation, to_amqp_error};
 
 impl Gateway {
     pub(super) async fn authenticate(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
+use amqp_codec::properties::Properties;
 use metadata::access::Right;
 use metadata::objects::exchange::ExchangeKind;
 use metadata::routes::exchange::ExchangeRoutes;
@@ -12,14 +13,15 @@ use metadata::routes::targets::Target;
 use model::message::Message;
 use model::time::Millis;
 use tokio::sync::oneshot;
-use wire::properties::Properties;
 
-use crate::connection_handle::{FanoutConfirm, OnComplete};
-use crate::discards::DiscardReason;
-use crate::gateway::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, to_amqp_error};
-use crate::router::{MessageContent, parse_expiration};
-use crate::shard::command::{Command, ConfirmTarget, Content, Enqueue};
-use crate::{cc_bcc, reply_to};
+use crate::gateway::{
+    Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to, to_amqp_error,
+};
+use crate::queue_shard::cc_bcc;
+use crate::queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
+use crate::queue_shard::connection_handle::{FanoutConfirm, OnComplete};
+use crate::queue_shard::discards::DiscardReason;
+use crate::queue_shard::router::{MessageContent, parse_expiration};
 
 /// How the outcome of a publish is reported.
 enum ConfirmMode {
@@ -258,7 +260,7 @@ impl Gateway {
     fn dispatch_routed(
         &mut self,
         publish: Publish,
-        options: &crate::router::DeliveryOptions,
+        options: &crate::queue_shard::router::DeliveryOptions,
         targets: &[Target],
         mode: &mut ConfirmMode,
     ) {
@@ -288,7 +290,7 @@ impl Gateway {
     pub(super) fn stage_enqueues(
         &mut self,
         message: Message,
-        options: &crate::router::DeliveryOptions,
+        options: &crate::queue_shard::router::DeliveryOptions,
         targets: &[Target],
         confirm_target: ConfirmTarget,
     ) {
@@ -447,8 +449,8 @@ fn expiration(properties: &Properties<'_>) -> Result<Option<Millis>, Error> {
 fn delivery_options(
     properties: &Properties<'_>,
     ttl: Option<Millis>,
-) -> crate::router::DeliveryOptions {
-    crate::router::DeliveryOptions {
+) -> crate::queue_shard::router::DeliveryOptions {
+    crate::queue_shard::router::DeliveryOptions {
         persistent: properties.is_persistent(),
         priority: properties.priority,
         ttl,

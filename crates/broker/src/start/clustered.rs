@@ -15,21 +15,21 @@ use peer::identity::Identity;
 use peer::links::Links;
 use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
 use peer::secret::Secret;
-use quorum::recovered::RecoveredLog;
+use raft::recovered::RecoveredLog;
 use tokio::sync::{Notify, watch};
 
 use crate::cluster::admission::HandshakeInfo;
 use crate::cluster::controller::ClusterController;
 use crate::cluster::discovered_peers::is_dialable;
 use crate::cluster::metadata_replica::MetadataReplica;
+use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::transport::PeerTransport;
 use crate::cluster::{Cluster, METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
 use crate::config::Role;
-use crate::critical_task;
-use crate::metadata_store::MetadataStore;
-use crate::replicated::version;
-use crate::router::Router;
+use crate::queue_quorum::version;
+use crate::queue_shard::router::Router;
+use crate::runtime::critical_task;
 use crate::start::{ClusterComponents, OpenedStorage, StartError, standalone};
 
 /// Replays the metadata that this node knows to be committed and starts connecting to its peers.
@@ -140,7 +140,7 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
     links.serve(dispatcher);
     if opened.resync {
         let limits = &opened.resource_limits;
-        let memory = budget::MemoryBudget::new(limits.memory_limit);
+        let memory = memory_budget::MemoryBudget::new(limits.memory_limit);
         let sockets = sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
         let mut failed = opened.failed.clone();
         tokio::select! {

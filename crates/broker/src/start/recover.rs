@@ -24,16 +24,16 @@ use metadata::objects::node::Node;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::id::{NodeId, QueueId, Seq, StreamId};
-use quorum::log::RaftJournal;
-use quorum::offline::{OfflineLog, ReplayItem};
-use quorum::recovered::RecoveredLog;
+use raft::log::RaftJournal;
+use raft::offline::{OfflineLog, ReplayItem};
+use raft::recovered::RecoveredLog;
 
+use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::proposal::Proposal;
 use crate::cluster::{METADATA_GROUP, identity};
 use crate::config::Config;
-use crate::metadata_store::MetadataStore;
 use crate::node::qualified_node_name;
-use crate::router::Router;
+use crate::queue_shard::router::Router;
 use crate::start::{OpenedStorage, StartError, clustered, has_stream};
 
 /// Maximum number of lost queues that the summary lists by name.

@@ -12,7 +12,7 @@ use metadata::objects::queue::QueueKind;
 
 use crate::cluster::identity;
 use crate::config::{Config, sources};
-use crate::pair::abandoned;
+use crate::journal_pair::abandoned;
 use crate::start::recover::{OfflineMetadata, close_journal};
 use crate::start::{OpenedStorage, StartError};
 

@@ -12,8 +12,8 @@ use metadata::state::State;
 use metadata::store::{self, KvStore};
 use model::id::Seq;
 
+use crate::cluster::metadata_store::METADATA_STREAM;
 use crate::config::Config;
-use crate::metadata_store::METADATA_STREAM;
 use crate::start::StartError;
 
 /// Owns the metadata state machine during startup, before it is shared.

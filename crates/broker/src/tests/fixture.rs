@@ -18,12 +18,12 @@ use tempfile::TempDir;
 use tokio::sync::oneshot;
 
 use crate::config::{Config, MemoryLimit};
-use crate::connection_handle::{ConnectionHandle, InFlightBytes};
-use crate::event_sink::EventSink;
 use crate::gateway::{ClientEndpoint, Gateway};
 use crate::node::Node;
-use crate::shard::command::{Command, Consume as Subscribe, ConsumeResult};
-use crate::shard::view::QueueView;
+use crate::queue_shard::command::{Command, Consume as Subscribe, ConsumeResult};
+use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::queue_shard::event_sink::EventSink;
+use crate::queue_shard::view::QueueView;
 use crate::start::{self, RunningNode};
 
 /// A standalone node in a temporary directory.
@@ -124,9 +124,9 @@ impl Client {
     }
 
     pub(super) fn publish(&mut self, queue: &str, persistent: bool, body: &[u8]) {
-        let properties = wire::properties::Properties {
+        let properties = amqp_codec::properties::Properties {
             delivery_mode: persistent.then_some(2),
-            ..wire::properties::Properties::default()
+            ..amqp_codec::properties::Properties::default()
         };
         let message = Message::from_parts("", queue, &properties.encode(), body);
         let publish = Publish { channel: 1, confirm: None, mandatory: false, message };
@@ -159,7 +159,7 @@ impl Client {
         let consumer = self.node.next_consumer_id();
         let (reply, reply_rx) = oneshot::channel();
         let consume = Subscribe {
-            credit: crate::credit::StandingCredit::default(),
+            credit: crate::queue_shard::credit::StandingCredit::default(),
             queue,
             consumer,
             connection: Arc::clone(&self.origin),

@@ -3,14 +3,14 @@
 use std::fs;
 use std::path::Path;
 
-use ::activation::copy_state::{CopyMark, CopyState, StateRecord};
-use ::activation::file::{self, JournalUid};
-use ::activation::register::Incarnation;
-use ::activation::sequence::ActivationSequence;
 use ctl::exit::Exit;
 use journal::atomic_file;
 use journal::disk::real::RealDisk;
 use journal::disk::{Disk as _, LockResult};
+use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
+use journal_activation::file::{self, JournalUid};
+use journal_activation::register::Incarnation;
+use journal_activation::sequence::ActivationSequence;
 use tempfile::TempDir;
 
 use crate::run_ctl;

@@ -381,9 +381,9 @@ fn journal_health_check_lists_waiting_nodes() {
 
 #[test]
 fn inspect_prints_activation_sequence_and_saved_copies() {
-    use ::activation::copy_state::{CopyState, StateRecord};
-    use ::activation::file::{JournalUid, encode};
-    use ::activation::sequence::ActivationSequence;
+    use journal_activation::copy_state::{CopyState, StateRecord};
+    use journal_activation::file::{JournalUid, encode};
+    use journal_activation::sequence::ActivationSequence;
     let directory = tempfile::tempdir().expect("a directory");
     let dir = directory.path().join(format!("orders-{}", JournalUid(7)));
     let write_state = |dir: &std::path::Path, sequence: u64| {

@@ -2,11 +2,11 @@
 //!
 //! Reads are linearizable, so they need a majority of the cluster.
 
-use activation::copy_state::CopyState;
-use activation::force::{ForceRisk, ForcedSequence, promotes_copy};
-use activation::register::{Incarnation, Register, RegisterView};
-use activation::sequence::ActivationSequence;
 use axum::http::StatusCode;
+use journal_activation::copy_state::CopyState;
+use journal_activation::force::{ForceRisk, ForcedSequence, promotes_copy};
+use journal_activation::register::{Incarnation, Register, RegisterView};
+use journal_activation::sequence::ActivationSequence;
 use metadata::command::Command;
 use metadata::coordination::CoordinationCommand;
 use metadata::objects::Name;
@@ -151,8 +151,9 @@ pub(super) async fn set_coordinated<N: Node>(
             .as_ref()
             .and_then(JournalCopy::local_state)
             .map(|local| force.classify(&local));
-        let class =
-            |class: Option<activation::class::CopyClass>| class.map(|class| class.to_string());
+        let class = |class: Option<journal_activation::class::CopyClass>| {
+            class.map(|class| class.to_string())
+        };
         json!({ "node": member.name, "before": class(member.class), "after": class(after) })
     });
     Ok(ApiResponse::Json(json!({

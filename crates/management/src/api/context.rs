@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use budget::Reservation;
+use memory_budget::Reservation;
 use metadata::access::LoginRefusal;
 use metadata::objects::user::User;
 use metadata::state::State;

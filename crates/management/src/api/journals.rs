@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use ::activation::copy_state::{CopyState, LocalState, StateRecord};
-use ::activation::force::ForcedSequence;
-use ::activation::register::{Incarnation, Register};
-use ::activation::sequence::ActivationSequence;
 use axum::http::StatusCode;
+use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
+use journal_activation::force::ForcedSequence;
+use journal_activation::register::{Incarnation, Register};
+use journal_activation::sequence::ActivationSequence;
 use metadata::command::{Command, JournalChange};
 use metadata::objects::journal::Journal;
 use metadata::state::State;

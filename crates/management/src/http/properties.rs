@@ -4,8 +4,8 @@ use amq_protocol::frame::WriteContext;
 use amq_protocol::protocol::BasicProperties;
 use amq_protocol::protocol::basic::gen_properties;
 use amq_protocol::types::ShortString;
+use amqp_codec::properties::Properties;
 use serde_json::{Map, Value};
-use wire::properties::Properties;
 
 use super::body::JsonBody;
 use super::error::{ApiError, ApiResult};
@@ -32,7 +32,7 @@ pub fn to_json(encoded: &[u8]) -> Value {
             object.insert(key.to_owned(), Value::from(String::from_utf8_lossy(text)));
         }
     }
-    if let Some(Ok(headers)) = properties.headers.map(wire::table::parse) {
+    if let Some(Ok(headers)) = properties.headers.map(amqp_codec::table::parse) {
         object.insert("headers".to_owned(), table::to_json(&headers));
     }
     if let Some(mode) = properties.delivery_mode {

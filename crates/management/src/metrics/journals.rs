@@ -1,6 +1,6 @@
 //! Metrics for this node's copies of named journals.
 
-use activation::register::Register;
+use journal_activation::register::Register;
 use metadata::state::State;
 
 use super::family::{MetricFamilies, to_f64};

@@ -1,6 +1,6 @@
 //! Use of the node's memory budget.
 
-use budget::MemoryBudget;
+use memory_budget::MemoryBudget;
 
 use super::family::{MetricFamilies, to_f64};
 

@@ -12,7 +12,7 @@ async fn spawn_server(max_connections: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new().route("/", get(async || "hello"));
-    let sockets = SocketBudget::new(8 * max_connections, budget::Pool::new(1 << 30));
+    let sockets = SocketBudget::new(8 * max_connections, memory_budget::Pool::new(1 << 30));
     tokio::spawn(accept_loop(listener, router, sockets, Protocol::Http, std::future::pending()));
     address
 }

@@ -1,8 +1,8 @@
 //! Status of the copies of named journals on a node.
 
-use activation::copy_state::{CopyMark, CopyState, LocalState, StateRecord};
-use activation::register::Incarnation;
-use activation::sequence::ActivationSequence;
+use journal_activation::copy_state::{CopyMark, CopyState, LocalState, StateRecord};
+use journal_activation::register::Incarnation;
+use journal_activation::sequence::ActivationSequence;
 use serde::{Deserialize, Serialize};
 
 /// A node's status for a named journal. The field names are part of the HTTP API.

@@ -54,7 +54,7 @@ pub(crate) const LOCAL_ID: NodeId = NodeId(100);
 #[derive(Default)]
 pub(crate) struct FakeNode {
     inner: Mutex<Inner>,
-    memory: budget::MemoryBudget,
+    memory: memory_budget::MemoryBudget,
     replica_operations_disabled: AtomicBool,
     no_majority: AtomicBool,
     rebalancing: AtomicBool,
@@ -96,7 +96,7 @@ impl FakeNode {
     pub(crate) fn new() -> Self {
         let fake = Self {
             inner: Mutex::new(Inner { state: State::new(), ..Inner::default() }),
-            memory: budget::MemoryBudget::default(),
+            memory: memory_budget::MemoryBudget::default(),
             replica_operations_disabled: AtomicBool::new(false),
             no_majority: AtomicBool::new(false),
             rebalancing: AtomicBool::new(false),
@@ -335,7 +335,7 @@ impl Node for FakeNode {
         Arc::new(self.inner.lock().state.clone())
     }
 
-    fn memory(&self) -> &budget::MemoryBudget {
+    fn memory(&self) -> &memory_budget::MemoryBudget {
         &self.memory
     }
 
@@ -461,7 +461,7 @@ impl Node for FakeNode {
     async fn get(
         &self,
         request: GetRequest,
-        _memory: &mut budget::Reservation,
+        _memory: &mut memory_budget::Reservation,
     ) -> Result<Vec<FetchedMessage>, Refusal> {
         let id = self.queue_id(&request.vhost, &request.queue)?;
         let mut inner = self.inner.lock();

@@ -11,14 +11,14 @@ use amq_protocol::protocol::connection::{self, AMQPMethod as Connection};
 use amq_protocol::protocol::queue::{self, AMQPMethod as Queue};
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::{AMQPValue, FieldTable};
+use amqp_codec::ack::{self, Settlement};
+use amqp_codec::deliver::{self, Deliver};
+use amqp_codec::frame::{self, FrameKind};
+use amqp_codec::output::OutputBuffer;
+use amqp_codec::publish::{self, CompletePublish};
+use amqp_codec::{content, method};
 use basic::AMQPMethod as Basic;
 use bytes::{Buf as _, BytesMut};
-use wire::ack::{self, Settlement};
-use wire::deliver::{self, Deliver};
-use wire::frame::{self, FrameKind};
-use wire::output::OutputBuffer;
-use wire::publish::{self, CompletePublish};
-use wire::{content, method};
 
 /// A fault to inject. Most faults affect each publisher's 100th message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::replicated::sequencing::{DedupTable, SeqCheck};
+use crate::queue_quorum::sequencing::{DedupTable, SeqCheck};
 
 const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const OTHER: NodeId = NodeId(2);

@@ -1,0 +1,560 @@
+//! The home node's side of queue RPC for classic queues: applies commands from other nodes and
+//! sends the responses.
+//!
+//! A broken link loses the messages in flight, so both sides reset. The home node requeues
+//! everything held by the remote node's connections; the remote node nacks its publishes and
+//! cancels its consumers. If batches arrive out of order on a link, the home node requests a
+//! resend.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use amqp::request::{CreditRequest, Event};
+use bytes::Bytes;
+use model::id::{ConnectionId, NodeId, QueueId};
+use tokio::sync::oneshot;
+
+use crate::queue_quorum::sequencing::NodeBoot;
+use crate::queue_rpc::cluster_handle::ClusterHandle;
+use crate::queue_rpc::command::{self, ConsumerSpec, PublishedMessage, QueueCommand};
+use crate::queue_rpc::response::{QueueEvent, QueueResponse, Reply};
+use crate::queue_shard::Shard;
+use crate::queue_shard::command::{
+    Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult,
+};
+use crate::queue_shard::confirms::PendingConfirms;
+use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::queue_shard::credit::StandingCredit;
+use crate::queue_shard::discards::DiscardReason;
+use crate::queue_shard::event_sink::EventSink;
+use crate::runtime::task;
+
+/// State kept for each remote node that uses a local queue.
+#[derive(Debug, Default)]
+pub(crate) struct RemoteClients {
+    /// The [`ConnectionId::node`] of the node's connections, recorded on the first consume or get.
+    connection_prefixes: BTreeMap<(QueueId, NodeId), u16>,
+    /// The number of the last command applied since the node connected.
+    last_applied: BTreeMap<(QueueId, NodeId), u64>,
+}
+
+impl RemoteClients {
+    /// Checks a batch that starts at command `first`. Returns the number of duplicates to skip or,
+    /// after a gap, `Err` with the number to resend from. A sender that has reset may start at any
+    /// number.
+    fn check_sequence(
+        &mut self,
+        sender: NodeBoot,
+        queue: QueueId,
+        first: u64,
+        is_reset: bool,
+    ) -> Result<u64, u64> {
+        let last = self.last_applied.entry((queue, sender.node)).or_insert(first - 1);
+        if is_reset {
+            *last = first - 1;
+        }
+        let expected = *last + 1;
+        if first > expected { Err(expected) } else { Ok(expected - first) }
+    }
+
+    fn mark_applied(&mut self, sender: NodeBoot, queue: QueueId, number: u64) {
+        self.last_applied.insert((queue, sender.node), number);
+    }
+
+    fn register(&mut self, node: NodeId, queue: QueueId, connection: ConnectionId) {
+        self.connection_prefixes.insert((queue, node), connection.node());
+    }
+
+    /// Drops the state of a deleted queue.
+    pub(crate) fn remove_queue(&mut self, queue: QueueId) {
+        let range = (queue, NodeId(0))..=(queue, NodeId(u64::MAX));
+        self.connection_prefixes.extract_if(range.clone(), |_, _| true).for_each(drop);
+        self.last_applied.extract_if(range, |_, _| true).for_each(drop);
+    }
+}
+
+/// Sends one queue's events and replies to a remote node.
+#[derive(Debug, Clone)]
+pub(crate) struct RemoteSink {
+    cluster: Arc<dyn ClusterHandle>,
+    pub(crate) queue: QueueId,
+    to: NodeBoot,
+}
+
+impl RemoteSink {
+    fn send_response(&self, up_to: u64, expected: u64, events: Vec<QueueEvent>) {
+        let term = self.cluster.local_boot().boot;
+        let (queue, boot) = (self.queue, self.to.boot);
+        // A classic queue applies and acknowledges commands in order, so `first` is not used.
+        let response = QueueResponse { queue, term, boot, first: 0, up_to, expected, events };
+        self.cluster.send_response(self.to.node, &response);
+    }
+
+    fn send(&self, up_to: u64, items: Vec<QueueEvent>) {
+        self.send_response(up_to, 0, items);
+    }
+
+    /// Forwards the events, leaving the list empty.
+    pub(crate) fn post(&self, events: &mut Vec<Event>) {
+        let items = events.drain(..).filter_map(|event| match event {
+            Event::Deliver(delivery) => Some(QueueEvent::Deliver {
+                consumer: delivery.consumer?,
+                seq: delivery.seq,
+                redelivered: delivery.redelivered,
+                resent: false,
+                message: delivery.message,
+            }),
+            Event::ConsumerCancelled { consumer, .. } => Some(QueueEvent::Cancelled { consumer }),
+            Event::ConsumerTimedOut { consumer, error, .. } => {
+                Some(QueueEvent::TimedOut { consumer, code: error.code, text: error.text })
+            }
+            Event::Demand { consumer, .. } => Some(QueueEvent::Demand { consumer }),
+            Event::CreditRequest(CreditRequest { consumer, last, bytes, .. }) => {
+                Some(QueueEvent::CreditRequest { consumer, last, bytes })
+            }
+            Event::GrantUnused { consumer, count, .. } => {
+                Some(QueueEvent::GrantUnused { consumer, count })
+            }
+            // Other events are generated by the connection's own node.
+            _ => None,
+        });
+        let items: Vec<QueueEvent> = items.collect();
+        if !items.is_empty() {
+            self.send(0, items);
+        }
+    }
+}
+
+/// A cumulative response to remote commands, withheld until their messages are durable.
+#[derive(Debug)]
+pub(crate) struct PendingResponse {
+    sink: RemoteSink,
+    up_to: u64,
+    items: Vec<QueueEvent>,
+}
+
+impl PendingResponse {
+    pub(crate) fn send(self) {
+        self.sink.send(self.up_to, self.items);
+    }
+}
+
+impl Shard {
+    /// Applies encoded commands from another node to a classic queue.
+    pub(crate) fn on_remote_commands(&mut self, queue: QueueId, batch: Bytes) {
+        if self.is_paired && !self.classic_queues.contains_key(&queue) {
+            // The queue is either not created yet or deleted. The sender retries, or learns of the
+            // deletion from the metadata store.
+            return;
+        }
+        let batches = match command::read_batches(batch) {
+            Ok(batches) => batches,
+            Err(error) => {
+                return tracing::error!(%queue, %error, "failed to decode remote queue commands");
+            }
+        };
+        // The sender can apply a declaration before this node does. Treating the queue as deleted
+        // would confirm and drop its messages, so the commands stay unanswered and are sent again.
+        let is_undeclared = queue > self.newest_queue && !self.classic_queues.contains_key(&queue);
+        for mut batch in batches {
+            let sink =
+                RemoteSink { cluster: Arc::clone(&self.cx.cluster), queue, to: batch.sender };
+            let mut response = PendingResponse { sink, up_to: 0, items: Vec::new() };
+            let mut needs_sync = false;
+            let is_reset = batch.resets_sender();
+            let sequence =
+                self.remote_clients.check_sequence(batch.sender, queue, batch.first, is_reset);
+            if is_undeclared {
+                continue;
+            }
+            let mut duplicates = match sequence {
+                Ok(duplicates) => duplicates,
+                Err(expected) => {
+                    response.sink.send_response(0, expected, Vec::new());
+                    continue;
+                }
+            };
+            loop {
+                let number = batch.first;
+                let command = batch.next_command();
+                if duplicates > 0 && command.is_some() {
+                    duplicates -= 1;
+                    continue;
+                }
+                match command {
+                    None => break,
+                    Some(QueueCommand::Publish(publish)) => {
+                        let (accepted, durable) = self.enqueue_remote(queue, publish);
+                        needs_sync |= durable;
+                        if !accepted {
+                            response.items.push(QueueEvent::Refused { number });
+                        }
+                    }
+                    Some(QueueCommand::Invalid { is_publish, error }) => {
+                        tracing::error!(%queue, %error, "rejected a malformed command from another node");
+                        response.items.push(if is_publish {
+                            QueueEvent::Refused { number }
+                        } else {
+                            QueueEvent::Reply { number, reply: Reply::Lost }
+                        });
+                    }
+                    Some(command) => self.apply_remote_command(&response.sink, number, command),
+                }
+                response.up_to = number;
+                self.remote_clients.mark_applied(batch.sender, queue, number);
+            }
+            if response.up_to > 0 {
+                self.batch_confirms.push((
+                    PendingConfirms { response: Some(response), ..PendingConfirms::default() },
+                    needs_sync,
+                ));
+            }
+        }
+        if !is_undeclared && !self.classic_queues.contains_key(&queue) {
+            self.remote_clients.remove_queue(queue);
+        }
+    }
+
+    /// Returns `(accepted, response must wait for a journal sync)`.
+    fn enqueue_remote(&mut self, queue: QueueId, publish: PublishedMessage) -> (bool, bool) {
+        let PublishedMessage { persistent, priority, ttl, message } = publish;
+        let content = Content::Owned(message);
+        let enqueue = Enqueue {
+            queue,
+            content,
+            persistent,
+            priority,
+            ttl,
+            confirm_target: ConfirmTarget::None,
+        };
+        // If the queue was deleted after routing, confirm as if the publish had come first.
+        self.with_classic(queue, |classic, cx| classic.publish(cx, &enqueue)).unwrap_or_else(|| {
+            self.cx.discards.add(DiscardReason::QueueDeleted, 1);
+            (true, false)
+        })
+    }
+
+    fn apply_remote_command(&mut self, sink: &RemoteSink, number: u64, command: QueueCommand) {
+        let (queue, node) = (sink.queue, sink.to.node);
+        match command {
+            QueueCommand::Settle { ranges, outcome } => {
+                let unsettled = command::expand_ranges(queue, &ranges);
+                self.handle_command(Command::Settle { queue, unsettled, outcome });
+            }
+            QueueCommand::Sent { consumer, messages, bytes } => {
+                self.handle_command(Command::Sent { queue, consumer, messages, bytes });
+            }
+            QueueCommand::Limit { consumer } => {
+                self.handle_command(Command::Limit { queue, consumer })
+            }
+            QueueCommand::Grant { consumer, count } => {
+                self.handle_command(Command::Grant { queue, consumer, count });
+            }
+            QueueCommand::Credit { consumer, last } => {
+                self.handle_command(Command::Credit { queue, consumer, last });
+            }
+            QueueCommand::Detach { connection, detach } => {
+                self.handle_command(Command::Detach { queue, connection, detach });
+            }
+            QueueCommand::Consume(subscription) => {
+                self.remote_clients.register(node, queue, subscription.connection);
+                self.subscribe_remote(sink, number, *subscription);
+            }
+            QueueCommand::Cancel { consumer } => {
+                let reply_tx = remote_reply_sender(sink, number, Reply::Cancelled);
+                self.handle_command(Command::Cancel { queue, consumer, reply_tx });
+            }
+            QueueCommand::Get { connection, acks, max_bytes } => {
+                let no_ack = acks.no_ack();
+                self.remote_clients.register(node, queue, connection);
+                let reply_tx = remote_reply_sender(sink, number, |result| match result {
+                    GetResult::Message { seq, redelivered, message, remaining } => {
+                        Reply::GetOk { seq, redelivered, message, remaining }
+                    }
+                    GetResult::TooLarge(bytes) => Reply::TooLarge(bytes),
+                    GetResult::SingleActive => Reply::SingleActive,
+                    GetResult::Empty | GetResult::NoQueue => Reply::Empty,
+                });
+                self.handle_command(Command::Get {
+                    queue,
+                    connection,
+                    no_ack,
+                    max_bytes,
+                    reply_tx,
+                });
+            }
+            QueueCommand::ConnectionLost { connection } => {
+                self.with_classic(queue, |classic, cx| {
+                    classic.detach_connections(cx, |id| id == connection, true);
+                });
+            }
+            QueueCommand::Touch => self.handle_command(Command::Touch { queue }),
+            QueueCommand::Count => {
+                let reply_tx = remote_reply_sender(sink, number, |counts| match counts {
+                    Some(counts) => Reply::Counted(counts),
+                    None => Reply::Empty,
+                });
+                self.handle_command(Command::Count { queue, reply_tx });
+            }
+            QueueCommand::Purge => {
+                let reply_tx = remote_reply_sender(sink, number, |count: Option<u64>| {
+                    Reply::Purged(count.unwrap_or(0))
+                });
+                self.handle_command(Command::Purge { queue, reply_tx });
+            }
+            QueueCommand::Delete(conditions) => {
+                let reply_tx = remote_reply_sender(sink, number, Reply::Deleted);
+                self.handle_command(Command::Delete { queue, conditions, reply_tx });
+            }
+            // The remote node has reset its state or has just booted.
+            QueueCommand::Hello => self.detach_node(node, queue),
+            QueueCommand::Attach { .. } => {
+                self.detach_node(node, queue);
+                sink.send(
+                    0,
+                    vec![QueueEvent::Attaching { number }, QueueEvent::Attached { number }],
+                );
+            }
+            QueueCommand::Publish(_)
+            | QueueCommand::Noop
+            | QueueCommand::Configure(_)
+            | QueueCommand::Tick
+            | QueueCommand::NodeRestarted { .. }
+            | QueueCommand::NodeLost { .. }
+            | QueueCommand::AckDeadLetters { .. }
+            | QueueCommand::Invalid { .. }
+            | QueueCommand::Version(_) => {}
+        }
+    }
+
+    fn subscribe_remote(&mut self, sink: &RemoteSink, number: u64, subscription: ConsumerSpec) {
+        // Only consumers of paired queues resubscribe without a new request from the client.
+        if self.is_paired
+            && let Some(classic) = self.classic_queues.get(&sink.queue)
+            && !self.cx.cluster.may_consume(&subscription.user, &classic.spec)
+        {
+            let reply = Reply::Consumed(ConsumeResult::NoQueue);
+            return sink.send(0, vec![QueueEvent::Reply { number, reply }]);
+        }
+        let connection = ConnectionHandle {
+            id: subscription.connection,
+            sink: EventSink::Remote(sink.clone()),
+            totals: Arc::clone(&self.totals),
+            in_flight: InFlightBytes::default(),
+        };
+        let consume = Consume {
+            queue: sink.queue,
+            consumer: subscription.consumer,
+            connection: Arc::new(connection),
+            channel: subscription.channel,
+            tag: subscription.tag,
+            no_ack: subscription.acks.no_ack(),
+            exclusive: subscription.exclusive,
+            priority: subscription.priority,
+            timeout: subscription.timeout,
+            flow: subscription.flow,
+            credit: StandingCredit::remote(subscription.credit),
+            arguments: subscription.arguments,
+            user: subscription.user.into(),
+            reply_tx: remote_reply_sender(sink, number, Reply::Consumed),
+        };
+        self.handle_command(Command::Consume(Box::new(consume)));
+    }
+
+    /// Removes a node's consumers from a queue and requeues the messages held by its connections.
+    fn detach_node(&mut self, node: NodeId, queue: QueueId) {
+        if let Some(prefix) = self.remote_clients.connection_prefixes.remove(&(queue, node)) {
+            self.with_classic(queue, |classic, cx| {
+                classic.detach_connections(cx, |id| id.node() == prefix, false);
+            });
+        }
+    }
+
+    /// Detaches a disconnected node from all classic queues.
+    pub(crate) fn on_remote_node_lost(&mut self, node: NodeId) {
+        let queues: Vec<QueueId> = self
+            .remote_clients
+            .connection_prefixes
+            .keys()
+            .filter(|(_, peer)| *peer == node)
+            .map(|(queue, _)| *queue)
+            .collect();
+        for queue in queues {
+            self.detach_node(node, queue);
+        }
+        self.remote_clients.last_applied.retain(|(_, peer), _| *peer != node);
+    }
+}
+
+/// Returns a sender whose value is forwarded to the remote node as the reply to command `number`.
+/// If the sender is dropped, as a deleted queue may do, no reply is sent.
+fn remote_reply_sender<T: Send + 'static>(
+    sink: &RemoteSink,
+    number: u64,
+    reply: impl FnOnce(T) -> Reply + Send + 'static,
+) -> oneshot::Sender<T> {
+    let (reply_tx, reply_rx) = oneshot::channel();
+    let sink = sink.clone();
+    task::spawn(async move {
+        if let Ok(value) = reply_rx.await {
+            sink.send(0, vec![QueueEvent::Reply { number, reply: reply(value) }]);
+        }
+    });
+    reply_tx
+}
+
+#[cfg(test)]
+mod tests {
+    use journal::op::Lsn;
+    use model::id::StreamId;
+    use model::time::Millis;
+    use parking_lot::Mutex;
+    use raft::api::StateMachine;
+    use raft::group::GroupId;
+
+    use super::*;
+    use crate::queue_classic::tests::{test_context, test_spec};
+    use crate::queue_rpc::client::Leader;
+    use crate::queue_rpc::cluster_handle::ReplicaSpec;
+    use crate::queue_shard::command::DeleteConditions;
+    use crate::queue_shard::confirms::ConfirmQueue;
+
+    fn send(shard: &mut Shard, first: u64, commands: &[QueueCommand]) {
+        let mut batch = bytes::BytesMut::new();
+        command::write_batch(
+            &mut batch,
+            NodeBoot { node: NodeId(2), boot: 1 },
+            first,
+            commands.iter(),
+        );
+        shard.on_remote_commands(test_spec("").id, batch.freeze());
+    }
+
+    #[tokio::test]
+    async fn closed_connections_and_deleted_queues_leave_no_state() {
+        let mut shard = Shard::new(test_context().0, Arc::default(), Vec::new());
+        shard.handle_command(Command::Create(Box::new(test_spec(""))));
+        for number in 1..=100 {
+            let connection = ConnectionId::new(2, 1, number);
+            send(
+                &mut shard,
+                number,
+                &[QueueCommand::Get {
+                    connection,
+                    acks: command::AckMode::Untracked,
+                    max_bytes: 1,
+                }],
+            );
+        }
+        assert_eq!(
+            (
+                shard.remote_clients.connection_prefixes.len(),
+                shard.remote_clients.last_applied.len()
+            ),
+            (1, 1)
+        );
+        let (reply_tx, _deleted) = oneshot::channel();
+        shard.handle_command(Command::Delete {
+            queue: test_spec("").id,
+            conditions: DeleteConditions::default(),
+            reply_tx,
+        });
+        assert!(
+            shard.remote_clients.connection_prefixes.is_empty()
+                && shard.remote_clients.last_applied.is_empty()
+        );
+        send(&mut shard, 101, &[QueueCommand::Touch]);
+        assert!(shard.remote_clients.last_applied.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_publish_that_overtakes_the_declaration_is_confirmed_only_once_stored() {
+        let publish = || {
+            let message = model::message::Message::from_parts("", "q", &[0, 0], b"x");
+            QueueCommand::Publish(PublishedMessage {
+                persistent: true,
+                priority: None,
+                ttl: None,
+                message,
+            })
+        };
+        let mut shard = Shard::new(test_context().0, Arc::default(), Vec::new());
+        send(&mut shard, 1, &[QueueCommand::Hello, publish()]);
+        shard.handle_command(Command::Create(Box::new(test_spec(""))));
+        send(&mut shard, 3, &[publish()]);
+        assert!(shard.batch_confirms.is_empty());
+        send(&mut shard, 1, &[QueueCommand::Hello, publish(), publish()]);
+        assert_eq!(
+            (shard.batch_confirms.len(), shard.classic_queues[&test_spec("").id].ready()),
+            (1, 2)
+        );
+    }
+
+    /// Records the last acknowledged command number of each response.
+    #[derive(Debug, Default)]
+    struct RecordingCluster(Mutex<Vec<u64>>);
+
+    impl ClusterHandle for RecordingCluster {
+        fn local_boot(&self) -> NodeBoot {
+            NodeBoot { node: NodeId(1), boot: 1 }
+        }
+
+        fn boot_of(&self, _: NodeId) -> Option<NodeBoot> {
+            None
+        }
+
+        fn max_machine_version(&self, _: NodeId) -> Option<u8> {
+            None
+        }
+
+        fn node_loss_timeout(&self) -> Millis {
+            Millis(0)
+        }
+
+        fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
+
+        fn send_response(&self, _: NodeId, response: &QueueResponse) {
+            self.0.lock().push(response.up_to);
+        }
+
+        fn propose(&self, _: QueueId, _: Bytes) -> bool {
+            false
+        }
+
+        fn announce_leader(&self, _: QueueId, _: Leader) {}
+
+        fn start_replica(&self, _: QueueId, _: Arc<dyn StateMachine>, _: ReplicaSpec) {}
+
+        fn change_group(&self, _: QueueId, _: GroupId, _: bool) {}
+
+        fn delete_replica(&self, _: QueueId, _: StreamId) {}
+    }
+
+    /// Responses are cumulative, so the response to a command that needs no sync (such as an ack)
+    /// must not confirm an earlier unsynced publish.
+    #[test]
+    fn response_waits_for_earlier_unsynced_commands() {
+        let recorder = Arc::<RecordingCluster>::default();
+        let pending_up_to = |up_to| {
+            let to = NodeBoot { node: NodeId(2), boot: 1 };
+            let sink = RemoteSink { cluster: Arc::clone(&recorder) as _, queue: QueueId(16), to };
+            PendingConfirms {
+                response: Some(PendingResponse { sink, up_to, items: Vec::new() }),
+                ..PendingConfirms::default()
+            }
+        };
+        let mut confirms = ConfirmQueue::default();
+        confirms.send_or_defer(pending_up_to(1));
+        assert_eq!(*recorder.0.lock(), [1], "no earlier response is pending");
+        confirms.push(Lsn(9), pending_up_to(2));
+        confirms.send_or_defer(pending_up_to(3));
+        confirms.push(Lsn(10), pending_up_to(4));
+        assert_eq!(*recorder.0.lock(), [1]);
+        confirms.on_durable(Lsn(8));
+        assert_eq!(*recorder.0.lock(), [1]);
+        confirms.on_durable(Lsn(9));
+        assert_eq!(*recorder.0.lock(), [1, 2, 3]);
+        confirms.on_durable(Lsn(10));
+        assert_eq!(*recorder.0.lock(), [1, 2, 3, 4]);
+    }
+}

@@ -1,0 +1,37 @@
+//! Quorum queues, and access to queues on other nodes.
+//!
+//! ```text
+//!                 ┌──────────────── queue ─────────────────┐
+//!  connections ─► │ client ── batches ──► replica ──► Raft │ ─► other members
+//!  connections ◄─ │    ▲                     │ committed   │
+//!                 │    └── responses ◄── state machine     │ ─► responses to other nodes
+//!                 └────────────────────────────────────────┘
+//! ```
+//!
+//! Every node has a `client` for the queue; only members have a `replica`. The leader batches the
+//! commands of all nodes into log entries and executes the outputs of the state machine.
+
+pub(crate) mod body_fetch;
+pub(crate) mod body_index;
+pub(crate) mod handle;
+pub(crate) mod local_replicas;
+pub(crate) mod queue;
+pub(crate) mod raft_adapter;
+pub(crate) mod refusals;
+pub(crate) mod replica;
+pub(crate) mod sequencing;
+pub(crate) mod state_machine;
+pub(crate) mod version;
+
+#[cfg(test)]
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::duration_suboptimal_units,
+    clippy::needless_pass_by_value,
+    clippy::print_stdout,
+    clippy::unused_async,
+    reason = "the simulation uses small numbers and prints its progress"
+)]
+pub(crate) mod sim;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,489 @@
+//! Tests on a three-node cluster in one process, with real shards, journals and Raft groups. The
+//! network delivers messages immediately or not at all.
+
+mod harness;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use amqp::request::{Event, Flow, Outcome, Unsettled};
+use harness::{TestCluster, TestNode, wait_until};
+use metadata::objects::member::{Member, MemberStage};
+use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
+use raft::change::MembershipChange;
+use raft::group::GroupId;
+
+use crate::queue_quorum::version::LATEST;
+use crate::queue_rpc::command::{self, LEADER_SENDER, QueueCommand};
+use crate::queue_shard::command::{ConsumeResult, DeleteResult, GetResult, Settlement};
+
+const QUEUE: QueueId = QueueId(100);
+
+fn delivered_bodies(events: &[Event]) -> Vec<String> {
+    events
+        .iter()
+        .filter_map(|event| match event {
+            Event::Deliver(delivery) => {
+                Some(String::from_utf8_lossy(delivery.message.body()).into_owned())
+            }
+            _ => None,
+        })
+        .collect()
+}
+
+fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
+    range.map(|number| number.to_string()).collect()
+}
+
+/// Pipelines the publishes, then waits for all confirms.
+async fn publish(node: &TestNode, range: std::ops::Range<u64>) {
+    let client = node.client();
+    for number in range.clone() {
+        client.publish(QUEUE, number, number.to_string().as_bytes());
+    }
+    client.wait_for_confirms(range.count()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_node_publishes_and_any_node_consumes() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        let first = index as u64 * 10;
+        publish(node, first..first + 10).await;
+    }
+    for node in cluster.nodes() {
+        let client = node.client();
+        let consumer = ConsumerId(node.local.node.0 * 10);
+        assert_eq!(
+            client.consume(QUEUE, consumer, Flow::Prefetch(10)).await,
+            ConsumeResult::Subscribed
+        );
+        let events = client.events(10).await;
+        assert_eq!(delivered_bodies(&events).len(), 10);
+        client.cancel(QUEUE, consumer).await;
+        client.settle(QUEUE, unsettled(&events), Settlement::Client(Outcome::Accept));
+    }
+    assert!(matches!(cluster.nodes()[1].client().get(QUEUE).await, GetResult::Empty));
+}
+
+fn unsettled(events: &[Event]) -> Vec<Unsettled> {
+    let held = events.iter().filter_map(|event| match event {
+        Event::Deliver(delivery) => {
+            Some(Unsettled { queue: QUEUE, seq: delivery.seq, consumer: delivery.consumer })
+        }
+        _ => None,
+    });
+    held.collect()
+}
+
+/// The settlement triggers new deliveries before the cancel, within the same log entry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settle_and_cancel_in_one_batch_leaks_no_messages() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    publish(&cluster.nodes()[0], 0..40).await;
+    let mut remaining: BTreeSet<u64> = (0..40).collect();
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        let (client, consumer) = (node.client(), ConsumerId(index as u64 + 1));
+        assert_eq!(
+            client.consume(QUEUE, consumer, Flow::Prefetch(10)).await,
+            ConsumeResult::Subscribed
+        );
+        let events = client.events(10).await;
+        let outcome = Settlement::Client([Outcome::Accept, Outcome::Return][index % 2]);
+        if index % 2 == 0 {
+            for text in delivered_bodies(&events) {
+                assert!(remaining.remove(&text.parse().unwrap()), "{text} was delivered twice");
+            }
+        }
+        client.settle_and_cancel(QUEUE, unsettled(&events), outcome, consumer).await;
+        // Requeue the deliveries that preceded the cancel, as a session does when its channel
+        // closes.
+        let held = unsettled(&client.drain_events().await);
+        client.settle(QUEUE, held, Settlement::Client(Outcome::Return));
+    }
+    let client = cluster.nodes()[1].client();
+    let mut found = BTreeSet::new();
+    while let GetResult::Message { message, .. } = client.get(QUEUE).await {
+        found.insert(String::from_utf8_lossy(message.body()).parse::<u64>().unwrap());
+    }
+    assert_eq!(found, remaining);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_work_from_any_node() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let (a, c) = (cluster.nodes()[0].client(), cluster.nodes()[2].client());
+    publish(&cluster.nodes()[1], 0..5).await;
+    let GetResult::Message { seq, message, remaining, .. } = c.get(QUEUE).await else {
+        panic!("expected a message");
+    };
+    assert_eq!((message.body(), remaining), (&b"0"[..], 4));
+    c.settle(
+        QUEUE,
+        vec![Unsettled { queue: QUEUE, seq, consumer: None }],
+        Settlement::Client(Outcome::Accept),
+    );
+    assert_eq!(a.consume(QUEUE, ConsumerId(1), Flow::Prefetch(1)).await, ConsumeResult::Subscribed);
+    assert_eq!(delivered_bodies(&a.events(1).await), ["1"]);
+    assert_eq!(c.delete(QUEUE, true, false).await, DeleteResult::InUse);
+    a.cancel(QUEUE, ConsumerId(1)).await;
+    assert_eq!(c.purge(QUEUE).await, Some(3));
+    assert_eq!(c.delete(QUEUE, true, true).await, DeleteResult::Deleted(0));
+}
+
+/// A new member receives all live bodies, including those that are no longer in the log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_reports_snapshot_transfer_size() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let client = cluster.nodes()[0].client();
+    for number in 0..20 {
+        client.publish(QUEUE, number, &[7; 5_000]);
+    }
+    client.wait_for_confirms(20).await;
+    let (leader, group) = (cluster.leader(QUEUE).await, GroupId::from(QUEUE));
+    leader.host().take_snapshot(group).await.expect("the group is running");
+    let snapshot_bytes = || {
+        let status = leader.host().status(group).expect("the group is running");
+        status.catch_up_bytes - status.log_bytes
+    };
+    wait_until(|| (100_000..110_000).contains(&snapshot_bytes())).await;
+    assert_eq!(client.purge(QUEUE).await, Some(20));
+    wait_until(|| snapshot_bytes() < 10_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_failure_loses_no_confirmed_messages() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let leader = cluster.leader(QUEUE).await;
+    let others: Vec<&TestNode> =
+        cluster.nodes().iter().filter(|node| node.local != leader.local).collect();
+    let (publisher, consumer_client) = (others[0].client(), others[1].client());
+    publish(others[0], 0..100).await;
+    let consumer = ConsumerId(7);
+    assert_eq!(
+        consumer_client.consume(QUEUE, consumer, Flow::Prefetch(10)).await,
+        ConsumeResult::Subscribed
+    );
+    assert_eq!(delivered_bodies(&consumer_client.events(10).await), numbers(0..10));
+    for number in 100..200 {
+        publisher.publish(QUEUE, number, number.to_string().as_bytes());
+    }
+    cluster.kill(leader.local.node).await;
+    publisher.wait_for_confirms(100).await;
+    // The consumer keeps its unsettled messages and continues after them.
+    let first =
+        (1..=5).map(|seq| Unsettled { queue: QUEUE, seq: Seq(seq), consumer: Some(consumer) });
+    consumer_client.settle(QUEUE, first.collect(), Settlement::Client(Outcome::Accept));
+    assert_eq!(delivered_bodies(&consumer_client.new_events(Seq(10), 5).await), numbers(10..15));
+}
+
+/// A body with a unique prefix by which it can be found on disk.
+fn large_body(number: u64) -> Vec<u8> {
+    let mut body = format!("the body with the number {number:08} of this very test").into_bytes();
+    body.resize(300_000, b'.');
+    body
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_bodies_are_fetched_from_another_replica() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let leader = cluster.leader(QUEUE).await;
+    let others: Vec<&TestNode> =
+        cluster.nodes().iter().filter(|node| node.local != leader.local).collect();
+    // Publish more than the body cache holds.
+    let client = leader.client();
+    for number in 0..12 {
+        client.publish(QUEUE, number, &large_body(number));
+    }
+    client.wait_for_confirms(12).await;
+    for node in &others {
+        cluster.wait_caught_up(QUEUE, node.local.node).await;
+    }
+    for number in 0..12 {
+        let prefix = &large_body(number)[..40];
+        for node in [leader, others[0]] {
+            assert!(cluster.corrupt(node.local.node, prefix) > 0, "{number} on {:?}", node.local);
+        }
+    }
+    // The client's node has no intact copy either.
+    let client = others[0].client();
+    for number in 0..12 {
+        let GetResult::Message { message, .. } = client.get(QUEUE).await else {
+            panic!("message {number} is lost");
+        };
+        assert!(message.body() == large_body(number), "{number}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishes_time_out_without_majority() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    publish(&cluster.nodes()[0], 0..5).await;
+    cluster.kill(cluster.nodes()[1].local.node).await;
+    cluster.kill(cluster.nodes()[2].local.node).await;
+    let client = cluster.nodes()[0].client();
+    client.publish(QUEUE, 5, b"5");
+    let events = client.events(1).await;
+    assert!(matches!(events[..], [Event::Confirmed { number: 5, accepted: false, .. }]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_node_recovers_from_journal() {
+    let mut cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    publish(&cluster.nodes()[0], 0..50).await;
+    for index in [0, 1, 2] {
+        cluster.restart(index).await;
+        let first = 50 + 10 * index as u64;
+        tokio::time::timeout(
+            Duration::from_secs(20),
+            publish(&cluster.nodes()[index], first..first + 10),
+        )
+        .await
+        .expect("the queue is available after the restart");
+    }
+    let client = cluster.nodes()[1].client();
+    assert_eq!(
+        client.consume(QUEUE, ConsumerId(3), Flow::Prefetch(0)).await,
+        ConsumeResult::Subscribed
+    );
+    assert_eq!(delivered_bodies(&client.events(80).await), numbers(0..80));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn classic_queue_serves_remote_nodes() {
+    let cluster = TestCluster::new(3);
+    cluster.declare_classic(QUEUE).await;
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        let first = index as u64 * 10;
+        publish(node, first..first + 10).await;
+    }
+    let (b, c) = (cluster.nodes()[1].client(), cluster.nodes()[2].client());
+    let consumer = ConsumerId(3);
+    assert_eq!(c.consume(QUEUE, consumer, Flow::Prefetch(25)).await, ConsumeResult::Subscribed);
+    let events = c.events(25).await;
+    assert_eq!(delivered_bodies(&events), numbers(0..25));
+    assert!(matches!(b.get(QUEUE).await, GetResult::Message { remaining: 4, .. }));
+    let unsettled = events[..20].iter().filter_map(|event| match event {
+        Event::Deliver(delivery) => {
+            Some(Unsettled { queue: QUEUE, seq: delivery.seq, consumer: delivery.consumer })
+        }
+        _ => None,
+    });
+    c.settle(QUEUE, unsettled.collect(), Settlement::Client(Outcome::Accept));
+    assert_eq!(delivered_bodies(&c.events(4).await), numbers(26..30));
+    c.cancel(QUEUE, consumer).await;
+    assert_eq!(b.purge(QUEUE).await, Some(0));
+    assert_eq!(b.delete(QUEUE, true, true).await, DeleteResult::Deleted(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn classic_queue_requeues_messages_of_lost_node() {
+    let cluster = TestCluster::new(3);
+    cluster.declare_classic(QUEUE).await;
+    publish(&cluster.nodes()[0], 0..5).await;
+    let (b, c) = (cluster.nodes()[1].client(), cluster.nodes()[2].client());
+    assert_eq!(c.consume(QUEUE, ConsumerId(3), Flow::Prefetch(5)).await, ConsumeResult::Subscribed);
+    assert_eq!(delivered_bodies(&c.events(5).await), numbers(0..5));
+    cluster.kill(cluster.nodes()[2].local.node).await;
+    assert_eq!(b.consume(QUEUE, ConsumerId(2), Flow::Prefetch(5)).await, ConsumeResult::Subscribed);
+    let events = b.events(5).await;
+    assert_eq!(delivered_bodies(&events), numbers(0..5));
+    assert!(
+        events
+            .iter()
+            .all(|event| matches!(event, Event::Deliver(delivery) if delivery.redelivered))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn classic_queue_is_unavailable_without_home_node() {
+    let cluster = TestCluster::new(3);
+    cluster.declare_classic(QUEUE).await;
+    let b = cluster.nodes()[1].client();
+    assert_eq!(b.consume(QUEUE, ConsumerId(3), Flow::Prefetch(5)).await, ConsumeResult::Subscribed);
+    cluster.kill(cluster.nodes()[0].local.node).await;
+    assert!(matches!(b.events(1).await[..], [Event::ConsumerCancelled { .. }]));
+    assert_eq!(b.consume(QUEUE, ConsumerId(4), Flow::Prefetch(5)).await, ConsumeResult::NoQueue);
+    b.publish(QUEUE, 1, b"1");
+    assert!(matches!(b.events(1).await[..], [Event::Confirmed { number: 1, accepted: false, .. }]));
+}
+
+/// Builds started members from `(node, stream)` pairs.
+fn started_members(members: &[(u64, u64)]) -> Vec<Member> {
+    let member = |(node, stream): &(u64, u64)| Member {
+        node: NodeId(*node),
+        stream: StreamId(*stream),
+        stage: MemberStage::Started,
+        group: 0,
+    };
+    members.iter().map(member).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_member_rejoins_with_new_stream() {
+    let mut cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let leader = cluster.leader(QUEUE).await.local.node;
+    let index = cluster.nodes().iter().position(|node| node.local.node != leader).unwrap();
+    let removed = cluster.nodes()[index].local.node;
+    publish(&cluster.nodes()[index], 0..50).await;
+    cluster.wait_caught_up(QUEUE, removed).await;
+    let initial_stream = QUEUE.0;
+    cluster.change(QUEUE, MembershipChange::Remove(removed)).await;
+    let rest: Vec<(u64, u64)> =
+        (1..=3).filter(|node| *node != removed.0).map(|node| (node, initial_stream)).collect();
+    cluster.set_members(QUEUE, &started_members(&rest));
+    cluster.nodes()[index].wait_for_replica(QUEUE, false).await;
+    cluster.nodes()[index].wait_for_stream(StreamId(initial_stream), false).await;
+    // Clients can still use the queue through the removed node.
+    publish(&cluster.nodes()[index], 50..60).await;
+
+    let stream = StreamId(500);
+    let mut members = started_members(&rest);
+    members.push(Member::unstarted(stream, removed));
+    cluster.set_members(QUEUE, &members);
+    cluster.change(QUEUE, MembershipChange::AddLearner(removed)).await;
+    cluster.wait_caught_up(QUEUE, removed).await;
+    cluster.set_members(QUEUE, &started_members(&[&rest[..], &[(removed.0, 500)]].concat()));
+    cluster.change(QUEUE, MembershipChange::Promote(removed)).await;
+    cluster.nodes()[index].wait_for_stream(stream, true).await;
+    // The replica recovers from its new stream, and its vote counts.
+    cluster.restart(index).await;
+    let other = rest.iter().map(|(node, _)| NodeId(*node)).find(|node| *node != leader).unwrap();
+    cluster.kill(other).await;
+    publish(&cluster.nodes()[index], 60..70).await;
+    cluster.kill(leader).await;
+    cluster.nodes()[index].wait_for_replica(QUEUE, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_replica_does_not_start_and_is_replaced() {
+    let mut cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    publish(&cluster.nodes()[0], 0..20).await;
+    let leader = cluster.leader(QUEUE).await.local.node;
+    let index = cluster.nodes().iter().position(|node| node.local.node != leader).unwrap();
+    let wiped = cluster.nodes()[index].local.node;
+    let initial_stream = QUEUE.0;
+    cluster.set_members(
+        QUEUE,
+        &started_members(&[(1, initial_stream), (2, initial_stream), (3, initial_stream)]),
+    );
+    cluster.wipe(index).await;
+    cluster.nodes()[index].wait_for_lost_replica(QUEUE).await;
+    publish(&cluster.nodes()[index], 20..30).await;
+
+    cluster.change(QUEUE, MembershipChange::Remove(wiped)).await;
+    let rest: Vec<(u64, u64)> =
+        (1..=3).filter(|node| *node != wiped.0).map(|node| (node, initial_stream)).collect();
+    let mut members = started_members(&rest);
+    members.push(Member::unstarted(StreamId(500), wiped));
+    cluster.set_members(QUEUE, &members);
+    cluster.change(QUEUE, MembershipChange::AddLearner(wiped)).await;
+    cluster.wait_caught_up(QUEUE, wiped).await;
+    cluster.change(QUEUE, MembershipChange::Promote(wiped)).await;
+    cluster.nodes()[index].wait_for_replica(QUEUE, true).await;
+    let client = cluster.nodes()[index].client();
+    assert_eq!(
+        client.consume(QUEUE, ConsumerId(3), Flow::Prefetch(0)).await,
+        ConsumeResult::Subscribed
+    );
+    assert_eq!(delivered_bodies(&client.events(30).await), numbers(0..30));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn force_shrunk_queue_ignores_former_members() {
+    let mut cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    publish(&cluster.nodes()[0], 0..20).await;
+    let first = cluster.leader(QUEUE).await.local.node;
+    let index = cluster.nodes().iter().position(|node| node.local.node != first).unwrap();
+    let sole = cluster.nodes()[index].local.node;
+    cluster.wait_caught_up(QUEUE, sole).await;
+    let initial_stream = QUEUE.0;
+    let all = started_members(&[(1, initial_stream), (2, initial_stream), (3, initial_stream)]);
+    cluster.set_members(QUEUE, &all);
+    let removed: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != sole).collect();
+    for node in &removed {
+        cluster.kill(*node).await;
+    }
+    let sole_member =
+        |stage| Member { node: sole, stream: StreamId(initial_stream), stage, group: 700 };
+    cluster.set_members(QUEUE, &[sole_member(MemberStage::SoleSurvivor)]);
+    cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
+    publish(&cluster.nodes()[index], 20..30).await;
+
+    // The other nodes restart with stale metadata and form a majority of the old membership.
+    cluster.set_stale_members(QUEUE, &all);
+    for node in &removed {
+        let position =
+            cluster.nodes().iter().position(|candidate| candidate.local.node == *node).unwrap();
+        cluster.restart(position).await;
+    }
+    cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
+    publish(&cluster.nodes()[index], 30..40).await;
+    cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
+
+    // The survivor restarts while its member record still requests the shrink; then the record is
+    // updated.
+    cluster.restart(index).await;
+    cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
+    cluster.set_members(QUEUE, &[sole_member(MemberStage::Started)]);
+    cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
+    for node in &removed {
+        let position =
+            cluster.nodes().iter().position(|candidate| candidate.local.node == *node).unwrap();
+        cluster.nodes()[position].wait_for_replica(QUEUE, false).await;
+        cluster.nodes()[position].wait_for_stream(StreamId(initial_stream), false).await;
+    }
+    // A former member rejoins as a new replica.
+    let fresh = Member { group: 700, ..Member::unstarted(StreamId(701), removed[0]) };
+    cluster.set_members(QUEUE, &[sole_member(MemberStage::Started), fresh]);
+    cluster.change(QUEUE, MembershipChange::AddLearner(removed[0])).await;
+    cluster.wait_caught_up(QUEUE, removed[0]).await;
+    cluster.change(QUEUE, MembershipChange::Promote(removed[0])).await;
+    let client = cluster.nodes()[index].client();
+    assert_eq!(
+        client.consume(QUEUE, ConsumerId(3), Flow::Prefetch(0)).await,
+        ConsumeResult::Subscribed
+    );
+    assert_eq!(delivered_bodies(&client.events(40).await), numbers(0..40));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unsupported_version_halts_all_replicas() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let leader = cluster.leader(QUEUE).await;
+    publish(leader, 0..10).await;
+    // A follower that the leader has not reached yet would never see the entry once the leader
+    // halts.
+    for node in cluster.nodes() {
+        cluster.wait_caught_up(QUEUE, node.local.node).await;
+    }
+    let mut entry = bytes::BytesMut::new();
+    command::begin_entry(&mut entry, LATEST, model::time::Timestamp(1));
+    command::write_batch(&mut entry, LEADER_SENDER, 0, [QueueCommand::Version(LATEST + 1)].iter());
+    leader.host().propose(QUEUE.into(), entry.freeze()).expect("the node is leader");
+    for node in cluster.nodes() {
+        // A snapshot would claim to include an entry that was not applied.
+        let halted = async {
+            while node.host().take_snapshot(QUEUE.into()).await.is_ok() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), halted).await.expect("the replica halts");
+        assert!(
+            node.host().campaign(QUEUE.into()).await.is_err(),
+            "a halted replica does not campaign"
+        );
+    }
+}

@@ -1,0 +1,800 @@
+//! An in-process test cluster with a simulated network.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::time::Duration;
+
+use amqp::mailbox::Mailbox;
+use amqp::request::{Event, Flow, Unsettled};
+use bytes::Bytes;
+use journal::disk::real::RealDisk;
+use journal::journal::Journal;
+use journal::listener::Listener;
+use journal::op::Lsn;
+use metadata::objects::member::Member as MemberRecord;
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
+use model::message::Message;
+use model::time::Millis;
+use parking_lot::Mutex;
+use queue_core::settings::{QueueType, Settings};
+use raft::api::{BoxedFuture, NotConnected, RequestError, Role, StateMachine, Transport};
+use raft::change::MembershipChange;
+use raft::host::{Host, Options};
+use raft::recovered::RecoveredLog;
+use raft::watermark::Watermark;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::queue_quorum::body_fetch::{BodyFetch, FetchedBody};
+use crate::queue_quorum::local_replicas::LocalReplicas;
+use crate::queue_quorum::sequencing::NodeBoot;
+use crate::queue_quorum::version::LATEST;
+use crate::queue_rpc::client::Leader;
+use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
+use crate::queue_rpc::response::QueueResponse;
+use crate::queue_shard::Shard;
+use crate::queue_shard::body_cache::MemoryUsage;
+use crate::queue_shard::command::{
+    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, DeleteConditions, DeleteResult,
+    Enqueue, GetResult, Settlement,
+};
+use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::queue_shard::context::ShardContext;
+use crate::queue_shard::event_sink::EventSink;
+use crate::queue_shard::memory::ShardMemory;
+use crate::queue_shard::outboxes::Outboxes;
+use crate::queue_shard::router::Router;
+use crate::queue_shard::shards::Shards;
+use crate::queue_shard::spec::QueueSpec;
+use crate::queue_shard::storage::ShardStorage;
+use crate::queue_shard::totals::{Counters, Totals};
+
+/// Polls until `condition` holds. Panics after [`TIMEOUT`].
+pub(super) async fn wait_until(condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, wait).await.expect("the condition holds before the timeout");
+}
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A message between two nodes.
+enum Packet {
+    Raft(Bytes),
+    Command(Command),
+}
+
+#[derive(Default)]
+struct Network {
+    /// The running nodes.
+    hosts: Mutex<BTreeMap<NodeId, (Host, Arc<Shards>)>>,
+    links: Mutex<BTreeMap<(NodeId, NodeId), mpsc::UnboundedSender<Packet>>>,
+}
+
+impl Network {
+    /// Sends a packet, preserving order per link. Returns `false` if either node is down.
+    fn send(self: &Arc<Self>, from: NodeId, to: NodeId, packet: Packet) -> bool {
+        if !self.hosts.lock().contains_key(&to) || !self.hosts.lock().contains_key(&from) {
+            return false;
+        }
+        let mut links = self.links.lock();
+        let link = links.entry((from, to)).or_insert_with(|| {
+            let (sender, mut packets) = mpsc::unbounded_channel();
+            let network = Arc::clone(self);
+            tokio::spawn(async move {
+                while let Some(packet) = packets.recv().await {
+                    let target = network.hosts.lock().get(&to).cloned();
+                    let Some((host, shards)) = target else { continue };
+                    match packet {
+                        Packet::Raft(bytes) => host.on_messages(from, &mut vec![bytes]),
+                        Packet::Command(command) => {
+                            let index = command.queue().map_or(0, |queue| shards.index_of(queue));
+                            shards.inbox(index).post(Batch::single(command));
+                        }
+                    }
+                }
+            });
+            sender
+        });
+        link.send(packet).is_ok()
+    }
+}
+
+struct SimTransport {
+    local: NodeId,
+    network: Arc<Network>,
+}
+
+impl Transport for SimTransport {
+    fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
+        let sent = self.network.send(self.local, to, Packet::Raft(payload));
+        sent.then_some(()).ok_or(NotConnected)
+    }
+
+    fn has_capacity(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn request(
+        &self,
+        to: NodeId,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
+        let (from, host) =
+            (self.local, self.network.hosts.lock().get(&to).map(|(host, _)| host.clone()));
+        Box::pin(async move {
+            let Some(host) = host else { return Err(RequestError::NotConnected) };
+            let (reply_to, reply) = oneshot::channel();
+            host.on_request(from, payload, Box::new(move |bytes| drop(reply_to.send(bytes))));
+            match tokio::time::timeout(timeout, reply).await {
+                Ok(Ok(bytes)) => Ok(bytes),
+                Ok(Err(_)) => Err(RequestError::Refused("dropped".into())),
+                Err(_) => Err(RequestError::TimedOut),
+            }
+        })
+    }
+}
+
+struct TestClusterHandle {
+    local: NodeBoot,
+    host: Host,
+    network: Arc<Network>,
+    replicas: LocalReplicas,
+}
+
+impl std::fmt::Debug for TestClusterHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TestClusterHandle").field("local", &self.local).finish_non_exhaustive()
+    }
+}
+
+impl ClusterHandle for TestClusterHandle {
+    fn local_boot(&self) -> NodeBoot {
+        self.local
+    }
+
+    fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
+        let is_up = self.network.hosts.lock().contains_key(&node);
+        is_up.then_some(NodeBoot { node, boot: 1 })
+    }
+
+    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
+        self.boot_of(node).map(|_| LATEST)
+    }
+
+    fn halt_replica(&self, queue: QueueId) {
+        let host = self.host.clone();
+        tokio::spawn(async move { host.trigger_snapshot(queue.into()).await });
+    }
+
+    fn node_loss_timeout(&self) -> Millis {
+        Millis(60_000)
+    }
+
+    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
+        let command = Command::RemoteCommands { queue, batch };
+        self.network.send(self.local.node, to, Packet::Command(command));
+    }
+
+    fn send_response(&self, to: NodeId, response: &QueueResponse) {
+        let response = QueueResponse::decode(response.encode()).expect("valid encoding");
+        self.network.send(
+            self.local.node,
+            to,
+            Packet::Command(Command::Response(Box::new(response))),
+        );
+    }
+
+    fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
+        let command = Command::ServeBodies { queue, to: self.local.node, seqs };
+        self.network.send(self.local.node, from, Packet::Command(command));
+    }
+
+    fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
+        let decoded = BodyFetch::decode(BodyFetch::Response(queue, bodies).encode());
+        let Ok(BodyFetch::Response(queue, bodies)) = decoded else {
+            panic!("expected a body fetch response")
+        };
+        let command = Command::BodiesFetched { queue, from: self.local.node, bodies };
+        self.network.send(self.local.node, to, Packet::Command(command));
+    }
+
+    fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
+        self.host.propose(queue.into(), entry).is_ok()
+    }
+
+    fn announce_leader(&self, queue: QueueId, leader: Leader) {
+        let others: Vec<NodeId> = self.network.hosts.lock().keys().copied().collect();
+        for to in others.into_iter().filter(|to| *to != self.local.node) {
+            let command = Command::LeaderAnnounced { queue, leader };
+            self.network.send(self.local.node, to, Packet::Command(command));
+        }
+    }
+
+    fn start_replica(
+        &self,
+        queue: QueueId,
+        member: Arc<dyn StateMachine>,
+        replica_spec: ReplicaSpec,
+    ) {
+        let bootstrap = replica_spec.bootstrap(|node| self.boot_of(node));
+        self.replicas.start(queue, member, &replica_spec, bootstrap);
+    }
+
+    fn change_group(&self, queue: QueueId, group: raft::group::GroupId, force_shrink: bool) {
+        self.replicas.set_address(queue, group, force_shrink);
+    }
+
+    fn delete_replica(&self, queue: QueueId, stream: StreamId) {
+        self.replicas.delete(queue, stream);
+    }
+}
+
+#[derive(Debug)]
+struct TestJournalListener {
+    watermark: Arc<Watermark>,
+    shards: Arc<Shards>,
+}
+
+impl Listener for TestJournalListener {
+    fn on_durable(&self, lsn: Lsn) {
+        self.watermark.advance(lsn);
+        self.shards.wake_all();
+    }
+
+    fn on_full(&self, _: bool) {}
+
+    fn on_failed(&self, error: &std::io::Error) {
+        panic!("the journal has failed: {error}");
+    }
+}
+
+/// A node with one shard, a journal and a Raft host.
+pub(super) struct TestNode {
+    pub(super) local: NodeBoot,
+    shards: Arc<Shards>,
+    host: Host,
+    replicas: LocalReplicas,
+    journal: Arc<Journal>,
+    shard: tokio::task::JoinHandle<()>,
+    dead: AtomicBool,
+    last_connection: AtomicU16,
+}
+
+/// The nodes of a test, with a stand-in for the queue metadata.
+pub(super) struct TestCluster {
+    network: Arc<Network>,
+    nodes: Vec<TestNode>,
+    directories: Vec<tempfile::TempDir>,
+    queues: Mutex<BTreeMap<QueueId, Vec<MemberRecord>>>,
+}
+
+impl TestCluster {
+    pub(super) fn new(count: u64) -> Self {
+        let network: Arc<Network> = Arc::default();
+        let mut cluster =
+            Self { network, nodes: Vec::new(), directories: Vec::new(), queues: Mutex::default() };
+        for node in 1..=count {
+            let directory = tempfile::tempdir().expect("create a temporary directory");
+            let local = NodeBoot { node: NodeId(node), boot: 1 };
+            cluster.nodes.push(TestNode::start(local, directory.path().into(), &cluster.network));
+            cluster.directories.push(directory);
+        }
+        for node in &cluster.nodes {
+            for other in cluster.nodes.iter().filter(|other| other.local != node.local) {
+                node.host.on_up(other.local.node);
+            }
+        }
+        cluster
+    }
+
+    pub(super) fn nodes(&self) -> &[TestNode] {
+        &self.nodes
+    }
+
+    /// Corrupts every occurrence of `bytes` in a node's journal, and returns their number.
+    pub(super) fn corrupt(&self, node: NodeId, bytes: &[u8]) -> usize {
+        use std::os::unix::fs::FileExt;
+
+        let index = self
+            .nodes
+            .iter()
+            .position(|candidate| candidate.local.node == node)
+            .expect("the node exists");
+        let mut corrupted = 0;
+        let files =
+            std::fs::read_dir(self.directories[index].path()).expect("list the journal directory");
+        for file in files.map(|file| file.expect("read a directory entry").path()) {
+            let content = std::fs::read(&file).expect("read a journal file");
+            let mut offset = 0;
+            while let Some(found) =
+                content[offset..].windows(bytes.len()).position(|window| window == bytes)
+            {
+                offset += found;
+                let file =
+                    std::fs::File::options().write(true).open(&file).expect("open a journal file");
+                file.write_all_at(b"damaged!", offset as u64).expect("write a journal file");
+                (corrupted, offset) = (corrupted + 1, offset + bytes.len());
+            }
+        }
+        corrupted
+    }
+
+    /// Declares a queue on all nodes and waits for its leader.
+    pub(super) async fn declare(&self, queue: QueueId) {
+        let initial_member = |node: &TestNode| MemberRecord::initial(queue, node.local.node);
+        let members: Vec<MemberRecord> = self.nodes.iter().map(initial_member).collect();
+        self.queues.lock().insert(queue, members.clone());
+        for node in &self.nodes {
+            let mut spec = TestNode::spec(queue, members.clone());
+            spec.initial_leader = self.nodes.first().map(|first| first.local);
+            node.post(Command::Create(spec));
+        }
+        self.leader(queue).await;
+    }
+
+    /// Updates a queue's member records and notifies all running nodes.
+    pub(super) fn set_members(&self, queue: QueueId, members: &[MemberRecord]) {
+        self.queues.lock().insert(queue, members.to_vec());
+        for node in self.nodes.iter().filter(|node| !node.dead.load(Ordering::Relaxed)) {
+            node.post(Command::Configure(TestNode::spec(queue, members.to_vec())));
+        }
+    }
+
+    /// Sets the member records that restarted nodes see, without notifying running nodes.
+    pub(super) fn set_stale_members(&self, queue: QueueId, members: &[MemberRecord]) {
+        self.queues.lock().insert(queue, members.to_vec());
+    }
+
+    /// Changes the Raft membership and waits for the commit.
+    pub(super) async fn change(&self, queue: QueueId, change: MembershipChange) {
+        let leader = self.leader(queue).await;
+        leader.host.change(queue.into(), change).await.expect("the change is committed");
+    }
+
+    /// Waits until `node` has replicated the leader's whole log.
+    pub(super) async fn wait_caught_up(&self, queue: QueueId, node: NodeId) {
+        let condition = || {
+            self.nodes.iter().filter(|candidate| candidate.is_leader(queue)).any(|leader| {
+                let status = leader.host.status(queue.into()).expect("the leader has a status");
+                let member = status.members.iter().find(|candidate| candidate.node == node);
+                member.is_some_and(|candidate| {
+                    candidate.matched.is_some() && candidate.matched >= status.last
+                })
+            })
+        };
+        let wait = async {
+            while !condition() {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        if tokio::time::timeout(TIMEOUT, wait).await.is_err() {
+            let all = self
+                .nodes
+                .iter()
+                .map(|candidate| (candidate.local.node, candidate.host.status(queue.into())));
+            panic!("{node} did not catch up: {:#?}", all.collect::<Vec<_>>());
+        }
+    }
+
+    /// Declares a durable classic queue whose home is the first node.
+    pub(super) async fn declare_classic(&self, queue: QueueId) {
+        for node in &self.nodes {
+            node.post(Command::Create(Box::new(QueueSpec {
+                home: NodeId(1),
+                journal: None,
+                quorum: None,
+                settings: Settings::new(QueueType::Classic),
+                ..*TestNode::spec(queue, Vec::new())
+            })));
+        }
+        // Wait until the home node has created the queue, before other nodes use it.
+        self.nodes[0].client().purge(queue).await;
+    }
+
+    /// Waits for a queue's leader.
+    pub(super) async fn leader(&self, queue: QueueId) -> &TestNode {
+        let wait = async {
+            loop {
+                if let Some(node) = self.nodes.iter().find(|node| node.is_leader(queue)) {
+                    return node;
+                }
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, wait).await.expect("a leader is elected")
+    }
+
+    /// Stops a node and notifies the others.
+    pub(super) async fn kill(&self, node: NodeId) {
+        self.network.hosts.lock().remove(&node);
+        let victim = self
+            .nodes
+            .iter()
+            .find(|candidate| candidate.local.node == node)
+            .expect("the node exists");
+        victim.dead.store(true, Ordering::Relaxed);
+        victim.shard.abort();
+        let queues = self.queues.lock().clone();
+        for id in queues.keys() {
+            victim.host.stop((*id).into()).await;
+        }
+        for other in self.nodes.iter().filter(|other| !other.dead.load(Ordering::Relaxed)) {
+            other.host.on_down(node);
+            other.shards.inbox(0).post(Batch::single(Command::NodeLost { node }));
+        }
+    }
+
+    /// Kills a node and restarts it from its journal.
+    pub(super) async fn restart(&mut self, index: usize) {
+        self.restart_with(index, false).await;
+    }
+
+    /// Kills a node and restarts it with an empty journal.
+    pub(super) async fn wipe(&mut self, index: usize) {
+        self.restart_with(index, true).await;
+    }
+
+    async fn restart_with(&mut self, index: usize, wiped: bool) {
+        self.kill(self.nodes[index].local.node).await;
+        let old = self.nodes.remove(index);
+        let local = NodeBoot { boot: old.local.boot + 1, ..old.local };
+        let TestNode { journal, shards, host, replicas, shard, .. } = old;
+        drop((shards, host, replicas, shard.await));
+        let closed = async {
+            let mut journal = journal;
+            loop {
+                match Arc::try_unwrap(journal) {
+                    Ok(owned) => return drop(owned),
+                    Err(shared) => journal = shared,
+                }
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, closed).await.expect("all journal handles are dropped");
+        if wiped {
+            self.directories[index] = tempfile::tempdir().expect("create a temporary directory");
+        }
+        let node = TestNode::start(local, self.directories[index].path().into(), &self.network);
+        for (queue, members) in self.queues.lock().iter() {
+            node.post(Command::Open(TestNode::spec(*queue, members.clone())));
+        }
+        for other in &self.nodes {
+            other.host.on_up(local.node);
+            node.host.on_up(other.local.node);
+            other.reannounce(&self.queues.lock(), &self.network);
+        }
+        self.nodes.insert(index, node);
+        let queues = self.queues.lock().clone();
+        for queue in queues.into_keys() {
+            self.leader(queue).await;
+        }
+    }
+}
+
+impl TestNode {
+    fn is_leader(&self, queue: QueueId) -> bool {
+        !self.dead.load(Ordering::Relaxed)
+            && matches!(self.host.role(queue.into()), Some(Role::Leader { .. }))
+    }
+
+    fn start(local: NodeBoot, directory: PathBuf, network: &Arc<Network>) -> Self {
+        let shards = Arc::new(Shards::new(1));
+        let watermark = Arc::new(Watermark::default());
+        let listener =
+            TestJournalListener { watermark: Arc::clone(&watermark), shards: Arc::clone(&shards) };
+        let mut options = journal::options::Options::new(directory);
+        options.segment_bytes = 4 << 20;
+        let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), Arc::new(listener))
+            .expect("open the journal");
+        let journal = Arc::new(journal);
+        let mut recovered: BTreeMap<StreamId, RecoveredLog> = recovery
+            .streams()
+            .iter()
+            .map(|info| (info.stream, RecoveredLog::new(info.highest_seq)))
+            .collect();
+        recovery
+            .for_each(|stream, seq, meta, bytes| {
+                if let Some(group) = recovered.get_mut(&stream) {
+                    group.add_record(seq, meta, bytes);
+                }
+            })
+            .expect("replay the journal");
+        let transport = SimTransport { local: local.node, network: Arc::clone(network) };
+        let log = Arc::clone(&journal) as Arc<dyn raft::log::RaftJournal>;
+        let host =
+            Host::new(Options::new(local.node), Arc::clone(&log), watermark, Arc::new(transport));
+        let replicas = LocalReplicas::new(host.clone(), log);
+        replicas.add_recovered(recovered);
+        network.hosts.lock().insert(local.node, (host.clone(), Arc::clone(&shards)));
+        let cluster = TestClusterHandle {
+            local,
+            host: host.clone(),
+            network: Arc::clone(network),
+            replicas: replicas.clone(),
+        };
+        let (delete_requests, _) = mpsc::unbounded_channel();
+        let totals = Arc::new(Totals::default());
+        let cx = ShardContext {
+            now: crate::queue_shard::now(),
+            discards: Arc::default(),
+            outboxes: Outboxes::default(),
+            ops: Vec::new(),
+            effects: Vec::new(),
+            pending_counters: Counters::default(),
+            usage: MemoryUsage::default(),
+            budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+            pinned_buffers: std::collections::VecDeque::new(),
+            consumer_window: 1 << 20,
+            memory: ShardMemory::default(),
+            journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
+            inbox: Arc::clone(shards.inbox(0)),
+            shards: Arc::clone(&shards),
+            router: Arc::new(Router::new(metadata::state::State::new())),
+            cluster: Arc::new(cluster),
+            publish_timeout: Millis(8000),
+            delete_requests,
+        };
+        let shard = tokio::spawn(Shard::new(cx, totals, Vec::new()).run());
+        let dead = AtomicBool::new(false);
+        let last_connection = AtomicU16::new(0);
+        Self { local, shards, host, replicas, journal, shard, dead, last_connection }
+    }
+
+    fn spec(queue: QueueId, members: Vec<MemberRecord>) -> Box<QueueSpec> {
+        Box::new(QueueSpec {
+            id: queue,
+            vhost: "/".into(),
+            name: "q".into(),
+            durable: true,
+            home: NodeId(0),
+            journal: None,
+            settings: Settings::new(QueueType::Quorum),
+            dead_letter: None,
+            quorum: Some(members),
+            initial_leader: None,
+        })
+    }
+
+    fn post(&self, command: Command) {
+        self.shards.inbox(0).post(Batch::single(command));
+    }
+
+    /// Waits until this node leads a group with exactly these voters.
+    pub(super) async fn wait_for_leadership(&self, queue: QueueId, voters: &[NodeId]) {
+        wait_until(|| {
+            let status = self.host.status(queue.into());
+            status.is_some_and(|status| {
+                let members =
+                    status.members.iter().map(|candidate| (candidate.node, candidate.is_voter));
+                let expected = voters.iter().map(|voter| (*voter, true));
+                matches!(status.role, Role::Leader { .. }) && members.eq(expected)
+            })
+        })
+        .await;
+    }
+
+    /// Announces again the queues that this node leads.
+    fn reannounce(&self, queues: &BTreeMap<QueueId, Vec<MemberRecord>>, network: &Arc<Network>) {
+        for &queue in queues.keys() {
+            if let Some(Role::Leader { term }) = self.host.role(queue.into()) {
+                let leader = Leader { node: self.local.node, term };
+                let others: Vec<NodeId> = network.hosts.lock().keys().copied().collect();
+                for to in others.into_iter().filter(|to| *to != self.local.node) {
+                    let command = Command::LeaderAnnounced { queue, leader };
+                    network.send(self.local.node, to, Packet::Command(command));
+                }
+            }
+        }
+    }
+
+    /// Waits until the local replica is running, or absent if `present` is false.
+    pub(super) async fn wait_for_replica(&self, queue: QueueId, present: bool) {
+        wait_until(|| self.host.role(queue.into()).is_some() == present).await;
+    }
+
+    /// Waits until the local replica is reported as having lost its data.
+    pub(super) async fn wait_for_lost_replica(&self, queue: QueueId) {
+        wait_until(|| self.replicas.lost_reason(queue).is_some()).await;
+        assert!(self.host.role(queue.into()).is_none(), "a lost replica must not run");
+    }
+
+    /// Waits until `stream` has records, or has none if `present` is false.
+    pub(super) async fn wait_for_stream(&self, stream: StreamId, present: bool) {
+        let positions: Vec<Seq> = (1..500).map(Seq).collect();
+        wait_until(|| {
+            let mut found = Vec::new();
+            self.journal.read(stream, &positions, &mut found);
+            found.iter().any(Result::is_ok) == present
+        })
+        .await;
+    }
+
+    pub(super) fn host(&self) -> &Host {
+        &self.host
+    }
+
+    /// Opens a connection to this node.
+    pub(super) fn client(&self) -> TestClient {
+        let id = self.last_connection.fetch_add(1, Ordering::Relaxed) + 1;
+        let mailbox = Mailbox::new();
+        let origin = Arc::new(ConnectionHandle {
+            id: ConnectionId(id.into()),
+            sink: EventSink::new(mailbox.clone()),
+            totals: Arc::default(),
+            in_flight: InFlightBytes::default(),
+        });
+        TestClient { shards: Arc::clone(&self.shards), origin, mailbox }
+    }
+}
+
+/// A client connection that posts commands directly to the shard.
+pub(super) struct TestClient {
+    shards: Arc<Shards>,
+    origin: Arc<ConnectionHandle>,
+    mailbox: Mailbox,
+}
+
+impl TestClient {
+    fn post(&self, bytes: usize, command: Command) {
+        let connection = Some(Arc::clone(&self.origin));
+        self.shards.inbox(0).post(Batch { connection, bytes, commands: vec![command] });
+    }
+
+    pub(super) fn publish(&self, queue: QueueId, number: u64, body: &[u8]) {
+        let message = Message::from_parts("", "q", &[0, 0], body);
+        let enqueue = Enqueue {
+            queue,
+            content: Content::Owned(message),
+            persistent: true,
+            priority: None,
+            ttl: None,
+            confirm_target: ConfirmTarget::Confirm { channel: 1, number },
+        };
+        let size = enqueue.in_flight_bytes();
+        self.origin.in_flight.add(size);
+        self.post(size, Command::Publish(enqueue));
+    }
+
+    async fn collect_events(&self, count: usize, filter: impl Fn(&Event) -> bool) -> Vec<Event> {
+        let mut all = Vec::new();
+        let collect = async {
+            while all.len() < count {
+                let events = self.mailbox.recv().await;
+                all.extend(events.into_iter().filter(|event| filter(event)));
+            }
+        };
+        let in_time = tokio::time::timeout(TIMEOUT, collect).await.is_ok();
+        assert!(in_time, "{} of {count} events: {all:?}", all.len());
+        all
+    }
+
+    /// Waits for at least `count` events.
+    pub(super) async fn events(&self, count: usize) -> Vec<Event> {
+        self.collect_events(count, |_| true).await
+    }
+
+    /// Waits for `count` distinct deliveries with sequence numbers above `last`.
+    pub(super) async fn new_events(&self, last: Seq, count: usize) -> Vec<Event> {
+        let seen = Mutex::new(BTreeSet::new());
+        let is_new = |event: &Event| match event {
+            Event::Deliver(delivery) => delivery.seq > last && seen.lock().insert(delivery.seq),
+            _ => false,
+        };
+        self.collect_events(count, is_new).await
+    }
+
+    /// Waits for `count` positive confirms and checks that none is duplicated.
+    pub(super) async fn wait_for_confirms(&self, count: usize) {
+        let events = self.events(count).await;
+        let mut numbers = BTreeSet::new();
+        for event in events {
+            let Event::Confirmed { number, accepted: true, .. } = event else {
+                panic!("{event:?} instead of a confirm");
+            };
+            assert!(numbers.insert(number), "{number} is confirmed twice");
+        }
+        self.origin.in_flight.wait_below(1).await;
+    }
+
+    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> T {
+        let (reply_to, reply) = oneshot::channel();
+        self.post(0, command(reply_to));
+        tokio::time::timeout(TIMEOUT, reply).await.expect("no timeout").expect("the shard replies")
+    }
+
+    pub(super) async fn consume(
+        &self,
+        queue: QueueId,
+        consumer: ConsumerId,
+        flow: Flow,
+    ) -> ConsumeResult {
+        let connection = Arc::clone(&self.origin);
+        self.request(|reply_to| {
+            Command::Consume(Box::new(Consume {
+                credit: crate::queue_shard::credit::StandingCredit::default(),
+                queue,
+                consumer,
+                connection,
+                channel: 1,
+                tag: "tag".into(),
+                no_ack: false,
+                exclusive: false,
+                priority: 0,
+                timeout: None,
+                flow,
+                arguments: amq_protocol_types::FieldTable::default(),
+                user: "guest".into(),
+                reply_tx: reply_to,
+            }))
+        })
+        .await
+    }
+
+    pub(super) async fn cancel(&self, queue: QueueId, consumer: ConsumerId) {
+        self.request(|reply_to| Command::Cancel { queue, consumer, reply_tx: reply_to }).await;
+    }
+
+    pub(super) fn settle(&self, queue: QueueId, unsettled: Vec<Unsettled>, outcome: Settlement) {
+        self.post(0, Command::Settle { queue, unsettled, outcome });
+    }
+
+    /// Settles messages and cancels the consumer in one batch.
+    pub(super) async fn settle_and_cancel(
+        &self,
+        queue: QueueId,
+        unsettled: Vec<Unsettled>,
+        outcome: Settlement,
+        consumer: ConsumerId,
+    ) {
+        let (reply_to, reply) = oneshot::channel();
+        let connection = Some(Arc::clone(&self.origin));
+        let settle = Command::Settle { queue, unsettled, outcome };
+        let commands = vec![settle, Command::Cancel { queue, consumer, reply_tx: reply_to }];
+        self.shards.inbox(0).post(Batch { connection, bytes: 0, commands });
+        tokio::time::timeout(TIMEOUT, reply).await.expect("no timeout").expect("the shard replies");
+    }
+
+    /// Returns the events already in the mailbox.
+    pub(super) async fn drain_events(&self) -> Vec<Event> {
+        self.mailbox.post_one(Event::Unblocked);
+        let mut events = self.mailbox.recv().await;
+        events.pop();
+        events
+    }
+
+    pub(super) async fn get(&self, queue: QueueId) -> GetResult {
+        let connection = self.origin.id;
+        self.request(|reply_to| Command::Get {
+            queue,
+            connection,
+            no_ack: false,
+            max_bytes: u64::MAX,
+            reply_tx: reply_to,
+        })
+        .await
+    }
+
+    pub(super) async fn purge(&self, queue: QueueId) -> Option<u64> {
+        self.request(|reply_to| Command::Purge { queue, reply_tx: reply_to }).await
+    }
+
+    pub(super) async fn delete(
+        &self,
+        queue: QueueId,
+        if_unused: bool,
+        if_empty: bool,
+    ) -> DeleteResult {
+        let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
+        self.request(|reply_to| Command::Delete { queue, conditions, reply_tx: reply_to }).await
+    }
+}

@@ -1,0 +1,172 @@
+//! The interface from shards to the cluster: links to other nodes and the local Raft groups.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use journal_activation::file::JournalUid;
+use metadata::objects::member::MemberStage;
+use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::time::Millis;
+use raft::api::StateMachine;
+use raft::bootstrap::Bootstrap;
+use raft::group::GroupId;
+
+use crate::queue_quorum::body_fetch::FetchedBody;
+use crate::queue_quorum::sequencing::NodeBoot;
+use crate::queue_rpc::client::Leader;
+use crate::queue_rpc::response::QueueResponse;
+use crate::queue_shard::spec::QueueSpec;
+
+/// Cluster operations available to a shard. No method blocks.
+pub(crate) trait ClusterHandle: fmt::Debug + Send + Sync + 'static {
+    fn local_boot(&self) -> NodeBoot;
+
+    /// The boot of `node` if it is connected or is the local node.
+    fn boot_of(&self, node: NodeId) -> Option<NodeBoot>;
+
+    /// Whether a disconnected node is known to have stopped, or has been unreachable for too long.
+    fn is_presumed_down(&self, _node: NodeId) -> bool {
+        false
+    }
+
+    /// The newest queue state machine version that a connected node supports.
+    fn max_machine_version(&self, node: NodeId) -> Option<u8>;
+
+    /// Whether `node` reports that its disk is full.
+    fn is_disk_full(&self, _node: NodeId) -> bool {
+        false
+    }
+
+    /// Whether any node of the cluster has a memory or disk alarm.
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    /// Whether `user` may consume from `queue`, according to this node's metadata.
+    ///
+    /// Checked when a consumer resumes, because its own node may have missed a revocation while it
+    /// was disconnected.
+    fn may_consume(&self, _user: &str, _queue: &QueueSpec) -> bool {
+        true
+    }
+
+    /// Stops the local replica of a queue after a fatal error, until the node restarts.
+    fn halt_replica(&self, _queue: QueueId) {}
+
+    /// How long the consumers of an unreachable node keep their unsettled messages.
+    fn node_loss_timeout(&self) -> Millis;
+
+    /// Sends a command batch to a queue's leader. If the node is unreachable, the batch is dropped
+    /// and the shards are notified that the node is lost.
+    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes);
+
+    /// Passes a command batch to a queue in a journal pair, if the journal is active on this node.
+    fn send_to_journal(&self, _journal: JournalUid, _queue: QueueId, _batch: Bytes) {}
+
+    /// Requests bodies from the replica on another node. A response is not guaranteed.
+    fn fetch_bodies(&self, _from: NodeId, _queue: QueueId, _seqs: Vec<Seq>) {}
+
+    /// Responds to [`Self::fetch_bodies`].
+    fn send_bodies(&self, _to: NodeId, _queue: QueueId, _bodies: Vec<(Seq, FetchedBody)>) {}
+
+    /// Sends a leader's response to the client on another node.
+    fn send_response(&self, to: NodeId, response: &QueueResponse);
+
+    /// Proposes a log entry. Returns `false` if it was not accepted, for example because this node
+    /// is not the leader.
+    fn propose(&self, queue: QueueId, entry: Bytes) -> bool;
+
+    /// Signals that local commands are waiting for the queue to have a leader.
+    fn request_leader(&self, _queue: QueueId) {}
+
+    /// Announces this node as a queue's leader to all other nodes, including those that connect
+    /// later.
+    fn announce_leader(&self, queue: QueueId, leader: Leader);
+
+    /// The last announced leader of a queue. The announcement may predate the queue's creation on
+    /// this node.
+    fn leader_of(&self, _queue: QueueId) -> Option<Leader> {
+        None
+    }
+
+    /// Starts the local replica of a queue, once earlier operations on that queue have completed.
+    fn start_replica(
+        &self,
+        queue: QueueId,
+        state_machine: Arc<dyn StateMachine>,
+        replica_spec: ReplicaSpec,
+    );
+
+    /// Changes the Raft group ID of a queue. With `force_shrink`, the local replica becomes the
+    /// only member.
+    fn change_group(&self, queue: QueueId, group: GroupId, force_shrink: bool);
+
+    /// Drops the state kept for a deleted queue.
+    fn forget_queue(&self, _queue: QueueId) {}
+
+    /// Stops the local replica permanently and drops its journal stream.
+    fn delete_replica(&self, queue: QueueId, stream: StreamId);
+}
+
+impl ReplicaSpec {
+    /// The bootstrap configuration, used if the journal has no data for the group. `boot_of`
+    /// behaves like [`ClusterHandle::boot_of`].
+    pub(crate) fn bootstrap(&self, boot_of: impl Fn(NodeId) -> Option<NodeBoot>) -> Bootstrap {
+        let first = self.initial_members.first();
+        let is_valid_leader =
+            |boot: &NodeBoot| first == Some(&boot.node) && boot_of(boot.node) == Some(*boot);
+        Bootstrap {
+            members: self.initial_members.clone(),
+            has_leader: self.initial_leader.as_ref().is_some_and(is_valid_leader),
+        }
+    }
+}
+
+/// Parameters for starting a local replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ReplicaSpec {
+    /// The journal stream that holds the replica's records.
+    pub(crate) stream: StreamId,
+    /// Lifecycle stage of the member. A replica that has run before must not start without its
+    /// data.
+    pub(crate) stage: MemberStage,
+    /// The Raft group ID that members use to address each other.
+    pub(crate) group: GroupId,
+    /// The members to bootstrap with if the journal has no data for the group.
+    pub(crate) initial_members: Vec<NodeId>,
+    /// The boot that leads a newly bootstrapped group without an election.
+    pub(crate) initial_leader: Option<NodeBoot>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: NodeBoot = NodeBoot { node: NodeId(1), boot: 4 };
+
+    fn has_initial_leader(initial_leader: Option<NodeBoot>, connected: Option<NodeBoot>) -> bool {
+        let (stream, group, stage) = (StreamId(9), GroupId(9), MemberStage::Initial);
+        let initial_members = vec![NodeId(1), NodeId(2)];
+        let replica_spec = ReplicaSpec { stream, stage, group, initial_members, initial_leader };
+        let bootstrap = replica_spec.bootstrap(|node| connected.filter(|boot| boot.node == node));
+        assert_eq!(bootstrap.members, [NodeId(1), NodeId(2)]);
+        bootstrap.has_leader
+    }
+
+    #[test]
+    fn initial_leader_must_be_the_connected_boot_of_the_first_member() {
+        assert!(has_initial_leader(Some(FIRST), Some(FIRST)));
+        assert!(
+            !has_initial_leader(Some(FIRST), Some(NodeBoot { boot: 5, ..FIRST })),
+            "the node has restarted"
+        );
+        assert!(!has_initial_leader(Some(FIRST), None), "the node is not connected");
+        assert!(!has_initial_leader(None, Some(FIRST)), "the queue is not newly declared");
+        let second = NodeBoot { node: NodeId(2), ..FIRST };
+        assert!(
+            !has_initial_leader(Some(second), Some(second)),
+            "the node is not the first member"
+        );
+    }
+}

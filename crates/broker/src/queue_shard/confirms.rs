@@ -1,0 +1,100 @@
+//! Confirms that wait for a journal sync.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use amqp::request::{ChannelId, Event};
+use journal::op::Lsn;
+
+use crate::queue_classic::remote_clients::PendingResponse;
+use crate::queue_shard::connection_handle::{ConnectionHandle, FanoutConfirm};
+use crate::queue_shard::forwarder::ForwardReceipt;
+
+/// The confirms and responses due for one batch of commands from one sender.
+#[derive(Debug, Default)]
+pub(crate) struct PendingConfirms {
+    pub(crate) connection: Option<Arc<ConnectionHandle>>,
+    /// In-flight bytes to release.
+    pub(crate) bytes: usize,
+    pub(crate) confirms: Vec<(ChannelId, u64)>,
+    pub(crate) fanouts: Vec<Arc<FanoutConfirm>>,
+    pub(crate) dead_letters: Vec<ForwardReceipt>,
+    /// The response to send if the commands came from another node.
+    pub(crate) response: Option<PendingResponse>,
+}
+
+impl PendingConfirms {
+    /// Reports success to all recipients and releases the in-flight bytes. Returns the number of
+    /// confirms sent directly to the connection.
+    fn send_confirms(self) -> u64 {
+        for fanout in &self.fanouts {
+            fanout.complete_one(true);
+        }
+        for receipt in self.dead_letters {
+            receipt.complete(true);
+        }
+        if let Some(response) = self.response {
+            response.send();
+        }
+        let count = self.confirms.len() as u64;
+        if let Some(connection) = &self.connection {
+            if !self.confirms.is_empty() {
+                tracing::trace!(target: "walk", "confirm");
+                let mut events: Vec<Event> = self
+                    .confirms
+                    .into_iter()
+                    .map(|(channel, number)| Event::Confirmed { channel, number, accepted: true })
+                    .collect();
+                connection.sink.post(&mut events);
+            }
+            if self.bytes > 0 {
+                connection.in_flight.release(self.bytes);
+            }
+        }
+        count
+    }
+}
+
+/// Pending confirms in LSN order.
+#[derive(Debug, Default)]
+pub(crate) struct ConfirmQueue {
+    waiting: VecDeque<(Lsn, PendingConfirms)>,
+}
+
+impl ConfirmQueue {
+    /// Defers confirms until `lsn` is durable.
+    pub(crate) fn push(&mut self, lsn: Lsn, pending: PendingConfirms) {
+        self.waiting.push_back((lsn, pending));
+    }
+
+    /// Sends the confirms up to `durable_lsn` and returns their number.
+    pub(crate) fn on_durable(&mut self, durable_lsn: Lsn) -> u64 {
+        let mut count = 0;
+        while self.waiting.front().is_some_and(|(lsn, _)| *lsn <= durable_lsn) {
+            if let Some((_, pending)) = self.waiting.pop_front() {
+                count += pending.send_confirms();
+            }
+        }
+        count
+    }
+
+    /// Handles confirms that need no sync, and returns the number sent.
+    ///
+    /// Local confirms are sent at once. A response to another node is cumulative, so it must wait
+    /// behind all earlier entries.
+    pub(crate) fn send_or_defer(&mut self, pending: PendingConfirms) -> u64 {
+        match self.waiting.back() {
+            Some((lsn, _)) if pending.response.is_some() => {
+                let lsn = *lsn;
+                self.waiting.push_back((lsn, pending));
+                0
+            }
+            _ => pending.send_confirms(),
+        }
+    }
+
+    /// Sends confirms immediately and returns their number.
+    pub(crate) fn send_now(pending: PendingConfirms) -> u64 {
+        pending.send_confirms()
+    }
+}

@@ -1,0 +1,45 @@
+//! Delivers events to a local or remote connection.
+
+use amqp::mailbox::Mailbox;
+use amqp::request::Event;
+
+use crate::queue_classic::remote_clients::RemoteSink;
+
+/// The destination of a connection's events. Posting never blocks; consumer windows and the
+/// in-flight publish limit bound the backlog.
+#[derive(Debug, Clone)]
+pub(crate) enum EventSink {
+    /// A connection on this node.
+    Mailbox(Mailbox),
+    /// A connection on another node. The sink serves a single queue.
+    Remote(RemoteSink),
+}
+
+impl EventSink {
+    pub(crate) fn new(mailbox: Mailbox) -> Self {
+        Self::Mailbox(mailbox)
+    }
+
+    /// Posts all events, leaving the list empty.
+    pub(crate) fn post(&self, events: &mut Vec<Event>) {
+        match self {
+            Self::Mailbox(mailbox) => mailbox.post(events),
+            Self::Remote(sink) => sink.post(events),
+        }
+    }
+
+    pub(crate) fn post_one(&self, event: Event) {
+        match self {
+            Self::Mailbox(mailbox) => mailbox.post_one(event),
+            Self::Remote(sink) => sink.post(&mut vec![event]),
+        }
+    }
+
+    /// Returns `None` for a remote connection.
+    pub(crate) fn mailbox(&self) -> Option<&Mailbox> {
+        match self {
+            Self::Mailbox(mailbox) => Some(mailbox),
+            Self::Remote(_) => None,
+        }
+    }
+}

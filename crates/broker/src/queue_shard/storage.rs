@@ -1,0 +1,25 @@
+//! The storage and clock interface of a shard.
+
+use std::fmt;
+
+use journal::journal::Journal;
+use journal::op::Lsn;
+use model::time::Timestamp;
+use raft::log::RaftJournal;
+
+/// The log that a shard writes to: the node's journal, a paired journal or a simulated disk.
+pub(crate) trait ShardStorage: RaftJournal + fmt::Debug {
+    /// Returns the durable watermark.
+    fn durable(&self) -> Lsn;
+
+    /// Returns the current time. Simulations override this method.
+    fn now(&self) -> Timestamp {
+        crate::queue_shard::now()
+    }
+}
+
+impl ShardStorage for Journal {
+    fn durable(&self) -> Lsn {
+        Journal::durable(self)
+    }
+}

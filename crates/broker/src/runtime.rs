@@ -1,0 +1,6 @@
+//! Clocks, task spawning and randomness for drivers.
+
+pub(crate) mod clock;
+pub(crate) mod critical_task;
+pub(crate) mod lease_clock;
+pub(crate) mod task;

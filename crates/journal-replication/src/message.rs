@@ -1,0 +1,73 @@
+//! Messages exchanged by the active node and its backup.
+
+use bytes::Bytes;
+use journal_activation::file::JournalUid;
+use journal_activation::sequence::ActivationSequence;
+
+/// Numbers the requests of a connection consecutively, starting at 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestNumber(pub u64);
+
+/// A message from the backup to the active node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupMessage {
+    /// Asks to become the backup. The first message on a connection.
+    Register { journal: JournalUid },
+    /// Acknowledges that all requests up to this number are durable.
+    Durable(RequestNumber),
+    /// The copy is complete and its activation sequence is persisted. Follows the acknowledgement
+    /// of [`Request::SyncDone`].
+    InSync,
+}
+
+/// A message from the active node to the backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ActiveMessage {
+    /// The registration is accepted; requests follow.
+    Accepted,
+    /// The registration is refused, because the node already has a backup or is not active. Ends
+    /// the connection; the backup may retry later.
+    Refused,
+    /// A request, to be acknowledged in order.
+    Request(RequestNumber, Request),
+    /// The active node has begun to stop. Not acknowledged.
+    Stopping,
+    /// The active node has stopped and sends nothing more. Not acknowledged.
+    SwitchedOver,
+}
+
+/// Data or a marker that the backup must acknowledge.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    /// A chunk of the initial sync.
+    Chunk {
+        /// The journal stream that the chunk belongs to.
+        stream: u64,
+        /// The start of the chunk within the stream.
+        offset: u64,
+        /// Encoded journal operations.
+        bytes: Bytes,
+    },
+    /// Operations appended during or after the initial sync, in journal order.
+    Batch {
+        /// The position of the batch in journal order, starting at 1.
+        position: u64,
+        /// Encoded journal operations.
+        bytes: Bytes,
+    },
+    /// All data that existed when the initial sync began has been sent.
+    SyncDone {
+        /// The activation sequence of the active node's copy.
+        sequence: ActivationSequence,
+    },
+}
+
+impl Request {
+    /// Returns the payload size in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Chunk { bytes, .. } | Self::Batch { bytes, .. } => bytes.len(),
+            Self::SyncDone { .. } => 0,
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! The wire format of replication messages.
+//!
+//! ```text
+//!  [version: u8 = 1][kind: u8][fields, big-endian][payload to the end]
+//!
+//!  kind  message          fields
+//!    1   register         journal u128 · 0 u8
+//!    2   durable          number u64
+//!    3   in sync
+//!   16   accepted
+//!   17   refused          1 u8: retry later
+//!   18   chunk            number u64 · stream u64 · offset u64 · payload
+//!   19   batch            number u64 · position u64 · payload
+//!   20   sync done        number u64 · activation sequence u64
+//!   21   stopping
+//!   22   switched over
+//! ```
+//!
+//! A node that receives a different version rejects the connection before storing anything.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use journal_activation::file::JournalUid;
+use journal_activation::sequence::ActivationSequence;
+
+use crate::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
+
+/// The only supported format version.
+pub const VERSION: u8 = 1;
+
+/// The reason a message could not be decoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DecodeError {
+    /// The peer runs a release with a different format version.
+    UnsupportedVersion(u8),
+    /// The kind is unknown or belongs to the opposite direction.
+    UnexpectedKind(u8),
+    /// The message is truncated, has trailing bytes or contains an invalid value.
+    InvalidFields,
+}
+
+/// Encodes a message from the backup.
+pub fn encode_backup_message(message: &BackupMessage, out: &mut BytesMut) {
+    out.put_u8(VERSION);
+    match message {
+        BackupMessage::Register { journal } => {
+            out.put_u8(1);
+            out.put_u128(journal.0);
+            out.put_u8(0);
+        }
+        BackupMessage::Durable(number) => {
+            out.put_u8(2);
+            out.put_u64(number.0);
+        }
+        BackupMessage::InSync => out.put_u8(3),
+    }
+}
+
+/// Encodes a message from the active node, copying its payload.
+pub fn encode_active_message(message: &ActiveMessage, out: &mut BytesMut) {
+    out.put_u8(VERSION);
+    match message {
+        ActiveMessage::Accepted => out.put_u8(16),
+        ActiveMessage::Refused => out.put_slice(&[17, 1]),
+        ActiveMessage::Request(number, Request::Chunk { stream, offset, bytes }) => {
+            out.put_u8(18);
+            for field in [number.0, *stream, *offset] {
+                out.put_u64(field);
+            }
+            out.put_slice(bytes);
+        }
+        ActiveMessage::Request(number, Request::Batch { position, bytes }) => {
+            out.put_u8(19);
+            out.put_u64(number.0);
+            out.put_u64(*position);
+            out.put_slice(bytes);
+        }
+        ActiveMessage::Request(number, Request::SyncDone { sequence }) => {
+            out.put_u8(20);
+            out.put_u64(number.0);
+            out.put_u64(sequence.get());
+        }
+        ActiveMessage::Stopping => out.put_u8(21),
+        ActiveMessage::SwitchedOver => out.put_u8(22),
+    }
+}
+
+/// Decodes a message from the backup.
+///
+/// # Errors
+/// Fails if the message is invalid. The caller must close the connection.
+pub fn decode_backup_message(mut bytes: Bytes) -> Result<BackupMessage, DecodeError> {
+    let message = match decode_header(&mut bytes)? {
+        1 => {
+            let journal = bytes.try_get_u128().map_err(|_| DecodeError::InvalidFields)?;
+            if bytes.try_get_u8() != Ok(0) {
+                return Err(DecodeError::InvalidFields);
+            }
+            BackupMessage::Register { journal: JournalUid(journal) }
+        }
+        2 => BackupMessage::Durable(RequestNumber(get_u64(&mut bytes)?)),
+        3 => BackupMessage::InSync,
+        kind => return Err(DecodeError::UnexpectedKind(kind)),
+    };
+    if bytes.is_empty() { Ok(message) } else { Err(DecodeError::InvalidFields) }
+}
+
+/// Decodes a message from the active node. The payload shares the input buffer.
+///
+/// # Errors
+/// Fails if the message is invalid. The caller must close the connection.
+pub fn decode_active_message(mut bytes: Bytes) -> Result<ActiveMessage, DecodeError> {
+    let message = match decode_header(&mut bytes)? {
+        16 => ActiveMessage::Accepted,
+        17 if bytes.try_get_u8() == Ok(1) => ActiveMessage::Refused,
+        17 => return Err(DecodeError::InvalidFields),
+        18 => {
+            let (number, stream) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
+            let offset = get_u64(&mut bytes)?;
+            let bytes = std::mem::take(&mut bytes);
+            ActiveMessage::Request(number, Request::Chunk { stream, offset, bytes })
+        }
+        19 => {
+            let (number, position) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
+            let bytes = std::mem::take(&mut bytes);
+            ActiveMessage::Request(number, Request::Batch { position, bytes })
+        }
+        20 => {
+            let (number, sequence) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
+            let sequence = ActivationSequence::new(sequence).ok_or(DecodeError::InvalidFields)?;
+            ActiveMessage::Request(number, Request::SyncDone { sequence })
+        }
+        21 => ActiveMessage::Stopping,
+        22 => ActiveMessage::SwitchedOver,
+        kind => return Err(DecodeError::UnexpectedKind(kind)),
+    };
+    if bytes.is_empty() { Ok(message) } else { Err(DecodeError::InvalidFields) }
+}
+
+fn decode_header(bytes: &mut Bytes) -> Result<u8, DecodeError> {
+    match bytes.try_get_u8().map_err(|_| DecodeError::InvalidFields)? {
+        VERSION => bytes.try_get_u8().map_err(|_| DecodeError::InvalidFields),
+        version => Err(DecodeError::UnsupportedVersion(version)),
+    }
+}
+
+fn get_u64(bytes: &mut Bytes) -> Result<u64, DecodeError> {
+    bytes.try_get_u64().map_err(|_| DecodeError::InvalidFields)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn backup_bytes(message: &BackupMessage) -> Bytes {
+        let mut out = BytesMut::new();
+        encode_backup_message(message, &mut out);
+        out.freeze()
+    }
+
+    fn active_bytes(message: &ActiveMessage) -> Bytes {
+        let mut out = BytesMut::new();
+        encode_active_message(message, &mut out);
+        out.freeze()
+    }
+
+    /// Other versions must be able to recognize and reject this format.
+    #[test]
+    fn format_is_stable() {
+        let journal = JournalUid(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
+        let register = backup_bytes(&BackupMessage::Register { journal });
+        assert_eq!(register[..2], [1, 1]);
+        assert_eq!(register[2..18], journal.0.to_be_bytes());
+        assert_eq!(register[18..], [0]);
+        assert_eq!(backup_bytes(&BackupMessage::InSync)[..], [1, 3]);
+        let bytes = Bytes::from_static(b"xyz");
+        let batch = ActiveMessage::Request(RequestNumber(7), Request::Batch { position: 9, bytes });
+        assert_eq!(
+            active_bytes(&batch)[..],
+            [1, 19, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, b'x', b'y', b'z']
+        );
+        assert_eq!(active_bytes(&ActiveMessage::Refused)[..], [1, 17, 1]);
+    }
+
+    #[test]
+    fn decode_errors_are_distinguished() {
+        let frame = |bytes: &'static [u8]| Bytes::from_static(bytes);
+        assert_eq!(decode_backup_message(frame(&[2, 3])), Err(DecodeError::UnsupportedVersion(2)));
+        assert_eq!(decode_active_message(frame(&[0, 16])), Err(DecodeError::UnsupportedVersion(0)));
+        assert_eq!(decode_backup_message(frame(&[1, 16])), Err(DecodeError::UnexpectedKind(16)));
+        assert_eq!(decode_active_message(frame(&[1, 3])), Err(DecodeError::UnexpectedKind(3)));
+        assert_eq!(decode_backup_message(frame(&[1, 3, 0])), Err(DecodeError::InvalidFields));
+        assert_eq!(decode_active_message(frame(&[1, 20, 0])), Err(DecodeError::InvalidFields));
+        assert_eq!(decode_active_message(frame(&[1, 17, 2])), Err(DecodeError::InvalidFields));
+    }
+
+    fn requests() -> impl Strategy<Value = Request> {
+        let bytes = || proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from);
+        prop_oneof![
+            (any::<u64>(), any::<u64>(), bytes())
+                .prop_map(|(stream, offset, bytes)| Request::Chunk { stream, offset, bytes }),
+            (any::<u64>(), bytes())
+                .prop_map(|(position, bytes)| Request::Batch { position, bytes }),
+            (0..=ActivationSequence::MAX.get()).prop_map(|sequence| Request::SyncDone {
+                sequence: ActivationSequence::new(sequence).expect("in range")
+            }),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn requests_round_trip(number in any::<u64>(), request in requests()) {
+            let message = ActiveMessage::Request(RequestNumber(number), request);
+            prop_assert_eq!(decode_active_message(active_bytes(&message)), Ok(message));
+        }
+
+        #[test]
+        fn backup_messages_round_trip(number in any::<u64>(), journal in any::<u128>()) {
+            for message in [
+                BackupMessage::Durable(RequestNumber(number)),
+                BackupMessage::Register { journal: JournalUid(journal) },
+                BackupMessage::InSync,
+            ] {
+                prop_assert_eq!(decode_backup_message(backup_bytes(&message)), Ok(message));
+            }
+        }
+
+        #[test]
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
+            let bytes = Bytes::from(bytes);
+            let _from_backup = decode_backup_message(bytes.clone());
+            let _from_active = decode_active_message(bytes);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Compares the planner with the oracle on random clusters.
+
+use std::collections::BTreeMap;
+
+use model::id::NodeId;
+use reconciler_planner::desired::{DesiredState, TargetSize};
+use reconciler_planner::observed::{Leadership, ObservedState};
+use reconciler_planner::plan::plan;
+use reconciler_planner::skip_reason::{SkipKind, SkipReason};
+use reconciler_planner::step::Action;
+
+use crate::fixture::{
+    LAST_INDEX, LIMITS, Rng, added_node, observed, recompute_load, update_member, update_nodes,
+};
+use crate::oracle::{Cluster, Decision, decide};
+
+const ITERATIONS: u64 = 10_000;
+
+/// Up to nine nodes, some down or drained. Some members are on nodes that have left.
+fn random_cluster(rng: &mut Rng) -> Cluster {
+    let nodes = 1 + rng.below(9);
+    let mut cluster: Vec<u64> = (1..=nodes).collect();
+    let mut members: Vec<u64> = cluster.iter().copied().filter(|_| rng.one_in(2)).collect();
+    if members.is_empty() {
+        members.push(1 + rng.below(nodes));
+    }
+    let leader = rng.pick(&members);
+    if rng.one_in(3) {
+        cluster.retain(|_| !rng.one_in(4));
+    }
+    if rng.one_in(50) {
+        cluster.clear();
+    }
+    let all_up = rng.one_in(2);
+    let running = cluster.iter().copied().filter(|id| *id == leader || all_up || !rng.one_in(4));
+    Cluster {
+        running: running.collect(),
+        drained: cluster.iter().copied().filter(|_| rng.one_in(8)).collect(),
+        target: rng.below(8),
+        auto_remove: rng.one_in(2),
+        members,
+        nodes: cluster,
+        leader,
+    }
+}
+
+fn as_observed(world: &Cluster) -> ObservedState {
+    let leader = world.leader;
+    let mut members = vec![leader];
+    members.extend(world.members.iter().filter(|member| **member != leader));
+    let mut observed = observed(9, &members);
+    observed.nodes =
+        observed.nodes.iter().filter(|node| world.nodes.contains(&node.id.0)).cloned().collect();
+    update_nodes(&mut observed, |node| {
+        node.is_up = world.running.contains(&node.id.0);
+        node.is_drained = world.drained.contains(&node.id.0);
+    });
+    recompute_load(&mut observed);
+    observed
+}
+
+/// Sets the target in one of the four explicit sources, and values up to it in the others.
+fn as_desired(world: &Cluster, rng: &mut Rng) -> DesiredState {
+    let mut lower_target = || rng.below(world.target + 1);
+    let mut target = TargetSize {
+        configured: lower_target(),
+        policy: Some(lower_target()),
+        operator_policy: Some(lower_target()),
+        argument: Some(lower_target()),
+        declared: 0,
+    };
+    match rng.below(4) {
+        0 => target.configured = world.target,
+        1 => target.policy = Some(world.target),
+        2 => target.operator_policy = Some(world.target),
+        _ => target.argument = Some(world.target),
+    }
+    DesiredState { enabled: true, auto_remove: world.auto_remove, target, limits: None }
+}
+
+fn matches_oracle(decision: &Decision, action: Option<&Action>) -> bool {
+    match (decision, action) {
+        (Decision::Nothing, None) => true,
+        (Decision::Remove(removed), Some(Action::Remove { node })) => node.id == NodeId(*removed),
+        (Decision::AddOneOf(candidates), Some(action)) => {
+            added_node(action).is_some_and(|node| candidates.contains(&node))
+        }
+        _ => false,
+    }
+}
+
+#[test]
+fn matches_oracle_without_safety_limits() {
+    let mut rng = Rng(8218);
+    let mut seen = [0; 3];
+    for iteration in 0..ITERATIONS {
+        let world = random_cluster(&mut rng);
+        let expected = decide(&world);
+        let actual = plan(&as_desired(&world, &mut rng), &as_observed(&world));
+        let action = actual.step.as_ref().map(|step| &step.action);
+        assert!(
+            matches_oracle(&expected, action),
+            "cluster {iteration}: {world:?}\n{expected:?}\n{actual:#?}"
+        );
+        seen[match expected {
+            Decision::Nothing => 0,
+            Decision::Remove(_) => 1,
+            Decision::AddOneOf(_) => 2,
+        }] += 1;
+    }
+    // The comparison is meaningful only if every kind of decision is common.
+    assert!(seen.iter().all(|count| *count > 300), "{seen:?}");
+}
+
+/// Adds conditions that the upstream design ignores.
+fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
+    let local_id = observed.local_id.0;
+    for id in crate::fixture::member_ids(observed).into_iter().filter(|id| *id != local_id) {
+        if rng.one_in(12) {
+            update_member(observed, id, |member| member.is_voter = false);
+        }
+        if rng.one_in(12) {
+            update_member(observed, id, |member| member.match_index = None);
+        }
+        if rng.one_in(12) {
+            update_member(observed, id, |member| {
+                member.match_index = Some(LAST_INDEX - LIMITS.max_lag - 1)
+            });
+        }
+    }
+    observed.is_changing = rng.one_in(16);
+    if rng.one_in(8) {
+        observed.transfer_bytes = LIMITS.max_transfer_bytes + 1;
+    }
+    if rng.one_in(4) {
+        observed.avoided =
+            observed.nodes.iter().map(|node| node.id).filter(|_| !rng.one_in(4)).collect();
+    }
+}
+
+/// Every difference from the oracle is either a skip reason from an additional safety check, or a
+/// promotion that upstream's Raft performs automatically.
+#[test]
+fn safety_checks_explain_all_differences() {
+    let mut rng = Rng(33);
+    let mut differences: BTreeMap<&str, u64> = BTreeMap::new();
+    for iteration in 0..ITERATIONS {
+        let world = random_cluster(&mut rng);
+        let expected = decide(&world);
+        let mut observed = as_observed(&world);
+        inject_faults(&mut observed, &mut rng);
+        let desired = DesiredState { limits: Some(LIMITS), ..as_desired(&world, &mut rng) };
+        let actual = plan(&desired, &observed);
+        let action = actual.step.as_ref().map(|step| &step.action);
+        if matches_oracle(&expected, action) {
+            continue;
+        }
+        let context =
+            || format!("cluster {iteration}: {world:?}\n{observed:?}\n{expected:?}\n{actual:#?}");
+        if let Some(Action::Promote { node }) = action {
+            let member = observed.member(node.id).expect("the member exists");
+            assert!(!member.is_voter && !matches!(expected, Decision::Remove(_)), "{}", context());
+            *differences.entry("promote").or_default() += 1;
+            continue;
+        }
+        // If a dangling member cannot be removed yet, the planner tries the next.
+        if let (Decision::Remove(first), Some(Action::Remove { node })) = (&expected, action) {
+            assert_ne!(node.id.0, *first);
+            assert!(
+                actual.skip_reasons.iter().any(|reason| reason.kind() == SkipKind::NoMajority),
+                "{}",
+                context()
+            );
+            *differences.entry("next").or_default() += 1;
+            continue;
+        }
+        assert_eq!(action, None, "{}", context());
+        let safety_check = actual.skip_reasons.iter().map(SkipReason::kind).find(|kind| {
+            use SkipKind::{
+                Avoided, Changing, LogTooLarge, MemberLags, MemberWithoutVote, NoMajority,
+                NotInCluster,
+            };
+            let safety_checks = [
+                Avoided,
+                Changing,
+                LogTooLarge,
+                MemberLags,
+                MemberWithoutVote,
+                NoMajority,
+                NotInCluster,
+            ];
+            safety_checks.contains(kind)
+        });
+        let safety_check = safety_check
+            .unwrap_or_else(|| panic!("no safety check explains the difference: {}", context()));
+        *differences.entry(safety_check.as_str()).or_default() += 1;
+    }
+    for rule in [
+        "avoided",
+        "changing",
+        "log_too_large",
+        "member_lags",
+        "member_without_vote",
+        "no_majority",
+        "not_in_cluster",
+        "promote",
+    ] {
+        assert!(differences.get(rule).is_some_and(|count| *count > 10), "{rule}: {differences:?}");
+    }
+}
+
+#[test]
+fn non_leader_plans_no_step() {
+    let mut rng = Rng(9);
+    for _ in 0..ITERATIONS / 10 {
+        let world = random_cluster(&mut rng);
+        let desired = as_desired(&world, &mut rng);
+        for leadership in [
+            Leadership::Unconfirmed,
+            Leadership::Elsewhere(None),
+            Leadership::Elsewhere(Some(NodeId(3))),
+        ] {
+            let observed = ObservedState { leadership, ..as_observed(&world) };
+            assert_eq!(plan(&desired, &observed).step, None);
+        }
+    }
+}
