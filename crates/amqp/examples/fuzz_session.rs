@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, queue, tx};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amqp::config::SessionConfig;
-use amqp::request::{Delivery, Error, Event, FetchedMessage, Reply, Request};
 use amqp::session::Session;
 use amqp_codec::frame;
 use amqp_codec::method::write_method;
 use bytes::BytesMut;
+use client_api::request::{Delivery, Error, Event, FetchedMessage, Reply, Request};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 

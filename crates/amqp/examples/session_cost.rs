@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use amqp::config::SessionConfig;
-use amqp::request::{Delivery, Event, Reply, Request};
 use amqp::session::Session;
 use bytes::BytesMut;
+use client_api::request::{Delivery, Event, Reply, Request};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 

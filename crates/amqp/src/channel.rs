@@ -8,13 +8,14 @@
 //! ```
 
 use amqp_codec::content::MessageAssembler;
+use client_api::request::{ChannelId, Outcome, Request, Unsettled};
+use client_api::status::ChannelCounts;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
 use crate::confirms::ConfirmTracker;
 use crate::consumers::Consumers;
 use crate::limiter::Limiter;
-use crate::request::{ChannelId, Outcome, Request, Unsettled};
 use crate::transaction::Transaction;
 use crate::unsettled::UnsettledMap;
 
@@ -28,32 +29,6 @@ pub(crate) enum ContentState {
     Header { method: Vec<u8> },
     /// More of the body is expected.
     Body { mandatory: bool, assembly: MessageAssembler },
-}
-
-/// Message counters of a channel since it was opened.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ChannelCounts {
-    pub published: u64,
-    /// Publishes confirmed with `basic.ack`.
-    pub confirmed: u64,
-    /// Publishes returned as unroutable.
-    pub returned: u64,
-    /// Publishes dropped as unroutable. Counted by the broker and filled in by the driver.
-    pub dropped: u64,
-    /// Deliveries to consumers with manual acknowledgement.
-    pub delivered: u64,
-    /// Deliveries to consumers with automatic acknowledgement.
-    pub delivered_no_ack: u64,
-    /// Messages fetched by `basic.get` with manual acknowledgement.
-    pub get: u64,
-    /// Messages fetched by `basic.get` with automatic acknowledgement.
-    pub get_no_ack: u64,
-    /// `basic.get` calls that found the queue empty.
-    pub get_empty: u64,
-    /// Delivered or fetched messages with the `redelivered` flag.
-    pub redelivered: u64,
-    /// Acknowledged messages, including uncommitted acknowledgements.
-    pub acked: u64,
 }
 
 /// The acknowledgement deadline of a delivery that has no consumer.

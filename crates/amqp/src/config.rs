@@ -1,6 +1,7 @@
 //! Session configuration.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use client_api::status::SaslMechanism;
 use memory_budget::MemoryBudget;
 
 /// The smallest `frame_max` that a client may ask for.
@@ -32,31 +33,6 @@ pub struct SessionConfig {
     pub server_properties: FieldTable,
     /// The memory budget of the node. Used by the server; sessions do not reserve from it.
     pub memory: MemoryBudget,
-}
-
-/// A SASL mechanism.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SaslMechanism {
-    /// User name and password in one string.
-    Plain,
-    /// User name and password in a field table.
-    Amqplain,
-    /// The client's certificate.
-    External,
-    /// No credentials; logs in as the configured anonymous user.
-    Anonymous,
-}
-
-impl SaslMechanism {
-    /// The mechanism's name on the wire.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Plain => "PLAIN",
-            Self::Amqplain => "AMQPLAIN",
-            Self::External => "EXTERNAL",
-            Self::Anonymous => "ANONYMOUS",
-        }
-    }
 }
 
 impl Default for SessionConfig {

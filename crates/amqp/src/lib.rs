@@ -6,18 +6,14 @@
 
 pub mod certificate;
 mod channel;
-pub mod client_session;
 pub mod config;
 mod confirms;
 mod consumers;
-pub mod error;
 mod limiter;
 mod linger;
 pub mod listener;
-pub mod mailbox;
 mod memory;
 pub mod outbox;
-pub mod request;
 mod request_queue;
 pub mod server;
 pub mod session;

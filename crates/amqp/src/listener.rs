@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_api::session::ClientSession;
+use client_api::status::TlsPeer;
 use sockets::{Permit, Protocol, SocketBudget};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client_session::ClientSession;
 use crate::server::{CloseSummary, Connection, serve};
-use crate::tls::{Tls, TlsPeer};
+use crate::tls::Tls;
 
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 

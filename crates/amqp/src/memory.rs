@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use client_api::request::{CreditRequest, Delivery};
 use memory_budget::{Pool, Reservation, Reserve};
 use model::id::{ConsumerId, Seq};
 
 use crate::config::SessionConfig;
-use crate::request::{CreditRequest, Delivery};
 use crate::session::Session;
 
 /// Bytes per direction that need no reservation. Small messages therefore touch no shared

@@ -13,6 +13,7 @@ use amqp_codec::deliver::{self, Deliver};
 use amqp_codec::output::OutputBuffer;
 use amqp_codec::{frame, method};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use client_api::request::WrittenDeliveries;
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
 
@@ -21,16 +22,6 @@ const MAX_MARK_BYTES: u64 = 64 * 1024;
 
 /// Output up to this size is worth copying when the client has stalled.
 const MAX_COMPACT_BYTES: usize = 2 << 20;
-
-/// Deliveries to one consumer that have been written to the socket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WrittenDeliveries {
-    pub consumer: ConsumerId,
-    pub queue: QueueId,
-    pub count: u32,
-    /// Total size of the message bodies.
-    pub bytes: u64,
-}
 
 #[derive(Debug)]
 struct DeliveryMark {

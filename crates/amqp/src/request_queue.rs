@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::request::{ChannelId, Outcome, Request, Unsettled};
+use client_api::request::{ChannelId, Outcome, Request, Unsettled};
 
 /// The number of messages at which a new batch is started.
 const MAX_SETTLE_BATCH: usize = 4096;

@@ -19,19 +19,19 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use client_api::mailbox::Mailbox;
+use client_api::request::{Event, Reply, Request, WrittenDeliveries};
+use client_api::session::ClientSession;
+use client_api::status::ConnectionStatus;
 use sockets::Permit;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
-use crate::client_session::ClientSession;
 use crate::config::SessionConfig;
 use crate::linger;
-use crate::mailbox::Mailbox;
 use crate::memory::{ConnectionMemory, IoState};
-use crate::outbox::WrittenDeliveries;
-use crate::request::{Event, Reply, Request};
-use crate::session::{Session, SessionStatus};
+use crate::session::Session;
 
 /// The initial read size, which keeps idle connections small.
 const MIN_READ_BYTES: usize = 4 * 1024;
@@ -42,20 +42,6 @@ const MAX_WRITE_SLICES: usize = 64;
 const TRIM_INTERVAL_MS: u64 = 10_000;
 /// Time allowed for writing the remaining output of a closed session.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A snapshot of a connection for the management API.
-#[derive(Debug, Clone)]
-pub struct ConnectionStatus {
-    pub session: SessionStatus,
-    /// Bytes read from the socket.
-    pub bytes_in: u64,
-    /// Bytes written to the socket.
-    pub bytes_out: u64,
-    /// Bytes waiting to be written.
-    pub bytes_pending: u64,
-    /// Whether reading is paused by broker backpressure, unread replies or the memory budget.
-    pub is_throttled: bool,
-}
 
 /// The resources needed to serve a connection, except for its stream.
 #[derive(Debug)]

@@ -34,16 +34,15 @@ use std::sync::Arc;
 use amqp_codec::frame::{self, FrameError, FrameKind, ProtocolHeader};
 use amqp_codec::output::OutputBuffer;
 use bytes::{Buf, BytesMut};
+use client_api::error::code;
+use client_api::request::{
+    ChannelId, Error, MethodFailure, Publish, Reply, Request, WrittenDeliveries,
+};
 
 use crate::channel::{ChannelSlot, Channels};
 use crate::config::SessionConfig;
-use crate::error::code;
-use crate::outbox::{Outbox, WrittenDeliveries};
-use crate::request::{ChannelId, Error, Publish, Reply, Request};
+use crate::outbox::Outbox;
 use crate::request_queue::RequestQueue;
-
-pub use crate::channel::ChannelCounts;
-pub use status::{ChannelStatus, ConsumerStatus, SessionStatus};
 
 /// Input pauses when buffered replies, confirms and returns exceed this size. One read may contain
 /// thousands of `basic.get` methods that each return a large message.
@@ -97,44 +96,6 @@ enum Phase {
     Lingering,
     /// To be closed once the output is written.
     Closed,
-}
-
-/// An error and the class and method IDs of its cause; `(0, 0)` if no method caused it.
-#[derive(Debug)]
-pub struct MethodFailure {
-    /// The channel; 0 is the connection itself.
-    pub channel: ChannelId,
-    ids: (u16, u16),
-    /// The error sent to the client.
-    pub error: Error,
-}
-
-impl MethodFailure {
-    /// The name of the method that caused a channel error; `None` if the broker initiated it.
-    pub fn method_name(&self) -> Option<&'static str> {
-        Some(match self.ids {
-            (40, 10) => "exchange.declare",
-            (40, 20) => "exchange.delete",
-            (40, 30) => "exchange.bind",
-            (40, 40) => "exchange.unbind",
-            (50, 10) => "queue.declare",
-            (50, 20) => "queue.bind",
-            (50, 30) => "queue.purge",
-            (50, 40) => "queue.delete",
-            (50, 50) => "queue.unbind",
-            (60, 20) => "basic.consume",
-            (60, 40) => "basic.publish",
-            (60, 70) => "basic.get",
-            (60, 80) => "basic.ack",
-            (60, 90) => "basic.reject",
-            (60, 120) => "basic.nack",
-            (85, 10) => "confirm.select",
-            (90, 10) => "tx.select",
-            (90, 20) => "tx.commit",
-            (90, 30) => "tx.rollback",
-            _ => return None,
-        })
-    }
 }
 
 enum Step {

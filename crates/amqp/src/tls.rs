@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use client_api::status::TlsPeer;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
@@ -33,25 +34,6 @@ pub struct TlsFiles {
     pub client_authorities: Option<PathBuf>,
     /// Clients without a certificate are refused. Needs `client_authorities`.
     pub client_certificate_required: bool,
-}
-
-/// The negotiated parameters and client identity from a TLS handshake.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TlsPeer {
-    /// Such as `TLSv1.3`.
-    pub protocol: String,
-    /// Such as `TLS13_AES_256_GCM_SHA384`.
-    pub cipher: String,
-    /// The common name of the verified client certificate.
-    pub common_name: Option<String>,
-    /// The subject of the verified client certificate, most specific part first: `CN=a,O=b`.
-    pub distinguished_name: Option<String>,
-    /// The distinguished name of the client certificate's issuer.
-    pub issuer: Option<String>,
-    /// The client certificate's validity, such as `2026-01-01T00:00:00Z - 2027-01-01T00:00:00Z`.
-    pub validity: Option<String>,
-    /// The key exchange group, such as `X25519`.
-    pub key_exchange: Option<String>,
 }
 
 /// A TLS acceptor that reloads its certificates.

@@ -1,6 +1,7 @@
 //! Buffers the publishes and settlements of a transactional channel until `tx.commit`.
 
-use crate::request::{Outcome, Publish, Unsettled};
+use client_api::request::{Outcome, Publish, Unsettled};
+
 use crate::unsettled::TaggedMessage;
 
 /// Publishes and settlements since the last commit or rollback.

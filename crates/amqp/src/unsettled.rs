@@ -13,9 +13,8 @@
 
 use std::collections::VecDeque;
 
+use client_api::request::Unsettled;
 use model::id::ConsumerId;
-
-use crate::request::Unsettled;
 
 /// A message and its delivery tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

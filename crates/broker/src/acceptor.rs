@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use amqp::config::{SaslMechanism, SessionConfig, server_properties};
+use amqp::config::{SessionConfig, server_properties};
 use amqp::listener::{ConnectionHandler as AmqpNode, PeerInfo as Incoming};
-use amqp::mailbox::Mailbox;
 use amqp::server::{CloseSummary, Connection};
+use client_api::mailbox::Mailbox;
+use client_api::status::SaslMechanism;
 use management::version;
 use parking_lot::Mutex;
 

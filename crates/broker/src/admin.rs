@@ -16,27 +16,27 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp::client_session::ClientSession;
-use amqp::request::{
-    Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
-};
-use bytes::Bytes;
-use management::admin_request::{self, AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
-use management::cluster_stats::NodeNames;
-use management::members::DrainReport;
-use management::node::Node as ManagedNode;
-use management::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use management::view::counters::GlobalCounters;
-use management::view::declaration::{
+use admin_api::admin_request::{self, AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
+use admin_api::cluster_stats::NodeNames;
+use admin_api::members::DrainReport;
+use admin_api::node::Node as ManagedNode;
+use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+use admin_api::view::counters::GlobalCounters;
+use admin_api::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
-use management::view::message::{
+use admin_api::view::message::{
     FetchedMessage, GetMode, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
 };
-use management::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
-use management::view::raft::{MemberReport, RaftMember};
-use management::view::reconciliation::{PlanReport, ReconciliationReport};
-use management::view::report::NodeReport;
+use admin_api::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
+use admin_api::view::raft::{MemberReport, RaftMember};
+use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
+use admin_api::view::report::NodeReport;
+use bytes::Bytes;
+use client_api::request::{
+    Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
+};
+use client_api::session::ClientSession;
 use metadata::access::LoginRefusal;
 use metadata::command::Command;
 use metadata::coordination::CoordinationCommand;
@@ -260,7 +260,11 @@ impl ManagedNode for AdminBackend {
             let max_bytes = (GET_UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
             let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
             match guard.gateway.call(get).await {
-                Reply::Get(Some(amqp::request::FetchedMessage { delivery, remaining, .. })) => {
+                Reply::Get(Some(client_api::request::FetchedMessage {
+                    delivery,
+                    remaining,
+                    ..
+                })) => {
                     if !no_ack {
                         let (queue, seq) = (delivery.queue, delivery.seq);
                         guard.unsettled.push(Unsettled { queue, seq, consumer: None });

@@ -31,14 +31,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use amqp::outbox::WrittenDeliveries;
-use amqp::request::{
-    ChannelId, CreditRequest, Delivery, Error, Event, Outcome, Publish, Reply, Request, Unsettled,
+use admin_api::view::counters::MessageCounters;
+use client_api::request::{
+    ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
+    Request, Unsettled, WrittenDeliveries,
 };
-use amqp::session::MethodFailure;
-use amqp::tls::TlsPeer;
+use client_api::status::TlsPeer;
 use journal::op::Lsn;
-use management::view::counters::MessageCounters;
 use metadata::access::Access;
 use metadata::objects::Name;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -461,7 +460,7 @@ impl Gateway {
     }
 }
 
-impl amqp::client_session::ClientSession for Gateway {
+impl client_api::session::ClientSession for Gateway {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
         self.handle_publish(publish)

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use management::members::DrainReport;
+use admin_api::members::DrainReport;
 use metadata::command::Command;
 use metadata::refusal::Refusal;
 

@@ -23,7 +23,7 @@ pub(crate) mod subscriptions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use amqp::request::Unsettled;
+use client_api::request::Unsettled;
 use journal::op::{Op, Payload, RecordMeta};
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq, StreamId};
 use model::message::Message;
@@ -268,12 +268,12 @@ impl ClassicQueue {
     ) {
         self.last_used_at = cx.now;
         let outcome = match settlement {
-            Settlement::Client(amqp::request::Outcome::Accept) | Settlement::AutoAck => {
+            Settlement::Client(client_api::request::Outcome::Accept) | Settlement::AutoAck => {
                 QueueOutcome::Accept
             }
-            Settlement::Client(amqp::request::Outcome::Return) => QueueOutcome::Return,
-            Settlement::Client(amqp::request::Outcome::Retry) => QueueOutcome::Retry,
-            Settlement::Client(amqp::request::Outcome::Discard) => QueueOutcome::Discard,
+            Settlement::Client(client_api::request::Outcome::Return) => QueueOutcome::Return,
+            Settlement::Client(client_api::request::Outcome::Retry) => QueueOutcome::Retry,
+            Settlement::Client(client_api::request::Outcome::Discard) => QueueOutcome::Discard,
             Settlement::Lost => QueueOutcome::Lost,
         };
         if outcome == QueueOutcome::Accept {

@@ -19,7 +19,6 @@ pub(crate) mod queue;
 pub(crate) mod raft_adapter;
 pub(crate) mod refusals;
 pub(crate) mod replica;
-pub(crate) mod sequencing;
 pub(crate) mod state_machine;
 pub(crate) mod version;
 

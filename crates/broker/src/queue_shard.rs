@@ -39,7 +39,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp::request::Event;
+use client_api::request::Event;
 use journal::op::Lsn;
 use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::time::Timestamp;

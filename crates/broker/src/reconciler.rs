@@ -27,9 +27,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::members::MemberError;
 use bytes::Bytes;
-use management::admin_request::{self, AdminRequest};
-use management::members::MemberError;
 use metadata::objects::node::Node;
 use metadata::objects::policy::Policy;
 use metadata::state::State;
@@ -51,8 +51,8 @@ use tokio::time::Instant;
 
 use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::{Cluster, channel};
-use crate::queue_shard;
 use crate::config::reconciliation::ReconciliationConfig;
+use crate::queue_shard;
 use crate::reconciler::event_loop::{ReconcileLoop, run_loop};
 use crate::reconciler::lost_replicas::LostReplicaPoller;
 use crate::reconciler::members::MembershipService;

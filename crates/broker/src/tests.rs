@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
-use amqp::request::{Outcome, QueueDeclare, Reply, Request};
+use client_api::request::{Outcome, QueueDeclare, Reply, Request};
 use fixture::{Fixture, queue, with_argument};
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use model::id::{ConnectionId, Seq};
@@ -67,7 +67,7 @@ async fn cancelled_get_requeues_message() {
     {
         let get =
             Request::Get { channel: 1, queue: "q".into(), no_ack: false, max_bytes: u64::MAX };
-        let mut call = std::pin::pin!(amqp::client_session::ClientSession::call(&mut gateway, get));
+        let mut call = std::pin::pin!(client_api::session::ClientSession::call(&mut gateway, get));
         let is_pending = std::future::poll_fn(|context| {
             std::task::Poll::Ready(call.as_mut().poll(context).is_pending())
         });
@@ -125,7 +125,7 @@ async fn queue_being_deleted_is_not_found() {
         Request::QueuePurge { channel: 1, queue: "q".into() },
         Request::Get { channel: 1, queue: "q".into(), no_ack: true, max_bytes: u64::MAX },
     ] {
-        match amqp::client_session::ClientSession::call(&mut client.gateway, request).await {
+        match client_api::session::ClientSession::call(&mut client.gateway, request).await {
             Reply::Refused(error) => {
                 assert_eq!((error.code, error.text.as_str()), (404, "no queue 'q' in vhost '/'"));
             }
@@ -156,7 +156,7 @@ async fn requeued_spilled_transient_message_is_dropped_on_restart() {
         client.settle(delivery, Outcome::Retry);
     }
     assert_eq!(fixture.view("q").await.ready, 4);
-    amqp::client_session::ClientSession::on_disconnected(&mut client.gateway).await;
+    client_api::session::ClientSession::on_disconnected(&mut client.gateway).await;
     drop(client);
     let fixture = fixture.restart().await;
     assert_eq!(fixture.view("q").await.ready, 1);

@@ -1,6 +1,8 @@
 //! Cluster-wide status of named journals: classifies each copy and explains which nodes may
 //! activate. Performs no I/O.
 
+use admin_api::cluster_stats::NodeNames;
+use admin_api::view::copy::{JournalCopy, NodeCopies, StateFileStatus};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::LocalState;
 use journal_activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
@@ -8,9 +10,6 @@ use journal_activation::sequence::ActivationSequence;
 use metadata::objects::journal::Journal;
 use metadata::state::State;
 use model::id::NodeId;
-
-use crate::cluster_stats::NodeNames;
-use crate::view::copy::{JournalCopy, NodeCopies, StateFileStatus};
 
 /// Reads a journal's register and lock holder from the metadata.
 pub fn register_view(state: &State, uid: &str) -> RegisterView {

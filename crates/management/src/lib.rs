@@ -13,12 +13,7 @@
 //!
 //! Paths, JSON fields and metric names follow RabbitMQ, so that its tools work unchanged.
 
-pub mod admin_request;
-pub mod cluster_stats;
 pub mod journals;
-pub mod members;
-pub mod node;
-pub mod view;
 
 pub mod server;
 

@@ -15,15 +15,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use admin_api::cluster_stats::{self, NodeInfo, NodeNames};
+use admin_api::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
+use admin_api::view::queue::QueueStats;
+use admin_api::view::report::{NodeReport, QueueReport};
 use model::id::{ConnectionId, QueueId};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::clock::now_ms;
-use crate::cluster_stats::{self, NodeInfo, NodeNames};
-use crate::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
-use crate::view::queue::QueueStats;
-use crate::view::report::{NodeReport, QueueReport};
 
 pub const MIN_INTERVAL: Duration = Duration::from_secs(5);
 

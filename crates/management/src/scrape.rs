@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
+use admin_api::view::report::NodeReport;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -9,7 +12,6 @@ use metadata::pattern::Matcher;
 use model::id::NodeId;
 use prometheus::TEXT_FORMAT;
 
-use crate::admin_request::StatsQuery;
 use crate::clock::now_ms;
 use crate::http::uri::Query;
 use crate::metrics::aggregated::{self, ObjectCounts, QueueSums};
@@ -17,8 +19,6 @@ use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::{MetricFamilies, to_f64};
 use crate::metrics::identity::Identity;
 use crate::metrics::{clients, journals, memory, raft, reconciliation};
-use crate::node::Node;
-use crate::view::report::NodeReport;
 
 const PER_OBJECT_FAMILIES: [&str; 7] = [
     "queue_coarse_metrics",

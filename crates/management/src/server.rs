@@ -9,6 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request};
@@ -26,12 +28,10 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 
-use crate::admin_request::StatsQuery;
 use crate::api::context::Api;
 use crate::clock::now_ms;
 use crate::http::error::ApiError;
 use crate::http::upload::Upload;
-use crate::node::Node;
 use crate::sampler::{self, Sample, SharedRates};
 use crate::scrape;
 

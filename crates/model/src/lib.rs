@@ -5,4 +5,5 @@
 pub mod address;
 pub mod id;
 pub mod message;
+pub mod sequencing;
 pub mod time;

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 
+use client_api::request::{ChannelId, Error, Outcome};
 use model::time::Millis;
 
 use super::Session;
 use crate::channel::{AckDeadline, Channel};
-use crate::request::{ChannelId, Error, Outcome};
 
 /// Deadlines of settled deliveries that a channel may keep, beyond one for each unsettled delivery.
 const MAX_STALE_DEADLINES: usize = 64;

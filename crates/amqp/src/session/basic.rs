@@ -2,10 +2,10 @@
 
 use amq_protocol::protocol::{AMQPClass, basic};
 use amqp_codec::ack::Settlement;
+use client_api::request::{ChannelId, Consume, Error, Flow, Outcome, Request};
 
 use super::Session;
 use super::reply::{ClientResponse, PendingConsumer};
-use crate::request::{ChannelId, Consume, Error, Flow, Outcome, Request};
 
 /// The pseudo queue of direct reply-to.
 const REPLY_TO_QUEUE: &str = "amq.rabbitmq.reply-to";

@@ -3,11 +3,11 @@
 use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amqp_codec::frame::{FrameError, FrameKind, PROTOCOL_HEADER};
 use amqp_codec::method;
+use client_api::error::{code, is_channel_error};
+use client_api::request::{ChannelId, Error, MethodFailure, Request};
 
-use super::{MethodFailure, Phase, Session};
+use super::{Phase, Session};
 use crate::channel::ChannelSlot;
-use crate::error::{code, is_channel_error};
-use crate::request::{ChannelId, Error, Request};
 
 /// How long the socket stays open after a refused login or a framing error.
 const LINGER_MS: u64 = 3_000;

@@ -4,13 +4,14 @@ use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::AMQPValue;
 use amqp_codec::frame::FrameKind;
 use amqp_codec::{method, table};
+use client_api::error::code;
+use client_api::request::{Error, MethodFailure, Request, SaslCredentials};
+use client_api::status::SaslMechanism;
 
 use super::malformed::malformed_method;
 use super::reply::PendingRequest;
-use super::{MethodFailure, Phase, Session, unexpected_frame, unknown_frame};
-use crate::config::{MIN_CHANNEL_MAX, MIN_FRAME_MAX, SaslMechanism};
-use crate::error::code;
-use crate::request::{Error, Request, SaslCredentials};
+use super::{Phase, Session, unexpected_frame, unknown_frame};
+use crate::config::{MIN_CHANNEL_MAX, MIN_FRAME_MAX};
 
 /// The client's identity and capabilities, from the handshake.
 #[derive(Debug, Default)]

@@ -4,13 +4,13 @@ use amqp_codec::content::{ContentHeader, MessageAssembler};
 use amqp_codec::frame::{self, FrameKind};
 use amqp_codec::publish;
 use bytes::BytesMut;
+use client_api::error::code;
+use client_api::request::{ChannelId, Error, MethodFailure, Publish};
 use model::message::Message;
 
 use super::malformed::malformed_method;
-use super::{MethodFailure, Session, unknown_frame};
+use super::{Session, unknown_frame};
 use crate::channel::{ChannelSlot, ContentState};
-use crate::error::code;
-use crate::request::{ChannelId, Error, Publish};
 
 type PublishResult = Result<Option<Publish>, MethodFailure>;
 

@@ -3,11 +3,11 @@
 use amq_protocol::protocol::{AMQPClass, basic};
 use amqp_codec::ack::Settlement;
 use amqp_codec::deliver::Deliver;
+use client_api::request::{ChannelId, Delivery, Event, Request, Unsettled};
 use model::id::ConsumerId;
 
 use super::{Phase, Session};
 use crate::confirms::ConfirmFrame;
-use crate::request::{ChannelId, Delivery, Event, Request, Unsettled};
 
 impl Session {
     /// Handles one event. This may queue requests, so call [`Session::next_request`] afterwards.

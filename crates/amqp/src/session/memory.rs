@@ -1,8 +1,9 @@
 //! The memory that a session holds outside queues.
 
-use super::{MethodFailure, Phase, Session};
-use crate::error::code;
-use crate::request::{ChannelId, CreditRequest, Error};
+use client_api::error::code;
+use client_api::request::{ChannelId, CreditRequest, Error, MethodFailure};
+
+use super::{Phase, Session};
 
 /// Allowance for the route and properties of a maximum-size message, in addition to one frame.
 const MESSAGE_MARGIN: u64 = 1 << 20;

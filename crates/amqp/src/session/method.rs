@@ -3,15 +3,17 @@
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchange, queue, tx};
 use amqp_codec::frame::FrameKind;
 use amqp_codec::{ack, method};
+use client_api::error::code;
+use client_api::request::{
+    Binding, ChannelId, Error, ExchangeDeclare, MethodFailure, Publish, QueueDeclare, Request,
+};
 
 use super::content::out_of_order;
 use super::malformed::malformed_method;
 use super::reply::{ClientResponse, PendingRequest};
-use super::{MethodFailure, Session, unknown_frame};
+use super::{Session, unknown_frame};
 use crate::channel::ContentState;
 use crate::confirms::ConfirmTracker;
-use crate::error::code;
-use crate::request::{Binding, ChannelId, Error, ExchangeDeclare, Publish, QueueDeclare, Request};
 
 impl Session {
     /// Handles a frame on a channel that is not open. Only `channel.open` is valid.

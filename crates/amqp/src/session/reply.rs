@@ -1,11 +1,13 @@
 //! Matches the broker's replies to pending requests and responds to the client.
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
+use client_api::error::code;
+use client_api::request::{
+    ChannelId, Error, FetchedMessage, MethodFailure, Reply, Request, Unsettled,
+};
 
-use super::{MethodFailure, Phase, Session};
+use super::{Phase, Session};
 use crate::consumers::Consumer;
-use crate::error::code;
-use crate::request::{ChannelId, Error, FetchedMessage, Reply, Request, Unsettled};
 
 /// The request awaiting a reply, with the state needed to handle that reply.
 #[derive(Debug)]
@@ -240,7 +242,7 @@ impl Session {
             }
             Reply::Get(Some(FetchedMessage { delivery, .. })) => {
                 self.requests
-                    .settle_batch(channel, crate::request::Outcome::Return)
+                    .settle_batch(channel, client_api::request::Outcome::Return)
                     .push(Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: None });
             }
             Reply::Done

@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use amqp::client_session::ClientSession;
-use amqp::mailbox::Mailbox;
-use amqp::outbox::WrittenDeliveries;
-use amqp::request::{
+use client_api::mailbox::Mailbox;
+use client_api::request::{
     CreditRequest, Delivery, Error, Event, FetchedMessage, Publish, Reply, Request,
+    WrittenDeliveries,
 };
+use client_api::session::ClientSession;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use tokio::sync::Notify;
@@ -177,7 +177,7 @@ impl ClientSession for EchoBroker {
         if self.has_capacity() {
             return;
         }
-        notified.await;
+        capacity_freed.await;
     }
 
     async fn on_disconnected(&mut self) {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, connection};
 use amqp::config::SessionConfig;
-use amqp::mailbox::Mailbox;
-use amqp::request::{Error, Event};
 use amqp::server::{CloseSummary, Connection, serve};
+use client_api::mailbox::Mailbox;
+use client_api::request::{Error, Event};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 

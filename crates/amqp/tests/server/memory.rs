@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amqp::config::SessionConfig;
-use amqp::request::{CreditRequest, Error, Event};
+use client_api::request::{CreditRequest, Error, Event};
 use memory_budget::{MemoryBudget, Pool};
 use model::id::{ConsumerId, QueueId, Seq};
 use tokio::io::{AsyncWriteExt, DuplexStream};

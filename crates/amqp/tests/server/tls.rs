@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use amqp::config::{SaslMechanism, SessionConfig};
+use amqp::config::SessionConfig;
 use amqp::listener::{ConnectionHandler, PeerInfo, listen};
-use amqp::mailbox::Mailbox;
 use amqp::server::{CloseSummary, Connection};
 use amqp::tls::{Tls, TlsFiles};
+use client_api::mailbox::Mailbox;
+use client_api::status::SaslMechanism;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::{TcpListener, TcpStream};

@@ -2,7 +2,7 @@
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel};
 use amqp::config::SessionConfig;
-use amqp::request::{Error, Event, FetchedMessage, Outcome, Reply, Request};
+use client_api::request::{Error, Event, FetchedMessage, Outcome, Reply, Request};
 use model::id::ConsumerId;
 
 use crate::harness::{Harness, ReceivedFrame, ack, capabilities, close_ok, consume};

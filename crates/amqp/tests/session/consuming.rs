@@ -3,7 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, basic, tx};
 use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
-use amqp::request::{Error, Event, FetchedMessage, Flow, Outcome, Reply, Request};
+use client_api::request::{Error, Event, FetchedMessage, Flow, Outcome, Reply, Request};
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 

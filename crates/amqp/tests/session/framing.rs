@@ -2,9 +2,9 @@
 
 use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amqp::config::SessionConfig;
-use amqp::request::{Event, Request};
 use amqp_codec::frame::{self, FrameKind};
 use bytes::BytesMut;
+use client_api::request::{Event, Request};
 
 use crate::harness::{Harness, ReceivedFrame, capabilities, close_ok};
 

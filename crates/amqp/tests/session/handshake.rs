@@ -2,8 +2,9 @@
 
 use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
-use amqp::config::{SaslMechanism, SessionConfig};
-use amqp::request::{Error, Reply, Request, SaslCredentials};
+use amqp::config::SessionConfig;
+use client_api::request::{Error, Reply, Request, SaslCredentials};
+use client_api::status::SaslMechanism;
 
 use crate::harness::{Harness, ReceivedFrame, capabilities, open, start_ok, tune_ok};
 

@@ -2,7 +2,7 @@
 
 use amq_protocol::protocol::{AMQPClass, basic, connection, queue};
 use amqp::config::SessionConfig;
-use amqp::request::{Event, Outcome, Request};
+use client_api::request::{Event, Outcome, Request};
 
 use crate::harness::{
     Harness, ReceivedFrame, ack, capabilities, confirm_select, open, start_ok, tune_ok,

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amqp::config::SessionConfig;
-use amqp::request::{Delivery, Error, Event, Publish, Reply, Request};
 use amqp::session::Session;
 use amqp_codec::content::ContentHeader;
 use amqp_codec::frame::{self, Frame, FrameKind};
 use amqp_codec::method;
 use bytes::BytesMut;
+use client_api::request::{Delivery, Error, Event, Publish, Reply, Request};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 
@@ -264,7 +264,7 @@ impl Harness {
     }
 
     /// Drains the requests and returns the settlements as (sequence numbers, outcome).
-    pub(crate) fn take_settlements(&mut self) -> Vec<(Vec<u64>, amqp::request::Outcome)> {
+    pub(crate) fn take_settlements(&mut self) -> Vec<(Vec<u64>, client_api::request::Outcome)> {
         self.requests
             .drain(..)
             .filter_map(|request| match request {

@@ -3,7 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
-use amqp::request::{Error, Event, Outcome, Publish, Reply, Request};
+use client_api::request::{Error, Event, Outcome, Publish, Reply, Request};
 use model::message::Message;
 
 use crate::harness::{Harness, ReceivedFrame, ack, confirm_select, nack};

@@ -1,7 +1,7 @@
 //! Tests of exchange, queue and binding methods: name resolution, responses and `no-wait`.
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, exchange, queue};
-use amqp::request::{Error, Reply, Request};
+use client_api::request::{Error, Reply, Request};
 
 use crate::harness::{Harness, ReceivedFrame};
 

@@ -1,7 +1,7 @@
 //! Admin operations on the local and remote copies of named journals.
 
-use management::admin_request::{self, AdminRequest};
-use management::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 
 use crate::admin::{report, rpc};
 use crate::journal_pair::driver::AmendResult;

@@ -1,9 +1,9 @@
 //! Peeks at a message of a quorum queue. The request is served by the queue's leader.
 
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::view::message::{PeekError, PeekedMessage};
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
-use management::admin_request::{self, AdminRequest};
-use management::view::message::{PeekError, PeekedMessage};
 use model::id::QueueId;
 use model::message::Message;
 

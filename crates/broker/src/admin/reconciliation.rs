@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::admin_request::{self, AdminRequest, AdminResult};
+use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use bytes::Bytes;
-use management::admin_request::{self, AdminRequest, AdminResult};
-use management::view::reconciliation::{PlanReport, ReconciliationReport};
 use model::id::QueueId;
 
 use crate::admin::report;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use management::admin_request::StatsQuery;
-use management::cluster_stats::NodeNames;
-use management::view::raft::{RaftMember, RaftRole};
-use management::view::report::{
+use admin_api::admin_request::StatsQuery;
+use admin_api::cluster_stats::NodeNames;
+use admin_api::view::raft::{RaftMember, RaftRole};
+use admin_api::view::report::{
     ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport,
 };
 use metadata::objects::queue::QueueKind;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use admin_api::admin_request::{self, AdminRequest, AdminResult, StatsQuery};
+use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
+use admin_api::view::report::NodeReport;
 use bytes::Bytes;
-use management::admin_request::{self, AdminRequest, AdminResult, StatsQuery};
-use management::view::raft::{MemberReport, RaftMember, RaftRole};
-use management::view::report::NodeReport;
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use peer::frame::MAX_PAYLOAD_BYTES;

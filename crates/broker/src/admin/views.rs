@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use amqp::server::ConnectionStatus;
-use management::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
-use management::view::counters::{
+use admin_api::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
+use admin_api::view::counters::{
     AuthCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters, MessageSizes,
 };
-use management::view::node::{
+use admin_api::view::node::{
     CertificateFile, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
 };
-use management::view::queue::{QueueState, QueueStats};
-use management::view::report::ExchangeReport;
+use admin_api::view::queue::{QueueState, QueueStats};
+use admin_api::view::report::ExchangeReport;
+use client_api::status::ConnectionStatus;
 
 use crate::gateway::connections::ConnectionRecord;
 use crate::limits::usage;

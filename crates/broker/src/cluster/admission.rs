@@ -21,11 +21,11 @@ use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metadata::state::State;
+use model::sequencing::NodeBoot;
 use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 
 use crate::cluster::{Cluster, MetadataGroup, identity};
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::version;
 
 const VERSION: u8 = 3;

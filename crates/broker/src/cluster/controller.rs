@@ -15,6 +15,7 @@ use metadata::objects::Name;
 use metadata::objects::node::NodeRole;
 use metadata::state::State;
 use model::id::{NodeId, StreamId};
+use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 use raft::change::MembershipChange;
 use raft::host::GroupError;
@@ -26,7 +27,6 @@ use crate::cluster::formation::{
 };
 use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::{Cluster, METADATA_GROUP, channel, identity};
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_shard::router::Router;
 
 /// Poll interval while work remains.

@@ -25,8 +25,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use model::id::NodeId;
-
-use crate::queue_quorum::sequencing::NodeBoot;
+use model::sequencing::NodeBoot;
 
 const FILE_NAME: &str = "identity";
 const HEADER_PREFIX: &str = "leveret identity ";

@@ -7,8 +7,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::NodeId;
-
-use crate::queue_quorum::sequencing::NodeBoot;
+use model::sequencing::NodeBoot;
 
 const VERSION: u8 = 1;
 

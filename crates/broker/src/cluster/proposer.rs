@@ -19,12 +19,12 @@ use bytes::Bytes;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::NodeId;
+use model::sequencing::{NodeBoot, ResendBuffer};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::cluster::proposal::Proposal;
-use crate::queue_quorum::sequencing::{NodeBoot, ResendBuffer};
 
 const MAX_BATCH_COMMANDS: usize = 256;
 /// Bytes of commands in one proposal; a single command may exceed it.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, Consume, Delivery, Error, FetchedMessage, Reply, Request};
+use client_api::request::{ChannelId, Consume, Delivery, Error, FetchedMessage, Reply, Request};
 use metadata::arguments;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;

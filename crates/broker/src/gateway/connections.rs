@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use amqp::mailbox::Mailbox;
-use amqp::request::{Error, Event};
+use client_api::mailbox::Mailbox;
+use client_api::request::{Error, Event};
 use metadata::access::Access;
 use metadata::objects::user::User;
 use metadata::state::State;

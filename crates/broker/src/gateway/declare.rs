@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use amqp::request::{Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply};
+use client_api::request::{Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};

@@ -11,9 +11,9 @@
 use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString};
-use amqp::request::{ChannelId, Delivery, Publish};
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
+use client_api::request::{ChannelId, Delivery, Publish};
 use metadata::routes::targets::Target;
 use model::message::Message;
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use amq_protocol_types::FieldTable;
-use amqp::error::code;
-use amqp::request::{Error, Reply, SaslCredentials};
+use client_api::error::code;
+use client_api::request::{Error, Reply, SaslCredentials};
 use metadata::command::Command;
 use metadata::objects::Name;
 use metadata::objects::limit::{UserLimit, VhostLimit};

@@ -4,8 +4,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use amqp::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
 use amqp_codec::properties::Properties;
+use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
 use metadata::access::Right;
 use metadata::objects::exchange::ExchangeKind;
 use metadata::routes::exchange::ExchangeRoutes;

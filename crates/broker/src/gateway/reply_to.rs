@@ -13,7 +13,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, Delivery, Event};
+use client_api::request::{ChannelId, Delivery, Event};
 use model::id::{ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use amqp::mailbox::Mailbox;
-use amqp::request::{ChannelId, Error, Event};
+use client_api::mailbox::Mailbox;
+use client_api::request::{ChannelId, Error, Event};
 use futures_util::future::join_all;
 use metadata::access::{Access, Right};
 use model::id::{ConsumerId, QueueId};

@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use admin_api::view::copy::AbandonedJournalInfo;
 use journal::atomic_file;
 use journal::disk::Disk as _;
 use journal::disk::real::RealDisk;
@@ -12,7 +13,6 @@ use journal::inspect::inspect;
 use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid};
 use journal_activation::sequence::ActivationSequence;
-use management::view::copy::AbandonedJournalInfo;
 use metadata::declarations::Declarations;
 use metadata::state::State;
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::id::{NodeId, QueueId, StreamId};
+use model::sequencing::NodeBoot;
 use model::time::Millis;
 use raft::api::StateMachine;
 use raft::group::GroupId;
 
 use crate::journal_pair::lease_deadline::LeaseDeadline;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
 use crate::queue_rpc::response::QueueResponse;

@@ -14,6 +14,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use admin_api::view::copy::SavedCopy;
 use journal::disk::real::RealDisk;
 use journal::disk::{Disk as _, LockGuard, LockResult};
 use journal::{atomic_file, audit};
@@ -21,7 +22,6 @@ use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
-use management::view::copy::SavedCopy;
 
 pub(crate) const STATE_FILE: &str = "activation";
 pub(crate) const DECLARATIONS_FILE: &str = "declarations";

@@ -17,6 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::view::copy::{CopyAmendment, CopyCounters, SavedCopy};
 use bytes::Bytes;
 use journal::op::Lsn;
 use journal_activation::class::CopyClass;
@@ -30,7 +31,6 @@ use journal_activation::register::FencingToken;
 use journal_replication::message::{ActiveMessage, BackupMessage};
 use journal_replication::sender::Limits;
 use journal_replication::wire;
-use management::view::copy::{CopyAmendment, CopyCounters, SavedCopy};
 use metadata::objects::Name;
 use metadata::objects::journal::Journal as JournalEntry;
 use model::id::{NodeId, QueueId, Seq};

@@ -15,10 +15,10 @@ use metadata::command::{Command, JournalChange};
 use metadata::coordination::{CoordinationCommand, CoordinationResult};
 use metadata::objects::Name;
 use metadata::state::State;
+use model::sequencing::NodeBoot;
 use model::time::Millis;
 
 use crate::cluster::metadata_store::MetadataStore;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::runtime::{lease_clock, task};
 
 /// Client for the lock and register of one journal. Does not retry requests.

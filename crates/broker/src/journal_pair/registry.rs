@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use admin_api::view::copy::CopyAmendment;
 use bytes::Bytes;
 use journal_activation::file::JournalUid;
-use management::view::copy::CopyAmendment;
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;

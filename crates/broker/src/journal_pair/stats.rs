@@ -3,12 +3,12 @@
 use std::io;
 use std::sync::Arc;
 
+use admin_api::view::node::JournalStats;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::journal::Journal;
 use journal::op::{Lsn, Op};
 use journal::stats::Stats;
-use management::view::node::JournalStats;
 use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use admin_api::view::copy::SavedCopy;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::journal::Journal;
@@ -14,7 +15,6 @@ use journal_activation::copy_state::StateRecord;
 use journal_activation::file::JournalUid;
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
-use management::view::copy::SavedCopy;
 use model::id::{Seq, StreamId};
 
 use crate::journal_pair::active::{self, PairContext};

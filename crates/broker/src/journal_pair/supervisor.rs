@@ -204,10 +204,11 @@ impl PairTransport for Cluster {
 mod tests {
     use std::io;
 
+    use model::sequencing::NodeBoot;
+
     use super::*;
     use crate::journal_pair::sim::isolated_pair_context;
     use crate::journal_pair::storage::{JournalDir, JournalDirs};
-    use crate::queue_quorum::sequencing::NodeBoot;
 
     #[derive(Debug)]
     struct Stub;

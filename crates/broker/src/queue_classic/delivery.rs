@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use amq_protocol_types::AMQPValue;
-use amqp::request::{Delivery, Event, Unsettled};
 use bytes::Bytes;
+use client_api::request::{Delivery, Event, Unsettled};
 use model::id::Seq;
 use model::message::Message;
 use queue_core::command::{Command as QueueCommand, Outcome as QueueOutcome};

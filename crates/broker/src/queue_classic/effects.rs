@@ -1,6 +1,6 @@
 //! Applies the effects emitted by a classic queue's state machine.
 
-use amqp::request::{CreditRequest, Event};
+use client_api::request::{CreditRequest, Event};
 use queue_core::effect::Effect;
 
 use super::outgoing::PendingDelivery;

@@ -9,12 +9,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use amqp::request::{CreditRequest, Event};
 use bytes::Bytes;
+use client_api::request::{CreditRequest, Event};
 use model::id::{ConnectionId, NodeId, QueueId};
+use model::sequencing::NodeBoot;
 use tokio::sync::oneshot;
 
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::cluster_handle::ClusterHandle;
 use crate::queue_rpc::command::{self, ConsumerSpec, PublishedMessage, QueueCommand};
 use crate::queue_rpc::response::{QueueEvent, QueueResponse, Reply};

@@ -1,6 +1,6 @@
 //! Consumer lifecycle of a classic queue: subscription, cancellation, detachment and timeouts.
 
-use amqp::request::{ChannelId, Error, Event, Unsettled};
+use client_api::request::{ChannelId, Error, Event, Unsettled};
 use model::id::{ConnectionId, ConsumerId, Seq};
 use queue_core::command::{Command as QueueCommand, Detach, Reply, Subscription};
 use tokio::sync::oneshot;
@@ -30,8 +30,8 @@ impl ClassicQueue {
     pub(crate) fn consume(&mut self, cx: &mut ShardContext, consume: Consume) {
         self.last_used_at = cx.now;
         let (prefetch, requires_grants) = match consume.flow {
-            amqp::request::Flow::Prefetch(count) => (count, false),
-            amqp::request::Flow::Granted => (0, true),
+            client_api::request::Flow::Prefetch(count) => (count, false),
+            client_api::request::Flow::Granted => (0, true),
         };
         let subscription = Subscription {
             consumer: consume.consumer,
@@ -114,7 +114,7 @@ impl ClassicQueue {
         }
         self.apply(cx, QueueCommand::Cancel { consumer });
         if !unsent.is_empty() {
-            self.settle(cx, &unsent, Settlement::Client(amqp::request::Outcome::Return));
+            self.settle(cx, &unsent, Settlement::Client(client_api::request::Outcome::Return));
         }
         self.cancelled_holders.retain(|(id, _)| self.state_machine.unsettled_count_for(*id) > 0);
         if self.state_machine.unsettled_count_for(consumer) > 0 {

@@ -12,6 +12,7 @@ use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::state::State;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
+use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::settings::{QueueType, Settings};
 use raft::api::StateMachine;
@@ -19,7 +20,6 @@ use raft::group::GroupId;
 use raft::log::RaftJournal;
 
 use super::ClassicQueue;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
 use crate::queue_rpc::response::QueueResponse;

@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use amqp::request::{Flow, Unsettled};
 use bytes::Bytes;
+use client_api::request::{Flow, Unsettled};
 use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
+use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::Detach;
 use raft::api::{BodyRecord, CommittedEntry, Role};
@@ -21,7 +22,6 @@ use crate::queue_quorum::raft_adapter::RaftAdapter;
 use crate::queue_quorum::replica::Replica;
 use crate::queue_quorum::replica::compaction::Compaction;
 use crate::queue_quorum::replica::peek::{PeekError, PeekRequest};
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::client::{Leader, QueueClient, Waiter};
 use crate::queue_rpc::cluster_handle::ReplicaSpec;
 use crate::queue_rpc::command::{self, AckMode, ConsumerSpec, PublishedMessage, QueueCommand};

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use model::sequencing::NodeBoot;
 
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::command::{self, Malformed};
 
 /// Maximum number of ranges per sender.

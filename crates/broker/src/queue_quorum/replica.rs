@@ -25,17 +25,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use amq_protocol_types::AMQPValue;
-use amqp::request::Error;
 use bytes::{BufMut, Bytes, BytesMut};
+use client_api::request::Error;
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
+use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
 use queue_core::effect::Effect;
 use raft::api::CommittedEntry;
 
 use crate::queue_quorum::body_index::{BodyIndex, BodyLocation};
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::state_machine::{GetDelivery, Output, QueueStateMachine};
 use crate::queue_quorum::version::{self, DecodeError};
 use crate::queue_rpc::command::{
@@ -786,7 +786,7 @@ impl Replica {
         }
         if !ranges.is_empty() {
             // The client never saw these messages. This is a no-op if they are already requeued.
-            let outcome = Settlement::Client(amqp::request::Outcome::Return);
+            let outcome = Settlement::Client(client_api::request::Outcome::Return);
             self.submit_internal(QueueCommand::Settle { ranges, outcome });
         }
     }

@@ -16,9 +16,10 @@ mod stats;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use amqp::request::{Flow, Outcome};
 use bytes::Bytes;
+use client_api::request::{Flow, Outcome};
 use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
+use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{
     Command, Detach, NewMessage, Outcome as QueueOutcome, Reply as QueueReply, Subscription,
@@ -28,7 +29,6 @@ use queue_core::queue::Queue;
 use queue_core::settings::{QueueType, Settings};
 
 use crate::queue_quorum::refusals::RefusedCommands;
-use crate::queue_quorum::sequencing::{DedupTable, NodeBoot, SeqCheck};
 #[cfg(test)]
 use crate::queue_quorum::sim::rules::{self, Rule};
 use crate::queue_quorum::state_machine::stats::Stats;

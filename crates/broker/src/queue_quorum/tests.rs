@@ -6,7 +6,7 @@ mod harness;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use amqp::request::{Event, Flow, Outcome, Unsettled};
+use client_api::request::{Event, Flow, Outcome, Unsettled};
 use harness::{TestCluster, TestNode, wait_until};
 use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};

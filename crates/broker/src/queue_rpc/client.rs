@@ -16,14 +16,15 @@ mod waiter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
 use bytes::{Bytes, BytesMut};
+use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::time::Timestamp;
 
 pub(crate) use crate::queue_rpc::client::waiter::Waiter;
 
-use crate::queue_quorum::sequencing::{NodeBoot, ResendBuffer};
+use model::sequencing::{NodeBoot, ResendBuffer};
+
 use crate::queue_rpc::client::waiter::{nack_refused, nack_unavailable};
 use crate::queue_rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::queue_rpc::local_consumer::LocalConsumer;

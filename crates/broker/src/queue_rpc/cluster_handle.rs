@@ -7,13 +7,13 @@ use bytes::Bytes;
 use journal_activation::file::JournalUid;
 use metadata::objects::member::MemberStage;
 use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::sequencing::NodeBoot;
 use model::time::Millis;
 use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
 
 use crate::queue_quorum::body_fetch::FetchedBody;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::response::QueueResponse;
 use crate::queue_shard::spec::QueueSpec;

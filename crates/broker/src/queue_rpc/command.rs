@@ -10,14 +10,14 @@
 //! not numbered. The timestamp is the leader's clock in milliseconds, so that every replica applies
 //! the entry at the same logical time.
 
-use amqp::request::{ChannelId, Flow, Outcome, Unsettled};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
+use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::Detach;
 
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::version::{self, DecodeError};
 use crate::queue_shard::command::{DeleteConditions, Settlement};
 

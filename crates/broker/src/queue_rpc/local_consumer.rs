@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use amqp::request::ChannelId;
+use client_api::request::ChannelId;
 use model::id::{ConnectionId, Seq};
 
 use crate::queue_rpc::command::AckMode;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, Flow, Outcome, Unsettled};
 use bytes::Bytes;
+use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
+use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::command::Detach;
 use tokio::sync::oneshot;
@@ -14,7 +15,6 @@ use crate::journal_pair::initial_sync::MessageScan;
 use crate::queue_quorum::body_fetch::FetchedBody;
 use crate::queue_quorum::queue::RaftEvent;
 use crate::queue_quorum::replica::peek::PeekRequest;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::response::QueueResponse;
 use crate::queue_shard::connection_handle::{ConnectionHandle, FanoutConfirm};

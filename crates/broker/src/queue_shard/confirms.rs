@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use amqp::request::{ChannelId, Event};
+use client_api::request::{ChannelId, Event};
 use journal::op::Lsn;
 
 use crate::queue_classic::remote_clients::PendingResponse;

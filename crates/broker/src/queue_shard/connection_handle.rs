@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
-use amqp::request::{ChannelId, Event};
+use client_api::request::{ChannelId, Event};
 use model::id::ConnectionId;
 use tokio::sync::{Notify, oneshot};
 

@@ -3,8 +3,8 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-pub(crate) use management::view::discards::DiscardReason;
-use management::view::discards::{DeadLetterSource, DiscardCounters};
+pub(crate) use admin_api::view::discards::DiscardReason;
+use admin_api::view::discards::{DeadLetterSource, DiscardCounters};
 use queue_core::effect::{DeadLetterReason, Removals};
 use queue_core::settings::{QueueType, Settings};
 

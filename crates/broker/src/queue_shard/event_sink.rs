@@ -1,7 +1,7 @@
 //! Delivers events to a local or remote connection.
 
-use amqp::mailbox::Mailbox;
-use amqp::request::Event;
+use client_api::mailbox::Mailbox;
+use client_api::request::Event;
 
 use crate::queue_classic::remote_clients::RemoteSink;
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use amqp::request::Event;
+use client_api::request::Event;
 use model::id::{ConnectionId, QueueId};
 
 use crate::queue_shard::connection_handle::ConnectionHandle;

@@ -4,9 +4,8 @@ use journal_activation::file::JournalUid;
 use metadata::objects::Name;
 use metadata::objects::member::{self, Member};
 use model::id::{NodeId, QueueId};
+use model::sequencing::NodeBoot;
 use queue_core::settings::Settings;
-
-use crate::queue_quorum::sequencing::NodeBoot;
 
 /// The parts of a queue's declaration and effective policies that its shard needs.
 #[derive(Debug, Clone)]

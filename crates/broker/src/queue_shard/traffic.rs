@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use management::view::counters::{ClientCounters, MessageCounters};
+use admin_api::view::counters::{ClientCounters, MessageCounters};
 use metadata::objects::Name;
 use metadata::objects::queue::QueueKind;
 use metadata::state::State;

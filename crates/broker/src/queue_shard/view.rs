@@ -1,7 +1,7 @@
 //! Queue and consumer statistics reported by a shard.
 
 use amq_protocol_types::FieldTable;
-use amqp::request::ChannelId;
+use client_api::request::ChannelId;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
 use queue_core::queue::Queue;
 

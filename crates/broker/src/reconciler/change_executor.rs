@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use management::admin_request::MemberChangeResult;
-use management::members::{MemberChangeOutcome, MemberError};
+use admin_api::admin_request::MemberChangeResult;
+use admin_api::members::{MemberChangeOutcome, MemberError};
 use metadata::command::{Command, MemberRef, SerdeQueueId};
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::node::NodeRole;

@@ -24,10 +24,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::admin_request::{self, AdminRequest, MemberChangeResult};
+use admin_api::members::MemberError;
+use admin_api::view::raft::{RaftMember, RaftRole};
 use bytes::Bytes;
-use management::admin_request::{self, AdminRequest, MemberChangeResult};
-use management::members::MemberError;
-use management::view::raft::{RaftMember, RaftRole};
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Queue, QueueKind};
 use model::id::{NodeId, QueueId};

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::view::raft::{RaftMember, RaftRole};
 use bytes::Bytes;
-use management::admin_request::{self, AdminRequest};
-use management::view::raft::{RaftMember, RaftRole};
 use metadata::command::Command;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;

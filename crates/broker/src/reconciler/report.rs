@@ -1,6 +1,6 @@
 //! Reconciliation reports for the management API.
 
-use management::view::reconciliation::{
+use admin_api::view::reconciliation::{
     PlanBlocker, PlanReport, PlannedMember, PlannedStep, ReconciliationReport,
 };
 use model::id::QueueId;

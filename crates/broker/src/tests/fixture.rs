@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp::client_session::ClientSession;
-use amqp::mailbox::Mailbox;
-use amqp::request::{
+use client_api::mailbox::Mailbox;
+use client_api::request::{
     Consume, Delivery, Flow, Outcome, Publish, QueueDeclare, Reply, Request, SaslCredentials,
     Unsettled,
 };
+use client_api::session::ClientSession;
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
 use tempfile::TempDir;

@@ -5,12 +5,12 @@ use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
 use metadata::objects::vhost::Vhost;
 use model::id::{NodeId, Seq};
+use model::sequencing::NodeBoot;
 use raft::api::CommittedEntry;
 
 use super::fixture::Fixture;
 use crate::cluster::metadata_store::ApplyResult;
 use crate::cluster::proposal::Proposal;
-use crate::queue_quorum::sequencing::NodeBoot;
 
 const SENDER: NodeBoot = NodeBoot { node: NodeId(7), boot: 1 };
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use amqp::client_session::ClientSession;
-use amqp::request::{Error, Event, Reply, Request};
+use client_api::request::{Error, Event, Reply, Request};
+use client_api::session::ClientSession;
 use metadata::command::Command;
 use metadata::objects::user::User;
 use metadata::objects::vhost::Vhost;

@@ -9,13 +9,13 @@
 //!
 //! A user's virtual hosts are those with a permission entry for the user, even an empty entry.
 
+use admin_api::node::Node;
 use axum::http::StatusCode;
 use metadata::objects::vhost::Vhost;
 
 use super::context::RequestContext;
 use super::resource::{PolicyKind, Resource};
 use crate::http::error::{ApiError, ApiResult};
-use crate::node::Node;
 
 impl<N: Node> RequestContext<'_, N> {
     /// Checks that the user may send a body to a resource, before any of it is read. Handlers check

@@ -2,6 +2,8 @@
 //!
 //! Reads are linearizable, so they need a majority of the cluster.
 
+use admin_api::node::Node;
+use admin_api::view::copy::{CopyAmendment, JournalCopy};
 use axum::http::StatusCode;
 use journal_activation::copy_state::CopyState;
 use journal_activation::force::{ForceRisk, ForcedSequence, promotes_copy};
@@ -20,8 +22,6 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember, register_view};
-use crate::node::Node;
-use crate::view::copy::{CopyAmendment, JournalCopy};
 
 /// `GET /activation`.
 pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use admin_api::node::Node;
+use admin_api::view::declaration::BindingRequest;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::state::State;
 use serde_json::{Value, json};
@@ -12,8 +14,6 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table, uri};
-use crate::node::Node;
-use crate::view::declaration::BindingRequest;
 
 /// `GET /bindings`, `/bindings/VHOST`. Includes each queue's implicit binding to the default
 /// exchange.

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
 use axum::http::StatusCode;
 use metadata::objects::journal::Journal;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -14,11 +16,9 @@ use serde_json::{Value, json};
 
 use super::context::RequestContext;
 use super::replicas;
-use crate::admin_request::StatsQuery;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::JournalInfo;
-use crate::node::Node;
 
 /// `POST /nodes/NODE/drain`.
 pub(super) async fn drain<N: Node>(

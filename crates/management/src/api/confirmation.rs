@@ -1,8 +1,9 @@
 //! Operator confirmation of journal operations that may lose messages.
 
+use admin_api::node::Node;
+
 use super::context::RequestContext;
 use crate::http::error::{ApiError, ApiResult};
-use crate::node::Node;
 
 /// The `force`, `confirm` and `dry_run` fields of a request.
 pub(super) struct Confirmation {

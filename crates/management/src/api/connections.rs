@@ -1,16 +1,16 @@
 //! `/connections` and `/channels`.
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
+use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
 use serde_json::{Value, json};
 
 use super::context::RequestContext;
 use super::{consumers, stats};
-use crate::admin_request::StatsQuery;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::{list, table};
-use crate::node::Node;
 use crate::sampler::{Rates, rate_details};
-use crate::view::connection::{ChannelInfo, ConnectionInfo};
 
 const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
 

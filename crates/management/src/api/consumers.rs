@@ -1,14 +1,14 @@
 //! `/consumers`.
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
+use admin_api::view::consumer::ConsumerInfo;
 use serde_json::{Value, json};
 
 use super::context::RequestContext;
-use crate::admin_request::StatsQuery;
 use crate::http::error::ApiResult;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table};
-use crate::node::Node;
-use crate::view::consumer::ConsumerInfo;
 
 /// `GET /consumers`, `/consumers/VHOST`.
 pub(super) async fn list<N: Node>(

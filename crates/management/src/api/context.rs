@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use admin_api::node::Node;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -20,7 +21,6 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::upload::{MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
-use crate::node::Node;
 use crate::sampler::{Rates, SharedRates};
 
 /// Maximum size of a request body, except for definitions and published messages.

@@ -5,6 +5,7 @@
 //! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
 //! skipped.
 
+use admin_api::node::Node;
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
@@ -24,7 +25,6 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::{validate_name, validate_short_string};
 use crate::http::response::ApiResponse;
 use crate::http::table;
-use crate::node::Node;
 use crate::version;
 
 /// `GET /definitions`.

@@ -1,5 +1,6 @@
 //! Routes a resource and a method to a handler.
 
+use admin_api::node::Node;
 use axum::http::Method;
 use serde_json::Value;
 
@@ -12,7 +13,6 @@ use super::{
 };
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// An HTTP method. `HEAD` is handled as `Get`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::cluster_stats;
+use admin_api::node::Node;
+use admin_api::view::declaration::{ExchangeDeclaration, ExchangeDeletion};
 use metadata::objects::exchange::Exchange;
 use serde_json::{Value, json};
 
 use super::context::RequestContext;
 use super::stats;
-use crate::admin_request::StatsQuery;
-use crate::cluster_stats;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
-use crate::node::Node;
-use crate::view::declaration::{ExchangeDeclaration, ExchangeDeletion};
 
 /// `GET /exchanges`, `/exchanges/VHOST`.
 pub(super) async fn list<N: Node>(

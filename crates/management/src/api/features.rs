@@ -1,13 +1,13 @@
 //! `/feature-flags` and `/deprecated-features`. All features are always enabled; these endpoints
 //! exist for compatibility with RabbitMQ's tools.
 
+use admin_api::node::Node;
 use serde_json::{Value, json};
 
 use super::context::RequestContext;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// Feature flags that tools check for: name, description, stability.
 const FLAGS: [(&str, &str, &str); 7] = [

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
+use admin_api::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
+use admin_api::view::raft::RaftRole;
 use axum::http::StatusCode;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -12,15 +16,11 @@ use tokio::runtime::Handle;
 
 use super::context::RequestContext;
 use super::resource::Resource;
-use crate::admin_request::StatsQuery;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalHealth, JournalInfo, JournalMember};
-use crate::node::Node;
 use crate::version;
-use crate::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
-use crate::view::raft::RaftRole;
 
 /// How long the runtime that serves clients may take to run a task before probes fail.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);

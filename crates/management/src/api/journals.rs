@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use admin_api::node::Node;
+use admin_api::view::copy::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
 use axum::http::StatusCode;
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::force::ForcedSequence;
@@ -20,8 +22,6 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember, node_name_matches};
-use crate::node::Node;
-use crate::view::copy::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
 
 /// `GET /journals`.
 pub(super) fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {

@@ -1,5 +1,6 @@
 //! `/vhost-limits` and `/user-limits`.
 
+use admin_api::node::Node;
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::vhost::Vhost;
@@ -11,7 +12,6 @@ use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// `GET /vhost-limits`, `/vhost-limits/VHOST`. Omits virtual hosts without limits.
 pub(super) fn list_vhost<N: Node>(

@@ -4,6 +4,10 @@
 use std::iter::once;
 use std::time::Duration;
 
+use admin_api::node::Node;
+use admin_api::view::message::{
+    FetchedMessage, GetMode, GetRequest, PeekError, PublishOutcome, PublishRequest,
+};
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,10 +23,6 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::properties;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
-use crate::view::message::{
-    FetchedMessage, GetMode, GetRequest, PeekError, PublishOutcome, PublishRequest,
-};
 
 /// Maximum number of messages that one request fetches.
 const MAX_GET_COUNT: i64 = 100_000;

@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
+use admin_api::view::node::{Listener, NodeStats, RemoteNodeStatus};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::QueueKind;
 use serde_json::{Map, Value, json};
 
 use super::context::RequestContext;
-use crate::admin_request::StatsQuery;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 use crate::sampler::{Rates, rate_details};
 use crate::version;
-use crate::view::node::{Listener, NodeStats, RemoteNodeStatus};
 
 /// `GET /nodes`.
 pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {

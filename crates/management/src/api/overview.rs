@@ -1,19 +1,19 @@
 //! `/overview`.
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
+use admin_api::view::counters::{ChurnCounters, MessageCounters};
+use admin_api::view::node::NodeStats;
 use serde_json::{Map, Value, json};
 
 use super::context::RequestContext;
 use super::vhosts::VhostTotals;
 use super::{nodes, stats};
-use crate::admin_request::StatsQuery;
 use crate::http::error::ApiResult;
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 use crate::sampler::{QueueDepth, Rates, SamplePair, rate_details};
 use crate::version;
-use crate::view::counters::{ChurnCounters, MessageCounters};
-use crate::view::node::NodeStats;
 
 /// A JSON field name and the accessor for its value.
 type ChurnField = (&'static str, fn(&ChurnCounters) -> u64);

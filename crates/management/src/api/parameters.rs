@@ -1,5 +1,6 @@
 //! `/parameters` and `/global-parameters`.
 
+use admin_api::node::Node;
 use metadata::command::Command;
 use metadata::objects::parameter::{GlobalParameter, Parameter};
 use serde_json::{Value, json};
@@ -11,7 +12,6 @@ use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// Supported parameter components. Shovel and federation parameters would have no effect, so they
 /// are refused as in RabbitMQ without those plugins.

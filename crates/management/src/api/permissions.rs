@@ -1,5 +1,6 @@
 //! `/permissions` and `/topic-permissions`.
 
+use admin_api::node::Node;
 use metadata::command::Command;
 use metadata::objects::permission::{Permission, TopicPermission};
 use serde_json::{Value, json};
@@ -10,7 +11,6 @@ use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// `GET /permissions`.
 pub(super) fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {

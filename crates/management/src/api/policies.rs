@@ -1,5 +1,6 @@
 //! `/policies` and `/operator-policies`.
 
+use admin_api::node::Node;
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
 use serde_json::{Value, json};
@@ -10,7 +11,6 @@ use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// `GET /policies`, `/policies/VHOST`.
 pub(super) fn list<N: Node>(

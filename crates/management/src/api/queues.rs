@@ -4,6 +4,9 @@ mod row;
 
 use std::sync::Arc;
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::node::Node;
+use admin_api::view::declaration::{QueueDeclaration, QueueDeletion};
 use amq_protocol_types::AMQPValue;
 use metadata::objects::queue::Queue;
 use serde_json::{Value, json};
@@ -11,13 +14,10 @@ use serde_json::{Value, json};
 use self::row::{DefinitionRow, RowBuilder};
 use super::consumers;
 use super::context::RequestContext;
-use crate::admin_request::StatsQuery;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::object::ListItem;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
-use crate::node::Node;
-use crate::view::declaration::{QueueDeclaration, QueueDeletion};
 
 /// `GET /queues`, `/queues/VHOST`.
 pub(super) async fn list<N: Node>(

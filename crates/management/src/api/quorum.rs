@@ -1,5 +1,7 @@
 //! `/queues/quorum/...`: Raft status, leadership transfer and snapshots of quorum queues.
 
+use admin_api::node::Node;
+use admin_api::view::raft::MemberReport;
 use metadata::objects::queue::{Queue, QueueKind};
 use serde_json::{Value, json};
 
@@ -8,8 +10,6 @@ use super::{queues, replicas};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
-use crate::view::raft::MemberReport;
 
 /// `GET /queues/quorum/VHOST/NAME/status`.
 pub(super) async fn status<N: Node>(

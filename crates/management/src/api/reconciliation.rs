@@ -1,6 +1,7 @@
 //! `/reconciliation` and `/queues/quorum/VHOST/NAME/plan`: membership reconciliation of quorum
 //! queues.
 
+use admin_api::node::Node;
 use serde_json::{Value, json};
 
 use super::context::RequestContext;
@@ -8,7 +9,6 @@ use super::quorum;
 use crate::http::error::ApiResult;
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// `GET /reconciliation`: returns one report per responding node.
 pub(super) async fn status<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {

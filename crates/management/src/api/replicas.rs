@@ -2,6 +2,10 @@
 
 use std::pin::Pin;
 
+use admin_api::admin_request::MemberChangeResult;
+use admin_api::members::MemberError;
+use admin_api::node::Node;
+use admin_api::view::raft::RaftRole;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use metadata::objects::queue::{Queue, QueueKind};
@@ -11,12 +15,8 @@ use serde_json::{Value, json};
 
 use super::context::RequestContext;
 use super::quorum;
-use crate::admin_request::MemberChangeResult;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
-use crate::members::MemberError;
-use crate::node::Node;
-use crate::view::raft::RaftRole;
 
 const MAX_CONCURRENT_CHANGES: usize = 16;
 

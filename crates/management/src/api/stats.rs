@@ -1,10 +1,10 @@
 //! `message_stats` and other totals with their rates.
 
+use admin_api::view::counters::{ExchangeCounters, MessageCounters};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::sampler::{Rates, Sample, SamplePair, rate_details};
-use crate::view::counters::{ExchangeCounters, MessageCounters};
 
 /// The JSON key of a counter, the key of its rate, and its accessor.
 pub(super) type Field<T> = (&'static str, &'static str, fn(&T) -> u64);

@@ -1,5 +1,6 @@
 //! `/users`, `/whoami`.
 
+use admin_api::node::Node;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use metadata::access::password;
@@ -13,7 +14,6 @@ use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 
 /// `GET /users`.
 pub(super) fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {

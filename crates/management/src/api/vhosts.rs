@@ -2,6 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::admin_request::StatsQuery;
+use admin_api::cluster_stats::NodeInfo;
+use admin_api::node::Node;
+use admin_api::view::counters::MessageCounters;
 use metadata::command::Command;
 use metadata::objects::permission::Permission;
 use metadata::objects::vhost::Vhost;
@@ -9,15 +13,11 @@ use serde_json::{Value, json};
 
 use super::context::RequestContext;
 use super::stats;
-use crate::admin_request::StatsQuery;
-use crate::cluster_stats::NodeInfo;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::node::Node;
 use crate::sampler::{QueueDepth, Sample, rate_details};
-use crate::view::counters::MessageCounters;
 
 /// RabbitMQ's names for the stream queue type, which is not supported.
 const STREAM_TYPE_NAMES: [&str; 2] = ["stream", "rabbit_stream_queue"];

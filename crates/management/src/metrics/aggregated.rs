@@ -1,11 +1,12 @@
 //! `/metrics`: node-wide series, whose number does not depend on the number of queues.
 
+use admin_api::view::counters::{GlobalCounters, MessageCounters};
+use admin_api::view::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
+use admin_api::view::node::NodeStats;
+use admin_api::view::queue::QueueStats;
+
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64};
-use crate::view::counters::{GlobalCounters, MessageCounters};
-use crate::view::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
-use crate::view::node::NodeStats;
-use crate::view::queue::QueueStats;
 
 /// The label of the only protocol.
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");

@@ -1,8 +1,9 @@
 //! Connection and channel metrics, per object or summed over the node.
 
+use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
+use admin_api::view::counters::MessageCounters;
+
 use super::family::{MetricFamilies, to_f64};
-use crate::view::connection::{ChannelInfo, ConnectionInfo};
-use crate::view::counters::MessageCounters;
 
 /// A metric's name suffix, help text and accessor.
 type MetricDef<T> = (&'static str, &'static str, fn(&T) -> u64);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use admin_api::view::queue::QueueStats;
 use metadata::pattern::Matcher;
 use metadata::state::State;
 use model::id::QueueId;
@@ -9,7 +10,6 @@ use model::id::QueueId;
 use super::family::{MetricFamilies, to_f64};
 use super::raft;
 use crate::clock::now_ms;
-use crate::view::queue::QueueStats;
 
 /// A metric's name suffix, help text and accessor.
 pub(super) type QueueMetric = (&'static str, &'static str, fn(&QueueStats) -> u64);

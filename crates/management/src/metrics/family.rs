@@ -2,10 +2,9 @@
 
 use std::fmt::Write as _;
 
+use admin_api::view::counters::{MESSAGE_SIZE_BOUNDS, MessageSizes};
 use prometheus::TextEncoder;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
-
-use crate::view::counters::{MESSAGE_SIZE_BOUNDS, MessageSizes};
 
 /// The `le` labels of the message size histogram. Dashboards match their spelling literally.
 const SIZE_LABELS: [&str; 9] =

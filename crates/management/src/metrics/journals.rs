@@ -1,11 +1,11 @@
 //! Metrics for this node's copies of named journals.
 
+use admin_api::view::copy::{CopyCounters, JournalCopy};
 use journal_activation::register::Register;
 use metadata::state::State;
 
 use super::family::{MetricFamilies, to_f64};
 use crate::journals::register_view;
-use crate::view::copy::{CopyCounters, JournalCopy};
 
 /// A journal's name and its local copy.
 type NamedCopy<'a> = (&'a str, &'a JournalCopy);

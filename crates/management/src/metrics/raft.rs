@@ -1,10 +1,10 @@
 //! Raft metrics of quorum queues, named as in RabbitMQ 4.3.
 
+use admin_api::view::raft::{RaftMember, RaftRole};
 use metadata::state::State;
 
 use super::detailed::Selection;
 use super::family::{MetricFamilies, to_f64};
-use crate::view::raft::{RaftMember, RaftRole};
 
 /// A metric's name suffix, help text and accessor.
 type MemberGauge = (&'static str, &'static str, fn(&RaftMember) -> u64);

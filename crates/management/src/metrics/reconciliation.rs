@@ -1,7 +1,8 @@
 //! Metrics of quorum queue membership reconciliation.
 
+use admin_api::view::reconciliation::ReconciliationReport;
+
 use super::family::{MetricFamilies, to_f64};
-use crate::view::reconciliation::ReconciliationReport;
 
 pub fn write(families: &mut MetricFamilies, report: &ReconciliationReport) {
     families.gauge(

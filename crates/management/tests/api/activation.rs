@@ -1,7 +1,7 @@
 //! Journal activation over HTTP: status, operator overrides, health checks and metrics.
 
-use management::node::Node;
-use management::view::copy::{
+use admin_api::node::Node;
+use admin_api::view::copy::{
     AbandonedJournalInfo, CopyAmendment, CopyCounters, JournalCopy, NodeAbandonedJournals,
     SavedCopy, StateFileStatus,
 };

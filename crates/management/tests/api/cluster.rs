@@ -1,10 +1,10 @@
 //! Cluster-wide listings and checks, as served by one of three nodes.
 
-use management::view::counters::ExchangeCounters;
-use management::view::node::{Listener, NodeStats};
-use management::view::queue::QueueStats;
-use management::view::raft::{RaftMember, RaftRole};
-use management::view::report::{ExchangeReport, NodeReport, QueueReport, ReplicaReport};
+use admin_api::view::counters::ExchangeCounters;
+use admin_api::view::node::{Listener, NodeStats};
+use admin_api::view::queue::QueueStats;
+use admin_api::view::raft::{RaftMember, RaftRole};
+use admin_api::view::report::{ExchangeReport, NodeReport, QueueReport, ReplicaReport};
 use model::id::{NodeId, QueueId};
 use serde_json::json;
 

@@ -5,27 +5,27 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use amq_protocol_types::{AMQPValue, FieldTable};
-use management::admin_request::{MemberChangeResult, StatsQuery};
-use management::cluster_stats::NodeNames;
-use management::members::{DrainReport, MemberChangeOutcome, MemberError};
-use management::node::Node;
-use management::view::connection::ConnectionInfo;
-use management::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use management::view::counters::GlobalCounters;
-use management::view::declaration::{
+use admin_api::admin_request::{MemberChangeResult, StatsQuery};
+use admin_api::cluster_stats::NodeNames;
+use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
+use admin_api::node::Node;
+use admin_api::view::connection::ConnectionInfo;
+use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+use admin_api::view::counters::GlobalCounters;
+use admin_api::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
-use management::view::message::{
+use admin_api::view::message::{
     FetchedMessage, GetMode, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
 };
-use management::view::node::{
+use admin_api::view::node::{
     JournalStats, Listener, ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus,
 };
-use management::view::queue::QueueStats;
-use management::view::raft::{MemberReport, RaftMember, RaftRole};
-use management::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
-use management::view::report::{NodeReport, QueueReport, ReplicaReport};
+use admin_api::view::queue::QueueStats;
+use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
+use admin_api::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
+use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
+use amq_protocol_types::{AMQPValue, FieldTable};
 use metadata::access::{LoginRefusal, Right};
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, MemberRef, PutNode, SerdeQueueId};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use admin_api::node::Node as _;
 use axum::body::Body;
 use axum::http::Request;
 use management::api::context::Api;
-use management::node::Node as _;
 use serde_json::json;
 
 use crate::support::test_api;

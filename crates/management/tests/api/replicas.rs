@@ -1,7 +1,7 @@
 //! Quorum queue membership and node maintenance endpoints.
 
-use management::node::Node as _;
-use management::view::raft::{RaftMember, RaftRole};
+use admin_api::node::Node as _;
+use admin_api::view::raft::{RaftMember, RaftRole};
 use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
 use model::id::{NodeId, QueueId};

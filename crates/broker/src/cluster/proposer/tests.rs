@@ -1,7 +1,7 @@
+use model::sequencing::{DedupTable, SeqCheck};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::queue_quorum::sequencing::{DedupTable, SeqCheck};
 
 const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const OTHER: NodeId = NodeId(2);

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use admin_api::view::copy::CopyAmendment;
 use journal_activation::event::Event;
 use journal_activation::machine::{ActivationMachine, PassivePhase, Phase};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
-use management::view::copy::CopyAmendment;
 use tokio::sync::oneshot;
 
 use crate::journal_pair::dir::DirContents;

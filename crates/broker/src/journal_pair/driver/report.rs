@@ -1,11 +1,11 @@
 //! Status reports, counters and log messages about the local copy of a journal.
 
+use admin_api::view::copy::{CopyCounters, JournalCopy, SavedCopy, StateFileStatus};
 use journal_activation::class::CopyClass;
 use journal_activation::copy_state::{CopyMark, CopyState, LocalState};
 use journal_activation::diagnostic::{Diagnostic, IncrementCause};
 use journal_activation::file::JournalUid;
 use journal_activation::machine::{ActiveMode, IncrementReason, PairingStep, PassivePhase, Phase};
-use management::view::copy::{CopyCounters, JournalCopy, SavedCopy, StateFileStatus};
 use model::time::Millis;
 
 use crate::journal_pair::driver::Driver;

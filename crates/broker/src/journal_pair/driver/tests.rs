@@ -11,6 +11,7 @@ use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use model::id::{Seq, StreamId};
+use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 
 use super::*;
@@ -18,7 +19,6 @@ use crate::journal_pair::io_progress::IoProgress;
 use crate::journal_pair::listener::JournalListener;
 use crate::journal_pair::sim::isolated_pair_context;
 use crate::journal_pair::storage::{JournalDirs, JournalStore, OpenFailure, OpenedJournal};
-use crate::queue_quorum::sequencing::NodeBoot;
 
 const LOCAL: NodeId = NodeId(2);
 const PEER: NodeId = NodeId(1);

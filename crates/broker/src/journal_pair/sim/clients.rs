@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp::mailbox::Mailbox;
-use amqp::request::{Event, Flow, Outcome, Unsettled};
+use client_api::mailbox::Mailbox;
+use client_api::request::{Event, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
 use model::message::Message;
 use raft::sim::watch;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use journal_activation::machine::{
     ActiveMode, AfterClose, IncrementReason, IncrementStep, PassivePhase, Phase,
 };
+use model::sequencing::NodeBoot;
 
 use super::faults;
 use super::world::{CrashKind, World};
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::sim::rng::Rng;
 
 /// A phase transition at which a fault can be injected.

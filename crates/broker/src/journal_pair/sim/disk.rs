@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
+use admin_api::view::copy::SavedCopy;
 use bytes::{Bytes, BytesMut};
 use journal::atomic_file;
 use journal::disk::{Disk as _, LockResult};
@@ -26,7 +27,6 @@ use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
-use management::view::copy::SavedCopy;
 use model::id::{NodeId, Seq, StreamId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;

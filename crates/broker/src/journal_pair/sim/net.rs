@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::id::{NodeId, QueueId};
+use model::sequencing::NodeBoot;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::node::Node;
 use super::world::World;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::sim::rng::Rng;
 use crate::queue_rpc::response::QueueResponse;
 

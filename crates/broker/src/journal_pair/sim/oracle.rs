@@ -24,10 +24,10 @@ use journal_replication::confirms::ConfirmRange;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::message::Message;
+use model::sequencing::NodeBoot;
 
 use super::world::{JOURNAL_UID, World};
 use crate::journal_pair::lease_deadline::LeaseDeadline;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::runtime::lease_clock;
 
 /// Publisher ID and per-publisher message number.

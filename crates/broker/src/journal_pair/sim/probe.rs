@@ -7,13 +7,13 @@ use journal::op::Op;
 use journal_activation::gate::ConfirmGate;
 use journal_activation::machine::ActivationMachine;
 use journal_replication::confirms::ConfirmRange;
+use model::sequencing::NodeBoot;
 
 use super::disk::payload_bytes;
 use super::oracle;
 use super::process::current_process;
 use super::world::World;
 use crate::journal_pair::lease_deadline::LeaseDeadline;
-use crate::queue_quorum::sequencing::NodeBoot;
 
 thread_local! {
     static WORLD: RefCell<Weak<World>> = const { RefCell::new(Weak::new()) };

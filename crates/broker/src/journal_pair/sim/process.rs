@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::sim::rng::Rng;
 
 thread_local! {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp::request::Outcome;
+use client_api::request::Outcome;
 use model::id::NodeId;
 use tokio::time::Instant;
 
@@ -359,7 +359,7 @@ async fn next_deliveries(
     consumer: &mut Connection,
     queue: model::id::QueueId,
     id: model::id::ConsumerId,
-) -> Vec<amqp::request::Unsettled> {
+) -> Vec<client_api::request::Unsettled> {
     loop {
         let WaitResult::Events(events) = consumer.wait(RECOVERY_TIMEOUT).await else {
             panic!("no delivery arrived");

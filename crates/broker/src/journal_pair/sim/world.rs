@@ -12,6 +12,7 @@ use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareQueue, JournalChange, PutNode};
 use metadata::objects::node::NodeRole;
 use model::id::{NodeId, QueueId};
+use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 use raft::sim::watch;
 use tokio::time::Instant;
@@ -26,7 +27,6 @@ use super::plan::Plan;
 use crate::cluster::proposal::Proposal;
 use crate::cluster::proposer::Proposer;
 use crate::journal_pair::registry::PairRegistry;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::sim::rng::{Rng, mix};
 use crate::queue_shard::shards::Shards;
 

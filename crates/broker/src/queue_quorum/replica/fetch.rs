@@ -218,7 +218,7 @@ impl Replica {
         let dropped = ranges.len() + leader.dead_letters.drop_unreadable(lost);
         cx.discards.add(DiscardReason::Unreadable, dropped as u64);
         if !ranges.is_empty() {
-            let outcome = Settlement::Client(amqp::request::Outcome::Accept);
+            let outcome = Settlement::Client(client_api::request::Outcome::Accept);
             leader.internal_commands.push(QueueCommand::Settle { ranges, outcome });
         }
     }

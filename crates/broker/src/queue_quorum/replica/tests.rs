@@ -1,4 +1,4 @@
-use amqp::request::Flow;
+use client_api::request::Flow;
 use model::id::ConnectionId;
 use model::time::Millis;
 use queue_core::settings::{QueueType, Settings};
@@ -169,7 +169,7 @@ fn new_leader_takes_over_pending_dead_letters() {
         }),
         QueueCommand::Settle {
             ranges: vec![discarded],
-            outcome: Settlement::Client(amqp::request::Outcome::Discard),
+            outcome: Settlement::Client(client_api::request::Outcome::Discard),
         },
     ];
     let mut entry = BytesMut::new();

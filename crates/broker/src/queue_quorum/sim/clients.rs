@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use amqp::mailbox::Mailbox;
-use amqp::request::{Delivery, Event, Flow, Outcome, Unsettled};
+use client_api::mailbox::Mailbox;
+use client_api::request::{Delivery, Event, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::message::Message;
 use raft::sim::watch;

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::id::{NodeId, QueueId};
+use model::sequencing::NodeBoot;
 use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -25,7 +26,6 @@ use tokio::time::Instant;
 use super::node::DisconnectReason;
 use super::rng::Rng;
 use super::world::World;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::response::QueueResponse;
 use crate::queue_shard::command::{Batch, Command};

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::id::{ConsumerId, NodeId, QueueId, StreamId};
+use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::settings::{DelayedRetry, Overflow, QueueType, RetryType, Settings};
@@ -26,7 +27,6 @@ use tokio::time::Instant;
 use super::disk::{Disk, DurableState};
 use super::net::{Packet, SimTransport};
 use super::world::World;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::version;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};

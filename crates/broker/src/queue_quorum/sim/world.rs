@@ -7,6 +7,7 @@ use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as Declared, DeclareQueue};
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
+use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 use raft::sim::watch;
 use tokio::sync::Notify;
@@ -18,7 +19,6 @@ use super::node::Node;
 use super::oracle::Oracle;
 use super::plan::Plan;
 use super::rng::{Rng, mix};
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_shard::command::Command;
 
 const FIRST_QUEUE_ID: u64 = State::FIRST_QUEUE_ID.0;

@@ -2,12 +2,12 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use model::id::{ConnectionId, ConsumerId, Seq};
+use model::sequencing::DedupTable;
 use model::time::Timestamp;
 use queue_core::queue::Queue;
 
 use super::{GetDelivery, QueueStateMachine};
 use crate::queue_quorum::refusals::RefusedCommands;
-use crate::queue_quorum::sequencing::DedupTable;
 use crate::queue_quorum::version::{self, DecodeError};
 use crate::queue_rpc::command::{self, ConsumerSpec, Malformed, put_sender, take_sender};
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::Duration;
 
-use amqp::mailbox::Mailbox;
-use amqp::request::{Event, Flow, Unsettled};
 use bytes::Bytes;
+use client_api::mailbox::Mailbox;
+use client_api::request::{Event, Flow, Unsettled};
 use journal::disk::real::RealDisk;
 use journal::journal::Journal;
 use journal::listener::Listener;
@@ -16,6 +16,7 @@ use journal::op::Lsn;
 use metadata::objects::member::Member as MemberRecord;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
+use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::settings::{QueueType, Settings};
@@ -28,7 +29,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::queue_quorum::body_fetch::{BodyFetch, FetchedBody};
 use crate::queue_quorum::local_replicas::LocalReplicas;
-use crate::queue_quorum::sequencing::NodeBoot;
 use crate::queue_quorum::version::LATEST;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::mailbox::Mailbox;
+use client_api::mailbox::Mailbox;
 use model::message::Message;
 use tokio::sync::oneshot;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amqp::request::Event;
+use client_api::request::Event;
 use model::id::{ConnectionId, ConsumerId};
 use tokio::sync::oneshot;
 

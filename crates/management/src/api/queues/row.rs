@@ -5,6 +5,10 @@
 
 use std::sync::Arc;
 
+use admin_api::cluster_stats::{ClusterStats, QueuePlacement};
+use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
+use admin_api::view::counters::MessageCounters;
+use admin_api::view::queue::QueueStats;
 use amq_protocol_types::FieldTable;
 use metadata::effective::QueuePolicies;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -13,14 +17,10 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use crate::api::{overview, stats};
-use crate::cluster_stats::{ClusterStats, QueuePlacement};
 use crate::http::object::{CachedFields, ListItem, ObjectWriter};
 use crate::http::streaming::{CHUNK_BYTES, JsonArrayStream};
 use crate::http::table;
 use crate::sampler::{QueueDepth, Rates, SamplePair};
-use crate::view::consumer::{ConsumerActivity, ConsumerInfo};
-use crate::view::counters::MessageCounters;
-use crate::view::queue::QueueStats;
 
 /// Builds rows from snapshots of the metadata, statistics and rates.
 pub(super) struct RowBuilder {

@@ -13,22 +13,19 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 
-use model::id::NodeId;
-
-#[cfg(test)]
-use crate::queue_quorum::sim::rules::{self, Rule};
+use crate::id::NodeId;
 
 /// Identifies one run of a node, from startup to shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct NodeBoot {
-    pub(crate) node: NodeId,
+pub struct NodeBoot {
+    pub node: NodeId,
     /// Increases with every restart of the node.
-    pub(crate) boot: u64,
+    pub boot: u64,
 }
 
 /// The result of checking a command number against a [`DedupTable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SeqCheck {
+pub enum SeqCheck {
     /// The next command in sequence, which must be applied.
     New,
     /// The command was already applied.
@@ -40,13 +37,13 @@ pub(crate) enum SeqCheck {
 
 /// The number of the last applied command of each sender.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct DedupTable {
+pub struct DedupTable {
     last: BTreeMap<NodeBoot, u64>,
 }
 
 impl DedupTable {
     /// Classifies `number`, and records it as applied if it is next in sequence.
-    pub(crate) fn check_and_record(&mut self, sender: NodeBoot, number: u64) -> SeqCheck {
+    pub fn check_and_record(&mut self, sender: NodeBoot, number: u64) -> SeqCheck {
         let last = self.last.entry(sender).or_default();
         let expected = *last + 1;
         match number.cmp(&expected) {
@@ -54,37 +51,35 @@ impl DedupTable {
                 *last = number;
                 SeqCheck::New
             }
-            #[cfg(test)]
-            Ordering::Less if rules::is_broken(Rule::DropDuplicates) => SeqCheck::New,
             Ordering::Less => SeqCheck::Duplicate,
             Ordering::Greater => SeqCheck::Gap { expected },
         }
     }
 
     /// The number of the sender's last applied command, or 0.
-    pub(crate) fn last_applied(&self, sender: NodeBoot) -> u64 {
+    pub fn last_applied(&self, sender: NodeBoot) -> u64 {
         self.last.get(&sender).copied().unwrap_or_default()
     }
 
     /// Removes the earlier boots of the sender's node, which can send no more commands.
-    pub(crate) fn remove_earlier_boots(&mut self, sender: NodeBoot) {
+    pub fn remove_earlier_boots(&mut self, sender: NodeBoot) {
         self.last.retain(|other, _| other.node != sender.node || other.boot >= sender.boot);
     }
 
     /// Every sender with its last number, in order.
-    pub(crate) fn entries(&self) -> impl ExactSizeIterator<Item = (NodeBoot, u64)> + '_ {
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = (NodeBoot, u64)> + '_ {
         self.last.iter().map(|(sender, last)| (*sender, *last))
     }
 
     /// Rebuilds a table from the output of [`Self::entries`].
-    pub(crate) fn restore(entries: impl IntoIterator<Item = (NodeBoot, u64)>) -> Self {
+    pub fn restore(entries: impl IntoIterator<Item = (NodeBoot, u64)>) -> Self {
         Self { last: entries.into_iter().collect() }
     }
 }
 
 /// A sender's unacknowledged items, numbered from 1.
 #[derive(Debug)]
-pub(crate) struct ResendBuffer<T> {
+pub struct ResendBuffer<T> {
     /// Number of the first item in `pending`.
     first: u64,
     pending: VecDeque<T>,
@@ -100,13 +95,13 @@ impl<T> Default for ResendBuffer<T> {
 
 impl<T> ResendBuffer<T> {
     /// Appends an item and returns its number.
-    pub(crate) fn push(&mut self, item: T) -> u64 {
+    pub fn push(&mut self, item: T) -> u64 {
         self.pending.push_back(item);
         self.next_number() - 1
     }
 
     /// Marks up to `max_items` unsent items as sent and returns them with the number of the first.
-    pub(crate) fn take_unsent(
+    pub fn take_unsent(
         &mut self,
         max_items: usize,
     ) -> Option<(u64, impl ExactSizeIterator<Item = &T>)> {
@@ -120,7 +115,7 @@ impl<T> ResendBuffer<T> {
     }
 
     /// Like [`Self::take_unsent`], with a size limit that only a single item may exceed.
-    pub(crate) fn take_unsent_within(
+    pub fn take_unsent_within(
         &mut self,
         max_items: usize,
         max_bytes: usize,
@@ -138,51 +133,51 @@ impl<T> ResendBuffer<T> {
     }
 
     /// Number of the oldest unacknowledged item, or of the next item if the buffer is empty.
-    pub(crate) fn first_number(&self) -> u64 {
+    pub fn first_number(&self) -> u64 {
         self.first
     }
 
-    pub(crate) fn next_number(&self) -> u64 {
+    pub fn next_number(&self) -> u64 {
         self.first + self.pending.len() as u64
     }
 
     /// The item with this number, if it is unacknowledged.
-    pub(crate) fn get_mut(&mut self, number: u64) -> Option<&mut T> {
+    pub fn get_mut(&mut self, number: u64) -> Option<&mut T> {
         let index = number.checked_sub(self.first)?;
         self.pending.get_mut(usize::try_from(index).ok()?)
     }
 
     /// The unacknowledged items, in order.
-    pub(crate) fn pending(&self) -> impl Iterator<Item = &T> {
+    pub fn pending(&self) -> impl Iterator<Item = &T> {
         self.pending.iter()
     }
 
-    pub(crate) fn pending_mut(&mut self) -> impl Iterator<Item = &mut T> {
+    pub fn pending_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.pending.iter_mut()
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.pending.len()
     }
 
     /// Number of unacknowledged items sent to the current leader.
-    pub(crate) fn in_flight(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.sent
     }
 
     /// Marks all items as unsent, for example after a leader change.
-    pub(crate) fn rewind(&mut self) {
+    pub fn rewind(&mut self) {
         self.sent = 0;
     }
 
     /// Marks the items from `number` on as unsent.
-    pub(crate) fn rewind_to(&mut self, number: u64) {
+    pub fn rewind_to(&mut self, number: u64) {
         let keep = usize::try_from(number.saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.sent = self.sent.min(keep);
     }
 
     /// Removes and returns the items up to and including `number`.
-    pub(crate) fn acknowledge(&mut self, number: u64) -> impl Iterator<Item = (u64, T)> {
+    pub fn acknowledge(&mut self, number: u64) -> impl Iterator<Item = (u64, T)> {
         let count = usize::try_from((number + 1).saturating_sub(self.first))
             .unwrap_or(usize::MAX)
             .min(self.pending.len());
@@ -193,7 +188,7 @@ impl<T> ResendBuffer<T> {
     }
 
     /// Removes and returns all items. Their numbers are not reused.
-    pub(crate) fn take_all(&mut self) -> Vec<T> {
+    pub fn take_all(&mut self) -> Vec<T> {
         self.first += self.pending.len() as u64;
         self.sent = 0;
         self.pending.drain(..).collect()

@@ -2,9 +2,10 @@
 
 use std::future::Future;
 
-use crate::outbox::WrittenDeliveries;
-use crate::request::{ChannelId, CreditRequest, Delivery, Error, Publish, Reply, Request};
-use crate::session::MethodFailure;
+use crate::request::{
+    ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
+    WrittenDeliveries,
+};
 
 /// The broker side of one client connection. Used by a single task; no method may block the thread.
 pub trait ClientSession: Send {

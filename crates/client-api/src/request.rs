@@ -419,3 +419,51 @@ pub struct Error {
     /// The reply text without the `NAME - ` prefix, which the session adds.
     pub text: String,
 }
+
+/// Deliveries to one consumer that have been written to the socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WrittenDeliveries {
+    pub consumer: ConsumerId,
+    pub queue: QueueId,
+    pub count: u32,
+    /// Total size of the message bodies.
+    pub bytes: u64,
+}
+
+/// An error and the class and method IDs of its cause; `(0, 0)` if no method caused it.
+#[derive(Debug)]
+pub struct MethodFailure {
+    /// The channel; 0 is the connection itself.
+    pub channel: ChannelId,
+    pub ids: (u16, u16),
+    /// The error sent to the client.
+    pub error: Error,
+}
+
+impl MethodFailure {
+    /// The name of the method that caused a channel error; `None` if the broker initiated it.
+    pub fn method_name(&self) -> Option<&'static str> {
+        Some(match self.ids {
+            (40, 10) => "exchange.declare",
+            (40, 20) => "exchange.delete",
+            (40, 30) => "exchange.bind",
+            (40, 40) => "exchange.unbind",
+            (50, 10) => "queue.declare",
+            (50, 20) => "queue.bind",
+            (50, 30) => "queue.purge",
+            (50, 40) => "queue.delete",
+            (50, 50) => "queue.unbind",
+            (60, 20) => "basic.consume",
+            (60, 40) => "basic.publish",
+            (60, 70) => "basic.get",
+            (60, 80) => "basic.ack",
+            (60, 90) => "basic.reject",
+            (60, 120) => "basic.nack",
+            (85, 10) => "confirm.select",
+            (90, 10) => "tx.select",
+            (90, 20) => "tx.commit",
+            (90, 30) => "tx.rollback",
+            _ => return None,
+        })
+    }
+}

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
 
 use crate::request::Event;
-use crate::server::ConnectionStatus;
+use crate::status::ConnectionStatus;
 
 /// A handle to a connection's event queue. Clones share the queue.
 #[derive(Debug, Clone, Default)]
@@ -76,7 +76,7 @@ impl Mailbox {
 
     /// Moves the queued items into `events` and `status_requests`, which must be empty. Registers
     /// the waker if nothing is queued.
-    pub(crate) fn poll_take(
+    pub fn poll_take(
         &self,
         context: &mut Context<'_>,
         events: &mut Vec<Event>,
@@ -100,13 +100,13 @@ impl Mailbox {
     }
 
     /// Moves the queued events into `events`, which must be empty, without waiting.
-    pub(crate) fn take_events(&self, events: &mut Vec<Event>) {
+    pub fn take_events(&self, events: &mut Vec<Event>) {
         debug_assert!(events.is_empty(), "previous batch was not fully processed");
         std::mem::swap(&mut self.lock().events, events);
     }
 
     /// Drops all queued and future events.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         let mut inner = self.lock();
         inner.closed = true;
         inner.events = Vec::new();
