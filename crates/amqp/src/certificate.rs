@@ -6,10 +6,13 @@
 //!  subject      SEQUENCE of SET of SEQUENCE { type OID, value string }
 //! ```
 //!
-//! The certificate has already been verified, so this parser only locates fields. It returns `None`
-//! for any unexpected input.
+//! rustls has already verified the certificate. The fields are decoded individually because
+//! [`x509_cert::Certificate`] rejects certificates that rustls accepts (oversized serial numbers, CAs
+//! valid since before 1970) and sorts multi-valued RDNs, which would change login names.
 
 use chrono::{DateTime, NaiveDateTime, Utc};
+use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::{Decode, Reader, SliceReader, Tag, Tagged};
 
 /// The subject name of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,71 +23,59 @@ pub(crate) struct Subject {
     pub(crate) distinguished_name: String,
 }
 
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const OID: u8 = 0x06;
-const VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 
 /// The subject of a DER certificate; `None` if the certificate is malformed.
 pub(crate) fn subject(certificate: &[u8]) -> Option<Subject> {
-    parse_name(tbs_field(certificate, 4)?)
+    parse_name(&tbs_field(certificate, 4)?)
 }
 
 /// The distinguished name of the issuer.
 pub(crate) fn issuer(certificate: &[u8]) -> Option<String> {
-    Some(parse_name(tbs_field(certificate, 2)?)?.distinguished_name)
+    Some(parse_name(&tbs_field(certificate, 2)?)?.distinguished_name)
 }
 
 /// `notBefore` and `notAfter` of a DER certificate; `None` if it is malformed.
 pub fn validity(certificate: &[u8]) -> Option<(DateTime<Utc>, DateTime<Utc>)> {
-    let (not_before, rest) = parse_time(tbs_field(certificate, 3)?)?;
-    Some((not_before, parse_time(rest)?.0))
+    let [not_before, not_after] = tbs_field(certificate, 3)?[..] else { return None };
+    Some((parse_time(not_before)?, parse_time(not_after)?))
 }
 
-/// A time as in RFC 5280, section 4.1.2.5, and the bytes that follow it.
-fn parse_time(der: &[u8]) -> Option<(DateTime<Utc>, &[u8])> {
-    let (tag, content, rest) = read_element(der)?;
-    let century = match (tag, content.first()?) {
-        (UTC_TIME, b'0'..=b'4') => "20",
-        (UTC_TIME, _) => "19",
-        (GENERALIZED_TIME, _) => "",
+/// Parses a time as in RFC 5280, section 4.1.2.5.
+fn parse_time(time: AnyRef<'_>) -> Option<DateTime<Utc>> {
+    let century = match (time.tag(), time.value().first()?) {
+        (Tag::UtcTime, b'0'..=b'4') => "20",
+        (Tag::UtcTime, _) => "19",
+        (Tag::GeneralizedTime, _) => "",
         _ => return None,
     };
-    let text = format!("{century}{}", str::from_utf8(content).ok()?);
-    Some((NaiveDateTime::parse_from_str(&text, "%Y%m%d%H%M%SZ").ok()?.and_utc(), rest))
+    let text = format!("{century}{}", str::from_utf8(time.value()).ok()?);
+    Some(NaiveDateTime::parse_from_str(&text, "%Y%m%d%H%M%SZ").ok()?.and_utc())
 }
 
-/// The content of a sequence in the `TBSCertificate`. The serial number has index 0.
-fn tbs_field(certificate: &[u8], index: usize) -> Option<&[u8]> {
-    let (certificate, _) = expect_element(certificate, SEQUENCE)?;
-    let (mut rest, _) = expect_element(certificate, SEQUENCE)?;
-    if let Some((_, after)) = expect_element(rest, VERSION) {
-        rest = after;
-    }
-    for _ in 0..index {
-        (_, _, rest) = read_element(rest)?;
-    }
-    Some(expect_element(rest, SEQUENCE)?.0)
+/// The elements of a sequence in the `TBSCertificate`. The serial number has index 0.
+fn tbs_field(certificate: &[u8], index: usize) -> Option<Vec<AnyRef<'_>>> {
+    let tbs = *Vec::<AnyRef<'_>>::from_der(certificate).ok()?.first()?;
+    let fields: Vec<AnyRef<'_>> = tbs.decode_as().ok()?;
+    let has_version = fields.first()?.tag().is_context_specific();
+    fields.get(index + usize::from(has_version))?.decode_as().ok()
 }
 
-fn parse_name(mut names: &[u8]) -> Option<Subject> {
+fn parse_name(rdns: &[AnyRef<'_>]) -> Option<Subject> {
     let mut parts = Vec::new();
     let mut common_name = None;
-    while !names.is_empty() {
-        let (mut set, after) = expect_element(names, SET)?;
-        names = after;
+    for rdn in rdns {
+        rdn.tag().assert_eq(Tag::Set).ok()?;
+        let mut attributes = SliceReader::new(rdn.value()).ok()?;
         let mut values = Vec::new();
-        while !set.is_empty() {
-            let (attribute, after) = expect_element(set, SEQUENCE)?;
-            set = after;
-            let (oid, value) = expect_element(attribute, OID)?;
-            let (tag, value, _) = read_element(value)?;
-            let value = decode_string(tag, value)?;
-            values.push(format!("{}={}", attribute_name(oid), escape(&value)));
-            if oid == COMMON_NAME {
+        while !attributes.is_finished() {
+            let [oid, value] = attributes.decode::<Vec<AnyRef<'_>>>().ok()?[..] else {
+                return None;
+            };
+            oid.tag().assert_eq(Tag::ObjectIdentifier).ok()?;
+            let value = decode_string(value.tag(), value.value())?;
+            values.push(format!("{}={}", attribute_name(oid.value()), escape(&value)));
+            if oid.value() == COMMON_NAME {
                 common_name = Some(value);
             }
         }
@@ -94,37 +85,14 @@ fn parse_name(mut names: &[u8]) -> Option<Subject> {
     Some(Subject { common_name, distinguished_name: parts.join(",") })
 }
 
-/// Reads one DER element. Returns its tag, its content and the remaining input.
-fn read_element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&[tag, first], mut rest) = der.split_first_chunk::<2>()?;
-    let length = if first < 0x80 {
-        usize::from(first)
-    } else {
-        let (bytes, after) = rest.split_at_checked(usize::from(first & 0x7f))?;
-        rest = after;
-        if bytes.len() > 4 {
-            return None;
-        }
-        bytes.iter().fold(0, |length, &byte| length << 8 | usize::from(byte))
-    };
-    let (content, after) = rest.split_at_checked(length)?;
-    Some((tag, content, after))
-}
-
-/// Reads one DER element with the `expected` tag. Returns its content and the remaining input.
-fn expect_element(der: &[u8], expected: u8) -> Option<(&[u8], &[u8])> {
-    let (tag, content, after) = read_element(der)?;
-    (tag == expected).then_some((content, after))
-}
-
-fn decode_string(tag: u8, value: &[u8]) -> Option<String> {
+fn decode_string(tag: Tag, value: &[u8]) -> Option<String> {
     match tag {
-        // UTF8String, PrintableString, IA5String, NumericString
-        0x0c | 0x13 | 0x16 | 0x12 => String::from_utf8(value.to_vec()).ok(),
-        // TeletexString, in practice Latin-1
-        0x14 => Some(value.iter().map(|&byte| char::from(byte)).collect()),
-        // BMPString
-        0x1e => {
+        Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::NumericString => {
+            String::from_utf8(value.to_vec()).ok()
+        }
+        // Latin-1 in practice.
+        Tag::TeletexString => Some(value.iter().map(|&byte| char::from(byte)).collect()),
+        Tag::BmpString => {
             let units: Vec<u16> =
                 value.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
             String::from_utf16(&units).ok()
@@ -186,18 +154,19 @@ fn escape(value: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use x509_cert::der::Encode;
+
     use super::*;
 
+    const SEQUENCE: u8 = 0x30;
+    const SET: u8 = 0x31;
+    const OID: u8 = 0x06;
+    const VERSION: u8 = 0xa0;
+    const UTC_TIME: u8 = 0x17;
+    const GENERALIZED_TIME: u8 = 0x18;
+
     fn der(tag: u8, content: &[u8]) -> Vec<u8> {
-        let mut out = vec![tag];
-        if content.len() < 0x80 {
-            out.push(u8::try_from(content.len()).unwrap());
-        } else {
-            out.push(0x82);
-            out.extend(u16::try_from(content.len()).unwrap().to_be_bytes());
-        }
-        out.extend(content);
-        out
+        AnyRef::new(Tag::from_der(&[tag]).unwrap(), content).unwrap().to_der().unwrap()
     }
 
     fn name(parts: &[(&[u8], &str)]) -> Vec<u8> {
@@ -234,6 +203,19 @@ mod tests {
             assert_eq!(subject.common_name.as_deref(), Some("bob"));
             assert_eq!(subject.distinguished_name, "CN=bob,O=A\\, B,C=DE");
         }
+    }
+
+    #[test]
+    fn multi_valued_rdns_keep_their_order_and_legacy_encodings() {
+        let attribute = |oid, tag, value| der(SEQUENCE, &[der(OID, oid), der(tag, value)].concat());
+        let unsorted = [
+            attribute(COMMON_NAME, 0x1e, b"\0#\0\xe4\0 "),
+            attribute(&[0x88, 0x37, 1], 0x14, b"\xf6"),
+        ];
+        let names = der(SEQUENCE, &der(SET, &unsorted.concat()));
+        let subject = subject(&certificate(&names, true)).unwrap();
+        assert_eq!(subject.common_name.as_deref(), Some("#ä "));
+        assert_eq!(subject.distinguished_name, "CN=\\#ä\\ +2.999.1=ö");
     }
 
     #[test]

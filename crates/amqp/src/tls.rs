@@ -1,26 +1,16 @@
-//! TLS termination with rustls. Certificates are loaded from PEM files and reloaded on change.
-//!
-//! New connections use the last valid configuration. If changed files are invalid, the previous
-//! certificate stays in use.
+//! TLS termination for AMQP listeners. [`sockets::tls`] loads and reloads the certificates.
 
-use std::fs::{self, File};
-use std::io::{self, BufReader};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use client_api::status::TlsPeer;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
+use sockets::tls::{Certificates, ClientAuth, TlsError, TlsLoader, TlsSettings};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::certificate;
-
-/// The minimum interval between the file checks triggered by new connections.
-const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Certificate paths and client authentication settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,38 +28,23 @@ pub struct TlsFiles {
 
 /// A TLS acceptor that reloads its certificates.
 #[derive(Debug)]
-pub struct Tls {
-    files: TlsFiles,
-    current: Mutex<LoadedConfig>,
-}
-
-/// The certificate chain of a listener, and the authorities that it trusts.
-pub type Certificates = [Vec<CertificateDer<'static>>; 2];
-
-struct LoadedConfig {
-    acceptor: TlsAcceptor,
-    certificates: Certificates,
-    mtimes: Vec<Option<SystemTime>>,
-    checked_at: Instant,
-}
-
-impl std::fmt::Debug for LoadedConfig {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LoadedConfig").field("mtimes", &self.mtimes).finish_non_exhaustive()
-    }
-}
+pub struct Tls(TlsLoader);
 
 impl Tls {
     /// Loads the certificates and the key. Performs blocking I/O.
     ///
     /// # Errors
     /// Returns an error naming the file that is unreadable or invalid.
-    pub fn load(files: TlsFiles) -> io::Result<Self> {
-        let mtimes = read_mtimes(&files);
-        let (acceptor, certificates) = build_acceptor(&files)?;
-        let current =
-            Mutex::new(LoadedConfig { acceptor, certificates, mtimes, checked_at: Instant::now() });
-        Ok(Self { files, current })
+    pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
+        let required = files.client_certificate_required;
+        let settings = TlsSettings {
+            certificate: files.certificate,
+            key: files.key,
+            authorities: files.client_authorities,
+            client_auth: if required { ClientAuth::Required } else { ClientAuth::Optional },
+            versions: rustls::DEFAULT_VERSIONS.to_vec(),
+        };
+        TlsLoader::load(settings).map(Self)
     }
 
     /// Performs the handshake.
@@ -80,7 +55,8 @@ impl Tls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = self.acceptor().accept(stream).await?;
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.0.current().server));
+        let stream = acceptor.accept(stream).await?;
         let (_, session) = stream.get_ref();
         let leaf = session.peer_certificates().and_then(<[_]>::first).map(|leaf| &leaf[..]);
         let subject = leaf.and_then(certificate::subject);
@@ -110,108 +86,12 @@ impl Tls {
     /// Reloads the files if they have changed, and returns whether a new certificate is in use.
     /// Performs blocking I/O. New connections trigger the same check, at most once per second.
     pub fn reload_if_changed(&self) -> bool {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        self.reload_locked(&mut current)
+        self.0.reload_if_changed()
     }
 
     /// The certificates that a new connection would use. Performs blocking I/O.
     pub fn certificates(&self) -> Certificates {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        self.reload_locked(&mut current);
-        current.certificates.clone()
+        self.0.reload_if_changed();
+        self.0.current().certificates.clone()
     }
-
-    fn acceptor(&self) -> TlsAcceptor {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL {
-            self.reload_locked(&mut current);
-        }
-        current.acceptor.clone()
-    }
-
-    fn reload_locked(&self, current: &mut LoadedConfig) -> bool {
-        current.checked_at = Instant::now();
-        let latest = read_mtimes(&self.files);
-        if latest == current.mtimes {
-            return false;
-        }
-        current.mtimes = latest;
-        match build_acceptor(&self.files) {
-            Ok(loaded) => {
-                (current.acceptor, current.certificates) = loaded;
-                tracing::info!("reloaded TLS certificate {}", self.files.certificate.display());
-                true
-            }
-            Err(error) => {
-                tracing::error!(
-                    %error,
-                    "failed to reload TLS files; the previous certificate stays in use until \
-                     they are fixed"
-                );
-                false
-            }
-        }
-    }
-}
-
-fn read_mtimes(files: &TlsFiles) -> Vec<Option<SystemTime>> {
-    [Some(&files.certificate), Some(&files.key), files.client_authorities.as_ref()]
-        .into_iter()
-        .flatten()
-        .map(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok())
-        .collect()
-}
-
-fn build_acceptor(files: &TlsFiles) -> io::Result<(TlsAcceptor, Certificates)> {
-    let chain = load_certificates(&files.certificate)?;
-    let mut authorities = Vec::new();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| file_error(&files.certificate, &error))?;
-    let builder = match &files.client_authorities {
-        None => builder.with_no_client_auth(),
-        Some(path) => {
-            let mut roots = RootCertStore::empty();
-            authorities = load_certificates(path)?;
-            for certificate in authorities.clone() {
-                roots.add(certificate).map_err(|error| file_error(path, &error))?;
-            }
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-            let verifier = if files.client_certificate_required {
-                verifier
-            } else {
-                verifier.allow_unauthenticated()
-            };
-            builder.with_client_cert_verifier(
-                verifier.build().map_err(|error| file_error(path, &error))?,
-            )
-        }
-    };
-    let config = builder
-        .with_single_cert(chain.clone(), load_private_key(&files.key)?)
-        .map_err(|error| file_error(&files.key, &error))?;
-    Ok((TlsAcceptor::from(Arc::new(config)), [chain, authorities]))
-}
-
-fn load_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let mut reader = BufReader::new(File::open(path).map_err(|error| file_error(path, &error))?);
-    let certificates: Vec<_> = rustls_pemfile::certs(&mut reader)
-        .collect::<Result<_, _>>()
-        .map_err(|error| file_error(path, &error))?;
-    if certificates.is_empty() {
-        return Err(file_error(path, &"no PEM certificate found"));
-    }
-    Ok(certificates)
-}
-
-fn load_private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
-    let mut reader = BufReader::new(File::open(path).map_err(|error| file_error(path, &error))?);
-    rustls_pemfile::private_key(&mut reader)
-        .map_err(|error| file_error(path, &error))?
-        .ok_or_else(|| file_error(path, &"no PEM private key found"))
-}
-
-fn file_error(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
-    io::Error::other(format!("{}: {error}", path.display()))
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use model::id::NodeId;
 use parking_lot::Mutex;
+use sockets::tls::{Certificates, TlsError};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -20,7 +21,7 @@ use crate::identity::{Identity, ProcessIdentity};
 use crate::options::{MIN_SILENCE_TIMEOUT, Options, OutOfRange};
 use crate::outbox::{Outbox, RequestDropped, ResponseResult, SendError};
 use crate::shared::{PeerState, Shared};
-use crate::tls::{Certificates, Tls};
+use crate::tls::Tls;
 
 /// An error from [`Links::bind`].
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +30,7 @@ pub enum LinksError {
     Options(#[from] OutOfRange),
     /// A TLS file is unreadable or invalid. The message contains its path.
     #[error("failed to load inter-node TLS files: {0}")]
-    Tls(io::Error),
+    Tls(TlsError),
     #[error("cannot listen on {address}: {error}")]
     Listen { address: SocketAddr, error: io::Error },
 }

@@ -2,6 +2,10 @@
 //!
 //! Every accepted socket holds a [`Permit`]. Until it authenticates it can be evicted: when a budget
 //! is exhausted, the source with the most unauthenticated connections loses its oldest one.
+//!
+//! [`tls`] loads the certificates of the AMQP and inter-node listeners.
+
+pub mod tls;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

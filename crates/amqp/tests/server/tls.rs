@@ -12,7 +12,8 @@ use amqp::server::{CloseSummary, Connection};
 use amqp::tls::{Tls, TlsFiles};
 use client_api::mailbox::Mailbox;
 use client_api::status::SaslMechanism;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
@@ -77,8 +78,7 @@ async fn connect(
     let config = match certificate {
         None => builder.with_no_client_auth(),
         Some(name) => {
-            let key = fs::read(testdata("client.key")).unwrap();
-            let key = rustls_pemfile::private_key(&mut &key[..]).unwrap().unwrap();
+            let key = PrivateKeyDer::from_pem_file(testdata("client.key")).unwrap();
             builder.with_client_auth_cert(certificates(&testdata(name)), key).unwrap()
         }
     };
@@ -87,9 +87,8 @@ async fn connect(
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
 
-fn certificates(path: &Path) -> Vec<rustls::pki_types::CertificateDer<'static>> {
-    let pem = fs::read(path).unwrap();
-    rustls_pemfile::certs(&mut &pem[..]).collect::<Result<_, _>>().unwrap()
+fn certificates(path: &Path) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_file_iter(path).unwrap().collect::<Result<_, _>>().unwrap()
 }
 
 fn files(required: bool) -> TlsFiles {

@@ -1,3 +1,9 @@
+//! Tests of certificate loading and reloading.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
 use super::*;
 
 fn testdata(name: &str) -> PathBuf {
@@ -21,20 +27,15 @@ fn changed_files_are_reloaded_only_if_valid() {
         mutual: true,
     };
     let tls = Tls::load(files).unwrap();
-    let mut current = tls.current.lock();
-    let active_config = |current: &ReloadState| Arc::clone(current.endpoints.acceptor.config());
-    let first = active_config(&current);
-    current.reload_if_changed(&tls.files);
-    assert!(Arc::ptr_eq(&first, &active_config(&current)), "nothing has changed");
+    let first = tls.0.current();
+    tls.0.reload_if_changed();
+    assert!(Arc::ptr_eq(&first, &tls.0.current()), "nothing has changed");
     install("key.pem", "stranger.key", 50);
-    current.reload_if_changed(&tls.files);
-    assert!(
-        Arc::ptr_eq(&first, &active_config(&current)),
-        "the key does not match the certificate"
-    );
+    tls.0.reload_if_changed();
+    assert!(Arc::ptr_eq(&first, &tls.0.current()), "the key does not match the certificate");
     install("cert.pem", "stranger.pem", 50);
-    current.reload_if_changed(&tls.files);
-    assert!(!Arc::ptr_eq(&first, &active_config(&current)));
+    tls.0.reload_if_changed();
+    assert!(!Arc::ptr_eq(&first, &tls.0.current()));
 }
 
 #[test]
@@ -45,7 +46,7 @@ fn load_errors_name_the_file() {
         Tls::load(files).unwrap_err().to_string()
     };
     assert!(load("node.pem", "node.key", "absent.pem").contains("absent.pem: No such file"));
-    assert!(load("node.key", "node.key", "ca.pem").contains("node.key: no certificate found"));
-    assert!(load("node.pem", "node.pem", "ca.pem").contains("node.pem: no private key found"));
+    assert!(load("node.key", "node.key", "ca.pem").contains("node.key: no PEM certificate found"));
+    assert!(load("node.pem", "node.pem", "ca.pem").contains("node.pem: no PEM private key found"));
     assert!(load("node.pem", "stranger.key", "ca.pem").contains("stranger.key: "));
 }
