@@ -1,6 +1,6 @@
-# One Leveret node. Build it from the repository's top folder: make image
-# Both images may be others of the same kind: a Debian that has Rust 1.95, and a small one of the same release.
-# Where none can be pulled, crates/xtask/scripts/docker-base.sh makes them.
+# Image of a Leveret node. Build with `make image` from the repository root.
+# BUILD_IMAGE needs Rust 1.95, and both images must be based on the same Debian release.
+# Without a container registry, `make image-base` builds them locally.
 ARG BUILD_IMAGE=rust:1.95-bookworm
 ARG BASE_IMAGE=debian:bookworm-slim
 
@@ -28,6 +28,6 @@ WORKDIR /var/lib/leveret
 ENV LEVERET_DATA_DIR=/var/lib/leveret/data
 VOLUME /var/lib/leveret
 EXPOSE 5672 5671 15672 15692 25672
-# SIGTERM closes clients in order and syncs; give it more than shutdown_timeout.
+# SIGTERM closes connections cleanly and syncs the journal. The stop timeout must exceed shutdown_timeout.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["leveret"]

@@ -1,4 +1,4 @@
-# Three nodes, each with a volume, on a network of their own.
+# A three-node cluster on a private network, with one volume per node.
 # LEVERET_PASSWORD=… LEVERET_SECRET=… docker compose -f docker/cluster.yaml up
 x-node: &node
   image: leveret:latest
@@ -11,17 +11,17 @@ x-node: &node
   restart: unless-stopped
 
 x-environment: &environment
-  # The same on all nodes.
+  # Identical on all nodes.
   LEVERET_LISTENERS__PEER: 0.0.0.0:25672
   LEVERET_CLUSTER__NAME: leveret
-  LEVERET_CLUSTER__SECRET: ${LEVERET_SECRET:?set LEVERET_SECRET, 16 characters at least}
+  LEVERET_CLUSTER__SECRET: ${LEVERET_SECRET:?set LEVERET_SECRET to at least 16 characters}
   LEVERET_CLUSTER__PEERS: a@a:25672,b@b:25672,c@c:25672
   LEVERET_QUORUM_QUEUE__CONTINUOUS_MEMBERSHIP_RECONCILIATION__ENABLED: "true"
-  # guest may log in from the container alone, so the first start makes another administrator.
+  # guest can only log in over loopback, so create a different administrator on first boot.
   LEVERET_DEFAULT_USER: admin
   LEVERET_DEFAULT_PASS: ${LEVERET_PASSWORD:?set LEVERET_PASSWORD}
 
-# Ports are open to this machine alone; metrics ask for no password.
+# Ports are published on loopback only. The metrics endpoint is unauthenticated.
 services:
   a:
     <<: *node

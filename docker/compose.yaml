@@ -1,4 +1,5 @@
-# One node with a volume. LEVERET_PASSWORD=… docker compose -f docker/compose.yaml up
+# A standalone node with a data volume.
+# LEVERET_PASSWORD=… docker compose -f docker/compose.yaml up
 services:
   leveret:
     image: leveret:latest
@@ -8,9 +9,9 @@ services:
     ports:
       - "5672:5672" # AMQP
       - "15672:15672" # HTTP API
-      - "127.0.0.1:15692:15692" # metrics ask for no password
+      - "127.0.0.1:15692:15692" # metrics (unauthenticated)
     environment:
-      # guest may log in from the container alone, so the first start makes another administrator.
+      # guest can only log in over loopback, so create a different administrator on first boot.
       LEVERET_DEFAULT_USER: admin
       LEVERET_DEFAULT_PASS: ${LEVERET_PASSWORD:?set LEVERET_PASSWORD}
     volumes:

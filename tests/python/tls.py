@@ -1,4 +1,7 @@
-"""TLS steps with pika: tls.py PORT STEP, run in a folder with ca.pem, client.pem and client.key."""
+"""TLS tests with pika.
+
+Usage: tls.py PORT STEP, in a directory that contains ca.pem, client.pem and client.key.
+"""
 
 import base64
 import socket
@@ -13,7 +16,7 @@ from pika.exceptions import AMQPError
 PORT, STEP = int(sys.argv[1]), sys.argv[2]
 
 
-def context(certificate=False):
+def tls_context(certificate=False):
     tls = ssl.create_default_context(cafile="ca.pem")
     if certificate:
         tls.load_cert_chain("client.pem", "client.key")
@@ -26,7 +29,7 @@ def connect(credentials, certificate=False):
             "localhost",
             PORT,
             credentials=credentials,
-            ssl_options=pika.SSLOptions(context(certificate), "localhost"),
+            ssl_options=pika.SSLOptions(tls_context(certificate), "localhost"),
         )
     )
 
@@ -45,32 +48,32 @@ def round_trip(connection, user=None):
 if STEP == "plain":
     round_trip(connect(PlainCredentials("guest", "guest")))
 elif STEP == "external":
-    # The user-id check proves who we are.
-    round_trip(connect(ExternalCredentials(), certificate=True), "somebody")
-    print("somebody")
+    # The broker validates user-id, which confirms the authenticated user name.
+    round_trip(connect(ExternalCredentials(), certificate=True), "alice")
+    print("alice")
 elif STEP == "external-without-certificate":
     try:
         connect(ExternalCredentials())
     except (AMQPError, OSError):
         sys.exit(0)
-    sys.exit("logged in")
+    sys.exit("login succeeded without a certificate")
 elif STEP == "plaintext-on-the-tls-port":
     plain = socket.create_connection(("localhost", PORT))
     plain.sendall(b"AMQP\x00\x00\x09\x01")
     plain.settimeout(20)
-    answer = b""
+    response = b""
     try:
-        while piece := plain.recv(100):
-            answer += piece
+        while chunk := plain.recv(100):
+            response += chunk
     except ConnectionError:
         pass
-    assert not answer.startswith(b"AMQP"), answer
+    assert not response.startswith(b"AMQP"), response
     round_trip(connect(PlainCredentials("guest", "guest")))
 elif STEP.startswith("list-connections="):
     with connect(ExternalCredentials(), certificate=True):
         api = HTTPConnection(STEP.partition("=")[2])
         login = "Basic " + base64.b64encode(b"guest:guest").decode()
-        api.request("GET", "/api/connections/username/somebody", headers={"Authorization": login})
+        api.request("GET", "/api/connections/username/alice", headers={"Authorization": login})
         print(api.getresponse().read().decode())
 elif STEP == "serial":
     print(ssl.get_server_certificate(("127.0.0.1", PORT)))

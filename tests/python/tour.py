@@ -1,8 +1,8 @@
-"""A tour of AMQP 0.9.1 and its extensions with pika.
+"""Exercises AMQP 0.9.1 and its extensions with pika.
 
     tour.py HOST PORT VHOST leveret|other
 
-Every step is a function; the first one that fails ends the tour with its traceback.
+Each step is a function. The script stops at the first failure.
 """
 
 import sys
@@ -18,7 +18,7 @@ from pika.exceptions import (
 )
 
 HOST, PORT, VHOST, BROKER = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]
-OURS = BROKER == "leveret"
+IS_LEVERET = BROKER == "leveret"
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 
 
@@ -29,26 +29,26 @@ def connect(**options):
     )
 
 
-def until(what, probe, seconds=20):
-    """Polls a condition; the tour never waits for time to pass."""
+def wait_for(description, probe, seconds=20):
+    """Polls `probe` wait_for it returns a truthy value, and returns that value."""
     deadline = time.monotonic() + seconds
     while True:
         value = probe()
         if value:
             return value
-        assert time.monotonic() < deadline, "in vain: " + what
+        assert time.monotonic() < deadline, "timed out waiting for " + description
         time.sleep(0.01)
 
 
-def take(channel, queue):
+def get_message(channel, queue):
     def probe():
         method, properties, body = channel.basic_get(queue, auto_ack=True)
         return method and (method, properties, body)
 
-    return until("a message in " + queue, probe)
+    return wait_for("a message in " + queue, probe)
 
 
-def refused(code, call):
+def expect_close(code, call):
     try:
         call()
     except (ChannelClosedByBroker, ConnectionClosedByBroker) as error:
@@ -63,8 +63,8 @@ def confirms(connection):
     channel.queue_declare("confirms", durable=True)
     channel.basic_publish("", "confirms", b"m", PERSISTENT, mandatory=True)
     try:
-        channel.basic_publish("", "nobody", b"m", PERSISTENT, mandatory=True)
-        raise AssertionError("not returned")
+        channel.basic_publish("", "unroutable", b"m", PERSISTENT, mandatory=True)
+        raise AssertionError("expected basic.return")
     except UnroutableError as error:
         assert error.messages[0].method.reply_code == 312
     channel.queue_declare(
@@ -73,10 +73,10 @@ def confirms(connection):
     try:
         for _ in range(5):
             channel.basic_publish("", "full", b"m", PERSISTENT)
-        raise AssertionError("not refused")
+        raise AssertionError("expected basic.nack")
     except NackError:
         pass
-    assert take(channel, "confirms")[2] == b"m"
+    assert get_message(channel, "confirms")[2] == b"m"
     channel.close()
 
 
@@ -119,26 +119,26 @@ def queues(connection):
         },
     )
     channel.basic_publish("", "work", b"expired", PERSISTENT)
-    method, properties, body = take(channel, "dead")
+    method, properties, body = get_message(channel, "dead")
     assert body == b"expired"
     death = properties.headers["x-death"][0]
     assert (death["queue"], death["reason"], death["count"]) == ("work", "expired", 1), death
     channel.queue_declare("bounded", durable=True, arguments={"x-max-length-bytes": 10})
     for n in range(4):
         channel.basic_publish("", "bounded", b"%d----" % n, PERSISTENT)
-    until("two are left", lambda: channel.queue_declare("bounded", passive=True).method.message_count == 2)
+    wait_for("two remaining messages", lambda: channel.queue_declare("bounded", passive=True).method.message_count == 2)
     assert channel.queue_purge("bounded").method.message_count == 2
     assert channel.queue_delete("bounded").method.message_count == 0
-    refused(404, lambda: channel.queue_declare("bounded", passive=True))
+    expect_close(404, lambda: channel.queue_declare("bounded", passive=True))
     channel = connection.channel()
-    text = refused(406, lambda: channel.queue_declare("dead", durable=True, arguments={"x-max-length": 5}))
+    text = expect_close(406, lambda: channel.queue_declare("dead", durable=True, arguments={"x-max-length": 5}))
     assert "inequivalent arg 'x-max-length'" in text, text
     channel = connection.channel()
     channel.queue_declare("auto", durable=True, auto_delete=True)
     tag = channel.basic_consume("auto", lambda *_: None)
     channel.basic_cancel(tag)
-    refused(404, lambda: until("gone", lambda: channel.queue_declare("auto", passive=True) and None))
-    if OURS:
+    expect_close(404, lambda: wait_for("queue deletion", lambda: channel.queue_declare("auto", passive=True) and None))
+    if IS_LEVERET:
         channel = connection.channel()
         channel.queue_declare("transient")
         channel.basic_qos(prefetch_count=5, global_qos=True)
@@ -152,27 +152,27 @@ def routing(connection):
             name, kind, durable=True, arguments={"alternate-exchange": "back"} if name == "front" else None
         )
     channel.queue_declare("matched", durable=True)
-    channel.queue_declare("rest", durable=True)
+    channel.queue_declare("fallback", durable=True)
     channel.exchange_bind("middle", "front", "a.*")
     channel.queue_bind("matched", "middle", "", arguments={"x-match": "all", "k": 1})
-    channel.queue_bind("rest", "back")
+    channel.queue_bind("fallback", "back")
     channel.basic_publish("front", "a.b", b"headers", pika.BasicProperties(headers={"k": 1}))
     channel.basic_publish("front", "other", b"alternate", PERSISTENT)
-    assert take(channel, "matched")[2] == b"headers"
-    assert take(channel, "rest")[2] == b"alternate"
+    assert get_message(channel, "matched")[2] == b"headers"
+    assert get_message(channel, "fallback")[2] == b"alternate"
     channel.basic_publish(
-        "", "matched", b"copies", pika.BasicProperties(headers={"CC": ["rest"], "BCC": ["rest"]})
+        "", "matched", b"copies", pika.BasicProperties(headers={"CC": ["fallback"], "BCC": ["fallback"]})
     )
-    method, properties, _ = take(channel, "rest")
-    assert properties.headers == {"CC": ["rest"]}, properties.headers
+    method, properties, _ = get_message(channel, "fallback")
+    assert properties.headers == {"CC": ["fallback"]}, properties.headers
     channel.exchange_unbind("middle", "front", "a.*")
-    channel.queue_unbind("rest", "back")
+    channel.queue_unbind("fallback", "back")
     channel.exchange_delete("back")
-    if OURS:
+    if IS_LEVERET:
         channel.exchange_declare("ring", "x-consistent-hash", durable=True)
-        channel.queue_bind("rest", "ring", "1")
+        channel.queue_bind("fallback", "ring", "1")
         channel.basic_publish("ring", "any", b"hashed", PERSISTENT)
-        assert take(channel, "rest")[2] == b"hashed"
+        assert get_message(channel, "fallback")[2] == b"hashed"
     channel.close()
 
 
@@ -186,9 +186,9 @@ def reply_to(connection):
     client.basic_publish(
         "", "requests", b"q", pika.BasicProperties(reply_to="amq.rabbitmq.reply-to")
     )
-    _, properties, _ = take(server, "requests")
+    _, properties, _ = get_message(server, "requests")
     server.basic_publish("", properties.reply_to, b"a")
-    until("the answer", lambda: connection.process_data_events(0.01) or replies)
+    wait_for("the reply", lambda: connection.process_data_events(0.01) or replies)
     assert replies == [b"a"]
     client.close()
     server.close()
@@ -202,65 +202,65 @@ def transactions(connection):
     channel.tx_rollback()
     channel.basic_publish("", "tx", b"2", PERSISTENT)
     channel.tx_commit()
-    assert take(channel, "tx")[2] == b"2"
+    assert get_message(channel, "tx")[2] == b"2"
     channel.tx_commit()
     channel.close()
 
 
 def cancel_notify(connection):
     channel = connection.channel()
-    channel.queue_declare("goes", durable=True)
-    channel.basic_consume("goes", lambda *_: None, consumer_tag="told")
+    channel.queue_declare("deleted", durable=True)
+    channel.basic_consume("deleted", lambda *_: None, consumer_tag="consumer")
     cancelled = []
     channel.add_on_cancel_callback(lambda frame: cancelled.append(frame.method.consumer_tag))
     other = connection.channel()
-    other.queue_delete("goes")
-    until("the cancel", lambda: connection.process_data_events(0.01) or cancelled)
-    assert cancelled == ["told"]
+    other.queue_delete("deleted")
+    wait_for("basic.cancel", lambda: connection.process_data_events(0.01) or cancelled)
+    assert cancelled == ["consumer"]
 
 
-def priorities(connection):
+def single_active_consumer(connection):
     channel = connection.channel()
-    channel.queue_declare("prioritised", durable=True, arguments={"x-single-active-consumer": True})
+    channel.queue_declare("single-active", durable=True, arguments={"x-single-active-consumer": True})
     seen = []
     channel.basic_consume(
-        "prioritised", lambda _, method, *rest: seen.append(method.consumer_tag), consumer_tag="first", auto_ack=True
+        "single-active", lambda _, method, *rest: seen.append(method.consumer_tag), consumer_tag="first", auto_ack=True
     )
     channel.basic_consume(
-        "prioritised", lambda _, method, *rest: seen.append(method.consumer_tag), consumer_tag="second", auto_ack=True
+        "single-active", lambda _, method, *rest: seen.append(method.consumer_tag), consumer_tag="second", auto_ack=True
     )
     for _ in range(3):
-        channel.basic_publish("", "prioritised", b"m", PERSISTENT)
-    until("three messages", lambda: connection.process_data_events(0.01) or len(seen) == 3)
+        channel.basic_publish("", "single-active", b"m", PERSISTENT)
+    wait_for("three messages", lambda: connection.process_data_events(0.01) or len(seen) == 3)
     assert seen == ["first"] * 3, seen
     channel.close()
 
 
 def errors(connection):
-    refused(403, lambda: connection.channel().exchange_declare("amq.own", "direct"))
-    refused(404, lambda: connection.channel().basic_get("unheard-of"))
+    expect_close(403, lambda: connection.channel().exchange_declare("amq.own", "direct"))
+    expect_close(404, lambda: connection.channel().basic_get("missing"))
     channel = connection.channel()
     channel.basic_ack(99)
-    refused(406, lambda: channel.queue_declare("anything", durable=True))
+    expect_close(406, lambda: channel.queue_declare("anything", durable=True))
     other = connect()
     other.channel().queue_declare("locked", exclusive=True)
-    refused(405, lambda: connection.channel().queue_declare("locked", passive=True))
+    expect_close(405, lambda: connection.channel().queue_declare("locked", passive=True))
     other.close()
     connection.channel().queue_declare("locked", exclusive=True)
     try:
         connect(credentials=pika.PlainCredentials("guest", "wrong"))
-        raise AssertionError("logged in")
+        raise AssertionError("login succeeded with a wrong password")
     except AMQPConnectionError:
         pass
 
 
 def negotiation(_):
-    small = connect(frame_max=4096 if OURS else 8192, channel_max=10, heartbeat=5)
+    small = connect(frame_max=4096 if IS_LEVERET else 8192, channel_max=10, heartbeat=5)
     channel = small.channel()
     name = channel.queue_declare("", exclusive=True).method.queue
     channel.basic_publish("", name, b"x" * 100000)
-    assert len(take(channel, name)[2]) == 100000
-    small.update_secret("guest", "because")
+    assert len(get_message(channel, name)[2]) == 100000
+    small.update_secret("guest", "rotation")
     small.close()
 
 
@@ -274,7 +274,7 @@ def main():
         reply_to,
         transactions,
         cancel_notify,
-        priorities,
+        single_active_consumer,
         errors,
         negotiation,
     ]:

@@ -1,21 +1,20 @@
 #!/usr/bin/env bash
-# Starts a node of its own and lets leveret-perf compare it with the broker named by PEER_URI and PEER_PID (its
-# process ids, separated by commas), workload by workload in turn. Writes docs/benchmarks.md.
-# NODES=3 starts a cluster and compares quorum queues, and NODES=1 with QUORUM=1 one node with quorum queues: both
-# write docs/benchmarks-quorum-NODES.md.
-# ONLY, ROUNDS and SECONDS_EACH narrow it down.
+# Starts Leveret and compares it with the broker at PEER_URI, whose process IDs are in PEER_PID
+# (comma-separated). Writes docs/benchmarks.md.
+# NODES=3 or QUORUM=1 compares quorum queues instead and writes docs/benchmarks-quorum-NODES.md.
+# ONLY selects workloads; ROUNDS and SECONDS_EACH set the duration.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 bin=${CARGO_TARGET_DIR:-target}/release
-port=${BENCH_PORT:-56720} # and those above it
+port=${BENCH_PORT:-56720} # first port of the range
 nodes=${NODES:-1}
-data=${CARGO_TARGET_DIR:-target}/bench-data # on the disk: a file system in memory would sync for nothing
+data=${CARGO_TARGET_DIR:-target}/bench-data # not on tmpfs, where fsync is free
 rm -rf "$data"
 
-page=docs/benchmarks.md
+report=docs/benchmarks.md
 quorum=()
 if [ "$nodes" -gt 1 ] || [ -n "${QUORUM:-}" ]; then
-  page=docs/benchmarks-quorum-$nodes.md
+  report=docs/benchmarks-quorum-$nodes.md
   quorum=(--quorum)
 fi
 cluster=()
@@ -27,16 +26,16 @@ fi
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null; wait "${pids[@]}" 2>/dev/null; rm -rf "$data"' EXIT
 for i in $(seq "$nodes"); do
-  own=()
-  if [ "$nodes" -gt 1 ]; then own=(--set "node.name=n$i" --set "listeners.peer=127.0.0.1:$((port + 100 + i))"); fi
+  node_args=()
+  if [ "$nodes" -gt 1 ]; then node_args=(--set "node.name=n$i" --set "listeners.peer=127.0.0.1:$((port + 100 + i))"); fi
   "$bin/leveret" --set "data_dir=$data/$i" --set "listeners.amqp=127.0.0.1:$((port + i - 1))" \
-    --set listeners.http=none --set listeners.metrics=none --set log.level=warn "${cluster[@]}" "${own[@]}" &
+    --set listeners.http=none --set listeners.metrics=none --set log.level=warn "${cluster[@]}" "${node_args[@]}" &
   pids+=("$!")
 done
 for i in $(seq "$nodes"); do
   for _ in $(seq 300); do
     if (exec 3<>"/dev/tcp/127.0.0.1/$((port + i - 1))") 2>/dev/null; then break; fi
-    kill -0 "${pids[i - 1]}" # it has given up: so do we
+    kill -0 "${pids[i - 1]}" # fail if the node has exited
     sleep 0.1
   done
 done
@@ -45,4 +44,4 @@ if [ -n "${PEER_URI:-}" ]; then
   peer=(--peer-uri "$PEER_URI" ${PEER_PID:+--peer-pid "$PEER_PID"})
 fi
 "$bin/leveret-perf" compare --uri "amqp://guest:guest@127.0.0.1:$port/%2f" --pid "$(IFS=,; echo "${pids[*]}")" \
-  "${peer[@]}" "${quorum[@]}" --rounds "${ROUNDS:-3}" --seconds "${SECONDS_EACH:-5}" ${ONLY:+--only "$ONLY"} --out "$page"
+  "${peer[@]}" "${quorum[@]}" --rounds "${ROUNDS:-3}" --seconds "${SECONDS_EACH:-5}" ${ONLY:+--only "$ONLY"} --out "$report"

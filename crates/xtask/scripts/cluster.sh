@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Three nodes on this machine, in the foreground, until Ctrl-C: config/three-node/{a,b,c}.toml.
-# Usage: crates/xtask/scripts/cluster.sh PATH-OF-LEVERET [ARGUMENTS FOR ALL NODES]
+# Runs the three local nodes of config/three-node in the foreground until Ctrl-C.
+# Usage: crates/xtask/scripts/cluster.sh LEVERET_BINARY [ARGUMENTS FOR ALL NODES]
 set -euo pipefail
 leveret=$1
 shift
@@ -19,5 +19,5 @@ for node in a b c; do
     pids+=("$!")
 done
 echo "AMQP: 127.0.0.1:5672, 5673, 5674; HTTP: 127.0.0.1:15672, 15673, 15674 (guest, guest)"
-# One that ends by itself ends the others.
+# Stop all nodes as soon as any node exits.
 wait -n || true

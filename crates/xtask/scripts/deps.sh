@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Installs what the other targets need, and only what is absent, so a second call costs a fraction of a second.
-# `deps.sh build` leaves out what only tests need.
+# Installs missing build and test dependencies. `deps.sh build` skips the test dependencies.
 #
 #   a C++ compiler   RocksDB
-#   libclang         its bindings (bindgen loads it)
-#   make             the allocator
+#   libclang         RocksDB bindings (bindgen)
+#   make             jemalloc
 #   python3 + venv   the end-to-end tests with pika
-#   openssl          certificates for the tests of TLS
+#   openssl          certificates for the TLS tests
 #   cargo-nextest    the test runner
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
@@ -17,7 +16,7 @@ if ! command -v cargo >/dev/null; then
   exit 1
 fi
 
-# libclang-cpp is another library, which a compiler brings along.
+# The patterns exclude libclang-cpp, which bindgen cannot use.
 has_libclang() {
   ldconfig -p 2>/dev/null | grep -q 'libclang[-.0-9]*\.so' ||
     compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ]
@@ -34,7 +33,7 @@ if [ -n "$for_tests" ]; then
 fi
 if [ ${#packages[@]} -gt 0 ]; then
   if ! command -v apt-get >/dev/null; then
-    echo "please install what Debian calls: ${packages[*]}" >&2
+    echo "install the equivalents of these Debian packages: ${packages[*]}" >&2
     exit 1
   fi
   root=()

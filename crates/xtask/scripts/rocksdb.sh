@@ -1,20 +1,19 @@
 #!/usr/bin/env bash
-# Compiles RocksDB once per machine and prints the folder that holds librocksdb.a (for ROCKSDB_LIB_DIR).
+# Compiles RocksDB once per machine and prints the directory of librocksdb.a (for ROCKSDB_LIB_DIR).
 #
-# The crate librocksdb-sys would compile 343 C++ files one by one, in every target folder and profile: about
-# 31 CPU minutes, most of it spent in reading the same headers again.  Here the same files are included into a
-# few large units (RocksDB keeps itself fit for such a "unity" build), and the archive is kept in the cache,
-# keyed by the crate's version, so a fresh clone or `cargo clean` never pays again.
+# librocksdb-sys compiles 343 C++ files separately in every target directory and profile. That takes
+# about 31 CPU minutes, mostly to parse the same headers. This script does a unity build, which
+# RocksDB supports, and caches the archive by crate version so that it survives `cargo clean`.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 version=$(awk '/^name = "librocksdb-sys"$/ {getline; gsub(/version = |"/, ""); print; exit}' Cargo.lock)
-[ -n "$version" ] || { echo "Cargo.lock names no librocksdb-sys" >&2; exit 1; }
+[ -n "$version" ] || { echo "librocksdb-sys not found in Cargo.lock" >&2; exit 1; }
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/rocksdb/${version//+/_}-1
 if [ -f "$cache/librocksdb.a" ]; then echo "$cache"; exit 0; fi
 
 mkdir -p "$cache"
 exec 9>"$cache/lock"
-flock 9 # two builds at once on one machine: the second waits and finds the archive
+flock 9 # a concurrent build waits here and then reuses the archive
 if [ -f "$cache/librocksdb.a" ]; then echo "$cache"; exit 0; fi
 
 started=$(date +%s)
@@ -47,5 +46,5 @@ printf '%s\n' "$work"/*.cc | xargs -P "$(nproc)" -I{} sh -c '
 ar crs "$work/librocksdb.a" "$work"/*.o
 mv "$work/librocksdb.a" "$cache/librocksdb.a"
 rm -rf "$work"
-echo "RocksDB is compiled: $(($(date +%s) - started)) s" >&2
+echo "compiled RocksDB in $(($(date +%s) - started)) s" >&2
 echo "$cache"

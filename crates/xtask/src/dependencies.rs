@@ -1,4 +1,4 @@
-//! Every dependency is a decision: has a reason, is used, has a licence that we may ship, comes from crates.io.
+//! Checks that dependencies are justified, used, acceptably licensed and from a registry.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::repository::{compare_with_list, report, root, sources};
 
-/// Licences that may be linked into the program.
-const LICENCES: &[&str] = &[
+/// Licences that may be linked into the binaries.
+const ALLOWED_LICENCES: &[&str] = &[
     "0BSD",
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
@@ -28,11 +28,13 @@ const LICENCES: &[&str] = &[
 ];
 
 #[test]
-fn every_workspace_dependency_has_a_reason_and_a_user() {
-    let text = fs::read_to_string(root().join("Cargo.toml")).expect("there is a manifest");
+fn workspace_dependencies_are_commented_and_used() {
+    let text = fs::read_to_string(root().join("Cargo.toml")).expect("failed to read Cargo.toml");
     let manifests: Vec<String> = ["crates", "tests", "."]
         .iter()
-        .flat_map(|folder| fs::read_dir(root().join(folder)).expect("the folder can be read"))
+        .flat_map(|directory| {
+            fs::read_dir(root().join(directory)).expect("failed to list directory")
+        })
         .filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("Cargo.toml")).ok())
         .collect();
     let mut findings = Vec::new();
@@ -41,52 +43,54 @@ fn every_workspace_dependency_has_a_reason_and_a_user() {
         let Some((name, rest)) = line.split_once('=') else { continue };
         let name = name.trim();
         if !rest.contains("path =") && !rest.contains("# ") {
-            findings.push(format!("{name} has no reason behind it"));
+            findings.push(format!("{name} needs a comment that states its purpose"));
         }
-        let used = format!("{name}.workspace = true");
-        let also = format!("{name} = {{ workspace = true");
+        let dotted = format!("{name}.workspace = true");
+        let inline = format!("{name} = {{ workspace = true");
         let uses = |manifest: &String| {
-            manifest.lines().any(|line| line.starts_with(&used) || line.starts_with(&also))
+            manifest.lines().any(|line| line.starts_with(&dotted) || line.starts_with(&inline))
         };
         if !manifests.iter().any(uses) {
-            findings.push(format!("{name} is used by no crate"));
+            findings.push(format!("{name} is not used by any crate"));
         }
     }
     report("workspace dependencies", &findings);
 }
 
 #[test]
-fn every_dependency_of_a_crate_is_named_in_its_sources() {
+fn crate_dependencies_are_used() {
     let sources = sources();
     let mut findings = Vec::new();
-    for folder in ["crates", "tests"] {
-        for entry in fs::read_dir(root().join(folder)).expect("the folder can be read") {
-            let path = entry.expect("its entries can be read").path();
+    for directory in ["crates", "tests"] {
+        for entry in fs::read_dir(root().join(directory)).expect("failed to list directory") {
+            let path = entry.expect("failed to read directory entry").path();
             let Ok(text) = fs::read_to_string(path.join("Cargo.toml")) else { continue };
-            let manifest: toml::Table = text.parse().expect("manifests are TOML");
-            let prefix = path.strip_prefix(root()).expect("below the root").to_string_lossy();
+            let manifest: toml::Table = text.parse().expect("invalid manifest");
+            let prefix =
+                path.strip_prefix(root()).expect("path is under the root").to_string_lossy();
             for section in ["dependencies", "dev-dependencies"] {
                 let Some(table) = manifest.get(section).and_then(toml::Value::as_table) else {
                     continue;
                 };
                 for name in table.keys() {
-                    let word = name.replace('-', "_");
-                    let word = if word == "md_5" { "md5".to_owned() } else { word };
-                    let named = sources.iter().any(|source| {
+                    let identifier = name.replace('-', "_");
+                    let identifier =
+                        if identifier == "md_5" { "md5".to_owned() } else { identifier };
+                    let is_used = sources.iter().any(|source| {
                         source.path.starts_with(&format!("{prefix}/"))
-                            && source.text.contains(&word)
+                            && source.text.contains(&identifier)
                     });
-                    if !named {
+                    if !is_used {
                         findings.push(format!("{prefix}: {name}"));
                     }
                 }
             }
         }
     }
-    report("dependencies that no source of their crate names", &findings);
+    report("unused dependencies", &findings);
 }
 
-/// What cargo resolved for this platform.
+/// The output of `cargo metadata` for x86-64 Linux.
 fn metadata() -> Value {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -94,51 +98,54 @@ fn metadata() -> Value {
         .args(["--filter-platform", "x86_64-unknown-linux-gnu"])
         .current_dir(root())
         .output()
-        .expect("cargo runs");
+        .expect("failed to run cargo metadata");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).expect("cargo writes JSON")
+    serde_json::from_slice(&output.stdout).expect("invalid cargo metadata")
 }
 
-fn text<'a>(package: &'a Value, field: &str) -> &'a str {
+fn string_field<'a>(package: &'a Value, field: &str) -> &'a str {
     package[field].as_str().unwrap_or_default()
 }
 
 #[test]
-fn licences_and_sources_are_fit_to_ship() {
+fn licences_and_sources_are_allowed() {
     let metadata = metadata();
     let mut findings = Vec::new();
-    for package in metadata["packages"].as_array().expect("there are packages") {
-        let name = text(package, "name");
-        let source = text(package, "source");
+    for package in metadata["packages"].as_array().expect("missing package list") {
+        let name = string_field(package, "name");
+        let source = string_field(package, "source");
         if !source.is_empty() && !source.starts_with("registry+") {
             findings.push(format!("{name} comes from {source}"));
         }
-        // "A OR B", the older "A/B", "A AND B", with parentheses: each alternative must be fit as a whole.
-        let licence = text(package, "license").replace(['(', ')'], "").replace('/', " OR ");
-        let fits = licence.split(" OR ").any(|alternative| {
-            alternative.split(" AND ").all(|part| LICENCES.contains(&part.trim()))
+        // At least one alternative of the SPDX expression must be allowed. "A/B" means "A OR B".
+        let licence = string_field(package, "license").replace(['(', ')'], "").replace('/', " OR ");
+        let any_allowed = licence.split(" OR ").any(|alternative| {
+            alternative.split(" AND ").all(|part| ALLOWED_LICENCES.contains(&part.trim()))
         });
-        // "A AND (B OR C)" is split in the wrong place above; every word of it being fit is enough.
-        let all_fit = licence
+        // The split above ignores parentheses, so also accept if every licence is allowed.
+        let all_allowed = licence
             .split(" OR ")
             .flat_map(|part| part.split(" AND "))
-            .all(|part| LICENCES.contains(&part.trim()));
-        if !fits && !all_fit {
+            .all(|part| ALLOWED_LICENCES.contains(&part.trim()));
+        if !any_allowed && !all_allowed {
             findings.push(format!("{name} has licence {licence:?}"));
         }
     }
-    report("dependencies", &findings);
+    report("disallowed licences or sources", &findings);
 }
 
 #[test]
 fn duplicate_versions_are_known() {
     let metadata = metadata();
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let resolved = metadata["resolve"]["nodes"].as_array().expect("it is resolved");
-    let packages = metadata["packages"].as_array().expect("there are packages");
+    let resolved = metadata["resolve"]["nodes"].as_array().expect("missing dependency graph");
+    let packages = metadata["packages"].as_array().expect("missing package list");
     for package in packages {
         if resolved.iter().any(|node| node["id"] == package["id"]) {
-            versions.entry(text(package, "name")).or_default().push(text(package, "version"));
+            versions
+                .entry(string_field(package, "name"))
+                .or_default()
+                .push(string_field(package, "version"));
         }
     }
     let found: Vec<String> = versions
@@ -149,6 +156,7 @@ fn duplicate_versions_are_known() {
             format!("{name} {}", versions.join(" "))
         })
         .collect();
-    let head = "# Crates that are linked or compiled in several versions. Written by UPDATE=1; it should only shrink.\n";
-    compare_with_list("duplicates.txt", head, &found);
+    let header =
+        "# Crates built in more than one version. Regenerate with UPDATE=1; avoid additions.\n";
+    compare_with_list("duplicates.txt", header, &found);
 }

@@ -1,16 +1,16 @@
-//! Documents say what is true: commands, paths and numbers in them exist.
+//! Checks the structure of the documentation and the commands and paths that it mentions.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::repository::{Text, report, root, texts};
+use super::repository::{TextFile, report, root, text_files};
 
-fn documents() -> Vec<Text> {
-    texts().into_iter().filter(|file| file.has_extension("md")).collect()
+fn documents() -> Vec<TextFile> {
+    text_files().into_iter().filter(|file| file.has_extension("md")).collect()
 }
 
-/// The texts between backticks on lines of prose, and whole lines of code blocks.
-fn quoted(text: &str) -> Vec<String> {
+/// Returns the inline code spans and the lines of fenced code blocks.
+fn code_fragments(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut in_block = false;
     for line in text.lines() {
@@ -27,10 +27,11 @@ fn quoted(text: &str) -> Vec<String> {
 
 #[test]
 fn commands_in_documents_exist() {
-    let makefile = std::fs::read_to_string(root().join("Makefile")).expect("there is a Makefile");
+    let makefile =
+        std::fs::read_to_string(root().join("Makefile")).expect("failed to read Makefile");
     let mut findings = Vec::new();
     for document in documents() {
-        for code in quoted(&document.text) {
+        for code in code_fragments(&document.text) {
             let mut words = code.split_whitespace();
             let target = match (words.next(), words.next()) {
                 (Some("make"), Some(target)) if !target.contains('=') => target,
@@ -45,33 +46,33 @@ fn commands_in_documents_exist() {
 }
 
 #[test]
-fn the_readme_names_its_two_commands() {
-    let readme = std::fs::read_to_string(root().join("README.md")).expect("there is a README");
+fn readme_shows_how_to_run_and_test() {
+    let readme = std::fs::read_to_string(root().join("README.md")).expect("failed to read README");
     for command in ["make run", "make test"] {
-        assert!(readme.lines().any(|line| line.trim() == command), "{command} stands on its own");
+        assert!(readme.lines().any(|line| line.trim() == command), "README.md lacks `{command}`");
     }
 }
 
 #[test]
 fn paths_and_links_in_documents_exist() {
-    let folders =
-        ["crates/", "crates/xtask/", "config/", "docs/", "tests/", "docker/", ".ci/", ".config/"];
+    let directories =
+        ["crates/", ".github/", "config/", "docs/", "tests/", "docker/", ".ci/", ".config/"];
     let mut findings = Vec::new();
     for document in documents() {
         let mut missing = |path: &str| findings.push(format!("{}: {path}", document.path));
-        for code in quoted(&document.text) {
+        for code in code_fragments(&document.text) {
             let path = code.split([':', ' ']).next().unwrap_or_default();
-            let is_path = folders.iter().any(|folder| path.starts_with(folder));
+            let is_path = directories.iter().any(|directory| path.starts_with(directory));
             if is_path && !path.contains(['*', '<', '…', '{']) && !root().join(path).exists() {
                 missing(path);
             }
         }
-        let own = root().join(&document.path);
-        let folder = own.parent().unwrap_or(Path::new("."));
+        let document_path = root().join(&document.path);
+        let directory = document_path.parent().unwrap_or(Path::new("."));
         for link in document.text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let path = link.split('#').next().unwrap_or_default();
-            let outside = path.contains("://") || path.starts_with("mailto:");
-            if !path.is_empty() && !outside && !folder.join(path).exists() {
+            let is_external = path.contains("://") || path.starts_with("mailto:");
+            if !path.is_empty() && !is_external && !directory.join(path).exists() {
                 missing(link);
             }
         }
@@ -80,16 +81,24 @@ fn paths_and_links_in_documents_exist() {
 }
 
 #[test]
-fn decisions_have_numbers_of_their_own() {
+fn adrs_are_numbered_complete_and_indexed() {
+    let index = std::fs::read_to_string(root().join("docs/adr/README.md"))
+        .expect("failed to read the ADR index");
     let mut numbers: BTreeMap<String, String> = BTreeMap::new();
     let mut findings = Vec::new();
-    for file in texts() {
+    for file in text_files() {
         let Some(name) = file.path.strip_prefix("docs/adr/") else { continue };
+        if name == "README.md" {
+            continue;
+        }
+        if !index.contains(&format!("]({name})")) {
+            findings.push(format!("{name} is not linked from docs/adr/README.md"));
+        }
         let number: String = name.chars().take_while(char::is_ascii_digit).collect();
-        let first = file.text.lines().next().unwrap_or_default();
-        if number.len() != 4 || !first.starts_with(&format!("# {number} ")) {
+        let title = file.text.lines().next().unwrap_or_default();
+        if number.len() != 4 || !title.starts_with(&format!("# {number} ")) {
             findings
-                .push(format!("{name} must begin with four digits, as must its title: {first:?}"));
+                .push(format!("{name} and its title must start with the ADR number: {title:?}"));
         }
         for section in ["Context", "Decision", "Consequences", "Rejected"] {
             if !file.text.contains(&format!("\n## {section}")) {
@@ -100,21 +109,21 @@ fn decisions_have_numbers_of_their_own() {
             findings.push(format!("{name} and {other} have the same number"));
         }
     }
-    report("decisions", &findings);
+    report("invalid ADRs", &findings);
 }
 
 #[test]
-fn the_architecture_is_one_page() {
+fn architecture_overview_fits_one_page() {
     let path = root().join("ARCHITECTURE.md");
-    let text = std::fs::read_to_string(path).expect("there is an ARCHITECTURE.md");
+    let text = std::fs::read_to_string(path).expect("failed to read ARCHITECTURE.md");
     let lines = text.lines().count();
-    assert!(lines <= 130, "ARCHITECTURE.md has {lines} lines; one page is at most 130");
+    assert!(lines <= 130, "ARCHITECTURE.md has {lines} lines; the limit is 130");
 }
 
 #[test]
-fn the_changelog_has_a_standing_section() {
+fn changelog_has_unreleased_section() {
     let path = root().join("CHANGELOG.md");
-    let text = std::fs::read_to_string(path).expect("there is a CHANGELOG.md");
+    let text = std::fs::read_to_string(path).expect("failed to read CHANGELOG.md");
     assert!(text.contains("\n## Unreleased\n"), "CHANGELOG.md has no section Unreleased");
 }
 

@@ -1,9 +1,9 @@
-//! The list of files that touch the outside world: `crates/xtask/io.txt`. It should be short, and shrink.
+//! Checks that only the files listed in `crates/xtask/io.txt` perform I/O.
 
-use super::repository::{compare_with_list, shipped, sources};
+use super::repository::{compare_with_list, production_code, sources};
 
-/// What gives a file away.
-const MARKS: &[&str] = &[
+/// Substrings that indicate I/O.
+const IO_MARKERS: &[&str] = &[
     "std::fs",
     "tokio::fs",
     "rustix::",
@@ -20,8 +20,8 @@ const MARKS: &[&str] = &[
     "signal::unix",
 ];
 
-const HEAD: &str = "# Files of crates/*/src that touch files, sockets, processes, the environment or signals.\n\
-                    # Everything else is pure or talks to these. Written by UPDATE=1; it should only shrink.\n";
+const HEADER: &str = "# Source files that access files, sockets, processes, the environment or signals.\n\
+                    # Regenerate with UPDATE=1; avoid additions.\n";
 
 #[test]
 fn only_listed_files_do_io() {
@@ -30,13 +30,13 @@ fn only_listed_files_do_io() {
         .filter(|file| file.path.starts_with("crates/") && file.path.contains("/src/"))
         .filter(|file| !is_test(&file.path))
         .filter(|file| {
-            let code = shipped(&file.text);
-            MARKS.iter().any(|mark| code.contains(mark))
+            let code = production_code(&file.text);
+            IO_MARKERS.iter().any(|marker| code.contains(marker))
         })
         .map(|file| file.path)
         .collect();
     eprintln!("{} files do I/O:\n  {}", found.len(), found.join("\n  "));
-    compare_with_list("io.txt", HEAD, &found);
+    compare_with_list("io.txt", HEADER, &found);
 }
 
 fn is_test(path: &str) -> bool {

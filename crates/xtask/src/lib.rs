@@ -1,7 +1,7 @@
-//! Tidy: what the style asks for and a program can see, as tests.
+//! Repository consistency checks, run as tests.
 //!
-//! Lists of exceptions are committed and may only shrink: a check fails as well when an entry is no longer
-//! needed. `UPDATE=1` rewrites the generated lists; look at the difference before you commit it.
+//! Allowlists are committed, and a check fails on both missing and stale entries. `UPDATE=1`
+//! regenerates the lists; review the diff before committing.
 
 #[cfg(test)]
 mod dependencies;

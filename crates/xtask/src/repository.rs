@@ -1,61 +1,62 @@
-//! The files of the repository.
+//! Lists repository files and reports failed checks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The repository's top folder.
+/// The repository root.
 pub(crate) fn root() -> PathBuf {
-    let own = Path::new(env!("CARGO_MANIFEST_DIR"));
-    own.ancestors().nth(2).expect("xtask lies in the repository").to_owned()
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    manifest_dir.ancestors().nth(2).expect("xtask is in crates/").to_owned()
 }
 
 /// A text file of the repository.
 #[derive(Debug)]
-pub(crate) struct Text {
-    /// Path from the top folder, with `/`.
+pub(crate) struct TextFile {
+    /// The path relative to the repository root.
     pub path: String,
-    /// What is in it.
+    /// The file contents.
     pub text: String,
 }
 
-impl Text {
-    /// Whether the name ends with a dot and this.
+impl TextFile {
+    /// Whether the file has the given extension, written without the dot.
     pub(crate) fn has_extension(&self, extension: &str) -> bool {
-        Path::new(&self.path).extension().is_some_and(|own| own == extension)
+        Path::new(&self.path).extension().is_some_and(|actual| actual == extension)
     }
 }
 
-/// All text files, sorted by path. Build output, data and what Git keeps are left out.
-pub(crate) fn texts() -> Vec<Text> {
+/// All text files, sorted by path. Skips build output, data directories and `.git`.
+pub(crate) fn text_files() -> Vec<TextFile> {
     let root = root();
     let mut files = Vec::new();
     walk(&root, &mut files);
-    let mut texts: Vec<Text> = files
+    let mut text_files: Vec<TextFile> = files
         .into_iter()
         .filter_map(|file| {
-            let path = file.strip_prefix(&root).expect("walked from there");
+            let path = file.strip_prefix(&root).expect("path is under the root");
             let path = path.to_str().expect("names are UTF-8").to_owned();
-            Some(Text { path, text: fs::read_to_string(&file).ok()? })
+            Some(TextFile { path, text: fs::read_to_string(&file).ok()? })
         })
         .collect();
-    texts.sort_by(|left, right| left.path.cmp(&right.path));
-    assert!(texts.len() > 50, "the walk found the repository");
-    texts
+    text_files.sort_by(|left, right| left.path.cmp(&right.path));
+    assert!(text_files.len() > 50, "too few files under the repository root");
+    text_files
 }
 
 /// All Rust sources.
-pub(crate) fn sources() -> Vec<Text> {
-    texts().into_iter().filter(|file| file.has_extension("rs")).collect()
+pub(crate) fn sources() -> Vec<TextFile> {
+    text_files().into_iter().filter(|file| file.has_extension("rs")).collect()
 }
 
-/// Every file below a folder, without links to folders.
-pub(crate) fn walk(folder: &Path, files: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).expect("the folder can be read") {
-        let entry = entry.expect("its entries can be read");
-        let kind = entry.file_type().expect("entries have a type");
+/// Collects files recursively, ignoring symbolic links.
+pub(crate) fn walk(directory: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(directory).expect("failed to list directory") {
+        let entry = entry.expect("failed to read directory entry");
+        let kind = entry.file_type().expect("failed to read file type");
         let name = entry.file_name();
         if kind.is_dir() {
-            let skipped = ["target", ".git", "data", "node_modules", "__pycache__"];
+            let skipped =
+                ["target", ".git", "data", "node_modules", "__pycache__", "corpus", "artifacts"];
             if !skipped.iter().any(|skip| name == *skip) {
                 walk(&entry.path(), files);
             }
@@ -65,8 +66,8 @@ pub(crate) fn walk(folder: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// A source's code as shipped: without its comments and without the tests at its end.
-pub(crate) fn shipped(text: &str) -> String {
+/// Returns the source without comment lines and without the trailing test module.
+pub(crate) fn production_code(text: &str) -> String {
     let mut code = String::new();
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
@@ -86,29 +87,30 @@ pub(crate) fn shipped(text: &str) -> String {
 }
 
 /// Fails with all findings, one per line.
-pub(crate) fn report(what: &str, findings: &[String]) {
-    assert!(findings.is_empty(), "{what}:\n  {}", findings.join("\n  "));
+pub(crate) fn report(title: &str, findings: &[String]) {
+    assert!(findings.is_empty(), "{title}:\n  {}", findings.join("\n  "));
 }
 
-/// Compares what was found with a committed list, or writes it if `UPDATE` is set.
-pub(crate) fn compare_with_list(name: &str, head: &str, found: &[String]) {
+/// Compares `found` with a committed allowlist. Rewrites the list first if `UPDATE` is set.
+pub(crate) fn compare_with_list(name: &str, header: &str, found: &[String]) {
     let path = root().join("crates/xtask").join(name);
-    let mut text = String::from(head);
+    let mut text = String::from(header);
     for line in found {
         text.push_str(line);
         text.push('\n');
     }
     if std::env::var_os("UPDATE").is_some() {
-        fs::write(&path, &text).expect("the list can be written");
+        fs::write(&path, &text).expect("failed to write the allowlist");
     }
-    let committed = fs::read_to_string(&path).expect("the list is committed");
+    let committed = fs::read_to_string(&path).expect("failed to read the allowlist");
     let listed: Vec<&str> =
         committed.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
-    let new: Vec<&String> = found.iter().filter(|line| !listed.contains(&line.as_str())).collect();
-    let gone: Vec<&&str> =
+    let missing: Vec<&String> =
+        found.iter().filter(|line| !listed.contains(&line.as_str())).collect();
+    let stale: Vec<&&str> =
         listed.iter().filter(|line| !found.iter().any(|f| f == **line)).collect();
     assert!(
-        new.is_empty() && gone.is_empty(),
-        "crates/xtask/{name}: not listed {new:#?}, listed in vain {gone:#?}"
+        missing.is_empty() && stale.is_empty(),
+        "crates/xtask/{name}: missing entries {missing:#?}, stale entries {stale:#?}"
     );
 }

@@ -78,7 +78,7 @@ fn tls_with_client_certificates_and_reload() {
         "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority",
     );
     issue_certificate(directory, "server", "localhost");
-    issue_certificate(directory, "client", "somebody");
+    issue_certificate(directory, "client", "alice");
     let port = free_port();
     let path = |name: &str| directory.join(name).display().to_string();
     let setup = NodeBuilder::new()
@@ -90,7 +90,7 @@ fn tls_with_client_certificates_and_reload() {
         .set("tls.login_from", "common_name")
         .set("auth.mechanisms", "PLAIN, EXTERNAL");
     let Some(broker) = Broker::start_local(setup) else { return };
-    broker.add_user("somebody", ".*", ".*", ".*");
+    broker.add_user("alice", ".*", ".*", ".*");
     let run_step = |step: &str| {
         let output = run_script(&python, directory, port, step);
         assert!(
@@ -103,11 +103,11 @@ fn tls_with_client_certificates_and_reload() {
     };
     run_step("plain");
     assert_expires_within_a_week(&broker.api, "amqp/ssl", &path("server.pem"));
-    assert_eq!(run_step("external"), "somebody");
+    assert_eq!(run_step("external"), "alice");
     let listed = run_step(&format!("list-connections={}", broker.api.address));
     let connection = &serde_json::from_str::<serde_json::Value>(&listed).unwrap()[0];
     assert_eq!(connection["ssl"], true);
-    assert_eq!(connection["peer_cert_subject"], "CN=somebody");
+    assert_eq!(connection["peer_cert_subject"], "CN=alice");
     assert_eq!(connection["peer_cert_issuer"], "CN=authority");
     for field in
         ["peer_cert_validity", "ssl_protocol", "ssl_cipher", "ssl_hash", "ssl_key_exchange"]
