@@ -263,6 +263,7 @@ pub(crate) fn is_intact(seed: u32, record: &[u8]) -> bool {
 }
 
 /// Recomputes the checksum of `record` in place.
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn update_checksum(seed: u32, record: &mut [u8]) {
     let crc = checksum(seed, &record[4..]);
     record[..4].copy_from_slice(&crc.to_le_bytes());

@@ -1,4 +1,4 @@
-//! Entry points for fuzzers.
+//! Runs recovery on arbitrary segment images, for unit tests and the `recovery` fuzz target.
 
 use std::path::Path;
 use std::sync::Arc;

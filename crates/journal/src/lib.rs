@@ -70,6 +70,7 @@ pub mod inline;
 
 pub mod sim;
 
+#[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 
 #[cfg(test)]

@@ -1,0 +1,38 @@
+//! Fuzzes the configuration parser.
+//!
+//! Fails if loading panics, an error has no valid line number, or the effective values of an
+//! accepted file do not round-trip.
+
+#![no_main]
+
+use std::path::PathBuf;
+
+use broker::config::error::Origin;
+use broker::config::{Config, sources};
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| check(&String::from_utf8_lossy(data)));
+
+fn check(text: &str) {
+    let (entries, errors) = sources::parse_file(PathBuf::from("f"), text);
+    let last = text.lines().count() + 1;
+    let result = Config::from_entries(entries);
+    let all = errors.iter().chain(result.as_ref().err().into_iter().flatten());
+    for error in all {
+        match &error.origin {
+            Origin::File { line, .. } => assert!((1..=last).contains(line), "{error}"),
+            // A default can conflict with another key that the file sets.
+            Origin::Default => {}
+            other => panic!("{other} in a file"),
+        }
+    }
+    let Ok((config, effective)) = result else { return };
+    // The redaction placeholder is too short to be a valid cluster secret.
+    let printed = effective.to_string().replace("\"********\"", "\"****************\"");
+    let (reparsed, errors) = sources::parse_file(PathBuf::from("g"), &printed);
+    assert!(errors.is_empty(), "{errors:?}\n{effective}");
+    let (mut round_tripped, _) =
+        Config::from_entries(reparsed).expect("effective values are valid");
+    round_tripped.first_boot.password.clone_from(&config.first_boot.password);
+    round_tripped.cluster.secret.clone_from(&config.cluster.secret);
+    assert_eq!(round_tripped, config);
+}
