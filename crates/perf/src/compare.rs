@@ -181,7 +181,7 @@ const LEGEND: &[&str] = &[
 const QUORUM_LEGEND: &[&str] = &[
     "Quorum queues with a member on every node; clients connect to the first one.",
     "Messages are persistent, at most 1000 unconfirmed for each publisher; prefetch 1000, one acknowledgement for every ten messages.",
-    "CPU, memory and disk usage are summed over all nodes.",
+    "CPU and memory usage are summed over all nodes.",
     "\"Eight queues\": each queue has one publisher and one consumer.",
 ];
 
@@ -235,10 +235,10 @@ fn render_markdown(
     line("");
     if has_peer {
         let (a, b) = (version(0), version(1));
-        line(&format!("| work | {a} | {b} | CPU ratio | throughput ratio |"));
+        line(&format!("| workload | {a} | {b} | CPU ratio | throughput ratio |"));
         line("|---|---|---|---|---|");
     } else {
-        line(&format!("| work | {} |", version(0)));
+        line(&format!("| workload | {} |", version(0)));
         line("|---|---|");
     }
     for (workload, brokers) in workloads.iter().zip(results) {
@@ -261,15 +261,12 @@ fn render_markdown(
          mostly reflects queue depth.",
     );
     line("Memory is the peak resident set size since the process started.");
-    line(
-        "Waits are the broker's voluntary context switches per thousand messages. Disk is bytes \
-         written per message.",
-    );
+    line("Waits are the broker's voluntary context switches per thousand messages.");
     line("");
     line(
-        "| work | broker | confirm p50, p99 | latency p50, p99 | peak memory | waits | disk | client CPU |",
+        "| workload | broker | confirm p50, p99 | latency p50, p99 | peak memory | waits | client CPU |",
     );
-    line("|---|---|---|---|---|---|---|---|");
+    line("|---|---|---|---|---|---|---|");
     for (workload, brokers) in workloads.iter().zip(results) {
         for reports in brokers {
             let milliseconds = |metric: fn(&Report) -> Option<(f64, f64)>| {
@@ -288,12 +285,11 @@ fn render_markdown(
             };
             let messages = median(reports, |report| report.consumed as f64);
             line(&format!(
-                "| {} | {} | {confirm} | {latency} | {:.0} MiB | {:.1} | {:.0} B | {:.2} µs |",
+                "| {} | {} | {confirm} | {latency} | {:.0} MiB | {:.1} | {:.2} µs |",
                 workload.name,
                 reports.first().map_or("?", |report| report.broker_version.as_str()),
                 sample_median(|sample| sample.rss_peak) / 1_048_576.0,
                 sample_median(|sample| sample.voluntary_switches) / messages * 1000.0,
-                sample_median(|sample| sample.disk_bytes) / messages,
                 median(reports, |report| report.client.cpu_us_per_message),
             ));
         }
