@@ -106,30 +106,22 @@ pub type MemberChangeResult = Result<MemberChangeOutcome, MemberError>;
 #[expect(clippy::struct_excessive_bools, reason = "independent selection flags")]
 pub struct StatsQuery {
     /// Query all nodes instead of only the local node.
-    #[serde(skip, default)]
+    #[serde(skip)]
     pub cluster_wide: bool,
     /// Queues with their consumers.
     pub queues: bool,
     /// Quorum queue members, used to determine which are online.
-    #[serde(default = "default_true")]
     pub members: bool,
     /// Only this queue.
     pub only_queue: Option<u64>,
     /// Connections and channels.
     pub clients: bool,
     /// Node statistics.
-    #[serde(default)]
     pub nodes: bool,
     /// Exchange counters.
-    #[serde(default)]
     pub exchanges: bool,
     /// Read the oldest message of classic queues from disk if their timestamp needs it.
-    #[serde(default)]
     pub head_timestamps: bool,
-}
-
-fn default_true() -> bool {
-    true
 }
 
 impl StatsQuery {

@@ -97,9 +97,7 @@ pub struct DrainReport {
     /// Queues that the node still leads: virtual host, name, reason.
     pub leaders_remaining: Vec<(String, String, String)>,
     /// The number of journals that were switched over.
-    #[serde(default)]
     pub journals_moved: usize,
     /// Journals that the node still serves: name, reason.
-    #[serde(default)]
     pub journals_remaining: Vec<(String, String)>,
 }

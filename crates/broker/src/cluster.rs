@@ -46,7 +46,7 @@ use peer::identity::Identity;
 use peer::refusal::Refusal;
 use peer::responder::Responder;
 use raft::group::GroupId;
-use raft::hibernation_policy::HibernationPolicy;
+use raft::hibernation::policy::HibernationPolicy;
 use raft::host::{FailureDetection, Host, Options};
 use raft::log::RaftJournal;
 use raft::watermark::Watermark;

@@ -131,7 +131,7 @@ impl ClassicQueue {
         highest_delivered: Option<Seq>,
         now: Timestamp,
     ) -> Self {
-        let state_machine = Queue::restore(spec.settings.clone(), now);
+        let state_machine = Queue::new(spec.settings.clone(), now);
         let mut queue = Self::with_state_machine(spec, state_machine, next_seq, now);
         queue.in_journal = true;
         queue.delivered_before_restart = Some(highest_delivered.unwrap_or(Seq(next_seq.0 - 1)));

@@ -34,7 +34,7 @@ use metadata::store::{KvStore, RocksDbStore};
 use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use raft::hibernation_policy::HibernationPolicy;
+use raft::hibernation::policy::HibernationPolicy;
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use tokio::sync::{mpsc, oneshot, watch};

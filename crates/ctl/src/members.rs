@@ -1,19 +1,15 @@
 //! Quorum queue membership and maintenance commands.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use ureq::http::Method;
 
 use crate::cli::{Command, Formatter, GrowOptions};
-use crate::client::{Client, Response, encode_segment, error_for_status};
+use crate::client::{Response, encode_segment, error_for_status};
 use crate::exit::{CommandError, Exit};
 use crate::list;
+use crate::nodes::bulk_client;
 use crate::output::Table;
 use crate::run::CommandContext;
-
-/// Lower bound on the timeout of commands that affect many queues.
-const MIN_BULK_TIMEOUT_SECS: u64 = 3600;
 
 /// Executes the command. Returns `false` if it belongs to another module.
 ///
@@ -239,9 +235,7 @@ fn run_bulk(
     errors_only: bool,
     columns: &[&str],
 ) -> Result<(), CommandError> {
-    let arguments = cx.arguments;
-    let timeout = Duration::from_secs(arguments.timeout.max(MIN_BULK_TIMEOUT_SECS));
-    let client = Client::new(&arguments.url, &arguments.user, &arguments.password, timeout);
+    let client = bulk_client(cx);
     let response = client.send(method, path, Some(body), &[])?;
     if response.status == 404 {
         return Err(CommandError::new(Exit::Data, "the node is not a member of the cluster"));

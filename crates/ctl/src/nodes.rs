@@ -57,7 +57,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
 }
 
 /// Creates a client with a timeout long enough for operations on all queues.
-fn bulk_client(cx: &CommandContext<'_>) -> Client {
+pub(crate) fn bulk_client(cx: &CommandContext<'_>) -> Client {
     let arguments = cx.arguments;
     let timeout = Duration::from_secs(arguments.timeout.max(MIN_BULK_TIMEOUT_SECS));
     Client::new(&arguments.url, &arguments.user, &arguments.password, timeout)

@@ -211,14 +211,6 @@ impl Sender {
         }
     }
 
-    /// Sends the final message and ends the stream without reporting a loss.
-    pub fn send_switched_over(&mut self, out: &mut Vec<Effect>) {
-        if self.phase != Phase::Lost {
-            out.push(Effect::Send(ActiveMessage::SwitchedOver));
-            self.phase = Phase::Lost;
-        }
-    }
-
     /// Handles a message from the backup.
     pub fn on_message(&mut self, message: &BackupMessage, out: &mut Vec<Effect>) {
         match message {

@@ -4,11 +4,11 @@
 //!  [version: u8 = 1][kind: u8][fields, big-endian][payload to the end]
 //!
 //!  kind  message          fields
-//!    1   register         journal u128 · 0 u8
+//!    1   register         journal u128
 //!    2   durable          number u64
 //!    3   in sync
 //!   16   accepted
-//!   17   refused          1 u8: retry later
+//!   17   refused
 //!   18   chunk            number u64 · stream u64 · offset u64 · payload
 //!   19   batch            number u64 · position u64 · payload
 //!   20   sync done        number u64 · activation sequence u64
@@ -45,7 +45,6 @@ pub fn encode_backup_message(message: &BackupMessage, out: &mut BytesMut) {
         BackupMessage::Register { journal } => {
             out.put_u8(1);
             out.put_u128(journal.0);
-            out.put_u8(0);
         }
         BackupMessage::Durable(number) => {
             out.put_u8(2);
@@ -60,7 +59,7 @@ pub fn encode_active_message(message: &ActiveMessage, out: &mut BytesMut) {
     out.put_u8(VERSION);
     match message {
         ActiveMessage::Accepted => out.put_u8(16),
-        ActiveMessage::Refused => out.put_slice(&[17, 1]),
+        ActiveMessage::Refused => out.put_u8(17),
         ActiveMessage::Request(number, Request::Chunk { stream, offset, bytes }) => {
             out.put_u8(18);
             for field in [number.0, *stream, *offset] {
@@ -92,9 +91,6 @@ pub fn decode_backup_message(mut bytes: Bytes) -> Result<BackupMessage, DecodeEr
     let message = match decode_header(&mut bytes)? {
         1 => {
             let journal = bytes.try_get_u128().map_err(|_| DecodeError::InvalidFields)?;
-            if bytes.try_get_u8() != Ok(0) {
-                return Err(DecodeError::InvalidFields);
-            }
             BackupMessage::Register { journal: JournalUid(journal) }
         }
         2 => BackupMessage::Durable(RequestNumber(get_u64(&mut bytes)?)),
@@ -111,8 +107,7 @@ pub fn decode_backup_message(mut bytes: Bytes) -> Result<BackupMessage, DecodeEr
 pub fn decode_active_message(mut bytes: Bytes) -> Result<ActiveMessage, DecodeError> {
     let message = match decode_header(&mut bytes)? {
         16 => ActiveMessage::Accepted,
-        17 if bytes.try_get_u8() == Ok(1) => ActiveMessage::Refused,
-        17 => return Err(DecodeError::InvalidFields),
+        17 => ActiveMessage::Refused,
         18 => {
             let (number, stream) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
             let offset = get_u64(&mut bytes)?;
@@ -172,7 +167,7 @@ mod tests {
         let register = backup_bytes(&BackupMessage::Register { journal });
         assert_eq!(register[..2], [1, 1]);
         assert_eq!(register[2..18], journal.0.to_be_bytes());
-        assert_eq!(register[18..], [0]);
+        assert_eq!(register.len(), 18);
         assert_eq!(backup_bytes(&BackupMessage::InSync)[..], [1, 3]);
         let bytes = Bytes::from_static(b"xyz");
         let batch = ActiveMessage::Request(RequestNumber(7), Request::Batch { position: 9, bytes });
@@ -180,7 +175,7 @@ mod tests {
             active_bytes(&batch)[..],
             [1, 19, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, b'x', b'y', b'z']
         );
-        assert_eq!(active_bytes(&ActiveMessage::Refused)[..], [1, 17, 1]);
+        assert_eq!(active_bytes(&ActiveMessage::Refused)[..], [1, 17]);
     }
 
     #[test]

@@ -29,6 +29,10 @@ pub(crate) const RECORDS_OFFSET: u32 = 4096;
 pub(crate) const SECOND_HEADER_OFFSET: u64 = 512;
 /// Distance from the start of the trailer to the end of the file.
 pub(crate) const TRAILER_SPACE: u64 = 512;
+/// The index is omitted if it exceeds the segment size divided by this value. The records are then
+/// so small that scanning them is equally fast.
+pub(crate) const MAX_INDEX_DIVISOR: u64 = 8;
+
 /// Length of an encoded segment header or trailer.
 pub(crate) const BLOCK_LEN: usize = 64;
 /// Length of the prefix common to all records.

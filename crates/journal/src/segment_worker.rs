@@ -90,8 +90,8 @@ pub(crate) struct LiveRecords {
     pub(crate) relocations: Vec<Relocation>,
     /// The concatenated payloads of `relocations`.
     pub(crate) payloads: Vec<u8>,
-    /// Stream and payload length of each record found corrupt.
-    pub(crate) corrupt: Vec<(StreamId, u32)>,
+    /// The number of records found corrupt.
+    pub(crate) corrupt: u64,
     /// Records were skipped because their latest metadata update is not written yet.
     pub(crate) has_deferred: bool,
 }
@@ -111,7 +111,7 @@ pub(crate) enum RelocationKind {
     MetaUpdate,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct LiveRecord {
     pub(crate) key: (StreamId, Seq),
     pub(crate) meta: RecordMeta,
@@ -119,17 +119,6 @@ pub(crate) struct LiveRecord {
     pub(crate) location: Location,
     /// Location of the update merged into `meta`, if any. Must also still be current.
     pub(crate) meta_update: Location,
-}
-
-impl LiveRecord {
-    pub(crate) fn duplicate(&self) -> Self {
-        Self {
-            key: self.key,
-            meta: self.meta,
-            location: self.location,
-            meta_update: self.meta_update,
-        }
-    }
 }
 
 /// The keys of the dead records in a segment.
@@ -530,8 +519,7 @@ impl PendingRead {
         let read = file.read_at(&mut record, self.offset.into())?;
         let intact = read == record.len() && is_intact(seed, &record);
         if !intact && !self.lost {
-            let bytes = self.length - self.payload_start as u32;
-            collected.corrupt.push((self.records[0].key.0, bytes));
+            collected.corrupt += 1;
         }
         let lost = self.lost || !intact;
         let start = collected.payloads.len();

@@ -91,7 +91,7 @@ impl State {
         if !password::verify(record, password) {
             return Err(LoginRefusal::WrongPassword);
         }
-        self.check_loopback(user, from_loopback, loopback_users)?;
+        Self::check_loopback(user, from_loopback, loopback_users)?;
         Ok(Arc::clone(record))
     }
 
@@ -107,13 +107,11 @@ impl State {
         loopback_users: &[String],
     ) -> Result<Arc<User>, LoginRefusal> {
         let record = self.users.get(user).ok_or(LoginRefusal::UnknownUser)?;
-        self.check_loopback(user, from_loopback, loopback_users)?;
+        Self::check_loopback(user, from_loopback, loopback_users)?;
         Ok(Arc::clone(record))
     }
 
-    #[expect(clippy::unused_self, reason = "a method for consistency with the other checks")]
     fn check_loopback(
-        &self,
         user: &str,
         from_loopback: bool,
         loopback_users: &[String],

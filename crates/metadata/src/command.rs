@@ -268,7 +268,7 @@ pub struct DeclareExchange {
     pub auto_delete: bool,
     /// Clients cannot publish to an internal exchange.
     pub internal: bool,
-    #[serde(default, with = "crate::arguments::text")]
+    #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user: Name,
@@ -282,7 +282,6 @@ pub struct DeclareQueue {
     /// name with `amq.gen-…` and sets `generated`.
     pub name: Name,
     /// The broker generated the name, so the reserved prefix is allowed.
-    #[serde(default)]
     pub generated: bool,
     /// Ignored for exclusive queues.
     pub durable: bool,
@@ -291,7 +290,7 @@ pub struct DeclareQueue {
     /// The declaring connection, if the queue is exclusive.
     #[serde(default, with = "connection_id", skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
-    #[serde(default, with = "crate::arguments::text")]
+    #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user: Name,
@@ -326,23 +325,14 @@ pub struct MemberRef {
 pub struct SerdeQueueId(#[serde(with = "queue_id")] pub QueueId);
 
 /// The error returned by [`Command::decode`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandDecodeError {
     /// Written by another release. Other replicas may have applied it, so it must not be skipped.
+    #[error("unsupported version {0} (expected {expected})", expected = Command::VERSION)]
     UnknownVersion(u8),
     /// Invalid in a known version. Every replica rejects it.
+    #[error("{0}")]
     Malformed(String),
-}
-
-impl std::fmt::Display for CommandDecodeError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::UnknownVersion(version) => {
-                write!(f, "unsupported version {version} (expected {})", Command::VERSION)
-            }
-            Self::Malformed(reason) => f.write_str(reason),
-        }
-    }
 }
 
 impl Command {

@@ -7,7 +7,6 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -33,12 +32,12 @@ pub struct Declarations {
     pub bindings: Vec<Binding>,
     /// The highest queue ID that has messages in the journal, or 0 if the journal was not scanned.
     /// A queue declared just before the metadata was lost may be missing from `queues`.
-    #[serde(default)]
     pub last_queue_id: u64,
 }
 
 /// The error returned by [`Declarations::decode`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct DeclarationsDecodeError(String);
 
 impl Declarations {
@@ -123,14 +122,6 @@ impl Declarations {
         serde_json::from_str(json).map_err(|error| DeclarationsDecodeError(error.to_string()))
     }
 }
-
-impl fmt::Display for DeclarationsDecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "failed to decode journal declarations: {}", self.0)
-    }
-}
-
-impl std::error::Error for DeclarationsDecodeError {}
 
 #[cfg(test)]
 mod tests {

@@ -7,6 +7,7 @@
 //! ```
 
 use amq_protocol_types::FieldTable;
+use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
@@ -52,38 +53,6 @@ pub struct QueueSettings {
     pub effective_policy_definition: Map<String, Value>,
 }
 
-/// Backoff applied to requeued messages before redelivery.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DelayedRetry {
-    pub retry_type: RetryType,
-    /// Delay per failed delivery; at least 1 ms.
-    pub min: Millis,
-    /// Upper bound on the delay.
-    pub max: Millis,
-}
-
-/// Selects the requeued messages that are delayed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RetryType {
-    /// Messages whose delivery counts as failed.
-    Failed,
-    /// Messages requeued without a delivery failure.
-    Returned,
-    All,
-}
-
-impl RetryType {
-    /// Parses a `delayed-retry-type`. Returns `None` for `disabled` and unknown values.
-    pub fn parse(name: &str) -> Option<Self> {
-        match name {
-            "failed" => Some(Self::Failed),
-            "returned" => Some(Self::Returned),
-            "all" => Some(Self::All),
-            _ => None,
-        }
-    }
-}
-
 /// The policies that apply to a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct QueuePolicies {
@@ -105,29 +74,6 @@ pub struct TargetSizeSources {
 }
 
 const TARGET_SIZE_KEY: &str = "target-group-size";
-
-/// The behaviour of a queue that has reached its length limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Overflow {
-    /// Drop the oldest message.
-    #[default]
-    DropHead,
-    /// Reject the new message.
-    RejectPublish,
-    /// Reject and dead-letter the new message.
-    RejectPublishDlx,
-}
-
-impl Overflow {
-    pub fn parse(name: &str) -> Option<Self> {
-        match name {
-            "drop-head" => Some(Self::DropHead),
-            "reject-publish" => Some(Self::RejectPublish),
-            "reject-publish-dlx" => Some(Self::RejectPublishDlx),
-            _ => None,
-        }
-    }
-}
 
 impl State {
     /// Computes the current effective settings of a queue.

@@ -41,3 +41,5 @@ mod compact_map;
 #[cfg(test)]
 mod fixture;
 mod quoted;
+#[cfg(test)]
+mod tests;

@@ -13,6 +13,17 @@ const MAX_COST: usize = 8192;
 /// Backtracking steps after which a name counts as not matching.
 const MAX_BACKTRACK_STEPS: usize = 10_000;
 
+/// The reason an expression cannot be compiled.
+#[derive(Debug, thiserror::Error)]
+pub enum PatternError {
+    #[error("the expression is longer than {MAX_PATTERN_BYTES} bytes")]
+    TooLong,
+    #[error("the expression is too complex; use fewer repetitions and classes")]
+    TooComplex,
+    #[error(transparent)]
+    Invalid(Box<fancy_regex::Error>),
+}
+
 /// A compiled expression. It matches anywhere in a name, as Erlang's `re:run` does.
 #[derive(Debug, Clone)]
 pub struct Matcher(Kind);
@@ -28,7 +39,7 @@ impl Matcher {
     pub(crate) const NOTHING: Self = Self(Kind::Constant(false));
 
     /// Compiles a permission: the empty expression matches nothing.
-    pub(crate) fn permission(expression: &str) -> Result<Self, String> {
+    pub(crate) fn permission(expression: &str) -> Result<Self, PatternError> {
         if expression.is_empty() || expression == "^$" {
             return Ok(Self::NOTHING);
         }
@@ -38,21 +49,22 @@ impl Matcher {
     /// Compiles a policy pattern or a filter: the empty expression matches everything.
     ///
     /// # Errors
-    /// A message for the user if the expression is invalid, too long or too complex.
-    pub fn pattern(expression: &str) -> Result<Self, String> {
+    /// Fails if the expression is invalid, too long or too complex.
+    pub fn pattern(expression: &str) -> Result<Self, PatternError> {
         if matches!(expression, "" | ".*" | "^.*" | "^.*$" | ".*$" | "^") {
             return Ok(Self(Kind::Constant(true)));
         }
         if expression.len() > MAX_PATTERN_BYTES {
-            return Err(format!("the expression is longer than {MAX_PATTERN_BYTES} bytes"));
+            return Err(PatternError::TooLong);
         }
         let expression = with_ascii_classes(expression);
-        let cost = cost(&Expr::parse_tree(&expression).map_err(|error| error.to_string())?.expr);
+        let invalid = |error| PatternError::Invalid(Box::new(error));
+        let cost = cost(&Expr::parse_tree(&expression).map_err(invalid)?.expr);
         if cost > MAX_COST {
-            return Err("the expression is too complex; use fewer repetitions and classes".into());
+            return Err(PatternError::TooComplex);
         }
         let regex = RegexBuilder::new(&expression).backtrack_limit(MAX_BACKTRACK_STEPS).build();
-        Ok(Self(Kind::Regex { regex: Box::new(regex.map_err(|error| error.to_string())?), cost }))
+        Ok(Self(Kind::Regex { regex: Box::new(regex.map_err(invalid)?), cost }))
     }
 
     /// Whether the expression matches anywhere in `name`.
@@ -163,7 +175,7 @@ mod tests {
 
     #[test]
     fn syntax_error_is_reported() {
-        assert!(Matcher::pattern("(").unwrap_err().contains("parenthesis"));
+        assert!(Matcher::pattern("(").unwrap_err().to_string().contains("parenthesis"));
     }
 
     #[test]
@@ -176,7 +188,12 @@ mod tests {
 
     #[test]
     fn expensive_expressions_are_rejected_before_they_are_compiled() {
-        assert!(Matcher::pattern(&r"\W".repeat(80_000)).unwrap_err().contains("longer than"));
+        assert!(
+            Matcher::pattern(&r"\W".repeat(80_000))
+                .unwrap_err()
+                .to_string()
+                .contains("longer than")
+        );
         for expression in [
             format!("(?i){}", r"[\s\S]".repeat(100)),
             format!("(?i){}", r"[\x00-\x{10ffff}]".repeat(100)),
@@ -185,7 +202,7 @@ mod tests {
             "(?:(?=a)()){4000000000}".into(),
             "(a?)".repeat(1000),
         ] {
-            let error = Matcher::pattern(&expression).unwrap_err();
+            let error = Matcher::pattern(&expression).unwrap_err().to_string();
             assert!(error.contains("too complex"), "{expression}: {error}");
         }
     }

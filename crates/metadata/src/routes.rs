@@ -15,7 +15,7 @@ mod headers;
 mod hop;
 mod index;
 mod modulo;
-mod rendezvous;
+pub(crate) mod rendezvous;
 mod table;
 mod topic;
 mod walk;
@@ -198,12 +198,6 @@ impl VhostRoutes {
             Destination::Exchange(name) => Hop::Exchange(Arc::clone(name)),
         }
     }
-}
-
-/// Parses the binding key of a consistent-hash exchange. Returns `None` unless it is a positive
-/// integer.
-pub(crate) fn parse_weight(routing_key: &str) -> Option<u32> {
-    rendezvous::parse_weight(routing_key)
 }
 
 #[cfg(test)]

@@ -95,7 +95,9 @@ pub trait KvStore: Send + Sync {
 /// If the store cannot be written. The next write must then be [`save_all`], because another `save`
 /// would advance the position past the missing records.
 pub fn save(kv: &dyn KvStore, outcome: &Outcome, applied: u64) -> Result<(), StoreError> {
-    load::save(kv, outcome, applied)
+    let mut batch = outcome.records.clone();
+    batch.push(put_applied(applied));
+    kv.write(batch)
 }
 
 /// Replaces the contents of the store with `state`.
@@ -103,7 +105,18 @@ pub fn save(kv: &dyn KvStore, outcome: &Outcome, applied: u64) -> Result<(), Sto
 /// # Errors
 /// If the store cannot be written.
 pub fn save_all(kv: &dyn KvStore, state: &State, applied: u64) -> Result<(), StoreError> {
-    load::save_all(kv, state, applied)
+    let mut batch = Vec::new();
+    kv.scan(&[], &mut |key, _| {
+        batch.push(WriteOp::Delete(key.to_vec()));
+        true
+    })?;
+    record::visit_all(state, &mut |record| batch.push(record::put(&record)));
+    batch.push(put_applied(applied));
+    kv.write(batch)
+}
+
+fn put_applied(applied: u64) -> WriteOp {
+    WriteOp::Put(vec![record::APPLIED], applied.to_be_bytes().to_vec())
 }
 
 /// Loads the state and the position of the last applied command. Returns `None` if the store is
@@ -112,7 +125,15 @@ pub fn save_all(kv: &dyn KvStore, state: &State, applied: u64) -> Result<(), Sto
 /// # Errors
 /// If the store cannot be read or contains a corrupt or unsupported record.
 pub fn load(kv: &dyn KvStore) -> Result<Option<(State, u64)>, StoreError> {
-    load::load(kv)
+    let Some(applied) = last_applied(kv)? else { return Ok(None) };
+    let mut state = State::new();
+    let mut result = Ok(());
+    kv.scan(&[], &mut |key, value| {
+        result = load::insert_record(&mut state, key, value);
+        result.is_ok()
+    })?;
+    result?;
+    Ok(Some((state, applied)))
 }
 
 /// Returns the position of the last command saved to the store.
@@ -120,7 +141,11 @@ pub fn load(kv: &dyn KvStore) -> Result<Option<(State, u64)>, StoreError> {
 /// # Errors
 /// If the store cannot be read.
 pub fn last_applied(kv: &dyn KvStore) -> Result<Option<u64>, StoreError> {
-    load::last_applied(kv)
+    let Some(bytes) = kv.get(&[record::APPLIED])? else { return Ok(None) };
+    let bytes = <[u8; 8]>::try_from(bytes.as_slice()).map_err(|_| StoreError {
+        reason: "invalid last applied position in the metadata store".into(),
+    })?;
+    Ok(Some(u64::from_be_bytes(bytes)))
 }
 
 /// An in-memory store for tests and simulations.

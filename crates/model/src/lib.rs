@@ -6,4 +6,10 @@ pub mod address;
 pub mod id;
 pub mod message;
 pub mod sequencing;
+pub mod settings;
 pub mod time;
+
+/// The input is not a valid encoding. The text names the defect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("malformed data: {0}")]
+pub struct DecodeError(pub &'static str);

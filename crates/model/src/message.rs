@@ -12,6 +12,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::DecodeError;
+
 /// A route is at most 512 bytes long, so its length leaves this bit free.
 const DEAD_LETTERED_FLAG: u16 = 1 << 15;
 
@@ -42,9 +44,7 @@ pub struct Message {
     dead_lettered: bool,
 }
 
-/// The bytes are not a valid encoded message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MalformedMessage;
+const MALFORMED: DecodeError = DecodeError("invalid message layout");
 
 impl Message {
     /// The bytes that [`Message::encode_into`] adds to the three parts.
@@ -59,18 +59,18 @@ impl Message {
         route: std::ops::Range<usize>,
         properties: std::ops::Range<usize>,
         body: std::ops::Range<usize>,
-    ) -> Result<Self, MalformedMessage> {
+    ) -> Result<Self, DecodeError> {
         let span = |range: std::ops::Range<usize>| {
             if range.start > range.end || range.end > buffer.len() {
-                return Err(MalformedMessage);
+                return Err(MALFORMED);
             }
-            let start = u32::try_from(range.start).map_err(|_| MalformedMessage)?;
-            let end = u32::try_from(range.end).map_err(|_| MalformedMessage)?;
+            let start = u32::try_from(range.start).map_err(|_| MALFORMED)?;
+            let end = u32::try_from(range.end).map_err(|_| MALFORMED)?;
             Ok(Span { start, end })
         };
         let (route, properties, body) = (span(route)?, span(properties)?, span(body)?);
         if !is_two_short_strings(route.slice(&buffer)) {
-            return Err(MalformedMessage);
+            return Err(MALFORMED);
         }
         Ok(Self { buffer, route, properties, body, dead_lettered: false })
     }
@@ -176,17 +176,16 @@ impl Message {
     ///
     /// # Errors
     /// Returns an error if `bytes` is not a valid output of [`Message::encode_into`].
-    pub fn decode(bytes: Bytes) -> Result<Self, MalformedMessage> {
+    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let (Some(route), Some(properties)) = (bytes.get(0..2), bytes.get(2..6)) else {
-            return Err(MalformedMessage);
+            return Err(MALFORMED);
         };
-        let route = u16::from_le_bytes(route.try_into().map_err(|_| MalformedMessage)?);
+        let route = u16::from_le_bytes(route.try_into().map_err(|_| MALFORMED)?);
         let dead_lettered = route & DEAD_LETTERED_FLAG != 0;
         let route = usize::from(route & !DEAD_LETTERED_FLAG);
-        let properties =
-            u32::from_le_bytes(properties.try_into().map_err(|_| MalformedMessage)?) as usize;
+        let properties = u32::from_le_bytes(properties.try_into().map_err(|_| MALFORMED)?) as usize;
         let route_end = Self::OVERHEAD + route;
-        let properties_end = route_end.checked_add(properties).ok_or(MalformedMessage)?;
+        let properties_end = route_end.checked_add(properties).ok_or(MALFORMED)?;
         let end = bytes.len();
         let message = Self::from_spans(
             bytes,
@@ -250,7 +249,7 @@ mod tests {
         for length in 0..stored.len() {
             assert_eq!(
                 Message::decode(stored.slice(..length)).err(),
-                Some(MalformedMessage),
+                Some(MALFORMED),
                 "cut at {length}"
             );
         }

@@ -75,7 +75,6 @@ pub struct VerifyReport {
 
 /// Latency percentiles in milliseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
-#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Percentiles {
     pub p50: f64,
     pub p95: f64,

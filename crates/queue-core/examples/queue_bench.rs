@@ -217,7 +217,7 @@ fn bench_backlog(name: &str, messages: u64) {
     report(&format!("backlog of {name}: drain, ack each"), messages, start);
     assert_eq!((queue.ready_count(), queue.unsettled_count()), (0, 0));
 
-    let mut restored = Queue::restore(settings, NOW);
+    let mut restored = Queue::new(settings, NOW);
     let Command::Enqueue(incoming) = enqueue_command(0) else { return };
     let meta = restored.initial_meta(NOW, &incoming).encode();
     let start = Instant::now();

@@ -36,6 +36,7 @@ mod lifecycle;
 mod snapshot;
 
 use model::id::{ConsumerId, Seq};
+use model::settings::Overflow;
 use model::time::Timestamp;
 
 use crate::arrivals::ArrivalIndex;
@@ -48,7 +49,7 @@ use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
 use crate::meta::{MessageMeta, SizeClass};
 use crate::ready::ReadyMessages;
-use crate::settings::{Overflow, QueueType, Settings};
+use crate::settings::{QueueType, Settings};
 use crate::unsettled::Unsettled;
 
 /// A message that was delivered to a consumer and is not settled yet.
@@ -116,11 +117,6 @@ impl Queue {
             requeue_buffer: Vec::new(),
             removals: None,
         }
-    }
-
-    /// Creates a queue to be filled by [`Queue::restore_message`].
-    pub fn restore(settings: Settings, now: Timestamp) -> Self {
-        Self::new(settings, now)
     }
 
     /// Restores a ready message or pending dead letter. Call in ascending order of `seq`.

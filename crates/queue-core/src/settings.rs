@@ -1,5 +1,6 @@
 //! Effective queue settings: declaration arguments merged with policies.
 
+use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 
 use crate::error::DecodeError;
@@ -51,55 +52,6 @@ pub struct Settings {
     /// kept.
     pub auto_delete: bool,
     pub queue_type: QueueType,
-}
-
-/// Linear backoff for requeued messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DelayedRetry {
-    pub retry_type: RetryType,
-    /// Delay per failed delivery, and the delay of a message that never failed.
-    pub min: Millis,
-    /// Upper bound of the delay.
-    pub max: Millis,
-}
-
-/// Selects the requeues that are delayed (`x-delayed-retry-type`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RetryType {
-    /// Requeues that count as a failed delivery (`failed`).
-    Failed,
-    /// Requeues that do not count as a failed delivery (`returned`).
-    Returned,
-    /// All requeues (`all`).
-    All,
-}
-
-impl DelayedRetry {
-    /// The delay for a requeued message with `delivery_count` failures, or `None` if the retry type
-    /// does not cover this requeue.
-    #[must_use]
-    pub fn delay(&self, failed: bool, delivery_count: u32) -> Option<Millis> {
-        let applies = match self.retry_type {
-            RetryType::Failed => failed,
-            RetryType::Returned => !failed,
-            RetryType::All => true,
-        };
-        let delay = self.min.0.saturating_mul(delivery_count.max(1).into());
-        applies.then_some(Millis(delay.min(self.max.0)))
-    }
-}
-
-/// Behaviour when a publish exceeds a length limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Overflow {
-    /// Discard the oldest ready message of the lowest priority (`drop-head`).
-    DropHead,
-    /// Reject the publish (`reject-publish`). The limit is exact for both queue types, whereas
-    /// RabbitMQ's quorum queues overshoot it and then reject until they are down to 80% of it.
-    RejectPublish,
-    /// Reject and dead-letter the publish (`reject-publish-dlx`). Quorum queues do not support this
-    /// and use [`Overflow::DropHead`] instead.
-    RejectPublishDlx,
 }
 
 /// Selects classic or quorum queue semantics.

@@ -4,13 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 
 use crate::types::{LogId, Membership, StoredMembership, Vote, log_id, vote};
-
-/// The input is not a valid encoding for this version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed data: {0}")]
-pub struct DecodeError(pub &'static str);
 
 /// Memberships with more nodes are treated as corrupt.
 const MAX_NODES: usize = 1024;

@@ -20,11 +20,13 @@ use std::{fmt, io};
 use bytes::{Bytes, BytesMut};
 use journal::op::{self, Lsn, Op, PutClass};
 use model::id::{Seq, StreamId};
+use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::api::BodyRecord;
 use crate::bootstrap::Bootstrap;
-use crate::cache_budget::EntryCacheBudget;
+use crate::cache_budget::{EntryCacheBudget, GROUP_ALLOWANCE_BYTES};
 use crate::codec::{Reader, WriteExt};
 use crate::log::RaftJournal;
 use crate::record::{EntryKind, RecordHeader};
@@ -32,12 +34,11 @@ use crate::recovered::{RecoveredEntry, RecoveredLog};
 use crate::snapshot::{self, StoredSnapshot};
 use crate::state_machine_handle::StateMachineHandle;
 use crate::types::{
-    Entry, FlushCallback, LogId, Payload, ProposalData, SnapshotMeta, StoredMembership, Vote,
-    log_id,
+    Entry, FlushCallback, LogId, Payload, ProposalData, SnapshotMeta, StoredMembership, Types,
+    Vote, log_id,
 };
 use crate::watermark::{Durability, Watermark};
 
-mod cache;
 pub(crate) mod storage;
 
 /// Storage resources shared by all group logs of a node.
@@ -664,7 +665,7 @@ impl GroupLog {
         &self,
         positions: Vec<Seq>,
     ) -> io::Result<Vec<io::Result<Bytes>>> {
-        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let callback = Box::new(move |payloads| drop(sender.send(payloads)));
         Arc::clone(&self.storage.log).read_in_background(self.stream, positions, callback);
         let payloads: Vec<_> = receiver.await.map_err(|_| io::ErrorKind::Interrupted)?;
@@ -866,6 +867,40 @@ impl GroupLog {
         let lsn = self.submit(&mut state, vec![Op::Drop { stream: self.stream }]);
         state.deleted = true;
         lsn
+    }
+
+    /// Drops the payloads of durable entries up to `index` while the cache exceeds its allowance.
+    fn evict(self: &Arc<Self>, index: u64) {
+        let durable = self.storage.watermark.durable();
+        let allowance = self.storage.budget.group_allowance();
+        let mut state = self.state.lock();
+        while state.cached_from <= index && state.cached_bytes > allowance {
+            let Some(offset) = state.cached_from.checked_sub(state.first_index) else { return };
+            let offset = usize::try_from(offset).expect("the slot offset fits in usize");
+            if state.slots.get(offset).is_none_or(|slot| slot.lsn > durable) {
+                break;
+            }
+            state.evict_payload(offset, &self.storage.budget);
+            state.cached_from += 1;
+        }
+        // An entry can be applied before it is locally durable. An idle group would never evict
+        // that entry, so retry after the sync.
+        let lsn = state.slot(index).map(|slot| slot.lsn);
+        let Some(lsn) =
+            lsn.filter(|lsn| *lsn > durable && state.cached_bytes > 2 * GROUP_ALLOWANCE_BYTES)
+        else {
+            return;
+        };
+        drop(state);
+        let (log, (sender, synced)) = (Arc::downgrade(self), oneshot::channel());
+        self.storage
+            .watermark
+            .on_reached(Durability::All, lsn, move |result| drop(sender.send(result)));
+        drop(Types::spawn(async move {
+            if let (Ok(Ok(())), Some(log)) = (synced.await, log.upgrade()) {
+                log.evict(index);
+            }
+        }));
     }
 }
 

@@ -35,6 +35,8 @@ use crate::status::MemberStatus;
 use crate::supervisor::plan::is_majority;
 use crate::types::{LogId, StoredMembership, Types};
 
+pub mod policy;
+pub(crate) mod task;
 mod transition;
 
 /// Tracks whether a group has a running openraft instance. Groups start out hibernating.

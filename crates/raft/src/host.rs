@@ -19,11 +19,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::{Role, StateMachine, Transport};
+use crate::bootstrap;
 use crate::cache_budget::EntryCacheBudget;
 use crate::group::{GroupAddress, GroupId};
 use crate::group_log::{GroupLog, LogLimits, SharedStorage};
+use crate::hibernation::policy::HibernationPolicy;
 use crate::hibernation::{self, HibernationState, MembershipSummary};
-use crate::hibernation_policy::HibernationPolicy;
 use crate::inbox::{Inbox, SessionOrigin};
 use crate::links::Links;
 use crate::log::RaftJournal;
@@ -40,7 +41,6 @@ use crate::supervisor::{self, ElectionState, Wakeup};
 use crate::types::{Types, VoteRequest, VoteResponse, log_id, vote};
 use crate::vote_guard::{LeaderContact, VoteGuard};
 use crate::watermark::Watermark;
-use crate::{bootstrap, hibernation_task};
 
 /// How long an incoming request waits for its group to be started.
 const GROUP_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -227,7 +227,7 @@ impl Host {
         });
         drop(Types::spawn(supervisor::run(Arc::downgrade(&shared), wakeup)));
         drop(Types::spawn(maintenance::run(Arc::downgrade(&shared), receiver)));
-        drop(Types::spawn(hibernation_task::run(Arc::downgrade(&shared))));
+        drop(Types::spawn(hibernation::task::run(Arc::downgrade(&shared))));
         Self { shared }
     }
 
@@ -769,9 +769,7 @@ impl HostShared {
             }
         }
     }
-}
 
-impl HostShared {
     /// Captures the state needed to check a vote request.
     pub(crate) fn vote_guard<'a>(&self, group: &Group, voters: &'a [NodeId]) -> VoteGuard<'a> {
         VoteGuard {
@@ -849,9 +847,7 @@ impl Group {
     pub(crate) fn voters(&self) -> Vec<NodeId> {
         self.membership().membership().voter_ids().map(NodeId).collect()
     }
-}
 
-impl Group {
     /// Handles a snapshot chunk. Returns the response, or `None` to reject the chunk.
     async fn on_snapshot_chunk(
         self: &Arc<Self>,

@@ -79,11 +79,7 @@ mod supervisor;
 mod maintenance;
 
 // Hibernation of idle groups.
-pub mod hibernation_policy;
-
-mod hibernation;
-
-mod hibernation_task;
+pub mod hibernation;
 
 // Communication between hosts.
 pub mod codec;

@@ -11,9 +11,12 @@
 //! the new group, because both sides could commit independently.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 
 use bytes::{Bytes, BytesMut};
+use journal::error::ReadError;
 use journal::op::{Op, Payload, PutClass};
+use model::DecodeError;
 use model::id::{NodeId, Seq, StreamId};
 
 use crate::api::CommittedEntry;
@@ -49,18 +52,34 @@ pub enum ReplayItem {
     Entries(Vec<CommittedEntry>),
 }
 
+/// The reason a log cannot be opened or replayed.
+#[derive(Debug, thiserror::Error)]
+pub enum OfflineError {
+    #[error("{0}")]
+    Corrupt(String),
+    #[error("the Raft log has no entries")]
+    Empty,
+    #[error("failed to read record {0}: {1}")]
+    Read(Seq, ReadError),
+    #[error("failed to decode snapshot: {0}")]
+    Snapshot(DecodeError),
+    /// The callback of [`OfflineLog::replay`] failed.
+    #[error(transparent)]
+    Apply(Box<dyn Error + Send + Sync>),
+}
+
 impl OfflineLog {
     /// Opens the log recovered from `stream`.
     ///
     /// # Errors
     /// Fails if the log is corrupt or empty.
-    pub fn new(stream: StreamId, mut recovered: RecoveredLog) -> Result<Self, String> {
+    pub fn new(stream: StreamId, mut recovered: RecoveredLog) -> Result<Self, OfflineError> {
         recovered.validate();
         if let Some(corruption) = recovered.corruption() {
-            return Err(corruption.to_owned());
+            return Err(OfflineError::Corrupt(corruption.to_owned()));
         }
         let log = Self { stream, recovered };
-        log.last().map(|_| ()).ok_or("the Raft log has no entries")?;
+        log.last().ok_or(OfflineError::Empty)?;
         Ok(log)
     }
 
@@ -78,16 +97,16 @@ impl OfflineLog {
     ///
     /// # Errors
     /// Fails if a record cannot be read or `visit` returns an error.
-    pub fn replay(
+    pub fn replay<E: Into<Box<dyn Error + Send + Sync>>>(
         &self,
         log: &dyn RaftJournal,
-        mut visit: impl FnMut(ReplayItem) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut visit: impl FnMut(ReplayItem) -> Result<(), E>,
+    ) -> Result<(), OfflineError> {
+        let mut visit = |item| visit(item).map_err(|error| OfflineError::Apply(error.into()));
         let mut snapshot_index = None;
         if let Some((id, position)) = self.recovered.snapshot {
             let bytes = self.read(log, &[position])?.remove(0);
-            let stored = snapshot::decode(bytes)
-                .map_err(|error| format!("failed to decode snapshot: {error}"))?;
+            let stored = snapshot::decode(bytes).map_err(OfflineError::Snapshot)?;
             snapshot_index = Some(id.index);
             visit(ReplayItem::Snapshot(id.index, stored.state))?;
         }
@@ -113,11 +132,11 @@ impl OfflineLog {
         Ok(())
     }
 
-    fn read(&self, log: &dyn RaftJournal, positions: &[Seq]) -> Result<Vec<Bytes>, String> {
+    fn read(&self, log: &dyn RaftJournal, positions: &[Seq]) -> Result<Vec<Bytes>, OfflineError> {
         let mut results = Vec::with_capacity(positions.len());
         log.read(self.stream, positions, &mut results);
         let to_payload = |(position, result): (&Seq, Result<Bytes, _>)| {
-            result.map_err(|error| format!("failed to read record {position}: {error}"))
+            result.map_err(|error| OfflineError::Read(*position, error))
         };
         positions.iter().zip(results).map(to_payload).collect()
     }

@@ -16,8 +16,9 @@
 
 use bytes::{BufMut, Bytes};
 use journal::op;
+use model::DecodeError;
 
-use crate::codec::{DecodeError, Reader};
+use crate::codec::Reader;
 use crate::types::{LogId, Vote, vote};
 
 /// The type of a log entry, which determines its payload format.

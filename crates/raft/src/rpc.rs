@@ -4,10 +4,11 @@
 //! with a type byte, normally followed by the group address.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use model::id::NodeId;
 use openraft::raft::StreamAppendError;
 
-use crate::codec::{DecodeError, Reader, WriteExt};
+use crate::codec::{Reader, WriteExt};
 use crate::group::GroupId;
 use crate::record::EntryKind;
 use crate::snapshot_transfer::Chunk;

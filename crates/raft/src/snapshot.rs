@@ -2,9 +2,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use journal::op::Lsn;
+use model::DecodeError;
 use model::id::Seq;
 
-use crate::codec::{DecodeError, Reader, WriteExt};
+use crate::codec::{Reader, WriteExt};
 use crate::types::SnapshotMeta;
 
 /// A snapshot as stored in the journal.

@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use journal::op::{Lsn, Payload, PutClass};
+use model::DecodeError;
 use model::id::{NodeId, Seq};
 
 use crate::api::{BodySource, RequestError, Transport};
-use crate::codec::{DecodeError, Reader, WriteExt};
+use crate::codec::{Reader, WriteExt};
 use crate::group::GroupAddress;
 use crate::group_log::GroupLog;
 use crate::inbox::Raft;

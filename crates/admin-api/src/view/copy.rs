@@ -23,26 +23,18 @@ pub struct JournalCopy {
     /// Bytes not yet acknowledged by the backup; 0 unless the node is active.
     pub unanswered_bytes: usize,
     /// Age of the oldest unacknowledged request, in milliseconds.
-    #[serde(default)]
     pub unanswered_ms: u64,
-    #[serde(default)]
     pub file: StateFileStatus,
     /// The register incarnation that the local sequence belongs to, as 16 hexadecimal digits.
-    #[serde(default)]
     pub incarnation: Option<String>,
     /// Whether the copy contains no data.
-    #[serde(default)]
     pub vacant: bool,
     /// Whether this node may perform the journal's first activation.
-    #[serde(default)]
     pub founder: bool,
     /// Lease time in milliseconds, if this node holds the lock.
-    #[serde(default)]
     pub lease_ms: Option<u64>,
-    #[serde(default)]
     pub counts: CopyCounters,
     /// Saved copies, oldest first.
-    #[serde(default)]
     pub saved: Vec<SavedCopy>,
 }
 

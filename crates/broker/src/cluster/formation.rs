@@ -13,12 +13,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metadata::objects::Name;
+use model::DecodeError;
 use model::id::NodeId;
-
-/// A formation request or response could not be decoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed formation message: {0}")]
-pub(crate) struct DecodeError(&'static str);
 
 /// A request on the formation channel. Except for `Status`, the response is written by
 /// [`encode_result`].

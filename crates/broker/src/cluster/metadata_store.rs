@@ -36,7 +36,7 @@ use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Millis;
 use parking_lot::Mutex;
-use queue_core::settings::{DelayedRetry, Overflow, QueueType, RetryType, Settings};
+use queue_core::settings::{QueueType, Settings};
 use raft::api::CommittedEntry;
 use tokio::sync::{Notify, watch};
 
@@ -670,11 +670,7 @@ impl MetadataStore {
             settings: Settings {
                 max_length: effective.max_length,
                 max_length_bytes: effective.max_bytes,
-                overflow: match effective.overflow {
-                    metadata::effective::Overflow::DropHead => Overflow::DropHead,
-                    metadata::effective::Overflow::RejectPublish => Overflow::RejectPublish,
-                    metadata::effective::Overflow::RejectPublishDlx => Overflow::RejectPublishDlx,
-                },
+                overflow: effective.overflow,
                 message_ttl: effective.ttl,
                 expires: effective.expires,
                 dead_letter: dead_letter.is_some(),
@@ -682,7 +678,7 @@ impl MetadataStore {
                 delivery_limit: effective
                     .delivery_limit
                     .map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
-                delayed_retry: effective.delayed_retry.map(delayed_retry),
+                delayed_retry: effective.delayed_retry,
                 max_priority: effective.max_priority,
                 single_active_consumer: effective.single_active_consumer,
                 consumer_timeout: effective.consumer_timeout.or(self.consumer_timeout),
@@ -707,15 +703,6 @@ fn journal_owner(state: &State, queue: &Queue) -> Option<JournalOwner> {
         active_node,
         term: journal.term,
     })
-}
-
-fn delayed_retry(retry: metadata::effective::DelayedRetry) -> DelayedRetry {
-    let retry_type = match retry.retry_type {
-        metadata::effective::RetryType::Failed => RetryType::Failed,
-        metadata::effective::RetryType::Returned => RetryType::Returned,
-        metadata::effective::RetryType::All => RetryType::All,
-    };
-    DelayedRetry { retry_type, min: retry.min, max: retry.max }
 }
 
 /// Returns whether `command` must be applied even after a timeout, because the shard has already

@@ -6,6 +6,7 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 
@@ -20,14 +21,9 @@ pub(crate) struct Proposal {
     pub(crate) commands: Vec<Bytes>,
 }
 
-/// A proposal is malformed or has an unknown version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed proposal: {0}")]
-pub(crate) struct ProposalDecodeError(&'static str);
-
 impl Proposal {
     /// The only decoding error on which releases can disagree.
-    pub(crate) const UNKNOWN_VERSION: ProposalDecodeError = ProposalDecodeError("unknown version");
+    pub(crate) const UNKNOWN_VERSION: DecodeError = DecodeError("unknown version");
 
     pub(crate) fn encode(&self) -> Bytes {
         let size: usize = self.commands.iter().map(|command| command.len() + 4).sum();
@@ -47,28 +43,26 @@ impl Proposal {
     ///
     /// # Errors
     /// Returns an error if `bytes` is malformed or has an unknown version.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, ProposalDecodeError> {
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         if bytes.try_get_u8() != Ok(VERSION) {
             return Err(Self::UNKNOWN_VERSION);
         }
-        let mut get_u64 =
-            || bytes.try_get_u64_le().map_err(|_| ProposalDecodeError("truncated header"));
+        let mut get_u64 = || bytes.try_get_u64_le().map_err(|_| DecodeError("truncated header"));
         let sender = NodeBoot { node: NodeId(get_u64()?), boot: get_u64()? };
         let first_seq = get_u64()?;
         let mut commands = Vec::new();
         while bytes.has_remaining() {
-            let length = bytes
-                .try_get_u32_le()
-                .map_err(|_| ProposalDecodeError("truncated command length"))?
-                as usize;
+            let length =
+                bytes.try_get_u32_le().map_err(|_| DecodeError("truncated command length"))?
+                    as usize;
             if length > bytes.len() {
-                return Err(ProposalDecodeError("truncated command"));
+                return Err(DecodeError("truncated command"));
             }
             commands.push(bytes.split_to(length));
         }
         first_seq
             .checked_add(commands.len() as u64 + 1)
-            .ok_or(ProposalDecodeError("sequence number overflow"))?;
+            .ok_or(DecodeError("sequence number overflow"))?;
         Ok(Self { sender, first_seq, commands })
     }
 }
@@ -94,6 +88,6 @@ mod tests {
         }
         let mut newer = bytes.to_vec();
         newer[0] = 2;
-        assert_eq!(Proposal::decode(newer.into()), Err(ProposalDecodeError("unknown version")));
+        assert_eq!(Proposal::decode(newer.into()), Err(DecodeError("unknown version")));
     }
 }

@@ -12,12 +12,10 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal::op::{Op, Payload, PutClass, RecordMeta};
+use model::DecodeError;
 use model::id::{Seq, StreamId};
 
-/// The input is not a valid sequence of operations.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed or unsupported journal operations")]
-pub(crate) struct MalformedOps;
+const MALFORMED: DecodeError = DecodeError("invalid or unsupported journal operations");
 
 /// Returns the approximate encoded size in bytes.
 pub(crate) fn estimated_size(op: &Op) -> usize {
@@ -68,7 +66,7 @@ pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
 ///
 /// # Errors
 /// Fails if the input is truncated or invalid.
-pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, MalformedOps> {
+pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, DecodeError> {
     let mut ops = Vec::new();
     while bytes.has_remaining() {
         let kind = bytes.get_u8();
@@ -79,12 +77,12 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, MalformedOps> {
                 let class = match bytes.try_get_u8() {
                     Ok(0) => PutClass::Bulk,
                     Ok(1) => PutClass::Reserved,
-                    _ => return Err(MalformedOps),
+                    _ => return Err(MALFORMED),
                 };
                 let meta = get_meta(&mut bytes)?;
-                let length = bytes.try_get_u32_le().map_err(|_| MalformedOps)? as usize;
+                let length = bytes.try_get_u32_le().map_err(|_| MALFORMED)? as usize;
                 if length > bytes.len() || length >= Op::MAX_PAYLOAD_BYTES {
-                    return Err(MalformedOps);
+                    return Err(MALFORMED);
                 }
                 let payload = Payload::Bytes(bytes.split_to(length));
                 Op::Put { stream, seq, class, meta, payload }
@@ -97,12 +95,12 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, MalformedOps> {
             3 => {
                 let (first, last) = (Seq(get_u64(&mut bytes)?), Seq(get_u64(&mut bytes)?));
                 if first > last {
-                    return Err(MalformedOps);
+                    return Err(MALFORMED);
                 }
                 Op::Release { stream, first, last }
             }
             4 => Op::Drop { stream },
-            _ => return Err(MalformedOps),
+            _ => return Err(MALFORMED),
         });
     }
     Ok(ops)
@@ -114,16 +112,16 @@ fn put_meta(meta: &RecordMeta, out: &mut BytesMut) {
     out.put_slice(bytes);
 }
 
-fn get_meta(bytes: &mut Bytes) -> Result<RecordMeta, MalformedOps> {
-    let length = usize::from(bytes.try_get_u8().map_err(|_| MalformedOps)?);
+fn get_meta(bytes: &mut Bytes) -> Result<RecordMeta, DecodeError> {
+    let length = usize::from(bytes.try_get_u8().map_err(|_| MALFORMED)?);
     if length > RecordMeta::MAX_LEN || length > bytes.len() {
-        return Err(MalformedOps);
+        return Err(MALFORMED);
     }
     Ok(RecordMeta::new(&bytes.split_to(length)))
 }
 
-fn get_u64(bytes: &mut Bytes) -> Result<u64, MalformedOps> {
-    bytes.try_get_u64_le().map_err(|_| MalformedOps)
+fn get_u64(bytes: &mut Bytes) -> Result<u64, DecodeError> {
+    bytes.try_get_u64_le().map_err(|_| MALFORMED)
 }
 
 #[cfg(test)]
@@ -206,7 +204,7 @@ mod tests {
         fn truncation_is_detected(op in ops(), cut in 1..40_usize) {
             let bytes = encode_all(&[op]);
             prop_assume!(cut < bytes.len());
-            prop_assert_eq!(decode(bytes.slice(..bytes.len() - cut)).map(|_| ()), Err(MalformedOps));
+            prop_assert_eq!(decode(bytes.slice(..bytes.len() - cut)).map(|_| ()), Err(MALFORMED));
         }
     }
 }

@@ -7,6 +7,7 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 
@@ -35,11 +36,6 @@ pub(crate) enum BodyFetch {
     Request(QueueId, Vec<Seq>),
     Response(QueueId, Vec<(Seq, FetchedBody)>),
 }
-
-/// Error returned when a [`BodyFetch`] cannot be decoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed body fetch message: {0}")]
-pub(crate) struct MalformedFetch(&'static str);
 
 impl BodyFetch {
     pub(crate) fn encode(&self) -> Bytes {
@@ -79,8 +75,8 @@ impl BodyFetch {
     ///
     /// # Errors
     /// Returns an error if the input is truncated or invalid.
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, MalformedFetch> {
-        let truncated = |_: bytes::TryGetError| MalformedFetch("unexpected end of input");
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let truncated = |_: bytes::TryGetError| DecodeError("unexpected end of input");
         let kind = bytes.try_get_u8().map_err(truncated)?;
         let queue = QueueId(bytes.try_get_u64_le().map_err(truncated)?);
         match kind {
@@ -101,20 +97,18 @@ impl BodyFetch {
                         BODY => {
                             let length = bytes.try_get_u32_le().map_err(truncated)? as usize;
                             if length > bytes.len() {
-                                return Err(MalformedFetch("truncated message"));
+                                return Err(DecodeError("truncated message"));
                             }
                             let message = Message::decode(bytes.split_to(length));
-                            FetchedBody::Body(
-                                message.map_err(|_| MalformedFetch("invalid message"))?,
-                            )
+                            FetchedBody::Body(message.map_err(|_| DecodeError("invalid message"))?)
                         }
-                        _ => return Err(MalformedFetch("unknown body status")),
+                        _ => return Err(DecodeError("unknown body status")),
                     };
                     bodies.push((seq, fetched));
                 }
                 Ok(Self::Response(queue, bodies))
             }
-            _ => Err(MalformedFetch("unknown kind")),
+            _ => Err(DecodeError("unknown kind")),
         }
     }
 }

@@ -528,7 +528,7 @@ impl QueueStateMachine {
     ) {
         self.last_seq = self.last_seq.next();
         let seq = self.last_seq;
-        if self.is_deleted && self.version >= version::DROPS_AFTER_DELETE {
+        if self.is_deleted {
             outputs.push(Output::Dropped { seq });
             outputs.push(Output::Reply {
                 sender,
@@ -558,8 +558,7 @@ impl QueueStateMachine {
 
     /// Records a refusal so that it can be repeated if the response is lost.
     fn record_refusal(&mut self, sender: NodeBoot, number: u64) {
-        let is_known = self.refusals.contains(sender, number);
-        if self.version >= version::TRACKS_REFUSALS && !is_known {
+        if !self.refusals.contains(sender, number) {
             self.refusals.add(sender, number);
         }
     }
@@ -718,7 +717,7 @@ impl QueueStateMachine {
         let delete = Command::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
         match self.apply_to_queue(delete, outputs) {
             QueueReply::Count(count) => {
-                self.is_deleted = self.version >= version::TRACKS_REFUSALS;
+                self.is_deleted = true;
                 DeleteResult::Deleted(count)
             }
             QueueReply::InUse => DeleteResult::InUse,
@@ -839,17 +838,6 @@ impl QueueStateMachine {
             if returned > 0 {
                 outputs.push(Output::Effect(Effect::TimedOut { consumer, returned }));
             }
-        }
-        // Untracked deliveries were lost with the leader, so reset those consumers' windows. Nodes
-        // no longer subscribe in this mode, but older logs must replay to the same state.
-        let owned =
-            self.subscriptions.values().filter(|subscription| subscription.node_boot == sender);
-        let untracked = owned
-            .filter(|subscription| subscription.acks == AckMode::Untracked)
-            .map(|subscription| subscription.consumer);
-        for consumer in untracked.collect::<Vec<_>>() {
-            let (messages, bytes) = (u32::MAX, u64::MAX);
-            self.apply_to_queue(Command::Sent { consumer, messages, bytes }, outputs);
         }
     }
 }

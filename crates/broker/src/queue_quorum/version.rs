@@ -14,26 +14,14 @@
 //! Entries and snapshots start with their version. A replica that encounters an unsupported one
 //! (its node was downgraded, or joined with an older release) logs an error, stops and produces no
 //! snapshots. It resumes after its node is upgraded.
-//!
-//! | Version | Change |
-//! |---|---|
-//! | 1 | Initial version |
-//! | 2 | Refusals are recorded and repeated for resent commands; deletion is recorded |
-//! | 3 | A deleted queue drops publishes |
 
 use crate::queue_rpc::command::Malformed;
 
-/// The version of a new group, and of groups that predate versioning.
+/// The version of a new group.
 pub(crate) const INITIAL: u8 = 1;
 
 /// The newest version that this node supports.
-pub(crate) const LATEST: u8 = 3;
-
-/// The first version that records refusals and the queue's deletion.
-pub(crate) const TRACKS_REFUSALS: u8 = 2;
-
-/// The first version in which a deleted queue drops publishes.
-pub(crate) const DROPS_AFTER_DELETE: u8 = 3;
+pub(crate) const LATEST: u8 = 1;
 
 /// The reason a log entry or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

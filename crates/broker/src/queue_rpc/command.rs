@@ -215,7 +215,7 @@ impl CommandBatch {
     /// earlier commands.
     pub(crate) fn resets_sender(&self) -> bool {
         let first = take_frame(&mut self.rest.clone());
-        first.is_ok_and(|body| matches!(body.first(), Some(&kind::HELLO | &kind::ATTACH_V2)))
+        first.is_ok_and(|body| matches!(body.first(), Some(&kind::HELLO | &kind::ATTACH)))
     }
 
     /// Decodes the next command. Yields [`QueueCommand::Invalid`] if its fields are malformed.
@@ -313,11 +313,11 @@ pub(crate) fn check_batches(mut bytes: &[u8]) -> Result<(), Malformed> {
             match command.first() {
                 Some(
                     &(kind::PUBLISH..=kind::DETACH
-                    | kind::CONSUME..=kind::ATTACH_V1
+                    | kind::CONSUME..=kind::HELLO
                     | kind::NOOP..=kind::COUNT
                     | kind::TOUCH
                     | kind::CREDIT
-                    | kind::ATTACH_V2),
+                    | kind::ATTACH),
                 ) => {}
                 _ => return Err(Malformed("unknown or leader-only command")),
             }
@@ -379,8 +379,6 @@ mod kind {
     pub(super) const PURGE: u8 = 10;
     pub(super) const DELETE: u8 = 11;
     pub(super) const HELLO: u8 = 12;
-    /// Attach without received ranges. Still decoded, but no longer written.
-    pub(super) const ATTACH_V1: u8 = 13;
     pub(super) const CONFIGURE: u8 = 14;
     pub(super) const TICK: u8 = 15;
     pub(super) const NODE_LOST: u8 = 16;
@@ -392,7 +390,7 @@ mod kind {
     pub(super) const TOUCH: u8 = 22;
     pub(super) const ACK_DEAD_LETTERS: u8 = 23;
     pub(super) const VERSION: u8 = 24;
-    pub(super) const ATTACH_V2: u8 = 25;
+    pub(super) const ATTACH: u8 = 25;
     pub(super) const CREDIT: u8 = 26;
 }
 
@@ -501,7 +499,7 @@ impl QueueCommand {
             }
             Self::Hello => out.put_u8(kind::HELLO),
             Self::Attach { consumers, received } => {
-                out.put_u8(kind::ATTACH_V2);
+                out.put_u8(kind::ATTACH);
                 out.put_u32_le(u32::try_from(consumers.len()).expect("consumer count fits in u32"));
                 for consumer in consumers {
                     out.put_u64_le(consumer.0);
@@ -603,14 +601,7 @@ impl QueueCommand {
                 Self::Delete(DeleteConditions { unused: has(1), empty: has(2), expired: has(4) })
             }
             kind::HELLO => Self::Hello,
-            kind::ATTACH_V1 => {
-                let mut consumers = Vec::with_capacity(bytes.len() / 8);
-                while bytes.has_remaining() {
-                    consumers.push(ConsumerId(take_u64(&mut bytes)?));
-                }
-                Self::Attach { consumers, received: Vec::new() }
-            }
-            kind::ATTACH_V2 => {
+            kind::ATTACH => {
                 let mut consumers = Vec::new();
                 for _ in 0..take_u32(&mut bytes)? {
                     consumers.push(ConsumerId(take_u64(&mut bytes)?));

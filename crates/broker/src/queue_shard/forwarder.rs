@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use memory_budget::Reservation;
-use metadata::effective::Overflow;
 use model::id::{QueueId, Seq};
+use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;

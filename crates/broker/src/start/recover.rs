@@ -25,7 +25,7 @@ use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use raft::log::RaftJournal;
-use raft::offline::{OfflineLog, ReplayItem};
+use raft::offline::{OfflineError, OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 
 use crate::cluster::metadata_store::MetadataStore;
@@ -101,7 +101,7 @@ pub(crate) fn recover(
         }
     };
     recovery.for_each(on_record).map_err(|error| StartError(format!("journal: {error}")))?;
-    let mut queue_logs: BTreeMap<QueueId, Result<OfflineLog, String>> = BTreeMap::new();
+    let mut queue_logs: BTreeMap<QueueId, Result<OfflineLog, OfflineError>> = BTreeMap::new();
     for queue in state.all_queues() {
         if let Some(stream) =
             queue.stream(local.node).filter(|stream| local_streams.contains(stream))
@@ -186,7 +186,7 @@ impl OfflineMetadata {
         if !has_stream(&opened.recovery, METADATA_GROUP.stream()) {
             return Err(StartError(format!("data_dir {directory} contains no cluster metadata")));
         }
-        let load_error = |error: String| {
+        let load_error = |error: OfflineError| {
             StartError(format!("failed to load metadata from data_dir {directory}: {error}"))
         };
         let offline_log =

@@ -8,8 +8,8 @@ use crate::disk::salvage::SalvageReader;
 use crate::disk::{Access, Disk, File, LockGuard, LockResult};
 use crate::error::OpenError;
 use crate::format::{
-    BLOCK_LEN, BlockError, Entry, Identity, RecordFields, SegmentHeader, TRAILER_SPACE, Trailer,
-    VERSION, checksum_seed, index_crc,
+    BLOCK_LEN, BlockError, Entry, Identity, MAX_INDEX_DIVISOR, RecordFields, SegmentHeader,
+    TRAILER_SPACE, Trailer, VERSION, checksum_seed, index_crc,
 };
 use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::manifest::{self, Manifest};
@@ -86,7 +86,8 @@ impl TailSegment {
         file.sync()?;
         let bytes = self.source.header.bytes;
         let end = u64::from(self.records_end) + self.entries.len() as u64;
-        let fits = end + TRAILER_SPACE <= bytes && self.entries.len() as u64 <= bytes / 8;
+        let fits =
+            end + TRAILER_SPACE <= bytes && self.entries.len() as u64 <= bytes / MAX_INDEX_DIVISOR;
         let entries = if fits { &self.entries[..] } else { &[] };
         let trailer = Trailer {
             generation: self.source.header.generation,

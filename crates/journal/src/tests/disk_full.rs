@@ -215,7 +215,7 @@ fn blocked_reserved_put_blocks_its_stream() {
 fn large_reserved_put_cannot_use_reserve() {
     let mut now = Duration::ZERO;
     let sim = SimDisk::new(1);
-    let (mut journal, durable_seq) = fill_disk(&sim, &mut now);
+    let (mut journal, _) = fill_disk(&sim, &mut now);
     for bytes in [SEGMENT_BYTES / 3, 2 * SEGMENT_BYTES] {
         let seq = bytes;
         let before = journal.reserved_durable();
@@ -232,7 +232,6 @@ fn large_reserved_put_cannot_use_reserve() {
         assert_eq!(journal.reserved_durable(), journal.submitted(), "{:?}", journal.stats());
         assert_eq!(read(&journal, 2, seq).unwrap().len() as u64, bytes);
         assert_eq!(read(&journal, 3, seq).unwrap(), "small");
-        let _ = durable_seq;
         // Fill the disk again.
         sim.set_capacity(sim.used_bytes());
         journal.submit((1..=200).map(|offset| put(4, seq + offset, &PAYLOAD)).collect());

@@ -4,14 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use crate::disk::File;
-use crate::format::{SegmentHeader, TRAILER_SPACE, Trailer, index_crc};
+use crate::format::{MAX_INDEX_DIVISOR, SegmentHeader, TRAILER_SPACE, Trailer, index_crc};
 use crate::index::{Index, SegmentState, Slot};
 use crate::manifest::Manifest;
 use crate::segment_worker::write_header;
-
-/// The index is omitted if it exceeds the segment size divided by this value. The records are then
-/// so small that scanning them is equally fast.
-const MAX_INDEX_DIVISOR: u64 = 8;
 
 /// Write position and pending index of the current segment.
 #[derive(Debug)]

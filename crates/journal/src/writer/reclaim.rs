@@ -138,7 +138,7 @@ impl Writer {
             JobResult::Removed { slot } => index.segments[slot as usize] = Segment::absent(),
             JobResult::LiveCollected(live_records) => {
                 self.reclaim.collecting = false;
-                index.quarantined += live_records.corrupt.len() as u64;
+                index.quarantined += live_records.corrupt;
                 self.reclaim.live_records = Some(live_records);
             }
             JobResult::DeadCollected(dead_records) => {
@@ -488,7 +488,7 @@ impl Writer {
                 // copy of the body.
                 for record in &relocation.records {
                     let single =
-                        Relocation { records: vec![record.duplicate()], kind: relocation.kind };
+                        Relocation { records: vec![record.clone()], kind: relocation.kind };
                     if !self.ensure_space(now, space_for_relocation(&single), step, &mut updates)? {
                         return self.flush_and_update_index(now, &mut updates);
                     }

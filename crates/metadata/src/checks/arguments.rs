@@ -209,7 +209,7 @@ fn check_dead_letter_key(value: &AMQPValue, table: &FieldTable) -> Result<(), St
 
 fn check_overflow(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
     let name = require_string(value)?;
-    crate::effective::Overflow::parse(&name).map(drop).ok_or_else(|| "invalid_overflow".into())
+    model::settings::Overflow::parse(&name).map(drop).ok_or_else(|| "invalid_overflow".into())
 }
 
 fn check_group_size(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {

@@ -167,7 +167,7 @@ fn check_empty_key(binding: &Binding) -> Result<(), Refusal> {
 }
 
 fn check_weight(binding: &Binding) -> Result<(), Refusal> {
-    if routes::parse_weight(&binding.routing_key).is_some() {
+    if routes::rendezvous::parse_weight(&binding.routing_key).is_some() {
         return Ok(());
     }
     let key = &binding.routing_key;

@@ -18,7 +18,7 @@ pub struct Binding {
     pub destination: Destination,
     /// The binding key.
     pub routing_key: Name,
-    #[serde(default, with = "crate::arguments::text")]
+    #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
 }
 

@@ -19,7 +19,7 @@ pub struct Exchange {
     pub auto_delete: bool,
     /// Clients cannot publish to an internal exchange.
     pub internal: bool,
-    #[serde(default, with = "crate::arguments::text")]
+    #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user_who_performed_action: Name,

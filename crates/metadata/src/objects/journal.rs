@@ -26,13 +26,11 @@ pub struct Journal {
     )]
     pub backup: NodeId,
     /// Whether the journal has a register. Stays set after the backup is removed.
-    #[serde(default)]
     pub paired: bool,
     /// The node that last reported serving the journal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active: Option<ActiveBoot>,
     /// Incremented each time a node starts serving the journal.
-    #[serde(default)]
     pub term: u64,
 }
 

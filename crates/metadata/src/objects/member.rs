@@ -17,18 +17,22 @@ use serde::{Deserialize, Serialize};
 
 /// A member of a quorum queue's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredMember")]
 pub struct Member {
     #[serde(with = "super::node::node_id")]
     pub node: NodeId,
-    /// The member's stream in the node's journal. In stored records, 0 stands for the queue ID.
-    #[serde(with = "stream_id")]
+    /// The member's stream in the node's journal.
+    #[serde(with = "StreamIdDef")]
     pub stream: StreamId,
     pub stage: MemberStage,
     /// The Raft group ID. 0 stands for the queue ID, which is used until the group is force-shrunk.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub group: u64,
 }
+
+/// Serializes a stream ID as a plain number.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "StreamId")]
+struct StreamIdDef(u64);
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
 fn is_zero(number: &u64) -> bool {
@@ -52,36 +56,6 @@ pub enum MemberStage {
     /// Must continue from its local log as the only member, under a new group ID, because the
     /// majority is permanently lost.
     SoleSurvivor,
-}
-
-/// The serialized forms of a member. Older records contain only the node ID.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum StoredMember {
-    NodeOnly(u64),
-    Full {
-        node: u64,
-        stream: u64,
-        stage: MemberStage,
-        #[serde(default)]
-        group: u64,
-    },
-}
-
-impl From<StoredMember> for Member {
-    fn from(stored: StoredMember) -> Self {
-        match stored {
-            StoredMember::NodeOnly(node) => Self {
-                node: NodeId(node),
-                stream: StreamId(0),
-                stage: MemberStage::Initial,
-                group: 0,
-            },
-            StoredMember::Full { node, stream, stage, group } => {
-                Self { node: NodeId(node), stream: StreamId(stream), stage, group }
-            }
-        }
-    }
 }
 
 impl Member {
@@ -109,34 +83,15 @@ pub fn initial_members(members: &[Member]) -> Vec<NodeId> {
     initial.map(|member| member.node).collect()
 }
 
-/// Serializes a stream ID as a plain number.
-mod stream_id {
-    use model::id::StreamId;
-    use serde::{Serialize, Serializer};
-
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-    pub(super) fn serialize<S: Serializer>(
-        id: &StreamId,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        id.0.serialize(serializer)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn legacy_and_current_records_decode() {
-        let members: Vec<Member> =
-            serde_json::from_str(r#"[7,{"node":8,"stream":21,"stage":"started"}]"#).unwrap();
-        assert_eq!(members[0].node, NodeId(7));
-        assert_eq!((members[0].stream, members[0].stage), (StreamId(0), MemberStage::Initial));
+    fn records_round_trip() {
         let started =
             Member { node: NodeId(8), stream: StreamId(21), stage: MemberStage::Started, group: 0 };
-        assert_eq!(members[1], started);
-        let text = serde_json::to_string(&members[1]).unwrap();
+        let text = serde_json::to_string(&started).unwrap();
         assert_eq!(text, r#"{"node":8,"stream":21,"stage":"started"}"#);
         assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), started);
         let shrunk = Member { group: 30, ..started };

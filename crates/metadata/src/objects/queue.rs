@@ -27,7 +27,7 @@ pub struct Queue {
     /// closes.
     #[serde(default, with = "connection_id", skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
-    #[serde(default, with = "crate::arguments::text")]
+    #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user_who_performed_action: Name,

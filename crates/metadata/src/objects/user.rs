@@ -11,14 +11,11 @@ pub struct User {
     /// Base64 of a four-byte salt followed by the hash of salt and password. If empty, password
     /// login is disabled.
     pub password_hash: String,
-    #[serde(default)]
     pub hashing_algorithm: HashingAlgorithm,
     /// Such as `administrator`, `monitoring`, `policymaker`, `management`, `impersonator`.
-    #[serde(default)]
     pub tags: Vec<String>,
     /// Distinguishes this user from a deleted one of the same name. Assigned by the state machine,
     /// starting at 1; the value in a command is ignored.
-    #[serde(default)]
     pub incarnation: u64,
 }
 

@@ -8,23 +8,17 @@ use crate::objects::Name;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vhost {
     pub name: Name,
-    #[serde(default)]
     pub description: String,
-    #[serde(default)]
     pub tags: Vec<String>,
     /// The type of queues declared without `x-queue-type`. In a command, `None` keeps the current
     /// value, or selects `classic` for a new vhost.
-    #[serde(default)]
     pub default_queue_type: Option<String>,
     /// Protects the vhost from deletion.
-    #[serde(default)]
     pub protected: bool,
     /// Publish a copy of every message to `amq.rabbitmq.trace`.
-    #[serde(default)]
     pub tracing: bool,
     /// Distinguishes this vhost from all others, including a deleted one of the same name. Assigned
     /// by the state machine; the value in a command is ignored.
-    #[serde(default)]
     pub incarnation: u64,
 }
 

@@ -64,7 +64,7 @@ impl HeadersTable {
                 return;
             }
             if rule.criteria.matches(headers) {
-                sink.hops(&rule.hops);
+                sink.add_hops(&rule.hops);
             }
         }
     }

@@ -93,23 +93,23 @@ impl BindingTable {
             Self::Default => sink.for_each_key(routing_keys, RouteSink::add_queue_by_name),
             Self::Direct(direct) => sink.for_each_key(routing_keys, |sink, key| {
                 if let Some(hops) = direct.get(key) {
-                    sink.hops(hops);
+                    sink.add_hops(hops);
                 }
             }),
-            Self::Fanout(hops) => sink.hops(hops),
+            Self::Fanout(hops) => sink.add_hops(hops),
             Self::Topic(topic) => {
                 sink.for_each_key(routing_keys, |sink, key| topic.route(key, sink));
             }
             Self::Headers(headers) => headers.route(content, sink),
             Self::ConsistentHash(rendezvous) => {
                 if sink.charge(rendezvous.steps(content)) {
-                    sink.hop(rendezvous.choose(routing_keys, content));
+                    sink.add_hop(rendezvous.choose(routing_keys, content));
                 }
             }
-            Self::ModulusHash(table) => sink.hop(table.select_by_key(routing_keys)),
+            Self::ModulusHash(table) => sink.add_hop(table.select_by_key(routing_keys)),
             Self::Random(table) => {
                 if !table.is_empty() {
-                    sink.hop(table.select(content.random()));
+                    sink.add_hop(table.select(content.random()));
                 }
             }
         }

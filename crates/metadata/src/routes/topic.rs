@@ -87,7 +87,7 @@ impl TopicTrie {
         }
         for (node, _) in active {
             if !node.hops.is_empty() {
-                sink.hops(&node.hops);
+                sink.add_hops(&node.hops);
             }
         }
     }

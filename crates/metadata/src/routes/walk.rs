@@ -115,7 +115,7 @@ impl<'r> RouteSink<'r, '_> {
         }
     }
 
-    pub(crate) fn hops(&mut self, hops: &'r HopSet) {
+    pub(crate) fn add_hops(&mut self, hops: &'r HopSet) {
         if self.added_sets.as_mut().is_some_and(|added_sets| !added_sets.insert(hops)) {
             return;
         }
@@ -123,7 +123,7 @@ impl<'r> RouteSink<'r, '_> {
         hops.for_each(|hop| self.push(hop));
     }
 
-    pub(crate) fn hop(&mut self, hop: Option<&'r Hop>) {
+    pub(crate) fn add_hop(&mut self, hop: Option<&'r Hop>) {
         if let Some(hop) = hop {
             self.set_count += 1;
             self.push(hop);

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use amq_protocol_types::AMQPValue;
 use model::id::{ConnectionId, NodeId, QueueId};
+use model::settings::{Overflow, RetryType};
 use model::time::Millis;
 use serde_json::{Value, json};
 
 use crate::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
-use crate::effective::{Overflow, QueueSettings, RetryType};
+use crate::effective::QueueSettings;
 use crate::fixture::{
     StateExt, exchange, exclusive, integer, policy, queue, records, state, table, text,
     to_exchange, to_queue,

@@ -1,4 +1,4 @@
-//! Conversion between the state and store records.
+//! Rebuilds the state from store records.
 
 use std::sync::Arc;
 
@@ -18,52 +18,10 @@ use crate::objects::policy::Policy;
 use crate::objects::queue::Queue;
 use crate::objects::register::Register;
 use crate::objects::user::User;
-use crate::outcome::Outcome;
 use crate::state::{CompiledPolicy, State};
 use crate::state_machine::users;
+use crate::store::StoreError;
 use crate::store::record::{self, VERSION};
-use crate::store::{KvStore, StoreError, WriteOp};
-
-pub(super) fn save(kv: &dyn KvStore, outcome: &Outcome, applied: u64) -> Result<(), StoreError> {
-    let mut batch = outcome.records.clone();
-    batch.push(put_applied(applied));
-    kv.write(batch)
-}
-
-pub(super) fn save_all(kv: &dyn KvStore, state: &State, applied: u64) -> Result<(), StoreError> {
-    let mut batch = Vec::new();
-    kv.scan(&[], &mut |key, _| {
-        batch.push(WriteOp::Delete(key.to_vec()));
-        true
-    })?;
-    record::visit_all(state, &mut |record| batch.push(record::put(&record)));
-    batch.push(put_applied(applied));
-    kv.write(batch)
-}
-
-fn put_applied(applied: u64) -> WriteOp {
-    WriteOp::Put(vec![record::APPLIED], applied.to_be_bytes().to_vec())
-}
-
-pub(super) fn last_applied(kv: &dyn KvStore) -> Result<Option<u64>, StoreError> {
-    let Some(bytes) = kv.get(&[record::APPLIED])? else { return Ok(None) };
-    let bytes = <[u8; 8]>::try_from(bytes.as_slice()).map_err(|_| StoreError {
-        reason: "invalid last applied position in the metadata store".into(),
-    })?;
-    Ok(Some(u64::from_be_bytes(bytes)))
-}
-
-pub(super) fn load(kv: &dyn KvStore) -> Result<Option<(State, u64)>, StoreError> {
-    let Some(applied) = last_applied(kv)? else { return Ok(None) };
-    let mut state = State::new();
-    let mut result = Ok(());
-    kv.scan(&[], &mut |key, value| {
-        result = insert_record(&mut state, key, value);
-        result.is_ok()
-    })?;
-    result?;
-    Ok(Some((state, applied)))
-}
 
 /// Adds a record to the state. The objects it refers to must already be loaded, which tag order
 /// guarantees.
@@ -145,13 +103,9 @@ pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Resu
             state.insert_exchange(&exchange);
         }
         record::QUEUE => {
-            let mut queue: Queue = decode(key, value)?;
+            let queue: Arc<Queue> = decode(key, value)?;
             require_vhost(state, key, &queue.vhost)?;
-            // Older records store only the node ID of a member.
-            for member in queue.members.iter_mut().filter(|member| member.stream.0 == 0) {
-                member.stream = queue.id.into();
-            }
-            state.insert_queue(Arc::new(queue));
+            state.insert_queue(queue);
         }
         record::BINDING => {
             let binding: Arc<Binding> = decode(key, value)?;

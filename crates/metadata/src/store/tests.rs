@@ -260,13 +260,13 @@ fn corrupt_records_are_reported() {
         (
             b"N\0\x01v\0\x01q",
             b"\x01{\"id\":2000,\"vhost\":\"v\",\"name\":\"q\",\"kind\":\"classic\",\"durable\":true,\
-              \"auto_delete\":false,\"user_who_performed_action\":\"u\"}",
+              \"auto_delete\":false,\"arguments\":\"\",\"user_who_performed_action\":\"u\"}",
             "vhost is missing",
         ),
         (
             b"O",
             b"\x01{\"vhost\":\"/\",\"source\":\"amq.direct\",\"destination\":{\"queue\":\"none\"},\
-              \"routing_key\":\"k\"}",
+              \"routing_key\":\"k\",\"arguments\":\"\"}",
             "binding source or destination is missing",
         ),
     ] {

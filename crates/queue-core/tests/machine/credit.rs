@@ -1,11 +1,12 @@
 //! Byte credit of consumers, and bursts beyond their windows.
 
 use model::id::{ConsumerId, Seq};
+use model::settings::Overflow;
 use model::time::Millis;
 use queue_core::command::{Command, NewMessage, Reply, Subscription};
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
-use queue_core::settings::{Overflow, Settings};
+use queue_core::settings::Settings;
 
 use crate::fixture::{Fixture, classic, deliver, quorum, subscription};
 

@@ -1,11 +1,12 @@
 //! Pending dead letters stay in their queue until they are forwarded.
 
 use model::id::Seq;
+use model::settings::Overflow;
 use model::time::Millis;
 use queue_core::command::{Command, Outcome, Reply};
 use queue_core::effect::{DeadLetterReason, Effect};
 use queue_core::queue::Queue;
-use queue_core::settings::{Overflow, Settings};
+use queue_core::settings::Settings;
 
 use crate::fixture::{Fixture, classic, dead_lettered, deliver, quorum, release};
 

@@ -1,10 +1,11 @@
 //! Delayed retry and other timing rules specific to quorum queues.
 
 use model::id::ConsumerId;
+use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Outcome, Reply, Subscription};
 use queue_core::effect::{DeadLetterReason, Effect};
-use queue_core::settings::{DelayedRetry, Overflow, RetryType, Settings};
+use queue_core::settings::Settings;
 
 use crate::fixture::{
     Fixture, active_changed, classic, dead_lettered, deliver, quorum, redeliver, release,

@@ -224,7 +224,7 @@ impl Fixture {
 
     /// Simulates a restart: consumers are dropped and unsettled messages become ready.
     pub(crate) fn restart(&mut self) {
-        let mut restored = Queue::restore(self.queue.settings().clone(), Timestamp(self.now));
+        let mut restored = Queue::new(self.queue.settings().clone(), Timestamp(self.now));
         for seq in 1..self.next_seq {
             if let Some(meta) = self.queue.message_meta(Seq(seq)) {
                 restored.restore_message(Seq(seq), &meta.encode(), false).unwrap();

@@ -5,11 +5,12 @@
 //! not merge releases or implement byte credit.
 
 use model::id::{ConsumerId, Seq};
+use model::settings::{Overflow, RetryType};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Detach, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::{DeadLetterReason, Effect};
 use queue_core::meta::MessageMeta;
-use queue_core::settings::{Overflow, QueueType, RetryType, Settings};
+use queue_core::settings::{QueueType, Settings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageState {

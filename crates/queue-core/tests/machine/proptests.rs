@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
+use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::{Millis, Timestamp};
 use proptest::collection::vec;
 use proptest::option;
@@ -11,7 +12,7 @@ use proptest::prelude::*;
 use queue_core::command::{Command, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::Effect;
 use queue_core::queue::{Queue, UnsettledDelivery};
-use queue_core::settings::{DelayedRetry, Overflow, QueueType, RetryType, Settings};
+use queue_core::settings::{QueueType, Settings};
 
 use crate::fixture::detach;
 use crate::model::{MessageState, Model};
@@ -411,7 +412,7 @@ impl Harness {
     }
 
     fn restart(&mut self) {
-        let mut restored = Queue::restore(self.model.settings.clone(), self.now);
+        let mut restored = Queue::new(self.model.settings.clone(), self.now);
         self.model.restart(self.now);
         let mut stored: Vec<_> =
             self.model.messages.iter().chain(&self.model.dead_letters).collect();

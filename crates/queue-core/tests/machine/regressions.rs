@@ -1,10 +1,11 @@
 //! Queue-level scenarios derived from known bugs in other brokers.
 
 use model::id::{ConsumerId, Seq};
+use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Outcome, Subscription};
 use queue_core::effect::{DeadLetterReason, Effect};
-use queue_core::settings::{Overflow, Settings};
+use queue_core::settings::Settings;
 
 use crate::fixture::{
     Fixture, active_changed, classic, dead_lettered, deliver, quorum, redeliver, release,

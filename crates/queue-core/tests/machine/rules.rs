@@ -1,11 +1,12 @@
 //! One test per rule of queue behaviour.
 
 use model::id::{ConsumerId, Seq};
+use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::{DeadLetterReason, Effect};
 use queue_core::queue::Queue;
-use queue_core::settings::{Overflow, Settings};
+use queue_core::settings::Settings;
 
 use crate::fixture::{
     Fixture, active_changed, classic, dead_lettered, deliver, meta_changed, quorum, redeliver,
@@ -832,7 +833,7 @@ fn restart_restores_messages_from_metadata() {
 
 #[test]
 fn restore_can_force_redelivered_flag() {
-    let mut queue = Queue::restore(classic(), Timestamp(0));
+    let mut queue = Queue::new(classic(), Timestamp(0));
     let incoming =
         NewMessage { seq: Seq(7), bytes: 1, properties_bytes: 0, priority: None, ttl: None };
     let meta = queue.initial_meta(Timestamp(0), &incoming).encode();

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::{MembershipSummary, Phase, ProposalGate, RaftInstance, Transition};
 use crate::group_log::storage::LogStore;
-use crate::hibernation_policy::Activity;
+use crate::hibernation::policy::Activity;
 use crate::host::{FailureDetection, Group, GroupError, HostShared, NotLeader};
 use crate::inbox::Raft;
 use crate::network::NetworkFactory;

@@ -8,7 +8,7 @@ use model::id::NodeId;
 
 use crate::api::Role;
 use crate::change::MembershipChange;
-use crate::hibernation_policy::HibernationPolicy;
+use crate::hibernation::policy::HibernationPolicy;
 use crate::tests::support::{Cluster, GROUP, TEST_TIMEOUT, node};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -48,7 +48,7 @@ async fn check_force_shrink(snapshot_entries: u64, rounds: usize) {
             }
             Ok(())
         };
-        offline_log.replay(&*log, visit).unwrap();
+        offline_log.replay::<std::convert::Infallible>(&*log, visit).unwrap();
         assert_eq!(next, Some(offline_log.end().index + 1));
         assert_eq!(snapshots > 0, snapshot_entries < 50);
         markers.push(Bytes::from(format!("marker {round}")));
@@ -89,5 +89,5 @@ async fn force_shrink_can_be_repeated() {
 #[test]
 fn empty_log_is_rejected() {
     let empty = OfflineLog::new(GROUP.stream(), RecoveredLog::new(Seq(0)));
-    assert_eq!(empty.unwrap_err(), "the Raft log has no entries");
+    assert_eq!(empty.unwrap_err().to_string(), "the Raft log has no entries");
 }

@@ -21,7 +21,7 @@ use crate::api::{
 use crate::bootstrap::Bootstrap;
 use crate::group::GroupId;
 use crate::group_log::LogLimits;
-use crate::hibernation_policy::HibernationPolicy;
+use crate::hibernation::policy::HibernationPolicy;
 use crate::host::{FailureDetection, Host, Options};
 use crate::log::{RaftJournal, ReadCallback};
 use crate::records::GroupRecords;

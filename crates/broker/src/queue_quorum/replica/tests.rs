@@ -141,7 +141,7 @@ fn at_least_once_spec() -> QueueSpec {
         settings: Settings {
             dead_letter: true,
             at_least_once: true,
-            overflow: queue_core::settings::Overflow::RejectPublish,
+            overflow: model::settings::Overflow::RejectPublish,
             ..Settings::new(QueueType::Quorum)
         },
         dead_letter: None,

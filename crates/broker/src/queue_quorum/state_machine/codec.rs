@@ -25,9 +25,7 @@ impl QueueStateMachine {
             put_sender(&mut out, sender);
             out.put_u64_le(last);
         }
-        if self.version >= version::TRACKS_REFUSALS {
-            self.refusals.encode(&mut out);
-        }
+        self.refusals.encode(&mut out);
         out.put_u32_le(
             u32::try_from(self.subscriptions.len()).expect("consumer count fits in u32"),
         );
@@ -79,9 +77,7 @@ impl QueueStateMachine {
             dedup: DedupTable::restore(entries),
             ..Self::new(max_version)
         };
-        if version >= version::TRACKS_REFUSALS {
-            machine.refusals = RefusedCommands::decode(bytes)?;
-        }
+        machine.refusals = RefusedCommands::decode(bytes)?;
         for _ in 0..command::take_u32(bytes)? {
             let subscription = ConsumerSpec::decode(bytes)?;
             machine.subscriptions.insert(subscription.consumer, subscription);

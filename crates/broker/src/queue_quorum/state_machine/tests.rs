@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use model::message::Message;
 
 use super::*;
-use crate::queue_quorum::version::{INITIAL, LATEST, TRACKS_REFUSALS};
+use crate::queue_quorum::version::{INITIAL, LATEST};
 
 const A: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const B: NodeBoot = NodeBoot { node: NodeId(2), boot: 1 };
@@ -284,24 +284,6 @@ fn redeclared_queue_does_not_expire() {
     assert!(fixture.machine.is_deleted());
 }
 
-/// Logs written by earlier builds contain such consumers.
-#[test]
-fn attach_resets_window_of_untracked_consumer() {
-    let mut fixture = Fixture::new();
-    let QueueCommand::Consume(mut subscribed) = consume(A, 1, 0) else {
-        panic!("expected a consume command")
-    };
-    (subscribed.acks, subscribed.window) = (AckMode::Untracked, 100);
-    fixture.apply_next(A, &[QueueCommand::Consume(subscribed)]);
-    fixture.apply_next(A, &[publish(), publish(), publish()]);
-    assert_eq!(fixture.machine.queue().ready_count(), 1, "two fill the window");
-    fixture.apply_next(
-        A,
-        &[QueueCommand::Attach { consumers: vec![ConsumerId(1)], received: Vec::new() }],
-    );
-    assert_eq!(fixture.machine.queue().ready_count(), 0);
-}
-
 /// The applied range and the numbers of the refused publishes.
 fn applied_and_refused(outputs: &[Output]) -> ((u64, u64), Vec<u64>) {
     let applied = outputs.iter().find_map(|output| match output {
@@ -319,7 +301,7 @@ fn applied_and_refused(outputs: &[Output]) -> ((u64, u64), Vec<u64>) {
 fn refused_publish_is_refused_again_on_resend() {
     let settings = Settings {
         max_length: Some(1),
-        overflow: queue_core::settings::Overflow::RejectPublish,
+        overflow: model::settings::Overflow::RejectPublish,
         ..Settings::new(QueueType::Quorum)
     };
     let mut fixture = Fixture::with_settings(&settings);
@@ -451,12 +433,4 @@ fn delete_is_ordered_with_publishes() {
         "5: Deleted(NoQueue)",
     ];
     assert_eq!(seen.collect::<Vec<_>>(), expected);
-
-    // Version 2 still stores the publish.
-    let mut machine = QueueStateMachine::new(TRACKS_REFUSALS);
-    let mut outputs = Vec::new();
-    for command in [QueueCommand::Version(TRACKS_REFUSALS), delete(false), publish()] {
-        machine.apply(entry(TRACKS_REFUSALS, &command), &mut outputs).expect("supported version");
-    }
-    assert!(matches!(outputs.last(), Some(Output::Stored { .. })), "{outputs:?}");
 }

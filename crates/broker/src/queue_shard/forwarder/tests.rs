@@ -4,8 +4,9 @@ use memory_budget::Pool;
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use model::id::NodeId;
 use model::message::Message;
+use model::settings::Overflow;
 use queue_core::command::{Command as QueueCommand, NewMessage as CoreEnqueue};
-use queue_core::settings::{Overflow, QueueType, Settings};
+use queue_core::settings::{QueueType, Settings};
 
 use super::*;
 use crate::queue_classic::tests::{test_context, test_spec};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use openraft::type_config::TypeConfigExt;
 
-use crate::hibernation_policy;
+use crate::hibernation::policy;
 use crate::host::{Group, HostShared};
 use crate::types::Types;
 
@@ -50,8 +50,7 @@ async fn hibernate_idle_groups(shared: &Arc<HostShared>) {
     let mut awake = groups.len();
     let mut candidates = Vec::new();
     for (last_used, group) in groups {
-        let Some(idle_timeout) =
-            hibernation_policy::effective_idle_timeout(shared.options.hibernation, awake)
+        let Some(idle_timeout) = policy::effective_idle_timeout(shared.options.hibernation, awake)
         else {
             return;
         };
