@@ -95,7 +95,7 @@ impl AmqpNode for AmqpAcceptor {
     type ClientSession = Gateway;
 
     fn on_connected(&self, peer: &Incoming) -> Option<Connection<Gateway>> {
-        if self.node.stopping.load(Ordering::Acquire) || *self.node.maintenance.borrow() {
+        if self.node.gateway.stopping.load(Ordering::Acquire) || *self.node.maintenance.borrow() {
             return None;
         }
         let certificate_user =
@@ -111,14 +111,14 @@ impl AmqpNode for AmqpAcceptor {
         };
         let mailbox = Mailbox::new();
         let sink = EventSink::new(mailbox.clone());
-        let record = self.node.connections.add(address, |id| ConnectionHandle {
+        let record = self.node.gateway.connections.add(address, |id| ConnectionHandle {
             id,
             sink,
             totals: Arc::clone(&self.node.totals),
             in_flight: InFlightBytes::default(),
         });
         Some(Connection {
-            broker: Gateway::new(Arc::clone(&self.node), record),
+            broker: Gateway::new(Arc::clone(&self.node.gateway), record),
             mailbox,
             config: self.current_session_config(),
             seed: rand::random(),

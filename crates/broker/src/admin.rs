@@ -72,7 +72,7 @@ impl AdminBackend {
     }
 
     fn gateway(&self, user: &str, vhost: &str) -> Result<Gateway, Refusal> {
-        Gateway::for_admin(Arc::clone(&self.node), user, vhost)
+        Gateway::for_admin(Arc::clone(&self.node.gateway), user, vhost)
     }
 
     async fn request(&self, user: &str, vhost: &str, request: Request) -> Result<Reply, Refusal> {
@@ -132,7 +132,7 @@ impl ManagedNode for AdminBackend {
     ) -> Result<Arc<User>, LoginRefusal> {
         let source = from.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let attempt = Attempt { protocol: Protocol::Http, source, user, password: Some(password) };
-        login::authenticate(&self.node, attempt).await
+        login::authenticate(&self.node.gateway, attempt).await
     }
 
     async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {
@@ -500,7 +500,7 @@ impl ManagedNode for AdminBackend {
     }
 
     async fn close_connection(&self, name: &str, reason: &str) -> bool {
-        self.node.connections.close(reason, |record| record.name == name) > 0
+        self.node.gateway.connections.close(reason, |record| record.name == name) > 0
             || self.rpc.close_connection(&self.node, name, reason).await
     }
 

@@ -441,6 +441,14 @@ impl Cluster {
     pub(crate) fn connected_peers(&self) -> Vec<Identity> {
         self.peers.lock().values().cloned().collect()
     }
+
+    /// Returns the current boot of `node` if it is this node or a connected peer.
+    pub(crate) fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
+        if node == self.local.node {
+            return Some(self.local);
+        }
+        self.peers.lock().get(&node).map(|peer| NodeBoot { node, boot: peer.boot })
+    }
 }
 
 /// Forwards calls from the links and the proposer task to the [`Cluster`]. The reference is weak

@@ -8,15 +8,16 @@
 //! All errors are reported together. Components receive plain values and never read the file, the
 //! environment or the arguments themselves.
 
-pub mod reconciliation;
-
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::journal_pair::config::JournalConfig;
+
 pub mod error;
 pub mod keys;
+mod reconciliation;
 pub mod sources;
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,7 @@ use peer::tls::TlsFiles;
 use sources::ConfigEntry;
 use value::Value;
 
-use crate::config::reconciliation::ReconciliationConfig;
+use crate::reconciler::config::ReconciliationConfig;
 
 /// Minimum length of `cluster.secret`, in bytes.
 pub(crate) const MIN_SECRET_LEN: usize = 16;
@@ -63,7 +64,7 @@ pub struct Config {
     /// `consumer_timeout`
     pub consumer_timeout: Option<Duration>,
     /// `journal.*`
-    pub journal: Journal,
+    pub journal: JournalConfig,
     /// `default_*`
     pub first_boot: FirstBoot,
     /// `auth.*` and `loopback_users`
@@ -215,41 +216,6 @@ pub struct Limits {
     pub publish_window: u64,
     /// Bytes in flight to one consumer; at most 1 GiB.
     pub consumer_window: u32,
-}
-
-/// The `journal.*` settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Journal {
-    /// Segment size in bytes, 1 MiB to 1 GiB.
-    pub segment_size: u64,
-    /// Number of empty segments that are unavailable to publishers, 2 to 64.
-    pub reserve_segments: u32,
-    /// How long acknowledgements may wait for an `fdatasync`, up to 1 s.
-    pub sync_delay: Duration,
-    /// How long acknowledgements may wait to be written, at most `sync_delay`.
-    pub write_delay: Duration,
-    /// Lease duration of a journal pair's lock, 500 ms to 1 min.
-    pub lease: Duration,
-    /// How long the active node waits for a response from the passive node, 100 ms to 1 min.
-    pub replica_timeout: Duration,
-    /// Whether a pair switches back to its primary once that is in sync.
-    pub allow_failback: bool,
-    /// Number of superseded copies to retain; `None` retains all.
-    pub max_saved_copies: Option<u64>,
-}
-
-impl Journal {
-    /// Returns `self` with the settings that can change at runtime taken from `new`. The lease
-    /// cannot change, because both nodes of a pair must agree on it.
-    #[must_use]
-    pub fn with_reloadable_from(self, new: Self) -> Self {
-        Self {
-            replica_timeout: new.replica_timeout,
-            allow_failback: new.allow_failback,
-            max_saved_copies: new.max_saved_copies,
-            ..self
-        }
-    }
 }
 
 /// Definitions created on the first boot with an empty data directory.
@@ -505,7 +471,8 @@ impl EffectiveConfig {
             replica_operations: !self
                 .flag("management.restrictions.quorum_queue_replica_operations.disabled"),
         };
-        if let Some((name, error)) = quorum_queues.reconciliation.validation_error() {
+        if let Some((name, error)) = reconciliation::validation_error(&quorum_queues.reconciliation)
+        {
             reject(name, error);
         }
 
@@ -595,7 +562,7 @@ impl EffectiveConfig {
             },
             message_cache: self.size("memory.message_cache"),
         };
-        let journal = Journal {
+        let journal = JournalConfig {
             segment_size: self.size("journal.segment_size"),
             reserve_segments: u32::try_from(self.count("journal.reserve_segments"))
                 .expect("bounded to 64"),
@@ -620,7 +587,7 @@ impl EffectiveConfig {
         }
 
         let journal =
-            Journal { write_delay: journal.write_delay.min(journal.sync_delay), ..journal };
+            JournalConfig { write_delay: journal.write_delay.min(journal.sync_delay), ..journal };
 
         let heartbeat = self.optional_duration("heartbeat");
         if heartbeat.is_some_and(|interval| interval.subsec_millis() != 0) {

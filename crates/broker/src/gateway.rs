@@ -14,6 +14,7 @@
 mod calls;
 pub(crate) mod connection_limits;
 pub(crate) mod connections;
+pub(crate) mod context;
 pub(crate) mod declare;
 pub(crate) mod exchange_counts;
 mod firehose;
@@ -52,7 +53,7 @@ use tokio::sync::oneshot;
 
 use crate::gateway::connection_limits::Permit;
 use crate::gateway::connections::ConnectionRecord;
-use crate::node::Node;
+use crate::gateway::context::GatewayContext;
 use crate::queue_shard::command::{Batch, Command, Settlement};
 use crate::queue_shard::connection_handle::ConnectionHandle;
 use crate::queue_shard::totals::Counters;
@@ -98,10 +99,10 @@ struct CachedRoute {
 /// Routing work after which a connection yields its worker thread; about a millisecond.
 const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
 
-/// Implements [`amqp::broker::Broker`] for one client connection or management request.
+/// Implements [`client_api::session::ClientSession`] for one client connection or management request.
 #[derive(Debug)]
 pub(crate) struct Gateway {
-    node: Arc<Node>,
+    node: Arc<GatewayContext>,
     handle: Arc<ConnectionHandle>,
     peer: ClientEndpoint,
     record: Arc<ConnectionRecord>,
@@ -160,7 +161,7 @@ enum ShardReply<T> {
 }
 
 impl Gateway {
-    pub(crate) fn new(node: Arc<Node>, record: Arc<ConnectionRecord>) -> Self {
+    pub(crate) fn new(node: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
         let (handle, peer) = (Arc::clone(&record.handle), record.peer.clone());
         let staged = (0..node.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
@@ -201,7 +202,11 @@ impl Gateway {
     ///
     /// # Errors
     /// Returns 530 if the user has no access to the virtual host.
-    pub(crate) fn for_admin(node: Arc<Node>, user: &str, vhost: &str) -> Result<Self, Refusal> {
+    pub(crate) fn for_admin(
+        node: Arc<GatewayContext>,
+        user: &str,
+        vhost: &str,
+    ) -> Result<Self, Refusal> {
         let state = node.router.state();
         let access = state.access(user, vhost)?;
         let record = Arc::new(node.connections.internal());
@@ -353,7 +358,7 @@ impl Gateway {
     /// Whether the in-flight and staged bytes and the routing work allow another publish. Resource
     /// alarms are handled by the session, which notifies the client when it stops reading.
     fn is_within_limits(&self) -> bool {
-        self.handle.in_flight.bytes() + self.staged_bytes < self.node.limits.publish_window
+        self.handle.in_flight.bytes() + self.staged_bytes < self.node.config.publish_window
             && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
     }
 
@@ -398,7 +403,7 @@ impl Gateway {
             |queue: &&Arc<Queue>| queue.kind == QueueKind::Quorum || queue.journal.is_some();
         let replicated = state.queue_by_id(queue).filter(may_wait);
         let reply = if let Some(queue) = replicated {
-            let timeout = self.node.config.quorum_queues.publish_timeout;
+            let timeout = self.node.config.request_timeout;
             let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await else {
                 let (name, vhost) = (&queue.name, &queue.vhost);
                 let text = match &queue.journal {
@@ -529,7 +534,7 @@ impl client_api::session::ClientSession for Gateway {
     }
 
     async fn wait_for_capacity(&mut self) {
-        self.handle.in_flight.wait_below(self.node.limits.publish_window).await;
+        self.handle.in_flight.wait_below(self.node.config.publish_window).await;
     }
 
     async fn on_disconnected(&mut self) {

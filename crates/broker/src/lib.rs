@@ -30,7 +30,6 @@ mod gateway;
 mod cluster;
 
 mod audit;
-mod loss_log;
 mod maintenance;
 
 #[cfg(test)]

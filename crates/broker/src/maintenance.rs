@@ -29,7 +29,7 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
         "entering maintenance mode: closing client connections and transferring leadership"
     );
     node.maintenance.send_replace(true);
-    let connections = node.connections.close(CLOSE_REASON, |_| true);
+    let connections = node.gateway.connections.close(CLOSE_REASON, |_| true);
     let (leaders_moved, failed_transfers) = node.members.transfer_all_leadership().await;
     let journals = node.cluster.pairs.switch_over_all().await;
     node.cluster.transfer_metadata_leadership().await;

@@ -14,6 +14,7 @@
 
 pub(crate) mod change_executor;
 pub(crate) mod change_recovery;
+pub(crate) mod config;
 mod event_loop;
 pub(crate) mod forget;
 pub(crate) mod lost_replicas;
@@ -51,8 +52,8 @@ use tokio::time::Instant;
 
 use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::{Cluster, channel};
-use crate::config::reconciliation::ReconciliationConfig;
 use crate::queue_shard;
+use crate::reconciler::config::ReconciliationConfig;
 use crate::reconciler::event_loop::{ReconcileLoop, run_loop};
 use crate::reconciler::lost_replicas::LostReplicaPoller;
 use crate::reconciler::members::MembershipService;

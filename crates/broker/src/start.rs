@@ -15,6 +15,7 @@ pub(crate) mod recover;
 pub(crate) mod reincarnate;
 mod standalone;
 
+use crate::gateway::context::{GatewayConfig, GatewayContext};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::PathBuf;
@@ -51,7 +52,7 @@ use crate::journal_pair::active::PairContext;
 use crate::journal_pair::registry::PairRegistry;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
-use crate::node::{BoundListener, GatewayLimits, Node};
+use crate::node::{BoundListener, Node, QuorumReplicaHealth};
 use crate::queue_classic::ClassicQueue;
 use crate::queue_rpc::cluster_handle::ClusterHandle;
 use crate::queue_shard::body_cache::MemoryUsage;
@@ -426,14 +427,6 @@ impl OpenedStorage {
 
         let (usage_sender, usage) = watch::channel(Usage::default());
         let (alarms_sender, alarms) = watch::channel(crate::limits::alarms::Alarms::default());
-        let limits = GatewayLimits {
-            publish_window: usize::try_from(config.limits.publish_window).unwrap_or(usize::MAX),
-            connections: config.limits.connections,
-            channels: config.limits.channels,
-            queues: config.limits.queues,
-            loopback_users: config.auth.loopback_users.clone(),
-            anonymous_user: config.auth.anonymous_user.clone(),
-        };
         let data_dir = config.data_dir.clone();
         resource_alarms.set_sampled(crate::limits::initial_alarms(&resource_limits, &data_dir));
         let members =
@@ -445,10 +438,27 @@ impl OpenedStorage {
             config.quorum_queues.reconciliation,
         ));
         let memory = memory_budget::MemoryBudget::new(resource_limits.memory_limit);
+        let gateway = Arc::new(GatewayContext {
+            config: gateway_config(&config),
+            memory: memory.clone(),
+            shards: Arc::clone(&shards),
+            router: Arc::clone(&router),
+            metadata_store: Arc::clone(&metadata_store),
+            cluster: Arc::clone(&cluster),
+            replica_health: Box::new(QuorumReplicaHealth(Arc::clone(&members))),
+            totals: Arc::clone(&totals),
+            exchange_counts,
+            login_throttle: crate::gateway::login::Throttle::default(),
+            connections: crate::gateway::connections::Connections::default(),
+            consumer_ids: crate::gateway::id_generator::IdGenerator::default(),
+            sizes: crate::gateway::message_sizes::SizeHistogram::default(),
+            publishers: AtomicU64::new(0),
+            stopping: AtomicBool::new(false),
+        });
         let node = Arc::new(Node {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
-            limits,
+            gateway: Arc::clone(&gateway),
             config_file,
             sockets: sockets::SocketBudget::new(
                 resource_limits.open_files,
@@ -464,18 +474,11 @@ impl OpenedStorage {
             number: number.clone(),
             journal: Arc::clone(&journal),
             totals: Arc::clone(&totals),
-            login_throttle: crate::gateway::login::Throttle::default(),
-            connections: crate::gateway::connections::Connections::default(),
-            exchange_counts,
-            sizes: crate::gateway::message_sizes::SizeHistogram::default(),
-            publishers: AtomicU64::new(0),
             resource_alarms: Arc::clone(&resource_alarms),
             usage,
             listeners: parking_lot::Mutex::default(),
             amqps: parking_lot::Mutex::default(),
-            stopping: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
-            consumer_ids: crate::gateway::id_generator::IdGenerator::default(),
             config,
         });
         if let Some(links) = node.cluster.transport.links() {
@@ -483,8 +486,8 @@ impl OpenedStorage {
             node.listeners.lock().push(BoundListener { protocol: "clustering", address });
         }
         crate::admin::rpc::register_server(&node);
-        let init_ids = Arc::clone(&node).init_id_generators(number, local.boot);
-        let revocation = crate::gateway::revocation::run(Arc::clone(&node));
+        let init_ids = Arc::clone(&gateway).init_id_generators(number, local.boot);
+        let revocation = crate::gateway::revocation::run(Arc::clone(&gateway));
 
         let (delete_tx, delete_rx) = mpsc::unbounded_channel();
         let body_budget = MemoryUsage {
@@ -538,7 +541,7 @@ impl OpenedStorage {
             settings: node.config.journal,
         };
         let (stop_pairs, pairs_stop) = oneshot::channel();
-        let queue_reaper = Arc::clone(&node).run_queue_reaper(delete_rx);
+        let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
         let monitor =
             crate::limits::run_monitor(resource_limits, data_dir, alarms_sender, usage_sender);
         let mut tasks = vec![
@@ -547,7 +550,7 @@ impl OpenedStorage {
             critical_task::spawn_critical(
                 "alarm notifier",
                 &failed_sender,
-                Arc::clone(&node).notify_connections_of_alarms(),
+                gateway.notify_connections_of_alarms(Arc::clone(&resource_alarms)),
             ),
             critical_task::spawn_critical(
                 "alarm broadcaster",
@@ -588,6 +591,19 @@ impl OpenedStorage {
             stop_pairs,
             failed,
         })
+    }
+}
+
+fn gateway_config(config: &Config) -> GatewayConfig {
+    GatewayConfig {
+        publish_window: usize::try_from(config.limits.publish_window).unwrap_or(usize::MAX),
+        consumer_window: config.limits.consumer_window,
+        request_timeout: config.quorum_queues.publish_timeout,
+        max_connections: config.limits.connections,
+        max_channels: config.limits.channels,
+        max_queues: config.limits.queues,
+        loopback_users: config.auth.loopback_users.clone(),
+        anonymous_user: config.auth.anonymous_user.clone(),
     }
 }
 
@@ -754,16 +770,18 @@ impl RunningNode {
         let Self {
             node, kv, shard_tasks, queue_reaper, tasks, pair_supervisor, stop_pairs, ..
         } = self;
-        node.stopping.store(true, Ordering::Release);
-        node.connections.close("broker forced connection closure with reason 'shutdown'", |_| true);
+        node.gateway.stopping.store(true, Ordering::Release);
+        node.gateway
+            .connections
+            .close("broker forced connection closure with reason 'shutdown'", |_| true);
         let connections_closed = async {
-            while node.connections.count() > 0 {
+            while node.gateway.connections.count() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
         if tokio::time::timeout(timeout, connections_closed).await.is_err() {
             tracing::warn!(
-                connections = node.connections.count(),
+                connections = node.gateway.connections.count(),
                 "timed out waiting for connections to close"
             );
         }

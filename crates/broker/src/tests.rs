@@ -52,7 +52,7 @@ async fn connection_panic_releases_messages_and_queues() {
         let delivery = other.get("q").await.expect("the message was requeued");
         assert_eq!((delivery.message.body(), delivery.redelivered), (&body[..], true));
     }
-    assert_eq!(fixture.running.node.connections.count(), 1);
+    assert_eq!(fixture.running.node.gateway.connections.count(), 1);
 }
 
 #[tokio::test]
@@ -61,9 +61,9 @@ async fn cancelled_get_requeues_message() {
     let mut client = fixture.client().await;
     client.declare(queue("q")).await;
     client.publish("q", true, b"x");
-    let node = Arc::clone(&fixture.running.node);
+    let cx = Arc::clone(&fixture.running.node.gateway);
     let mut gateway =
-        crate::gateway::Gateway::for_admin(node, "guest", "/").expect("guest has access");
+        crate::gateway::Gateway::for_admin(cx, "guest", "/").expect("guest has access");
     {
         let get =
             Request::Get { channel: 1, queue: "q".into(), no_ack: false, max_bytes: u64::MAX };

@@ -2,27 +2,14 @@
 //! activate. Performs no I/O.
 
 use admin_api::cluster_stats::NodeNames;
-use admin_api::view::copy::{JournalCopy, NodeCopies, StateFileStatus};
+use admin_api::view::copy::{JournalCopy, NodeCopies, StateFileStatus, register_view};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::LocalState;
-use journal_activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
+use journal_activation::register::{Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use metadata::objects::journal::Journal;
 use metadata::state::State;
 use model::id::NodeId;
-
-/// Reads a journal's register and lock holder from the metadata.
-pub fn register_view(state: &State, uid: &str) -> RegisterView {
-    let reading = state.coordination_view(uid);
-    let register = reading.register.and_then(|register| Register::from_signed(register.value));
-    let incarnation = reading.register.map_or(reading.cluster_id, |register| register.incarnation);
-    let adopted = reading.register.and_then(|register| register.adopted).and_then(|adopted| {
-        let sequence = Register::from_signed(adopted.value)?.sequence();
-        Some(Adoption { incarnation: Incarnation(adopted.incarnation), sequence })
-    });
-    let holder = reading.lock_token.map(FencingToken);
-    RegisterView { register, incarnation: Incarnation(incarnation), adopted, holder }
-}
 
 /// A journal and the status of its copies.
 #[derive(Debug, Clone)]

@@ -74,6 +74,11 @@ pub fn is_valid_node_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= 255 && name.bytes().all(is_allowed)
 }
 
+/// Returns `leveret@<name>`. RabbitMQ tools expect to split node names at the `@`.
+pub fn qualified_node_name(name: &str) -> String {
+    format!("leveret@{name}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,7 @@
 //! Time types for the deterministic cores, which receive the time as an input.
 
 use std::ops::Add;
+use std::time::Duration;
 
 /// Milliseconds since the Unix epoch. Drivers supply timestamps; cores never read the clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -9,6 +10,13 @@ pub struct Timestamp(pub u64);
 /// A duration in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Millis(pub u64);
+
+impl From<Duration> for Millis {
+    /// Rounds down and saturates.
+    fn from(duration: Duration) -> Self {
+        Self(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    }
+}
 
 impl Add<Millis> for Timestamp {
     type Output = Timestamp;

@@ -1,9 +1,23 @@
 //! Status of the copies of named journals on a node.
 
 use journal_activation::copy_state::{CopyMark, CopyState, LocalState, StateRecord};
-use journal_activation::register::Incarnation;
+use journal_activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
+use metadata::state::State;
 use serde::{Deserialize, Serialize};
+
+/// Reads a journal's register and lock holder from the metadata.
+pub fn register_view(state: &State, uid: &str) -> RegisterView {
+    let reading = state.coordination_view(uid);
+    let register = reading.register.and_then(|register| Register::from_signed(register.value));
+    let incarnation = reading.register.map_or(reading.cluster_id, |register| register.incarnation);
+    let adopted = reading.register.and_then(|register| register.adopted).and_then(|adopted| {
+        let sequence = Register::from_signed(adopted.value)?.sequence();
+        Some(Adoption { incarnation: Incarnation(adopted.incarnation), sequence })
+    });
+    let holder = reading.lock_token.map(FencingToken);
+    RegisterView { register, incarnation: Incarnation(incarnation), adopted, holder }
+}
 
 /// A node's status for a named journal. The field names are part of the HTTP API.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -46,7 +46,7 @@ pub(super) async fn peek_local(
     max_bytes: usize,
 ) -> PeekResult {
     let command = |reply| Command::Peek { queue, peek: PeekRequest::new(position, reply) };
-    match node.call_shard(queue, command).await {
+    match node.gateway.call_shard(queue, command).await {
         Some(Ok(peeked)) => Ok(to_peeked_message(&peeked, max_bytes)),
         Some(Err(peek::PeekError::NoMessage)) => Err(PeekError::NoMessage),
         Some(Err(peek::PeekError::Unreadable)) => Err(PeekError::Unreadable),

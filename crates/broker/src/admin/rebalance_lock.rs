@@ -6,8 +6,9 @@ use metadata::command::Command;
 use metadata::coordination::{CoordinationCommand, CoordinationResult};
 use metadata::objects::Name;
 use metadata::refusal::Refusal;
+use model::address::qualified_node_name;
 
-use crate::node::{Node, qualified_node_name};
+use crate::node::Node;
 
 const LOCK_ID: &str = "rebalance";
 /// Lease duration. Must exceed the time that one leadership transfer takes.

@@ -10,6 +10,7 @@ use admin_api::view::report::{
     ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport,
 };
 use metadata::objects::queue::QueueKind;
+use model::address::qualified_node_name;
 use model::id::{NodeId, QueueId};
 use raft::api::Role;
 use raft::group::GroupId;
@@ -17,7 +18,7 @@ use raft::status::{GroupStatus, LeaderInfo};
 use tokio::sync::oneshot;
 
 use crate::admin::views;
-use crate::node::{Node, qualified_node_name};
+use crate::node::Node;
 use crate::queue_shard::command::{Batch, Command};
 use crate::queue_shard::view::{ConsumerView, QueueView};
 
@@ -79,7 +80,8 @@ async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
         }
         return None;
     }
-    let view = node.call_shard(queue, |reply| Command::View { queue, reply_tx: reply }).await??;
+    let view =
+        node.gateway.call_shard(queue, |reply| Command::View { queue, reply_tx: reply }).await??;
     let is_local = match record.kind {
         QueueKind::Quorum => view.term.is_some() || view.is_leaderless,
         QueueKind::Classic => record.home == NodeId(0) || record.home == node.cluster.local.node,
@@ -120,7 +122,7 @@ fn consumer(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport {
 
 /// Returns the name and peer address of each local connection.
 fn client_summaries(node: &Node) -> Vec<ClientReport> {
-    let records = node.connections.all();
+    let records = node.gateway.connections.all();
     let summarize =
         |record: &std::sync::Arc<crate::gateway::connections::ConnectionRecord>| ClientReport {
             id: record.id,
@@ -193,7 +195,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
 
 /// [`local_raft_member`] with the machine version, which only the queue's shard knows.
 pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMember> {
-    let view = node.call_shard(queue, |reply| Command::View { queue, reply_tx: reply });
+    let view = node.gateway.call_shard(queue, |reply| Command::View { queue, reply_tx: reply });
     let view = tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().flatten().flatten();
     let machine_version = view.and_then(|view| view.machine_version);
     Some(RaftMember { machine_version, ..local_raft_member(node, queue)? })

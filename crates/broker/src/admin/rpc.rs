@@ -358,7 +358,7 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
             admin_request::encode(&journals::amend(node, &uid, amendment).await)
         }
         AdminRequest::CloseConnection { name, reason } => {
-            let closed = node.connections.close(&reason, |record| record.name == name);
+            let closed = node.gateway.connections.close(&reason, |record| record.name == name);
             let result: AdminResult =
                 if closed > 0 { Ok(()) } else { Err("no such connection".into()) };
             admin_request::encode(&result)

@@ -15,10 +15,11 @@ use admin_api::view::node::{
 use admin_api::view::queue::{QueueState, QueueStats};
 use admin_api::view::report::ExchangeReport;
 use client_api::status::ConnectionStatus;
+use model::address::qualified_node_name;
 
 use crate::gateway::connections::ConnectionRecord;
 use crate::limits::usage;
-use crate::node::{BoundListener, Node, qualified_node_name};
+use crate::node::{BoundListener, Node};
 use crate::queue_shard;
 use crate::queue_shard::totals::Counters;
 use crate::queue_shard::view::QueueView;
@@ -84,7 +85,8 @@ fn queue_counters(counters: &Counters) -> MessageCounters {
 
 /// Exchanges that had traffic through this node.
 pub(super) fn exchanges(node: &Node) -> Vec<ExchangeReport> {
-    node.exchange_counts
+    node.gateway
+        .exchange_counts
         .all()
         .into_iter()
         .map(|((vhost, name), counts)| {
@@ -103,6 +105,7 @@ pub(super) fn exchanges(node: &Node) -> Vec<ExchangeReport> {
 /// Collects the status of all open connections, omitting those that close or time out.
 async fn connection_statuses(node: &Node) -> Vec<(Arc<ConnectionRecord>, ConnectionStatus)> {
     let pending: Vec<_> = node
+        .gateway
         .connections
         .all()
         .into_iter()
@@ -248,8 +251,8 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
             succeeded: counters.http_auth_attempts.saturating_sub(counters.http_auth_failures),
             failed: counters.http_auth_failures,
         },
-        sizes: MessageSizes { buckets: node.sizes.get(), sum: counters.published_bytes },
-        publishers: node.publishers.load(Ordering::Relaxed),
+        sizes: MessageSizes { buckets: node.gateway.sizes.get(), sum: counters.published_bytes },
+        publishers: node.gateway.publishers.load(Ordering::Relaxed),
     }
 }
 
@@ -257,8 +260,8 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
     let config = &node.config;
     let usage = *node.usage.borrow();
     let alarms = node.resource_alarms.local_alarms();
-    let stopping = node.stopping.load(Ordering::Acquire);
-    let connections = node.connections.count() as u64;
+    let stopping = node.gateway.stopping.load(Ordering::Acquire);
+    let connections = node.gateway.connections.count() as u64;
     let GlobalCounters { auth, http_auth, .. } = counters(node);
     NodeStats {
         name: qualified_node_name(&config.node.name),
@@ -277,7 +280,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         fd_used: usage::open_files(),
         fd_total: node.resource_limits.open_files,
         sockets_used: connections,
-        connection_limit: node.limits.connections,
+        connection_limit: node.config.limits.connections,
         data_dir: config.data_dir.clone(),
         config_files: node.config_file.iter().cloned().collect(),
         log_files: vec!["<stderr>".to_owned()],
@@ -301,7 +304,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         .map(str::to_owned)
         .to_vec(),
         default_queue_type: "classic".to_owned(),
-        journal_loss: crate::loss_log::unacknowledged(&config.data_dir),
+        journal_loss: crate::journal_pair::loss_log::unacknowledged(&config.data_dir),
         cluster_mismatch: node.cluster.is_foreign(),
         auth,
         http_auth,

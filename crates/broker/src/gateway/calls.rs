@@ -198,7 +198,7 @@ impl Gateway {
         let connection = Arc::clone(&self.handle);
         let consumer = self.node.next_consumer_id();
         let name = consume.queue;
-        let window = self.node.config.limits.consumer_window;
+        let window = self.node.config.consumer_window;
         let credit = StandingCredit::reserve(
             &self.node.memory.consumer_credit,
             &self.consumer_credit,

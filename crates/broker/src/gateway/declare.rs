@@ -14,7 +14,6 @@ use model::id::{NodeId, QueueId};
 
 use crate::cluster::proposer::no_majority;
 use crate::gateway::{Gateway, ShardReply, reply_to, to_amqp_error};
-use crate::queue_rpc::cluster_handle::ClusterHandle;
 use crate::queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
@@ -282,7 +281,7 @@ impl Gateway {
         if !self.node.metadata_store.wait_available().await {
             return Err(to_amqp_error(no_majority()));
         }
-        if !if_empty && self.node.members.are_all_lost(&queue).await {
+        if !if_empty && self.node.replica_health.are_all_lost(&queue).await {
             // The queue can never elect a leader to process the deletion.
             self.change_metadata(delete_command(&queue)).await?;
             return Ok(Reply::Count(0));

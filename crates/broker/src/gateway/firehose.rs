@@ -15,10 +15,10 @@ use amqp_codec::properties::Properties;
 use amqp_codec::table;
 use client_api::request::{ChannelId, Delivery, Publish};
 use metadata::routes::targets::Target;
+use model::address::qualified_node_name;
 use model::message::Message;
 
 use crate::gateway::Gateway;
-use crate::node::qualified_node_name;
 use crate::queue_shard::cc_bcc::ExtraRoutingKeys;
 use crate::queue_shard::command::ConfirmTarget;
 use crate::queue_shard::router::{DeliveryOptions, MessageContent};
@@ -80,10 +80,8 @@ impl Gateway {
         headers.insert("exchange_name".into(), text(message.exchange().as_bytes()));
         headers.insert("routing_keys".into(), visible_routing_keys(message, &properties));
         headers.insert("properties".into(), AMQPValue::FieldTable(properties_table(&properties)));
-        headers.insert(
-            "node".into(),
-            text(qualified_node_name(&self.node.config.node.name).as_bytes()),
-        );
+        headers
+            .insert("node".into(), text(qualified_node_name(&self.node.cluster.name).as_bytes()));
         headers.insert("vhost".into(), text(session.vhost.as_bytes()));
         headers.insert("connection".into(), text(self.record.name.as_bytes()));
         headers.insert("channel".into(), AMQPValue::LongInt(channel.into()));

@@ -32,7 +32,7 @@ impl Gateway {
             }
             SaslCredentials::External => ("EXTERNAL", self.peer.certificate_user.as_ref(), None),
             SaslCredentials::Anonymous => {
-                ("ANONYMOUS", self.node.limits.anonymous_user.as_ref(), None)
+                ("ANONYMOUS", self.node.config.anonymous_user.as_ref(), None)
             }
         };
         let attempt = Attempt {
@@ -62,7 +62,7 @@ impl Gateway {
         let state = self.node.router.state();
         let cluster = &self.node.cluster;
         let node_permit =
-            cluster.reserve(Counter::NodeConnections, self.node.limits.connections).await;
+            cluster.reserve(Counter::NodeConnections, self.node.config.max_connections).await;
         let node_permit = node_permit.map_err(|limit| {
             let text = format!("connection refused: node connection limit ({limit}) is reached");
             Error::not_allowed(text)
@@ -103,7 +103,8 @@ impl Gateway {
     pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
         let user = self.user_name()?;
         let cluster = &self.node.cluster;
-        let node_permit = cluster.reserve(Counter::NodeChannels, self.node.limits.channels).await;
+        let node_permit =
+            cluster.reserve(Counter::NodeChannels, self.node.config.max_channels).await;
         let node_permit = node_permit.map_err(|limit| {
             Error::not_allowed(format!(
                 "number of channels opened on the node has reached its limit ({limit})"

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use metadata::access::LoginRefusal;
 use metadata::objects::user::User;
 
-use crate::node::Node;
+use crate::gateway::context::GatewayContext;
 use crate::queue_shard::totals::Counters;
 
 pub(crate) use throttle::Throttle;
@@ -35,13 +35,13 @@ pub(crate) struct Attempt<'a> {
 /// Returns the reason for the refusal. A password that the throttle leaves unchecked is reported as
 /// wrong, because a distinct error would reveal that the user exists.
 pub(crate) async fn authenticate(
-    node: &Node,
+    node: &GatewayContext,
     attempt: Attempt<'_>,
 ) -> Result<Arc<User>, LoginRefusal> {
     let Attempt { protocol, source, user, password } = attempt;
     // A dual-stack listener reports IPv4 clients as mapped IPv6 addresses.
     let source = source.to_canonical();
-    let (loopback, loopback_users) = (source.is_loopback(), &node.limits.loopback_users);
+    let (loopback, loopback_users) = (source.is_loopback(), &node.config.loopback_users);
     let result = match password {
         Some(password) => {
             let incarnation = node.router.state().user(user).map(|user| user.incarnation);

@@ -12,14 +12,14 @@ use futures_util::{FutureExt, StreamExt};
 use model::id::QueueId;
 use tokio::sync::mpsc;
 
-use crate::node::Node;
+use crate::gateway::context::GatewayContext;
 use crate::queue_shard::command::{Command, DeleteConditions, DeleteResult};
 use crate::queue_shard::context::DeleteRequest;
 
 /// The latest request received while a deletion of the same queue is in progress.
 type QueuedRequest = Option<DeleteConditions>;
 
-impl Node {
+impl GatewayContext {
     /// Processes requests until all senders are dropped and the running deletions have finished.
     pub(crate) async fn run_queue_reaper(
         self: Arc<Self>,

@@ -13,12 +13,12 @@ use metadata::access::{Access, Right};
 use model::id::{ConsumerId, QueueId};
 
 use crate::gateway::connections::ConnectionRecord;
+use crate::gateway::context::GatewayContext;
 use crate::gateway::reply_to;
-use crate::node::Node;
 use crate::queue_shard::command::{Command, DeleteConditions};
 
 /// Runs for the lifetime of the node.
-pub(crate) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(node: Arc<GatewayContext>) {
     loop {
         node.metadata_store.access_changed().await;
         for record in node.connections.all() {
@@ -33,7 +33,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 }
 
 /// Returns the reason to close a connection if its user or vhost has been deleted.
-pub(crate) fn close_reason(node: &Node, record: &ConnectionRecord) -> Option<String> {
+pub(crate) fn close_reason(node: &GatewayContext, record: &ConnectionRecord) -> Option<String> {
     let login = record.login();
     // Read after the login: in an older state a new user would appear to be deleted.
     let state = node.router.state();
@@ -46,7 +46,7 @@ pub(crate) fn close_reason(node: &Node, record: &ConnectionRecord) -> Option<Str
 }
 
 async fn cancel_forbidden_consumers(
-    node: Arc<Node>,
+    node: Arc<GatewayContext>,
     record: Arc<ConnectionRecord>,
     mut access: Access,
 ) {
@@ -79,7 +79,7 @@ async fn cancel_forbidden_consumers(
 
 /// Cancels a consumer the way its client would, so that deliveries in flight are not lost.
 async fn cancel(
-    node: &Node,
+    node: &GatewayContext,
     mailbox: &Mailbox,
     channel: ChannelId,
     queue: QueueId,

@@ -22,8 +22,8 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::resource_alarms::ResourceAlarms;
-use crate::config;
 use crate::journal_pair::cluster_handle::PairClusterHandle;
+use crate::journal_pair::config::JournalConfig;
 use crate::journal_pair::driver::Input;
 use crate::journal_pair::io_progress::{IoProgress, MonitoredDisk};
 use crate::journal_pair::lease_deadline::LeaseDeadline;
@@ -73,7 +73,7 @@ pub(crate) struct PairContext {
     pub(crate) consumer_window: u32,
     pub(crate) memory: memory_budget::MemoryBudget,
     pub(crate) publish_timeout: Millis,
-    pub(crate) settings: config::Journal,
+    pub(crate) settings: JournalConfig,
 }
 
 /// Opens the journal in directory `data`. Blocks.

@@ -40,9 +40,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-use crate::config;
 use crate::journal_pair::active::{ActiveJournal, PairContext};
 use crate::journal_pair::backup_session::BackupSession;
+use crate::journal_pair::config::JournalConfig;
 use crate::journal_pair::dir::DirContents;
 use crate::journal_pair::driver::backup::ResetResult;
 use crate::journal_pair::driver::switchover::DeclarationsState;
@@ -110,7 +110,7 @@ pub(crate) enum Input {
     SwitchOver(oneshot::Sender<SwitchoverResult>),
     /// The current list of saved copies.
     SavedCopies(Vec<SavedCopy>),
-    ConfigReloaded(config::Journal),
+    ConfigReloaded(JournalConfig),
     /// The queues or bindings of a named journal have changed.
     DeclarationsChanged,
     /// The outcome of writing the declarations file, with the text written.
@@ -425,7 +425,7 @@ impl Driver {
         }
     }
 
-    fn on_config_reloaded(&mut self, settings: config::Journal) {
+    fn on_config_reloaded(&mut self, settings: JournalConfig) {
         self.cx.settings = self.cx.settings.with_reloadable_from(settings);
         self.limits.replica_timeout = to_millis(self.cx.settings.replica_timeout);
         self.machine.set_allow_failback(self.cx.settings.allow_failback);

@@ -12,7 +12,7 @@ use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
 use journal_activation::sequence::ActivationSequence;
 
 use crate::journal_pair::dir::FsJournalDir;
-use crate::loss_log;
+use crate::journal_pair::loss_log;
 
 impl FsJournalDir {
     /// Marks a copy as damaged if it lacks data that its state file vouches for. Returns whether

@@ -175,5 +175,5 @@ impl LockClient {
 /// Returns the local view of a journal's register, or `None` if the UID is unknown.
 pub(crate) fn register_view(state: &State, id: &str) -> Option<RegisterView> {
     state.journal_by_uid(id)?;
-    Some(management::journals::register_view(state, id))
+    Some(admin_api::view::copy::register_view(state, id))
 }

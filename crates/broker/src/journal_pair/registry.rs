@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, oneshot};
 
-use crate::config;
+use crate::journal_pair::config::JournalConfig;
 use crate::journal_pair::driver::{AmendResult, CopyReport, Input, SwitchoverResult};
 use crate::journal_pair::transport::PairSession;
 use crate::queue_shard::command::{Batch, Command};
@@ -38,7 +38,7 @@ struct Inner {
     inboxes: BTreeMap<JournalUid, Arc<Inbox>>,
     reports: BTreeMap<JournalUid, CopyReport>,
     /// The most recently reloaded settings, for drivers that start later.
-    settings: Option<config::Journal>,
+    settings: Option<JournalConfig>,
 }
 
 impl PairRegistry {
@@ -68,7 +68,7 @@ impl PairRegistry {
     }
 
     /// Applies reloaded settings to current and future drivers.
-    pub(crate) fn reload(&self, settings: config::Journal) {
+    pub(crate) fn reload(&self, settings: JournalConfig) {
         let mut inner = self.inner.lock();
         inner.settings = Some(settings);
         for driver in inner.drivers.values() {

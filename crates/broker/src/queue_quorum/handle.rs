@@ -37,10 +37,7 @@ impl ClusterHandle for Cluster {
     }
 
     fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
-        if node == self.local.node {
-            return Some(self.local);
-        }
-        self.peers.lock().get(&node).map(|peer| NodeBoot { node, boot: peer.boot })
+        Cluster::boot_of(self, node)
     }
 
     fn is_presumed_down(&self, node: NodeId) -> bool {

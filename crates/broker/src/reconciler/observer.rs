@@ -14,9 +14,9 @@ use raft::status::{GroupStatus, MemberStatus};
 use reconciler_planner::desired::{DesiredState, TargetSize};
 use reconciler_planner::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
 
-use crate::config::reconciliation::ReconciliationConfig;
 use crate::queue_shard;
 use crate::reconciler::Reconciler;
+use crate::reconciler::config::ReconciliationConfig;
 use crate::reconciler::membership_backend::MembershipBackend;
 
 /// How long the per-node member counts are cached.

@@ -3,13 +3,13 @@
 use admin_api::view::reconciliation::{
     PlanBlocker, PlanReport, PlannedMember, PlannedStep, ReconciliationReport,
 };
+use model::address::qualified_node_name;
 use model::id::QueueId;
 use reconciler_planner::dry_run::dry_run;
 use reconciler_planner::observed::{Member, ObservedState, ReplicaData};
 use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::Step;
 
-use crate::node::qualified_node_name;
 use crate::queue_shard;
 use crate::reconciler::Reconciler;
 

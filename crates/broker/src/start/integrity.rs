@@ -11,7 +11,7 @@ use model::id::NodeId;
 
 use crate::cluster::identity;
 use crate::cluster::resync::has_other_copy;
-use crate::loss_log;
+use crate::journal_pair::loss_log;
 use crate::start::StartError;
 
 /// Makes the node's journal ready to open and returns its uid. If it has lost data, the loss is

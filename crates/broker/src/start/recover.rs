@@ -32,7 +32,7 @@ use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::proposal::Proposal;
 use crate::cluster::{METADATA_GROUP, identity};
 use crate::config::Config;
-use crate::node::qualified_node_name;
+use crate::node::cluster_name;
 use crate::queue_shard::router::Router;
 use crate::start::{OpenedStorage, StartError, clustered, has_stream};
 
@@ -208,19 +208,6 @@ impl OfflineMetadata {
         let state = router.state();
         Ok(Self { state, offline_log, opened })
     }
-}
-
-/// Returns the cluster name that a running node would report.
-fn cluster_name(state: &State, config: &Config) -> String {
-    let parameter = state.global_parameter("cluster_name");
-    if let Some(name) = parameter.and_then(|parameter| parameter.value.as_str()) {
-        return name.to_owned();
-    }
-    if !config.cluster.configured_name.is_empty() {
-        return config.cluster.configured_name.clone();
-    }
-    let first = state.nodes().min_by_key(|node| node.number);
-    qualified_node_name(first.map_or("", |node| &node.name))
 }
 
 /// Returns whether this node has no copy of a classic queue.

@@ -71,14 +71,14 @@ impl Fixture {
         let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let peer =
             ClientEndpoint { local: address, remote: address, tls: None, certificate_user: None };
-        let record = node.connections.add(peer, |id| ConnectionHandle {
+        let record = node.gateway.connections.add(peer, |id| ConnectionHandle {
             id,
             sink: EventSink::new(Mailbox::new()),
             totals: Arc::clone(&node.totals),
             in_flight: InFlightBytes::default(),
         });
         let origin = Arc::clone(&record.handle);
-        let gateway = Gateway::new(Arc::clone(node), record);
+        let gateway = Gateway::new(Arc::clone(&node.gateway), record);
         let mut client = Client { gateway, origin, node: Arc::clone(node) };
         let mechanism = SaslCredentials::Password {
             name: "PLAIN",
@@ -156,7 +156,7 @@ impl Client {
         queue: QueueId,
         no_ack: bool,
     ) -> (ConsumerId, Command, oneshot::Receiver<ConsumeResult>) {
-        let consumer = self.node.next_consumer_id();
+        let consumer = self.node.gateway.next_consumer_id();
         let (reply, reply_rx) = oneshot::channel();
         let consume = Subscribe {
             credit: crate::queue_shard::credit::StandingCredit::default(),

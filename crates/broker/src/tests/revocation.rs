@@ -32,7 +32,7 @@ async fn check_closed_by_snapshot(delete: Command, recreate: bool, reason: &str)
     let reply = client.gateway.call(Request::QueueDeclare(queue("q"))).await;
     let code = if node.router.state().vhost("/").is_some() { 403 } else { 404 };
     assert!(matches!(&reply, Reply::Refused(error) if error.code == code), "{reply:?}");
-    let mailbox = node.connections.all()[0].handle.sink.mailbox().unwrap().clone();
+    let mailbox = node.gateway.connections.all()[0].handle.sink.mailbox().unwrap().clone();
     let events = tokio::time::timeout(Duration::from_secs(30), mailbox.recv()).await.unwrap();
     let expected = Error::new(320, reason);
     assert!(matches!(events.last(), Some(Event::Close(error)) if *error == expected), "{events:?}");

@@ -3,7 +3,7 @@
 //! Reads are linearizable, so they need a majority of the cluster.
 
 use admin_api::node::Node;
-use admin_api::view::copy::{CopyAmendment, JournalCopy};
+use admin_api::view::copy::{CopyAmendment, JournalCopy, register_view};
 use axum::http::StatusCode;
 use journal_activation::copy_state::CopyState;
 use journal_activation::force::{ForceRisk, ForcedSequence, promotes_copy};
@@ -21,7 +21,7 @@ use super::journals::{amend_copy, reachable_copy, target_node_name};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
-use crate::journals::{JournalInfo, JournalMember, register_view};
+use crate::journals::{JournalInfo, JournalMember};
 
 /// `GET /activation`.
 pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {

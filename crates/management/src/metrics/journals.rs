@@ -1,11 +1,10 @@
 //! Metrics for this node's copies of named journals.
 
-use admin_api::view::copy::{CopyCounters, JournalCopy};
+use admin_api::view::copy::{CopyCounters, JournalCopy, register_view};
 use journal_activation::register::Register;
 use metadata::state::State;
 
 use super::family::{MetricFamilies, to_f64};
-use crate::journals::register_view;
 
 /// A journal's name and its local copy.
 type NamedCopy<'a> = (&'a str, &'a JournalCopy);

@@ -6,7 +6,7 @@ use super::crash_point::CrashPoint;
 use super::disk::SyncLatency;
 use super::net::NetConfig;
 use super::rules::Rule;
-use crate::config;
+use crate::journal_pair::config::JournalConfig;
 use crate::queue_quorum::sim::rng::Rng;
 
 /// Cluster layout, workload and fault settings, all derived from the seed.
@@ -36,7 +36,7 @@ pub(super) struct Plan {
     pub(super) max_blocking_ms: u64,
     pub(super) cache_bytes: u64,
     pub(super) consumer_window: u32,
-    pub(super) settings: config::Journal,
+    pub(super) settings: JournalConfig,
     /// The crash point to target. `None` picks points at random.
     pub(super) crash_point: Option<CrashPoint>,
     pub(super) broken_rule: Option<Rule>,
@@ -60,7 +60,7 @@ impl Plan {
     pub(super) fn new(seed: u64) -> Self {
         let rng = &mut Rng::new(seed ^ 0x7a17);
         let mut pick = |choices: &[u64]| *rng.pick(choices).expect("list is not empty");
-        let settings = config::Journal {
+        let settings = JournalConfig {
             segment_size: 1 << 20,
             reserve_segments: 2,
             sync_delay: Duration::from_millis(20),

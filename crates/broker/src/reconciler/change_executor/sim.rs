@@ -30,10 +30,10 @@ use reconciler_planner::step::{Action, Step};
 
 use super::*;
 use crate::cluster::controller::removable_incarnations;
-use crate::config::reconciliation::ReconciliationConfig;
 use crate::reconciler::change_executor::test_group::{
     Config, EntryPayload as Entry, Group, Replica,
 };
+use crate::reconciler::config::ReconciliationConfig;
 use crate::reconciler::lost_replicas::LostReplicaPoller;
 use crate::reconciler::observer::{ObserveContext, Observer};
 use crate::reconciler::{ReconcileInputs, change_recovery};

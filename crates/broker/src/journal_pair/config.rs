@@ -1,0 +1,38 @@
+//! Configuration of journals and their replication.
+
+use std::time::Duration;
+
+/// The `journal.*` settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JournalConfig {
+    /// Segment size in bytes, 1 MiB to 1 GiB.
+    pub segment_size: u64,
+    /// Number of empty segments that are unavailable to publishers, 2 to 64.
+    pub reserve_segments: u32,
+    /// How long acknowledgements may wait for an `fdatasync`, up to 1 s.
+    pub sync_delay: Duration,
+    /// How long acknowledgements may wait to be written, at most `sync_delay`.
+    pub write_delay: Duration,
+    /// Lease duration of a journal pair's lock, 500 ms to 1 min.
+    pub lease: Duration,
+    /// How long the active node waits for a response from the passive node, 100 ms to 1 min.
+    pub replica_timeout: Duration,
+    /// Whether a pair switches back to its primary once that is in sync.
+    pub allow_failback: bool,
+    /// Number of superseded copies to retain; `None` retains all.
+    pub max_saved_copies: Option<u64>,
+}
+
+impl JournalConfig {
+    /// Returns `self` with the settings that can change at runtime taken from `new`. The lease
+    /// cannot change, because both nodes of a pair must agree on it.
+    #[must_use]
+    pub fn with_reloadable_from(self, new: Self) -> Self {
+        Self {
+            replica_timeout: new.replica_timeout,
+            allow_failback: new.allow_failback,
+            max_saved_copies: new.max_saved_copies,
+            ..self
+        }
+    }
+}

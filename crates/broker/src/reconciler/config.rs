@@ -1,0 +1,55 @@
+//! Configuration of the reconciler.
+
+use std::time::Duration;
+
+use model::time::Millis;
+use reconciler_planner::desired::{DesiredState, SafetyLimits, TargetSize};
+use reconciler_planner::scheduler::SchedulerConfig;
+
+/// Settings of the quorum queue membership reconciler. Reloaded on SIGHUP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReconciliationConfig {
+    pub enabled: bool,
+    /// Whether to remove members whose node has left the cluster.
+    pub auto_remove: bool,
+    /// Interval between periodic passes; at least 1 s.
+    pub interval: Duration,
+    /// Delay between a trigger and its pass; from 100 ms to `interval`.
+    pub trigger_interval: Duration,
+    /// Minimum number of members; 0 means each queue's declared size.
+    pub target_group_size: u64,
+    /// `quorum_queue.initial_group_size`: the declared size of queues that do not specify one.
+    pub initial_group_size: u64,
+    /// Maximum lag of existing members, in log entries, for a member to be added.
+    pub max_lag: u64,
+    /// Maximum bytes of messages and log to copy to a new member; 0 means unlimited.
+    pub max_log_size: u64,
+    /// Maximum number of concurrent membership changes; at least 1.
+    pub concurrency: usize,
+}
+
+impl ReconciliationConfig {
+    /// Returns the desired state of a queue. `target` holds the sizes from its policies and
+    /// arguments.
+    pub fn desired(&self, target: TargetSize) -> DesiredState {
+        DesiredState {
+            enabled: self.enabled,
+            auto_remove: self.auto_remove,
+            target: TargetSize { configured: self.target_group_size, ..target },
+            limits: Some(SafetyLimits {
+                max_lag: self.max_lag,
+                max_transfer_bytes: self.max_log_size,
+            }),
+        }
+    }
+
+    /// Returns the scheduler settings.
+    pub fn timing(&self) -> SchedulerConfig {
+        SchedulerConfig {
+            enabled: self.enabled,
+            interval: Millis::from(self.interval),
+            trigger_interval: Millis::from(self.trigger_interval),
+            concurrency: self.concurrency,
+        }
+    }
+}
