@@ -46,7 +46,7 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 
-use crate::admin::rpc::AdminRpcClient;
+use crate::admin::rpc::ReportFetcher;
 use crate::cluster::proposer::no_majority;
 use crate::gateway::Gateway;
 use crate::gateway::declare::delete_command;
@@ -63,12 +63,12 @@ const GET_MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub(crate) struct AdminBackend {
     node: Arc<Node>,
-    rpc: AdminRpcClient,
+    reports: ReportFetcher,
 }
 
 impl AdminBackend {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node, rpc: AdminRpcClient::default() }
+        Self { node, reports: ReportFetcher::default() }
     }
 
     fn gateway(&self, user: &str, vhost: &str) -> Result<Gateway, Refusal> {
@@ -305,7 +305,7 @@ impl ManagedNode for AdminBackend {
     async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport> {
         let remote = async {
             if query.cluster_wide {
-                self.rpc.fetch_reports(&self.node, query).await
+                self.reports.fetch_reports(&self.node, query).await
             } else {
                 Vec::new()
             }
@@ -331,11 +331,11 @@ impl ManagedNode for AdminBackend {
     }
 
     async fn quorum_status(&self, queue: QueueId) -> Vec<MemberReport> {
-        self.rpc.quorum_status(&self.node, queue).await
+        rpc::quorum_status(&self.node, queue).await
     }
 
     async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal> {
-        self.rpc.transfer_leadership(&self.node, queue, to).await.map_err(Refusal::unavailable)
+        rpc::transfer_leadership(&self.node, queue, to).await.map_err(Refusal::unavailable)
     }
 
     async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
@@ -343,7 +343,7 @@ impl ManagedNode for AdminBackend {
     }
 
     async fn snapshot_queues(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String> {
-        self.rpc.take_snapshots(&self.node, queues).await
+        rpc::take_snapshots(&self.node, queues).await
     }
 
     async fn begin_rebalance(&self) -> Result<u64, Refusal> {
@@ -379,7 +379,7 @@ impl ManagedNode for AdminBackend {
         if node == self.node.cluster.local.node {
             return maintenance::drain(&self.node).await;
         }
-        let response = self.rpc.call(&self.node, node, AdminRequest::Drain).await;
+        let response = rpc::call(&self.node, node, AdminRequest::Drain).await;
         let drained = response.and_then(|bytes| {
             admin_request::decode::<Result<DrainReport, String>>(&bytes)
                 .map_err(|error| error.to_string())
@@ -391,7 +391,7 @@ impl ManagedNode for AdminBackend {
         if node == self.node.cluster.local.node {
             return maintenance::revive(&self.node).await;
         }
-        decode_result(self.rpc.call(&self.node, node, AdminRequest::Revive).await)
+        decode_result(rpc::call(&self.node, node, AdminRequest::Revive).await)
     }
 
     async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
@@ -399,7 +399,7 @@ impl ManagedNode for AdminBackend {
         if leader == self.node.cluster.local.node {
             return self.node.members.check_forget(node).await;
         }
-        decode_result(self.rpc.call(&self.node, leader, AdminRequest::CheckForget(node)).await)
+        decode_result(rpc::call(&self.node, leader, AdminRequest::CheckForget(node)).await)
     }
 
     async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
@@ -417,7 +417,7 @@ impl ManagedNode for AdminBackend {
         if leader == self.node.cluster.local.node {
             return self.node.members.forget_node(node).await;
         }
-        decode_result(self.rpc.call(&self.node, leader, AdminRequest::Forget(node)).await)
+        decode_result(rpc::call(&self.node, leader, AdminRequest::Forget(node)).await)
     }
 
     fn allows_replica_operations(&self) -> bool {
@@ -447,7 +447,7 @@ impl ManagedNode for AdminBackend {
             return amended.map_err(Refusal::invalid);
         }
         let request = AdminRequest::AmendCopy { uid: uid.to_owned(), amendment };
-        let response = self.rpc.call(&self.node, node, request).await;
+        let response = rpc::call(&self.node, node, request).await;
         let response = response.map_err(Refusal::unavailable)?;
         let amended: Result<String, String> = admin_request::decode(&response)
             .map_err(|error| Refusal::unavailable(error.to_string()))?;
@@ -468,7 +468,7 @@ impl ManagedNode for AdminBackend {
             journals::abandoned_declarations(&self.node, uid).await
         } else {
             let request = AdminRequest::AbandonedDeclarations { uid };
-            let response = self.rpc.call(&self.node, node, request).await;
+            let response = rpc::call(&self.node, node, request).await;
             let response = response.map_err(Refusal::unavailable)?;
             admin_request::decode::<Result<String, String>>(&response)
                 .map_err(|error| Refusal::unavailable(error.to_string()))?
@@ -501,7 +501,7 @@ impl ManagedNode for AdminBackend {
 
     async fn close_connection(&self, name: &str, reason: &str) -> bool {
         self.node.gateway.connections.close(reason, |record| record.name == name) > 0
-            || self.rpc.close_connection(&self.node, name, reason).await
+            || rpc::close_connection(&self.node, name, reason).await
     }
 
     fn counters(&self) -> GlobalCounters {

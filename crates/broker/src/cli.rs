@@ -128,14 +128,7 @@ impl ConfigSources {
         let (parsed, parse_errors) = sources::parse_command_line(&self.set);
         entries.extend(parsed);
         errors.extend(parse_errors);
-        match Config::from_entries(entries) {
-            Ok(loaded) if errors.is_empty() => Ok(loaded),
-            Ok(_) => Err(errors),
-            Err(validation_errors) => {
-                errors.extend(validation_errors);
-                Err(errors)
-            }
-        }
+        Config::from_entries(entries, errors)
     }
 }
 

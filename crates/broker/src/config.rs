@@ -114,10 +114,8 @@ pub struct Listeners {
 /// The `cluster.*` settings.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// `cluster.name`, or the node name if that is empty.
-    pub name: String,
     /// `cluster.name` as configured, possibly empty. Must match on all nodes.
-    pub configured_name: String,
+    pub name: String,
     /// Address of this node's own entry in `cluster.peers`, if any.
     pub advertised: Option<Address>,
     /// The other nodes; empty on a standalone node.
@@ -132,15 +130,7 @@ pub struct Cluster {
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            name,
-            configured_name: _,
-            advertised: _,
-            peers,
-            secret: _,
-            silence_timeout,
-            tls,
-        } = self;
+        let Self { name, advertised: _, peers, secret: _, silence_timeout, tls } = self;
         f.debug_struct("Cluster")
             .field("name", name)
             .field("peers", peers)
@@ -338,11 +328,13 @@ impl Config {
     /// Builds a configuration from `entries`, given in increasing order of precedence.
     ///
     /// # Errors
-    /// Returns all validation errors.
+    /// Returns `errors`, which were found while parsing the entries, and all validation errors.
     pub fn from_entries(
         entries: Vec<ConfigEntry>,
+        mut errors: Vec<ConfigError>,
     ) -> Result<(Self, EffectiveConfig), Vec<ConfigError>> {
-        let (effective, mut errors) = EffectiveConfig::resolve(entries);
+        let (effective, invalid) = EffectiveConfig::resolve(entries);
+        errors.extend(invalid);
         match effective.build() {
             Ok(config) if errors.is_empty() => Ok((config, effective)),
             Ok(_) => Err(errors),
@@ -436,8 +428,7 @@ impl EffectiveConfig {
         };
         let cluster = Cluster {
             tls,
-            name: self.optional_text("cluster.name").unwrap_or_else(|| node.name.clone()),
-            configured_name: self.text("cluster.name"),
+            name: self.text("cluster.name"),
             advertised,
             peers,
             secret: self.text("cluster.secret"),

@@ -1,5 +1,5 @@
-//! The broker side of one connection: authorizes, routes and dispatches the requests of its
-//! session.
+//! The layer between protocol front ends and queues. Each connection has a [`Gateway`], which
+//! authorizes, routes and dispatches its `client-api` requests.
 //!
 //! ```text
 //!  Publish ─► exchange, permission, properties ─► routing snapshot ─► staged per shard ─┐
@@ -10,6 +10,10 @@
 //!
 //! The requests from one socket read are flushed as one batch per shard. Staged commands are also
 //! flushed before any request that needs a reply, so a client's requests are never reordered.
+//!
+//! All gateways of a node share a [`GatewayContext`]. Two background tasks use it too:
+//! [`queue_reaper`] deletes unused queues, and [`revocation`] applies access changes to open
+//! connections.
 
 mod calls;
 pub(crate) mod connection_limits;
@@ -41,7 +45,7 @@ use client_api::status::TlsPeer;
 use journal::op::Lsn;
 use metadata::access::Access;
 use metadata::objects::Name;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
@@ -400,7 +404,7 @@ impl Gateway {
         self.pending_requests += 1;
         let state = self.node.router.state();
         let may_wait =
-            |queue: &&Arc<Queue>| queue.kind == QueueKind::Quorum || queue.journal.is_some();
+            |queue: &&Arc<Queue>| queue.kind.capabilities().raft_group || queue.journal.is_some();
         let replicated = state.queue_by_id(queue).filter(may_wait);
         let reply = if let Some(queue) = replicated {
             let timeout = self.node.config.request_timeout;

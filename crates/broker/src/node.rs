@@ -133,7 +133,7 @@ pub(crate) fn cluster_name(state: &State, config: &Config) -> String {
     if let Some(name) = parameter.and_then(|parameter| parameter.value.as_str()) {
         return name.to_owned();
     }
-    let configured = &config.cluster.configured_name;
+    let configured = &config.cluster.name;
     if !configured.is_empty() {
         return configured.clone();
     }

@@ -15,7 +15,6 @@ pub(crate) mod recover;
 pub(crate) mod reincarnate;
 mod standalone;
 
-use crate::gateway::context::{GatewayConfig, GatewayContext};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::PathBuf;
@@ -29,9 +28,8 @@ use journal::listener::Listener;
 use journal::op::{Lsn, Op};
 use journal::recovery::Recovery;
 use metadata::command::Command;
-use metadata::objects::queue::QueueKind;
 use metadata::state::State;
-use metadata::store::{KvStore, RocksDbStore};
+use metadata::store::KvStore;
 use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -46,6 +44,7 @@ use crate::cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps
 use crate::cluster::resource_alarms::ResourceAlarms;
 use crate::cluster::{Cluster, METADATA_GROUP};
 use crate::config::Config;
+use crate::gateway::context::{GatewayConfig, GatewayContext};
 use crate::gateway::exchange_counts::ExchangeCounts;
 use crate::journal_pair;
 use crate::journal_pair::active::PairContext;
@@ -67,6 +66,7 @@ use crate::queue_shard::totals::{Counters, Totals};
 use crate::queue_shard::{self, Shard};
 use crate::reconciler::members::MembershipService;
 use crate::reconciler::{Reconciler, change_recovery};
+use crate::rocksdb_store::RocksDbStore;
 use crate::runtime::critical_task;
 use crate::start::standalone::MetadataLoader;
 
@@ -361,7 +361,7 @@ impl OpenedStorage {
             durable: self.durable.clone(),
             totals: Arc::clone(&self.totals),
             exchange_counts: Arc::clone(&self.exchange_counts),
-            consumer_timeout: self.config.consumer_timeout.map(millis),
+            consumer_timeout: self.config.consumer_timeout.map(Millis::from),
             pairs: Arc::clone(&self.pairs),
             local_node,
         }
@@ -515,7 +515,7 @@ impl OpenedStorage {
                 shards: Arc::clone(&shards),
                 router: Arc::clone(&node.router),
                 cluster: Arc::clone(&node.cluster) as Arc<dyn ClusterHandle>,
-                publish_timeout: millis(node.config.quorum_queues.publish_timeout),
+                publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
                 delete_requests: delete_tx.clone(),
             };
             let shard = Shard::new(cx, Arc::clone(&totals), queues).run();
@@ -537,7 +537,7 @@ impl OpenedStorage {
             body_budget,
             consumer_window: node.config.limits.consumer_window,
             memory: node.memory.clone(),
-            publish_timeout: millis(node.config.quorum_queues.publish_timeout),
+            publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
             settings: node.config.journal,
         };
         let (stop_pairs, pairs_stop) = oneshot::channel();
@@ -614,8 +614,9 @@ fn has_stream(recovery: &Recovery, stream: StreamId) -> bool {
 /// Whether the store of a standalone node has a quorum queue.
 fn has_quorum_queues(kv: &dyn KvStore) -> Result<bool, StartError> {
     let stored = metadata::store::load(kv).map_err(|error| StartError(error.to_string()))?;
-    Ok(stored
-        .is_some_and(|(state, _)| state.all_queues().any(|queue| queue.kind == QueueKind::Quorum)))
+    Ok(stored.is_some_and(|(state, _)| {
+        state.all_queues().any(|queue| queue.kind.capabilities().raft_group)
+    }))
 }
 
 /// Expires lock leases. Has an effect only while this node leads the metadata Raft group.
@@ -624,10 +625,6 @@ async fn expire_leases(metadata_store: Arc<MetadataStore>) {
         let next = metadata_store.expire_leases().unwrap_or(MAX_LEASE_CHECK_INTERVAL);
         tokio::time::sleep(next.clamp(MIN_LEASE_CHECK_INTERVAL, MAX_LEASE_CHECK_INTERVAL)).await;
     }
-}
-
-fn millis(duration: Duration) -> Millis {
-    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 async fn forward_alarms(
@@ -693,7 +690,7 @@ fn restore_queues(
         // as orphaned below.
         let Some(stream) = queue.stream(metadata_store.local_id()) else { continue };
         used.insert(stream);
-        if queue.kind == QueueKind::Quorum {
+        if queue.kind.capabilities().raft_group {
             let highest = highest.get(&stream).copied().unwrap_or(Seq(0));
             groups.insert(stream, RecoveredLog::new(highest));
         }

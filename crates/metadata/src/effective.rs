@@ -260,16 +260,16 @@ fn resolve_settings(
         overflow,
         dead_letter_exchange: text("x-dead-letter-exchange", "dead-letter-exchange"),
         dead_letter_routing_key: text("x-dead-letter-routing-key", "dead-letter-routing-key"),
-        dead_letters_at_least_once: kind == QueueKind::Quorum
+        dead_letters_at_least_once: kind.capabilities().at_least_once_dead_letters
             && text("x-dead-letter-strategy", "dead-letter-strategy").as_deref()
                 == Some("at-least-once"),
         delivery_limit: number("x-delivery-limit", "delivery-limit").or_else(|| {
-            (kind == QueueKind::Quorum && !has_explicit_limit)
+            (kind.capabilities().default_delivery_limit && !has_explicit_limit)
                 .then_some(DEFAULT_QUORUM_DELIVERY_LIMIT)
         }),
-        delayed_retry: delayed_retry().filter(|_| kind == QueueKind::Quorum),
+        delayed_retry: delayed_retry().filter(|_| kind.capabilities().delayed_retry),
         max_priority: arguments::integer(arguments, "x-max-priority")
-            .filter(|_| kind == QueueKind::Classic)
+            .filter(|_| kind.capabilities().max_priority)
             .and_then(|value| u8::try_from(value).ok())
             .filter(|&value| value > 0),
         single_active_consumer: arguments::boolean(arguments, "x-single-active-consumer")

@@ -4,7 +4,7 @@
 //!  Command ──► State::apply ──► Outcome          changes for the driver to act on
 //!                   │   └─────► Refusal          reply code and RabbitMQ's error text
 //!                   ├─ routes() ──► Routes       immutable routing table, read by publishers
-//!                   └─ records  ──► KvStore      RocksDB or memory, written without fsync
+//!                   └─ records  ──► KvStore      written without fsync
 //! ```
 //!
 //! `apply` is deterministic. It uses no clock, randomness or configuration, so replicas that apply

@@ -33,7 +33,7 @@ pub fn choose_home(
         return declaring_node;
     }
     let load = |node: NodeId| {
-        let classic = state.all_queues().filter(|queue| queue.kind == QueueKind::Classic);
+        let classic = state.all_queues().filter(|queue| queue.kind.capabilities().home_node);
         (state.queues_by_id.len() <= MAX_COUNTED_QUEUES)
             .then(|| classic.filter(|queue| queue.home == node).count())
     };

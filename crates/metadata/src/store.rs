@@ -1,11 +1,9 @@
-//! Metadata persistence in an ordered key-value store, backed by RocksDB or memory.
+//! Metadata persistence in an ordered key-value store.
 //!
-//! This is the only module that uses RocksDB. Writes are not synced: the journal holds the
-//! commands, and those after [`last_applied`] are replayed after a crash. Batches are atomic, so
-//! the records always form a consistent state.
+//! Writes are not synced: the journal holds the commands, and those after [`last_applied`] are
+//! replayed after a crash. Batches are atomic, so the records always form a consistent state.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use crate::outcome::Outcome;
 use crate::state::State;
@@ -192,92 +190,6 @@ impl KvStore for MemoryStore {
     fn flush(&self) -> Result<(), StoreError> {
         Ok(())
     }
-}
-
-/// A RocksDB store. Its unsynced write-ahead log makes batches atomic and survives a process crash.
-/// Writes lost to a power failure are replayed from the journal.
-pub struct RocksDbStore {
-    db: rocksdb::DB,
-}
-
-impl std::fmt::Debug for RocksDbStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Rocks").field("path", &self.db.path()).finish()
-    }
-}
-
-impl RocksDbStore {
-    /// Opens or creates the store in a dedicated directory and locks the directory against other
-    /// processes. This call blocks.
-    ///
-    /// # Errors
-    /// If the directory is inaccessible, locked or contains corrupt files.
-    pub fn open(directory: &Path) -> Result<Self, StoreError> {
-        let mut options = rocksdb::Options::default();
-        options.create_if_missing(true);
-        options.set_compression_type(rocksdb::DBCompressionType::None);
-        // The metadata is small: 10,000 queues take a few megabytes.
-        options.set_write_buffer_size(4 << 20);
-        options.set_max_write_buffer_number(2);
-        options.set_max_open_files(64);
-        options.set_max_background_jobs(2);
-        options.set_max_total_wal_size(16 << 20);
-        // The state stays in memory after loading, so a larger block cache would be wasted.
-        let mut block_options = rocksdb::BlockBasedOptions::default();
-        block_options.set_block_cache(&rocksdb::Cache::new_lru_cache(1 << 20));
-        options.set_block_based_table_factory(&block_options);
-        options.set_stats_dump_period_sec(0);
-        options.set_keep_log_file_num(2);
-        options.set_recycle_log_file_num(0);
-        options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
-        let db = rocksdb::DB::open(&options, directory).map_err(with_context(&format!(
-            "failed to open the metadata store {}",
-            directory.display()
-        )))?;
-        Ok(Self { db })
-    }
-}
-
-impl KvStore for RocksDbStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db.get(key).map_err(with_context("failed to read the metadata store"))
-    }
-
-    fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError> {
-        let mut writes = rocksdb::WriteBatch::default();
-        for write in batch {
-            match write {
-                WriteOp::Put(key, value) => writes.put(key, value),
-                WriteOp::Delete(key) => writes.delete(key),
-            }
-        }
-        let mut options = rocksdb::WriteOptions::default();
-        options.set_sync(false);
-        self.db
-            .write_opt(writes, &options)
-            .map_err(with_context("failed to write to the metadata store"))
-    }
-
-    fn scan(&self, prefix: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), StoreError> {
-        let mode = rocksdb::IteratorMode::From(prefix, rocksdb::Direction::Forward);
-        for entry in self.db.iterator(mode) {
-            let (key, value) = entry.map_err(with_context("failed to read the metadata store"))?;
-            if !key.starts_with(prefix) || !visit(&key, &value) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn flush(&self) -> Result<(), StoreError> {
-        self.db.flush_wal(true).map_err(with_context("failed to flush the metadata store"))?;
-        self.db.flush().map_err(with_context("failed to flush the metadata store"))
-    }
-}
-
-fn with_context(context: &str) -> impl FnOnce(rocksdb::Error) -> StoreError {
-    let context = context.to_owned();
-    move |error| StoreError { reason: format!("{context}: {error}") }
 }
 
 #[cfg(test)]

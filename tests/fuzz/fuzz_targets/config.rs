@@ -15,7 +15,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| check(&String::from_utf8_lossy(data)))
 fn check(text: &str) {
     let (entries, errors) = sources::parse_file(PathBuf::from("f"), text);
     let last = text.lines().count() + 1;
-    let result = Config::from_entries(entries);
+    let result = Config::from_entries(entries, Vec::new());
     let all = errors.iter().chain(result.as_ref().err().into_iter().flatten());
     for error in all {
         match &error.origin {
@@ -31,7 +31,7 @@ fn check(text: &str) {
     let (reparsed, errors) = sources::parse_file(PathBuf::from("g"), &printed);
     assert!(errors.is_empty(), "{errors:?}\n{effective}");
     let (mut round_tripped, _) =
-        Config::from_entries(reparsed).expect("effective values are valid");
+        Config::from_entries(reparsed, Vec::new()).expect("effective values are valid");
     round_tripped.first_boot.password.clone_from(&config.first_boot.password);
     round_tripped.cluster.secret.clone_from(&config.cluster.secret);
     assert_eq!(round_tripped, config);

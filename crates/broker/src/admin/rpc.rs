@@ -31,14 +31,14 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for operations that can involve all queues of a node, such as a drain.
 const OPERATION_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Sends admin requests to other nodes.
+/// Fetches the statistics of other nodes.
 #[derive(Debug, Default)]
-pub(crate) struct AdminRpcClient {
+pub(crate) struct ReportFetcher {
     /// Connected nodes whose last statistics request failed. Used to log each outage once.
     unresponsive: Mutex<BTreeSet<NodeId>>,
 }
 
-impl AdminRpcClient {
+impl ReportFetcher {
     /// Fetches the statistics of all connected nodes.
     pub(super) async fn fetch_reports(&self, node: &Node, query: StatsQuery) -> Vec<NodeReport> {
         let responses = broadcast(node, &AdminRequest::Report(query)).await;
@@ -66,151 +66,134 @@ impl AdminRpcClient {
         }
         reports
     }
+}
 
-    /// Returns the status of every member of a quorum queue, including unreachable members.
-    pub(super) async fn quorum_status(&self, node: &Node, queue: QueueId) -> Vec<MemberReport> {
-        let names = report::node_names(node);
-        let local_id = node.cluster.local.node;
-        let mut statuses = vec![(local_id, Ok(report::member_status(node, queue).await))];
-        for (from, response) in broadcast(node, &AdminRequest::MemberStatus(queue)).await {
-            let member = response.and_then(|bytes| admin_request::decode(&bytes).ok());
-            statuses.push((from, member.ok_or("nodedown")));
-        }
-        let leader_term = |member: &Option<RaftMember>| {
-            member.filter(|member| member.role == RaftRole::Leader).map(|member| member.term)
-        };
-        let leader = statuses
-            .iter()
-            .filter_map(|(node, member)| Some((leader_term(member.as_ref().ok()?)?, *node)));
-        let mut members = member_nodes(node, queue, leader.max().map(|(_, node)| node));
-        for (node, member) in &statuses {
-            if matches!(member, Ok(Some(_))) && !members.contains(node) {
-                members.push(*node);
-            }
-        }
-        let report = |member: NodeId| {
-            let entry = statuses.iter().find(|(node, _)| *node == member);
-            MemberReport {
-                node: names.name_of(member).to_owned(),
-                member: match entry {
-                    None => Err("nodedown"),
-                    Some((_, Err(reason))) => Err(*reason),
-                    Some((_, Ok(None))) => Err("noproc"),
-                    Some((_, Ok(Some(member)))) => Ok(*member),
-                },
-            }
-        };
-        let mut reports: Vec<MemberReport> = members.into_iter().map(report).collect();
-        reports.sort_by(|a, b| a.node.cmp(&b.node));
-        reports
+/// Returns the status of every member of a quorum queue, including unreachable members.
+pub(super) async fn quorum_status(node: &Node, queue: QueueId) -> Vec<MemberReport> {
+    let names = report::node_names(node);
+    let local_id = node.cluster.local.node;
+    let mut statuses = vec![(local_id, Ok(report::member_status(node, queue).await))];
+    for (from, response) in broadcast(node, &AdminRequest::MemberStatus(queue)).await {
+        let member = response.and_then(|bytes| admin_request::decode(&bytes).ok());
+        statuses.push((from, member.ok_or("nodedown")));
     }
-
-    /// Finds the leader of `queue` and asks it to transfer leadership to `to`.
-    pub(super) async fn transfer_leadership(
-        &self,
-        node: &Node,
-        queue: QueueId,
-        to: NodeId,
-    ) -> AdminResult {
-        let local_id = node.cluster.local.node;
-        let local_member = report::local_raft_member(node, queue);
-        if local_member.is_some_and(|member| member.role == RaftRole::Leader) {
-            return transfer_local_leadership(node, queue, to).await;
+    let leader_term = |member: &Option<RaftMember>| {
+        member.filter(|member| member.role == RaftRole::Leader).map(|member| member.term)
+    };
+    let leader = statuses
+        .iter()
+        .filter_map(|(node, member)| Some((leader_term(member.as_ref().ok()?)?, *node)));
+    let mut members = member_nodes(node, queue, leader.max().map(|(_, node)| node));
+    for (node, member) in &statuses {
+        if matches!(member, Ok(Some(_))) && !members.contains(node) {
+            members.push(*node);
         }
-        let status = node.cluster.host.status(GroupId::from(queue));
-        let mut leader =
-            status.and_then(|status| status.leader).filter(|leader| *leader != local_id);
-        if leader.is_none() {
-            let decode_leader = |bytes: &Bytes| {
-                let member: Option<RaftMember> = admin_request::decode(bytes).ok()?;
-                member.filter(|member| member.role == RaftRole::Leader)
+    }
+    let report = |member: NodeId| {
+        let entry = statuses.iter().find(|(node, _)| *node == member);
+        MemberReport {
+            node: names.name_of(member).to_owned(),
+            member: match entry {
+                None => Err("nodedown"),
+                Some((_, Err(reason))) => Err(*reason),
+                Some((_, Ok(None))) => Err("noproc"),
+                Some((_, Ok(Some(member)))) => Ok(*member),
+            },
+        }
+    };
+    let mut reports: Vec<MemberReport> = members.into_iter().map(report).collect();
+    reports.sort_by(|a, b| a.node.cmp(&b.node));
+    reports
+}
+
+/// Finds the leader of `queue` and asks it to transfer leadership to `to`.
+pub(super) async fn transfer_leadership(node: &Node, queue: QueueId, to: NodeId) -> AdminResult {
+    let local_id = node.cluster.local.node;
+    let local_member = report::local_raft_member(node, queue);
+    if local_member.is_some_and(|member| member.role == RaftRole::Leader) {
+        return transfer_local_leadership(node, queue, to).await;
+    }
+    let status = node.cluster.host.status(GroupId::from(queue));
+    let mut leader = status.and_then(|status| status.leader).filter(|leader| *leader != local_id);
+    if leader.is_none() {
+        let decode_leader = |bytes: &Bytes| {
+            let member: Option<RaftMember> = admin_request::decode(bytes).ok()?;
+            member.filter(|member| member.role == RaftRole::Leader)
+        };
+        let responses = broadcast(node, &AdminRequest::MemberStatus(queue)).await.into_iter();
+        let leaders =
+            responses.filter_map(|(from, response)| Some((decode_leader(&response?)?.term, from)));
+        leader = leaders.max().map(|(_, from)| from);
+    }
+    let leader = leader.ok_or("the queue has no leader")?;
+    let request = AdminRequest::TransferLeadership { queue, to }.encode().into();
+    let transport = &node.cluster.transport;
+    let response =
+        transport.request(leader, channel::ADMIN_REQUESTS, request, TRANSFER_TIMEOUT).await;
+    let response = response.ok_or("the leader's node did not respond")?;
+    admin_request::decode::<AdminResult>(&response).map_err(|error| error.to_string())?
+}
+
+/// Takes a snapshot on every member of `queues`. Returns the first error for each queue on
+/// which a member failed.
+pub(super) async fn take_snapshots(node: &Node, queues: Vec<QueueId>) -> BTreeMap<QueueId, String> {
+    let (names, state) = (report::node_names(node), node.router.state());
+    let local_id = node.cluster.local.node;
+    let mut local = Vec::new();
+    let mut remote: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+    for queue in queues.iter().filter_map(|id| state.queue_by_id(*id)) {
+        for member in queue.nodes() {
+            if member == local_id {
+                local.push(queue.id);
+            } else {
+                remote.entry(member).or_default().push(queue.id.0);
+            }
+        }
+    }
+    let mut requests = JoinSet::new();
+    for (member, queues) in remote {
+        let transport = node.cluster.transport.clone();
+        requests.spawn(async move {
+            let request = Bytes::from(AdminRequest::Snapshot(queues.clone()).encode());
+            let response = transport
+                .request(member, channel::ADMIN_REQUESTS, request, OPERATION_TIMEOUT)
+                .await;
+            let failed: Option<Vec<(u64, String)>> =
+                response.and_then(|bytes| admin_request::decode(&bytes).ok());
+            let all_failed = || {
+                let reason = || "the node did not respond".to_owned();
+                queues.into_iter().map(|queue| (queue, reason())).collect()
             };
-            let responses = broadcast(node, &AdminRequest::MemberStatus(queue)).await.into_iter();
-            let leaders = responses
-                .filter_map(|(from, response)| Some((decode_leader(&response?)?.term, from)));
-            leader = leaders.max().map(|(_, from)| from);
-        }
-        let leader = leader.ok_or("the queue has no leader")?;
-        let request = AdminRequest::TransferLeadership { queue, to }.encode().into();
-        let transport = &node.cluster.transport;
-        let response =
-            transport.request(leader, channel::ADMIN_REQUESTS, request, TRANSFER_TIMEOUT).await;
-        let response = response.ok_or("the leader's node did not respond")?;
-        admin_request::decode::<AdminResult>(&response).map_err(|error| error.to_string())?
+            (member, failed.unwrap_or_else(all_failed))
+        });
     }
+    let mut failed = vec![(local_id, take_local_snapshots(node, local).await)];
+    failed.extend(requests.join_all().await);
+    let mut errors = BTreeMap::new();
+    for (member, queues) in failed {
+        for (queue, reason) in queues {
+            let reason = format!("on {}: {reason}", names.name_of(member));
+            errors.entry(QueueId(queue)).or_insert(reason);
+        }
+    }
+    errors
+}
 
-    /// Takes a snapshot on every member of `queues`. Returns the first error for each queue on
-    /// which a member failed.
-    pub(super) async fn take_snapshots(
-        &self,
-        node: &Node,
-        queues: Vec<QueueId>,
-    ) -> BTreeMap<QueueId, String> {
-        let (names, state) = (report::node_names(node), node.router.state());
-        let local_id = node.cluster.local.node;
-        let mut local = Vec::new();
-        let mut remote: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
-        for queue in queues.iter().filter_map(|id| state.queue_by_id(*id)) {
-            for member in queue.nodes() {
-                if member == local_id {
-                    local.push(queue.id);
-                } else {
-                    remote.entry(member).or_default().push(queue.id.0);
-                }
-            }
-        }
-        let mut requests = JoinSet::new();
-        for (member, queues) in remote {
-            let transport = node.cluster.transport.clone();
-            requests.spawn(async move {
-                let request = Bytes::from(AdminRequest::Snapshot(queues.clone()).encode());
-                let response = transport
-                    .request(member, channel::ADMIN_REQUESTS, request, OPERATION_TIMEOUT)
-                    .await;
-                let failed: Option<Vec<(u64, String)>> =
-                    response.and_then(|bytes| admin_request::decode(&bytes).ok());
-                let all_failed = || {
-                    let reason = || "the node did not respond".to_owned();
-                    queues.into_iter().map(|queue| (queue, reason())).collect()
-                };
-                (member, failed.unwrap_or_else(all_failed))
-            });
-        }
-        let mut failed = vec![(local_id, take_local_snapshots(node, local).await)];
-        failed.extend(requests.join_all().await);
-        let mut errors = BTreeMap::new();
-        for (member, queues) in failed {
-            for (queue, reason) in queues {
-                let reason = format!("on {}: {reason}", names.name_of(member));
-                errors.entry(QueueId(queue)).or_insert(reason);
-            }
-        }
-        errors
-    }
+/// Sends a long-running request to node `to` and returns the encoded response.
+pub(super) async fn call(node: &Node, to: NodeId, request: AdminRequest) -> Result<Bytes, String> {
+    let request = Bytes::from(request.encode());
+    let transport = &node.cluster.transport;
+    let response = transport.request(to, channel::ADMIN_REQUESTS, request, OPERATION_TIMEOUT).await;
+    response.ok_or_else(|| "the node did not respond".to_owned())
+}
 
-    /// Sends a long-running request to node `to` and returns the encoded response.
-    pub(super) async fn call(
-        &self,
-        node: &Node,
-        to: NodeId,
-        request: AdminRequest,
-    ) -> Result<Bytes, String> {
-        let request = Bytes::from(request.encode());
-        let transport = &node.cluster.transport;
-        let response =
-            transport.request(to, channel::ADMIN_REQUESTS, request, OPERATION_TIMEOUT).await;
-        response.ok_or_else(|| "the node did not respond".to_owned())
-    }
-
-    /// Asks all peers to close the named connection. Returns whether any peer had it.
-    pub(super) async fn close_connection(&self, node: &Node, name: &str, reason: &str) -> bool {
-        let request =
-            AdminRequest::CloseConnection { name: name.to_owned(), reason: reason.to_owned() };
-        let closed =
-            |bytes: &Bytes| matches!(admin_request::decode::<AdminResult>(bytes), Ok(Ok(())));
-        let responses = broadcast(node, &request).await;
-        responses.iter().any(|(_, response)| response.as_ref().is_some_and(closed))
-    }
+/// Asks all peers to close the named connection. Returns whether any peer had it.
+pub(super) async fn close_connection(node: &Node, name: &str, reason: &str) -> bool {
+    let request =
+        AdminRequest::CloseConnection { name: name.to_owned(), reason: reason.to_owned() };
+    let closed = |bytes: &Bytes| matches!(admin_request::decode::<AdminResult>(bytes), Ok(Ok(())));
+    let responses = broadcast(node, &request).await;
+    responses.iter().any(|(_, response)| response.as_ref().is_some_and(closed))
 }
 
 /// Returns a queue's members according to the local replica or, without one, the metadata.

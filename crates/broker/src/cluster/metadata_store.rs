@@ -306,7 +306,7 @@ impl MetadataStore {
                     || proposer.as_ref().is_some_and(|proposer| proposer.is_connected(node))
             };
             let kind = state.resolve_queue_kind(declare);
-            if kind == QueueKind::Quorum {
+            if kind.capabilities().raft_group {
                 let (vhost, name) = (&declare.vhost, &declare.name);
                 let arguments = &declare.arguments;
                 let members = placement::choose_members(
@@ -646,7 +646,7 @@ impl MetadataStore {
 
     /// Returns whether `queue` is replicated or has its home on another node.
     pub(crate) fn uses_queue_rpc(&self, queue: &Queue) -> bool {
-        queue.kind == QueueKind::Quorum
+        queue.kind.capabilities().raft_group
             || queue.journal.is_some()
             || (queue.home != NodeId(0) && queue.home != self.local_node.local.node)
     }
@@ -665,7 +665,7 @@ impl MetadataStore {
             durable: queue.durable,
             home: queue.home,
             journal: journal_owner(state, queue),
-            quorum: (queue.kind == QueueKind::Quorum).then(|| queue.members.clone()),
+            quorum: queue.kind.capabilities().raft_group.then(|| queue.members.clone()),
             initial_leader: None,
             settings: Settings {
                 max_length: effective.max_length,

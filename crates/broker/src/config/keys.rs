@@ -613,11 +613,6 @@ pub fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.name == name)
 }
 
-/// The environment variable that sets a key: `LEVERET_`, upper case, two underscores for each dot.
-pub fn env_variable(key: &Key) -> String {
-    format!("LEVERET_{}", key.name.replace('.', "__").to_ascii_uppercase())
-}
-
 /// Returns the key that was most likely meant by the unknown `name`, if any is similar enough.
 pub fn suggest(name: &str) -> Option<&'static str> {
     if let Some((_, key_name)) =
@@ -629,7 +624,7 @@ pub fn suggest(name: &str) -> Option<&'static str> {
     let last_component = |name: &str| name.rsplit('.').next().map(str::to_owned);
     KEYS.iter()
         .map(|key| {
-            let name_distance = edit_distance(name, key.name);
+            let name_distance = strsim::levenshtein(name, key.name);
             let suffix_distance =
                 if last_component(name) == last_component(key.name) { 2 } else { usize::MAX };
             (name_distance.min(suffix_distance), key.name)
@@ -637,20 +632,4 @@ pub fn suggest(name: &str) -> Option<&'static str> {
         .min()
         .filter(|(distance, _)| *distance <= 2.max(name.len() / 3))
         .map(|(_, key_name)| key_name)
-}
-
-/// Returns the Levenshtein distance between two names.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (line, left) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = line + 1;
-        for (column, right) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(left != *right);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(row[column] + 1).min(diagonal + 1);
-        }
-    }
-    row[to.len()]
 }

@@ -6,21 +6,14 @@ use model::address::Address;
 use proptest::prelude::*;
 
 use super::error::ConfigError;
-use super::keys::{KEYS, env_variable};
+use super::keys::KEYS;
 use super::sources::{self, ConfigEntry};
 use super::value::{Kind, RawValue, TimeUnit, Value};
 use super::{Config, EffectiveConfig, MemoryLimit};
 
 fn from_file(text: &str) -> Result<(Config, EffectiveConfig), Vec<ConfigError>> {
-    let (entries, mut errors) = sources::parse_file(PathBuf::from("node.toml"), text);
-    match Config::from_entries(entries) {
-        Ok(loaded) if errors.is_empty() => Ok(loaded),
-        Ok(_) => Err(errors),
-        Err(more) => {
-            errors.extend(more);
-            Err(errors)
-        }
-    }
+    let (entries, errors) = sources::parse_file(PathBuf::from("node.toml"), text);
+    Config::from_entries(entries, errors)
 }
 
 /// Asserts that loading `text` yields exactly the `expected` errors, in order.
@@ -70,7 +63,7 @@ fn reference_file_is_up_to_date_and_matches_defaults() {
     let mut missing: Vec<&str> = KEYS.iter().map(|key| key.name).collect();
     missing.retain(|name| !present.contains(name));
     assert!(missing.is_empty(), "keys missing from the file: {missing:?}");
-    let (config, _) = Config::from_entries(entries).unwrap();
+    let (config, _) = Config::from_entries(entries, Vec::new()).unwrap();
     assert_eq!(config, Config::default());
 }
 
@@ -84,13 +77,16 @@ fn defaults_match_rabbitmq() {
     assert_eq!(config.heartbeat, Some(Duration::from_mins(1)));
     assert_eq!(config.memory.limit, MemoryLimit::Percent(60.0));
     assert_eq!(config.consumer_timeout, None);
-    assert_eq!(config.cluster.name, "leveret");
+    assert_eq!(config.cluster.name, "");
     assert_eq!(config.auth.loopback_users, ["guest"]);
 }
 
 #[test]
 fn key_names_are_unique_and_map_to_unique_variables() {
-    let mut variables: Vec<String> = KEYS.iter().map(env_variable).collect();
+    let mut variables: Vec<String> = KEYS
+        .iter()
+        .map(|key| format!("LEVERET_{}", key.name.replace('.', "__").to_ascii_uppercase()))
+        .collect();
     variables.sort_unstable();
     let count = variables.len();
     variables.dedup();
@@ -125,7 +121,7 @@ fn later_sources_override_and_origin_is_reported() {
     entries.extend(more);
     assert_eq!(errors, []);
 
-    let (config, effective) = Config::from_entries(entries).unwrap();
+    let (config, effective) = Config::from_entries(entries, Vec::new()).unwrap();
     assert_eq!(config.listeners.amqp, Some(Address { host: "::1".to_owned(), port: 3 }));
     assert_eq!(config.heartbeat, Some(Duration::from_secs(20)));
     assert_eq!(config.limits.queues, Some(5));
@@ -175,7 +171,7 @@ fn misspelt_variable_is_rejected() {
     ] {
         let entries =
             sources::parse_environment([(variable.to_owned(), String::new())].into_iter());
-        let errors = Config::from_entries(entries).expect_err(variable);
+        let errors = Config::from_entries(entries, Vec::new()).expect_err(variable);
         assert_eq!(errors[0].to_string(), format!("environment {variable}: {hint}"));
     }
 }

@@ -114,9 +114,6 @@ impl Kind {
                 RawValue::Text(text) if choices.contains(&text.as_str()) => {
                     Some(Value::Text(text.clone()))
                 }
-                RawValue::Bool(flag) if choices.contains(&flag.to_string().as_str()) => {
-                    Some(Value::Text(flag.to_string()))
-                }
                 _ => None,
             },
             Self::Count { min, max, unlimited } => match raw {

@@ -8,7 +8,7 @@ use client_api::request::{Binding as BindingRequest, Error, ExchangeDeclare, Que
 use metadata::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
 use model::id::{NodeId, QueueId};
 
@@ -215,7 +215,7 @@ impl Gateway {
     pub(super) fn is_remote_classic(&self, queue: &Queue) -> bool {
         let is_local = queue.home == NodeId(0) || queue.home == self.node.cluster.local.node;
         // A paired journal can be briefly unavailable even when this node is the active one.
-        queue.kind == QueueKind::Classic && (queue.journal.is_some() || !is_local)
+        queue.kind.capabilities().home_node && (queue.journal.is_some() || !is_local)
     }
 
     pub(super) fn is_home_connected(&self, queue: &Queue) -> bool {

@@ -28,7 +28,7 @@ use admin_api::members::{MemberChangeOutcome, MemberError};
 use metadata::command::{Command, MemberRef, SerdeQueueId};
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::node::NodeRole;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
@@ -87,7 +87,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     ) -> Result<(), MemberError> {
         let state = self.backend.state();
         let queue = state.queue_by_id(id).ok_or(MemberError::NotFound)?;
-        if queue.kind != QueueKind::Quorum {
+        if !queue.kind.capabilities().raft_group {
             return Err(MemberError::NotQuorumQueue);
         }
         match (state.node(node), change) {

@@ -29,7 +29,7 @@ use admin_api::members::MemberError;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use bytes::Bytes;
 use metadata::objects::member::MemberStage;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use model::id::{NodeId, QueueId};
 use raft::api::Role;
 use raft::group::GroupId;
@@ -288,7 +288,7 @@ impl MembershipService {
             .filter(|id| !state.was_forgotten(*id) && state.node(*id).is_none_or(|node| !node.lost))
             .collect();
         match remaining[..] {
-            [] => queue.kind == QueueKind::Quorum,
+            [] => queue.kind.capabilities().raft_group,
             [last] if last == self.cluster.local.node => {
                 self.cluster.replicas.lost_reason(queue.id).is_some()
             }

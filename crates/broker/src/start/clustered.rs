@@ -199,7 +199,7 @@ async fn bind_peer_listener(opened: &OpenedStorage) -> Result<Arc<Links>, StartE
             }
             .encode(),
         },
-        cluster: config.cluster.configured_name.as_str().into(),
+        cluster: config.cluster.name.as_str().into(),
         secret: Secret::new(config.cluster.secret.as_bytes()),
         listen: resolve(listener).await?,
         peers: config

@@ -5,7 +5,6 @@ use std::path::Path;
 use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::loss::{self, CheckResult};
-use metadata::objects::queue::QueueKind;
 use metadata::state::State;
 use model::id::NodeId;
 
@@ -59,7 +58,7 @@ pub(super) fn report_loss(data_dir: &Path, state: &State, local_id: NodeId) {
     let mut queues: Vec<String> = state
         .all_queues()
         .filter(|queue| queue.durable && queue.stream(local_id).is_some())
-        .filter(|queue| queue.kind == QueueKind::Classic || !has_other_copy(queue, local_id))
+        .filter(|queue| !queue.kind.capabilities().raft_group || !has_other_copy(queue, local_id))
         .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))
         .collect();
     let unreplicated_queues = queues.len();

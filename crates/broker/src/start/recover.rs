@@ -89,7 +89,7 @@ pub(crate) fn recover(
 
     let OpenedStorage { journal, recovery, boot_nonces, resync, .. } = opened;
     let mut groups: BTreeMap<StreamId, RecoveredLog> = BTreeMap::new();
-    let members = state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum);
+    let members = state.all_queues().filter(|queue| queue.kind.capabilities().raft_group);
     let local_streams: BTreeSet<StreamId> =
         members.filter_map(|queue| queue.stream(local.node)).collect();
     for info in recovery.streams().iter().filter(|info| local_streams.contains(&info.stream)) {
@@ -300,7 +300,7 @@ impl RecoveryPlan {
             if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") }
         ));
         let classic = state.all_queues().filter(|queue| {
-            queue.kind == QueueKind::Classic && queue.journal.is_none() && queue.home == local.id
+            queue.kind.capabilities().home_node && queue.journal.is_none() && queue.home == local.id
         });
         print(&format!("Classic queues on this node, kept unchanged: {}.", classic.count()));
         print(&format!(

@@ -8,8 +8,6 @@
 use std::path::Path;
 use std::{fs, io};
 
-use metadata::objects::queue::QueueKind;
-
 use crate::cluster::identity;
 use crate::config::{Config, sources};
 use crate::journal_pair::abandoned;
@@ -101,15 +99,10 @@ pub(crate) fn reincarnate(
 fn config_for(directory: &Path) -> Result<Config, StartError> {
     // No other setting affects this command.
     let argument = format!("data_dir={}", directory.display());
-    let (entries, mut errors) = sources::parse_command_line(&[argument]);
-    match Config::from_entries(entries) {
-        Ok((config, _)) if errors.is_empty() => Ok(config),
-        Ok(_) => Err(StartError(errors.remove(0).to_string())),
-        Err(validation_errors) => {
-            errors.extend(validation_errors);
-            Err(StartError(errors.remove(0).to_string()))
-        }
-    }
+    let (entries, errors) = sources::parse_command_line(&[argument]);
+    Config::from_entries(entries, errors)
+        .map(|(config, _)| config)
+        .map_err(|errors| StartError(errors[0].to_string()))
 }
 
 /// Prints the data that would be deleted and returns whether it may include messages.
@@ -119,13 +112,15 @@ fn report_losses(
 ) -> Result<bool, StartError> {
     let OfflineMetadata { state, opened, .. } = offline;
     let local_id = opened.local.node;
-    let members = state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum);
+    let members = state.all_queues().filter(|queue| queue.kind.capabilities().raft_group);
     let members = members.filter(|queue| queue.member(local_id).is_some()).count();
     print(&format!("Quorum queue members that will have to be replaced: {members}."));
     let mut messages = 0;
     for queue in state
         .all_queues()
-        .filter(|queue| queue.kind == QueueKind::Classic && queue.home == local_id && queue.durable)
+        .filter(|queue| {
+            queue.kind.capabilities().home_node && queue.home == local_id && queue.durable
+        })
         .filter(|queue| queue.journal.is_none())
     {
         let records = opened.recovery.streams().iter().find(|info| info.stream == queue.id.into());

@@ -24,7 +24,7 @@ impl State {
         declare: &DeclareQueue,
         arguments: &FieldTable,
     ) -> Result<Option<Name>, Refusal> {
-        if queue_arguments::requested_kind(arguments) != QueueKind::Classic {
+        if !queue_arguments::requested_kind(arguments).capabilities().home_node {
             return Ok(None);
         }
         let object = quoted::queue(&declare.vhost, &declare.name);

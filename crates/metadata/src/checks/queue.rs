@@ -137,7 +137,7 @@ impl State {
         }
         let arguments = self.resolve_queue_arguments(declare);
         queue_arguments::check(&object, &arguments)?;
-        if queue_arguments::requested_kind(&arguments) == QueueKind::Quorum {
+        if !queue_arguments::requested_kind(&arguments).capabilities().temporary {
             check_quorum_properties(&object, declare)?;
         }
         self.resolve_journal(declare, &arguments)?;
@@ -167,7 +167,8 @@ impl State {
             && !arguments.contains_key("x-queue-type")
             && queue_arguments::is_supported_type(&name)
         {
-            let is_eligible = QueueKind::parse(&name) != Some(QueueKind::Quorum)
+            let is_eligible = QueueKind::parse(&name)
+                .is_none_or(|kind| kind.capabilities().temporary)
                 || (declare.durable && !declare.auto_delete && declare.exclusive_owner.is_none());
             let name = if is_eligible { name } else { QueueKind::Classic.as_str().to_owned() };
             arguments.insert(

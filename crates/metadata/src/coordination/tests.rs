@@ -9,7 +9,7 @@ use crate::fixture::{records, state};
 use crate::objects::node::NodeRole;
 use crate::refusal::RefusalKind;
 use crate::state::State;
-use crate::store::{self, KvStore, MemoryStore, RocksDbStore, dump};
+use crate::store::{self, KvStore, MemoryStore, dump};
 
 const LEASE_MS: u64 = 2000;
 
@@ -58,9 +58,9 @@ fn lock_token(state: &State, id: &str) -> Option<u64> {
     state.coordination_view(id).lock_token
 }
 
-/// Runs `test`, then checks that the resulting state survives cloning, a snapshot and both stores.
+/// Runs `test`, then checks that the resulting state survives cloning, a snapshot and the store.
 fn run_with_round_trips(test: impl Fn(&mut State)) {
-    for variant in 0..4 {
+    for variant in 0..3 {
         let mut state = state();
         test(&mut state);
         let copy = match variant {
@@ -70,11 +70,7 @@ fn run_with_round_trips(test: impl Fn(&mut State)) {
                 dump::write(&state, &mut bytes);
                 dump::read(&bytes).unwrap()
             }
-            2 => round_trip(&MemoryStore::new(), &state),
-            _ => {
-                let directory = tempfile::tempdir().unwrap();
-                round_trip(&RocksDbStore::open(directory.path()).unwrap(), &state)
-            }
+            _ => round_trip(&MemoryStore::new(), &state),
         };
         assert_eq!(records(&copy), records(&state));
         assert_eq!((copy.last_token, copy.cluster_id), (state.last_token, state.cluster_id));

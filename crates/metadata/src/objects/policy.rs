@@ -69,12 +69,11 @@ impl ApplyTo {
     }
 
     pub fn covers_queue(self, kind: QueueKind) -> bool {
-        match self {
-            Self::All | Self::Queues => true,
-            Self::ClassicQueues => kind == QueueKind::Classic,
-            Self::QuorumQueues => kind == QueueKind::Quorum,
-            Self::Exchanges | Self::Streams => false,
-        }
+        let specific = match kind {
+            QueueKind::Classic => Self::ClassicQueues,
+            QueueKind::Quorum => Self::QuorumQueues,
+        };
+        [Self::All, Self::Queues, specific].contains(&self)
     }
 
     pub fn covers_exchanges(self) -> bool {

@@ -83,7 +83,51 @@ pub enum QueueKind {
     Quorum,
 }
 
+/// The properties that differ between queue types. Test these, or match exhaustively, instead of
+/// comparing a [`QueueKind`], so that a new type has to define its behaviour.
+#[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "a table of independent properties")]
+pub struct Capabilities {
+    /// Served by one node at a time: the home node, or the active node of a named journal.
+    pub home_node: bool,
+    /// Replicated by its own Raft group, and therefore has members.
+    pub raft_group: bool,
+    /// May be non-durable, exclusive or auto-delete.
+    pub temporary: bool,
+    /// Supports `x-max-priority`.
+    pub max_priority: bool,
+    /// Supports delayed redelivery of returned messages.
+    pub delayed_retry: bool,
+    /// Supports the `at-least-once` dead-letter strategy.
+    pub at_least_once_dead_letters: bool,
+    /// Has a delivery limit even if none is configured.
+    pub default_delivery_limit: bool,
+}
+
 impl QueueKind {
+    pub const fn capabilities(self) -> Capabilities {
+        match self {
+            Self::Classic => Capabilities {
+                home_node: true,
+                raft_group: false,
+                temporary: true,
+                max_priority: true,
+                delayed_retry: false,
+                at_least_once_dead_letters: false,
+                default_delivery_limit: false,
+            },
+            Self::Quorum => Capabilities {
+                home_node: false,
+                raft_group: true,
+                temporary: false,
+                max_priority: false,
+                delayed_retry: true,
+                at_least_once_dead_letters: true,
+                default_delivery_limit: true,
+            },
+        }
+    }
+
     /// Returns the value used in `x-queue-type`.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -8,7 +8,7 @@ use model::id::{NodeId, QueueId};
 use crate::command::JournalChange;
 use crate::objects::Name;
 use crate::objects::journal::{ActiveBoot, Journal};
-use crate::objects::queue::{Queue, QueueKind};
+use crate::objects::queue::Queue;
 use crate::objects::register::Register;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
@@ -116,7 +116,7 @@ impl State {
         let mut ids = BTreeSet::new();
         for queue in &queues {
             let (vhost, queue_name) = (&queue.vhost, &queue.name);
-            if queue.kind != QueueKind::Classic
+            if !queue.kind.capabilities().home_node
                 || !queue.durable
                 || queue.exclusive_owner.is_some()
                 || queue.id < Self::FIRST_QUEUE_ID

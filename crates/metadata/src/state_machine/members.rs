@@ -7,7 +7,7 @@ use model::id::{NodeId, QueueId, StreamId};
 use crate::command::MemberRef;
 use crate::objects::member::{Member, MemberStage};
 use crate::objects::node::NodeRole;
-use crate::objects::queue::{Queue, QueueKind};
+use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -22,7 +22,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let queue = self.queue_by_id(id).map(Arc::clone);
         let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
-        if queue.kind != QueueKind::Quorum {
+        if !queue.kind.capabilities().raft_group {
             return Err(Refusal::precondition("only quorum queues have members"));
         }
         match self.node(node) {

@@ -6,7 +6,7 @@ use model::id::NodeId;
 
 use crate::command::PutNode;
 use crate::objects::node::Node;
-use crate::objects::queue::{Queue, QueueKind};
+use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -124,7 +124,9 @@ impl State {
         self.drop_transient_queues(&node, out);
         // Delete the classic queues stored only on this node.
         self.drop_queues(
-            |queue| queue.kind == QueueKind::Classic && queue.home == id && queue.journal.is_none(),
+            |queue| {
+                queue.kind.capabilities().home_node && queue.home == id && queue.journal.is_none()
+            },
             out,
         );
         self.forget_copies(id, out);

@@ -1,4 +1,4 @@
-//! Contract tests for both stores, and round trips of the state.
+//! Round trips of the state through a store.
 
 use std::sync::Arc;
 
@@ -19,88 +19,7 @@ use crate::objects::vhost::Vhost;
 use crate::outcome::Outcome;
 use crate::routes::content::NoContent;
 use crate::state::State;
-use crate::store::{self, KvStore, MemoryStore, RocksDbStore, StoreError, WriteOp};
-
-fn for_each_store(test: impl Fn(&dyn KvStore)) {
-    test(&MemoryStore::new());
-    let directory = tempfile::tempdir().unwrap();
-    test(&RocksDbStore::open(directory.path()).unwrap());
-}
-
-fn scan_entries(kv: &dyn KvStore, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut out = Vec::new();
-    kv.scan(prefix, &mut |key, value| {
-        out.push((key.to_vec(), value.to_vec()));
-        true
-    })
-    .unwrap();
-    out
-}
-
-#[test]
-fn get_reflects_put_and_delete() {
-    for_each_store(|kv| {
-        assert_eq!(kv.get(b"k").unwrap(), None);
-        kv.put(b"k", b"1").unwrap();
-        kv.put(b"k", b"2").unwrap();
-        assert_eq!(kv.get(b"k").unwrap().as_deref(), Some(&b"2"[..]));
-        kv.put(b"empty", b"").unwrap();
-        assert_eq!(kv.get(b"empty").unwrap().as_deref(), Some(&b""[..]));
-        kv.delete(b"k").unwrap();
-        kv.delete(b"k").unwrap();
-        assert_eq!(kv.get(b"k").unwrap(), None);
-        kv.flush().unwrap();
-        assert_eq!(kv.get(b"empty").unwrap().as_deref(), Some(&b""[..]));
-    });
-}
-
-#[test]
-fn scan_is_ordered_and_can_stop_early() {
-    for_each_store(|kv| {
-        for key in ["b2", "a", "b1", "b\u{ff}", "c", "b"] {
-            kv.put(key.as_bytes(), key.as_bytes()).unwrap();
-        }
-        let keys = |prefix: &[u8]| -> Vec<_> {
-            scan_entries(kv, prefix)
-                .into_iter()
-                .map(|(key, _)| String::from_utf8(key).unwrap())
-                .collect()
-        };
-        assert_eq!(keys(b"b"), ["b", "b1", "b2", "b\u{ff}"]);
-        assert_eq!(keys(b"").len(), 6);
-        assert!(keys(b"d").is_empty());
-        let mut seen = 0;
-        kv.scan(b"", &mut |_, _| {
-            seen += 1;
-            seen < 2
-        })
-        .unwrap();
-        assert_eq!(seen, 2);
-    });
-}
-
-#[test]
-fn batch_is_applied_in_order() {
-    for_each_store(|kv| {
-        let put = |key: &str, value: &str| WriteOp::Put(key.into(), value.into());
-        kv.write(vec![put("a", "1"), WriteOp::Delete("a".into()), put("b", "1"), put("b", "2")])
-            .unwrap();
-        assert_eq!(scan_entries(kv, b""), [(b"b".to_vec(), b"2".to_vec())]);
-        kv.write(vec![]).unwrap();
-    });
-}
-
-#[test]
-fn rocksdb_persists_writes_and_locks_directory() {
-    let directory = tempfile::tempdir().unwrap();
-    let kv = RocksDbStore::open(directory.path()).unwrap();
-    kv.put(b"k", b"v").unwrap();
-    let StoreError { reason } = RocksDbStore::open(directory.path()).unwrap_err();
-    assert!(reason.starts_with("failed to open the metadata store"), "{reason}");
-    drop(kv);
-    let kv = RocksDbStore::open(directory.path()).unwrap();
-    assert_eq!(kv.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
-}
+use crate::store::{self, KvStore, MemoryStore, StoreError};
 
 /// Returns commands that create objects of many different types.
 fn sample_commands() -> Vec<Command> {
@@ -208,33 +127,32 @@ fn check_round_trip(kv: &dyn KvStore, state: &State, applied: u64) {
 
 #[test]
 fn objects_round_trip_through_store() {
-    for_each_store(|kv| {
-        assert!(store::load(kv).unwrap().is_none());
-        let mut state = state();
-        store::save_all(kv, &state, 3).unwrap();
-        for (applied, command) in (4..).zip(sample_commands()) {
-            let outcome = state.apply(command).unwrap();
-            store::save(kv, &outcome, applied).unwrap();
-            check_round_trip(kv, &state, applied);
-        }
-        assert_eq!(store::last_applied(kv).unwrap(), Some(3 + sample_commands().len() as u64));
-        let (mut loaded, _) = load(kv);
-        assert_eq!(
-            loaded.route_to_names("qx", "a.b", &NoContent),
-            state.route_to_names("qx", "a.b", &NoContent)
-        );
-        assert_eq!(loaded.route_to_names("qx", "none", &NoContent), ["q2"], "alternate by policy");
-        assert!(loaded.access("u", "/").unwrap().has_topic_permissions());
-        // The queue ID counter survives the deletion of the newest queue.
-        for state in [&mut loaded, &mut state] {
-            state.apply(Command::Restarted).unwrap();
-        }
-        assert_eq!(loaded.add_queue("new").id, state.add_queue("new").id);
-        // `save_all` removes stale records.
-        state.apply(Command::DeleteVhost { name: "/".into() }).unwrap();
-        store::save_all(kv, &state, 99).unwrap();
-        check_round_trip(kv, &state, 99);
-    });
+    let kv = &MemoryStore::new();
+    assert!(store::load(kv).unwrap().is_none());
+    let mut state = state();
+    store::save_all(kv, &state, 3).unwrap();
+    for (applied, command) in (4..).zip(sample_commands()) {
+        let outcome = state.apply(command).unwrap();
+        store::save(kv, &outcome, applied).unwrap();
+        check_round_trip(kv, &state, applied);
+    }
+    assert_eq!(store::last_applied(kv).unwrap(), Some(3 + sample_commands().len() as u64));
+    let (mut loaded, _) = load(kv);
+    assert_eq!(
+        loaded.route_to_names("qx", "a.b", &NoContent),
+        state.route_to_names("qx", "a.b", &NoContent)
+    );
+    assert_eq!(loaded.route_to_names("qx", "none", &NoContent), ["q2"], "alternate by policy");
+    assert!(loaded.access("u", "/").unwrap().has_topic_permissions());
+    // The queue ID counter survives the deletion of the newest queue.
+    for state in [&mut loaded, &mut state] {
+        state.apply(Command::Restarted).unwrap();
+    }
+    assert_eq!(loaded.add_queue("new").id, state.add_queue("new").id);
+    // `save_all` removes stale records.
+    state.apply(Command::DeleteVhost { name: "/".into() }).unwrap();
+    store::save_all(kv, &state, 99).unwrap();
+    check_round_trip(kv, &state, 99);
 }
 
 #[test]

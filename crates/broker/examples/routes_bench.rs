@@ -2,20 +2,20 @@
 //!
 //! Like the broker, the binding benchmark takes and holds a snapshot after every change.
 #![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
-#![expect(clippy::disallowed_methods, reason = "the benchmark reads the real clock")]
 
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use amq_protocol_types::{AMQPValue, FieldTable, LongString};
+use broker::rocksdb_store::RocksDbStore;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::routes::content::{Content, NoContent};
 use metadata::routes::targets::RouteSet;
 use metadata::state::State;
-use metadata::store::{self, MemoryStore, RocksDbStore};
+use metadata::store::{self, MemoryStore};
 
 fn main() {
     bench_bindings("topic", "k.%.a");
