@@ -1,17 +1,29 @@
-//! The local node's view of the cluster: peer links, Raft groups and dispatch of peer traffic.
+//! Cluster membership, the replicated metadata store and dispatch of peer traffic.
+//!
+//! [`Cluster`] owns a node's peer links and Raft host, and tracks which peers are connected.
+//! [`metadata_store::MetadataStore`] applies changes to virtual hosts, users, exchanges, queues and
+//! policies. A standalone node uses both, but has no links and no metadata Raft group.
 //!
 //! ```text
-//!  links ─┬─ Raft requests and messages ───────► Raft host ─► metadata and queue replicas
-//!         ├─ metadata proposals ───────────────► Raft host, on the metadata leader
-//!         ├─ queue RPC, leader announcements ──► shards
-//!         ├─ alarms ───────────────────────────► resource alarms
-//!         └─ formation requests ───────────────► formation, controller
+//!  links ─┬─ Raft requests and messages ─► Raft host ─► metadata and queue replicas
+//!         ├─ metadata proposals ─────────► Raft host, on the metadata leader
+//!         ├─ alarms ─────────────────────► resource alarms
+//!         ├─ formation requests ─────────► formation, controller
+//!         └─ other channels ─────────────► registered channel handlers
 //! ```
 //!
-//! A standalone node has a Raft host but no links, so its quorum queues have a single member.
+//! | Concern | Modules |
+//! |---|---|
+//! | Joining a cluster | [`identity`], [`admission`], [`formation`], [`controller`], [`resync`] |
+//! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`] |
+//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`] |
+//! | Blocking publishers | [`alarms`], [`resource_alarms`] |
+//!
+//! Nothing here depends on queue implementations or client connections. Those attach through
+//! [`ChannelHandler`] and the traits in [`observer`].
 
 pub(crate) mod admission;
-mod alarms;
+pub(crate) mod alarms;
 pub(crate) mod channel;
 pub(crate) mod controller;
 pub(crate) mod discovered_peers;
@@ -19,6 +31,7 @@ pub(crate) mod formation;
 pub(crate) mod identity;
 pub(crate) mod metadata_replica;
 pub(crate) mod metadata_store;
+pub(crate) mod observer;
 pub(crate) mod proposal;
 pub(crate) mod proposer;
 pub(crate) mod resource_alarms;
@@ -34,11 +47,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use admin_api::view::node::MetadataQuorum;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use journal::journal::Journal;
-use journal::op::Op;
-use model::id::{NodeId, QueueId, StreamId};
-use model::message::Message;
+use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 use peer::handler::{DisconnectReason, Handler};
@@ -49,28 +60,21 @@ use raft::group::GroupId;
 use raft::hibernation::policy::HibernationPolicy;
 use raft::host::{FailureDetection, Host, Options};
 use raft::log::RaftJournal;
+use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::cluster::alarms::Alarms;
+use crate::cluster::channel::ChannelHandler;
 use crate::cluster::discovered_peers::{DiscoveredPeers, peer_addresses};
 use crate::cluster::formation::{FormationRequest, FormationStatus};
 use crate::cluster::metadata_replica::MetadataReplica;
+use crate::cluster::observer::{PeerEvent, PeerObserver};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::resource_alarms::ResourceAlarms;
 use crate::cluster::send_queues::SendQueues;
 use crate::cluster::transport::PeerTransport;
-use crate::gateway::connection_limits::ConnectionLimits;
-use crate::gateway::reply_to::{self, ReplyToRegistry};
-use crate::journal_pair::registry::PairRegistry;
-use crate::limits::alarms::Alarms;
-use crate::queue_quorum::local_replicas::LocalReplicas;
-use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::ClusterHandle;
-use crate::queue_shard::command::Command;
-use crate::queue_shard::discards::{DiscardReason, Discards};
-use crate::queue_shard::shards::Shards;
-use crate::reconciler::triggers::Triggers;
 
 /// ID of the metadata Raft group and of its journal stream. Stream 1 is the metadata log of a
 /// standalone node.
@@ -82,11 +86,9 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const CAMPAIGN_DELAY: Duration = Duration::from_millis(20);
 /// Additional campaign delay for each further voter, to avoid split votes.
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(200);
-/// Timeout for asking a peer whether a direct reply-to consumer exists.
-const REPLY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Node-wide cluster state: the Raft host, peer connectivity and known queue leaders.
+/// Node-wide cluster state: the Raft host, the metadata group and peer connectivity.
 pub(crate) struct Cluster {
     pub(crate) local: NodeBoot,
     /// Nonces of earlier boots and of the current one, oldest first; see [`admission`].
@@ -104,23 +106,6 @@ pub(crate) struct Cluster {
     pub(crate) metadata_group: Option<MetadataGroup>,
     /// Currently connected peers.
     pub(crate) peers: Mutex<BTreeMap<NodeId, Identity>>,
-    pub(crate) replicas: LocalReplicas,
-    pub(crate) shards: Arc<Shards>,
-    /// Journal pairs that have a copy on this node.
-    pub(crate) pairs: Arc<PairRegistry>,
-    /// Direct reply-to consumers on this node.
-    pub(crate) reply_to: ReplyToRegistry,
-    discards: Arc<Discards>,
-    /// Connection and channel counts of this node.
-    pub(crate) connection_limits: ConnectionLimits,
-    pub(crate) triggers: Triggers,
-    /// Wakes the task that completes interrupted membership changes.
-    pub(crate) recovery_wakeup: Notify,
-    /// Queues that this node leads.
-    pub(crate) led_queues: Mutex<BTreeMap<QueueId, Leader>>,
-    /// Leaders announced by peers. Cached because an announcement can arrive before the queue's
-    /// declaration is applied locally.
-    pub(crate) remote_leaders: Mutex<BTreeMap<QueueId, Leader>>,
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
     pub(crate) node_grace_period: Duration,
     pub(crate) alarms: Arc<ResourceAlarms>,
@@ -132,24 +117,17 @@ pub(crate) struct Cluster {
     pub(crate) ended_boots: Mutex<BTreeSet<NodeBoot>>,
     discovered_peers: Mutex<DiscoveredPeers>,
     journal: Arc<Journal>,
-    /// Journal streams that belonged to no known queue at startup.
-    orphaned_streams: Mutex<Vec<StreamId>>,
-    /// Unset until startup has created the admin backend.
-    admin_handler: OnceLock<Box<dyn AdminRequestHandler>>,
-}
-
-/// Handles admin requests from peers.
-pub(crate) trait AdminRequestHandler: fmt::Debug + Send + Sync {
-    /// Must not block. The response may be sent later, or not at all.
-    fn handle(&self, from: NodeId, request: Bytes, responder: Responder);
+    /// Highest version of the quorum queue state machine that this node supports.
+    machine_version: u8,
+    /// Indexed by channel. Handlers and the observer are held weakly because they own the cluster.
+    handlers: [OnceLock<Weak<dyn ChannelHandler>>; channel::COUNT],
+    observer: OnceLock<Weak<dyn PeerObserver>>,
 }
 
 /// Node components and settings needed to construct a [`Cluster`].
 pub(crate) struct ClusterDeps {
     pub(crate) journal: Arc<Journal>,
     pub(crate) watermark: Arc<Watermark>,
-    pub(crate) shards: Arc<Shards>,
-    pub(crate) pairs: Arc<PairRegistry>,
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
     pub(crate) node_grace_period: Duration,
     pub(crate) hibernation: HibernationPolicy,
@@ -159,7 +137,8 @@ pub(crate) struct ClusterDeps {
     pub(crate) boot_nonces: Vec<u64>,
     /// `None` if the node has not yet bootstrapped or joined a cluster.
     pub(crate) cluster_id: Option<u64>,
-    pub(crate) discards: Arc<Discards>,
+    /// Highest supported version of the quorum queue state machine, advertised to peers.
+    pub(crate) machine_version: u8,
 }
 
 /// Local state of the metadata Raft group.
@@ -190,44 +169,31 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn standalone(local: NodeBoot, name: &str, deps: ClusterDeps) -> Self {
-        Self::new(local, name, deps, PeerTransport::default(), None)
-    }
-
-    pub(crate) fn clustered(
+    /// Creates the cluster state and the Raft host. A standalone node has no `metadata_group`.
+    pub(crate) fn new(
         local: NodeBoot,
         name: &str,
         deps: ClusterDeps,
-        transport: PeerTransport,
-        group: MetadataGroup,
-    ) -> Self {
-        Self::new(local, name, deps, transport, Some(group))
-    }
-
-    fn new(
-        local: NodeBoot,
-        name: &str,
-        deps: ClusterDeps,
-        transport: PeerTransport,
         metadata_group: Option<MetadataGroup>,
     ) -> Self {
         let ClusterDeps {
             journal,
             watermark,
-            shards,
-            pairs,
             node_grace_period,
             hibernation,
             alarms,
             boot_nonces,
             cluster_id,
-            discards,
+            machine_version,
         } = deps;
+        let transport = metadata_group
+            .as_ref()
+            .map(|group| group.replica.transport.clone())
+            .unwrap_or_default();
         let log = Arc::clone(&journal) as Arc<dyn RaftJournal>;
         let raft_transport = Arc::new(transport.clone());
         let options = Options { hibernation, ..Options::new(local.node) };
-        let host = Host::new(options, Arc::clone(&log), watermark, raft_transport);
-        let replicas = LocalReplicas::new(host.clone(), log);
+        let host = Host::new(options, log, watermark, raft_transport);
         Self {
             local,
             boot_nonces,
@@ -239,16 +205,6 @@ impl Cluster {
             transport,
             metadata_group,
             peers: Mutex::default(),
-            replicas,
-            shards,
-            pairs,
-            connection_limits: ConnectionLimits::default(),
-            triggers: Triggers::default(),
-            recovery_wakeup: Notify::new(),
-            reply_to: ReplyToRegistry::default(),
-            discards,
-            led_queues: Mutex::default(),
-            remote_leaders: Mutex::default(),
             node_grace_period,
             alarms,
             alarm_send_lock: Mutex::default(),
@@ -256,40 +212,43 @@ impl Cluster {
             ended_boots: Mutex::default(),
             discovered_peers: Mutex::default(),
             journal,
-            orphaned_streams: Mutex::default(),
-            admin_handler: OnceLock::new(),
+            machine_version,
+            handlers: Default::default(),
+            observer: OnceLock::new(),
         }
     }
 
-    /// Registers journal streams that belong to no known queue. A standalone node drops them
-    /// immediately; a clustered node waits until its metadata is up to date.
-    pub(crate) fn set_orphaned_streams(&self, orphaned_streams: Vec<StreamId>) {
-        *self.orphaned_streams.lock() = orphaned_streams;
-        if self.metadata_group.is_none() {
-            self.drop_orphaned_streams(|_| false);
-        }
+    /// Routes the traffic of `channel` to `handler`, for as long as the caller keeps the handler
+    /// alive. On a channel without a handler, messages are dropped and requests fail.
+    ///
+    /// # Panics
+    /// Panics if the channel is unknown or already has a handler.
+    pub(crate) fn register_handler(&self, channel: u8, handler: &Arc<impl ChannelHandler>) {
+        let handler = Arc::downgrade(handler);
+        self.handlers[usize::from(channel)].set(handler).expect("a channel has one handler");
     }
 
-    pub(crate) fn set_admin_handler(&self, admin_handler: Box<dyn AdminRequestHandler>) {
-        self.admin_handler.set(admin_handler).expect("admin handler is set only once");
+    /// Reports peer connectivity to `observer`, for as long as the caller keeps the observer alive.
+    /// Call before the links start.
+    ///
+    /// # Panics
+    /// Panics if an observer is already set.
+    pub(crate) fn set_observer(&self, observer: &Arc<impl PeerObserver>) {
+        let observer = Arc::downgrade(observer);
+        self.observer.set(observer).expect("the peer observer is set only once");
     }
 
-    pub(crate) fn has_orphaned_streams(&self) -> bool {
-        !self.orphaned_streams.lock().is_empty()
+    fn handler(&self, from: NodeId, channel: u8) -> Option<Arc<dyn ChannelHandler>> {
+        let Some(handler) = self.handlers.get(usize::from(channel)) else {
+            tracing::warn!(%from, channel, "dropping peer traffic on unknown channel");
+            return None;
+        };
+        handler.get()?.upgrade()
     }
 
-    /// Drops the registered orphaned streams, except those for which `is_used` returns `true`.
-    pub(crate) fn drop_orphaned_streams(&self, is_used: impl Fn(StreamId) -> bool) {
-        let mut orphaned_streams = std::mem::take(&mut *self.orphaned_streams.lock());
-        orphaned_streams.retain(|stream| !is_used(*stream));
-        if !orphaned_streams.is_empty() {
-            tracing::info!(
-                streams = orphaned_streams.len(),
-                "dropping orphaned journal streams of deleted queues"
-            );
-            self.replicas.discard_recovered(&orphaned_streams);
-            let ops = orphaned_streams.into_iter().map(|stream| Op::Drop { stream }).collect();
-            self.journal.submit(ops);
+    fn notify(&self, event: PeerEvent) {
+        if let Some(observer) = self.observer.get().and_then(Weak::upgrade) {
+            observer.on_peer_event(event);
         }
     }
 
@@ -337,13 +296,13 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error if the replica cannot be restored from the journal.
-    pub(crate) async fn start_metadata_group(&self) -> Result<(), String> {
+    pub(crate) async fn start_metadata_group(&self, recovered: RecoveredLog) -> Result<(), String> {
         let Some(group) = &self.metadata_group else { return Ok(()) };
         let mut started = group.started.lock().await;
         if *started {
             return Ok(());
         }
-        let recovered = self.replicas.take_recovered(METADATA_GROUP.stream());
+        let recovered = recovered.with_stream(METADATA_GROUP.stream());
         let replica = Arc::clone(&group.replica);
         self.host
             .start(METADATA_GROUP, FailureDetection::Heartbeats, replica, recovered)
@@ -424,11 +383,6 @@ impl Cluster {
         }
     }
 
-    /// Returns the quorum queues whose last known leader is this node, in ascending order.
-    pub(crate) fn led_queues(&self) -> Vec<QueueId> {
-        self.led_queues.lock().keys().copied().collect()
-    }
-
     /// Returns the metadata leader if it and a majority are reachable. A standalone node returns
     /// its own ID.
     pub(crate) fn metadata_leader(&self) -> Option<NodeId> {
@@ -442,12 +396,196 @@ impl Cluster {
         self.peers.lock().values().cloned().collect()
     }
 
-    /// Returns the current boot of `node` if it is this node or a connected peer.
+    /// Returns the boot of `node` if it is connected or is the local node.
     pub(crate) fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
         if node == self.local.node {
             return Some(self.local);
         }
         self.peers.lock().get(&node).map(|peer| NodeBoot { node, boot: peer.boot })
+    }
+
+    /// Returns whether `node` is known to have stopped, or has outlasted its grace period.
+    pub(crate) fn is_presumed_down(&self, node: NodeId) -> bool {
+        self.ended_boots.lock().iter().any(|boot| boot.node == node)
+    }
+
+    fn on_up(&self, peer: &Identity) {
+        tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "peer connected");
+        self.peers.lock().insert(peer.id, peer.clone());
+        self.refused_as_foreign.store(false, Ordering::Relaxed);
+        self.host.on_up(peer.id);
+        self.notify(PeerEvent::Connected(peer.id));
+        self.send_alarms(peer.id);
+        {
+            // Hold the lock so that a concurrent grace period expiry is observed before the
+            // reconnect.
+            let mut disconnected_at = self.disconnected_at.lock();
+            disconnected_at.remove(&peer.id);
+            self.ended_boots.lock().retain(|boot| boot.node != peer.id);
+            self.notify(PeerEvent::Up(NodeBoot { node: peer.id, boot: peer.boot }));
+        }
+        self.notify(PeerEvent::Ready(peer.id));
+        if let Some(group) = &self.metadata_group {
+            group.proposer.on_up(peer.id);
+            group.changed.notify_one();
+        }
+    }
+
+    fn on_down(self: Arc<Self>, peer: &Identity, reason: DisconnectReason) {
+        let node = peer.id;
+        tracing::warn!(node = %peer.name, id = %node, %reason, "lost connection to peer");
+        self.peers.lock().remove(&node);
+        self.send_queues.on_disconnected(node);
+        self.notify(PeerEvent::Disconnected(node));
+        self.alarms.set_remote(node, Alarms::default());
+        self.host.on_down(node);
+        self.notify(PeerEvent::Down(node));
+        match reason {
+            // The peer's process is known to be gone, so no grace period applies.
+            DisconnectReason::Refused | DisconnectReason::Restarted | DisconnectReason::Removed => {
+                self.on_boot_ended(NodeBoot { node, boot: peer.boot }, None);
+            }
+            DisconnectReason::Reset => {}
+            DisconnectReason::Unreachable | DisconnectReason::TimedOut => {
+                Arc::clone(&self).start_grace_period(NodeBoot { node, boot: peer.boot });
+            }
+        }
+        if let Some(group) = &self.metadata_group {
+            let was_leader = group.proposer.leader() == Some(node);
+            group.proposer.on_down(peer.id);
+            group.changed.notify_one();
+            if was_leader {
+                Arc::clone(&self).schedule_campaign();
+            }
+        }
+    }
+
+    /// Campaigns after the metadata leader disconnects, without waiting for the election timeout.
+    /// Voters are staggered by node ID.
+    fn schedule_campaign(self: Arc<Self>) {
+        let Some(group) = &self.metadata_group else { return };
+        let (voters, _) = group.proposer.members();
+        if !voters.contains(&self.local.node) {
+            return;
+        }
+        let peers = self.peers.lock();
+        let lower_ids =
+            voters.iter().filter(|voter| **voter < self.local.node && peers.contains_key(voter));
+        let rank = u32::try_from(lower_ids.count()).unwrap_or(u32::MAX);
+        drop(peers);
+        let cluster = Arc::downgrade(&self);
+        tokio::spawn(async move {
+            // Give the other voters time to detect the disconnect.
+            tokio::time::sleep(CAMPAIGN_DELAY + CAMPAIGN_STAGGER.saturating_mul(rank)).await;
+            let Some(cluster) = cluster.upgrade() else { return };
+            let Some(group) = &cluster.metadata_group else { return };
+            if group.proposer.has_leader() {
+                return;
+            }
+            if let Err(error) = cluster.host.campaign(METADATA_GROUP).await {
+                tracing::warn!(%error, "failed to campaign for metadata leadership");
+            }
+        });
+    }
+
+    /// Marks a boot of a disconnected node as terminated. `since` is the start of the grace period
+    /// that expired, or `None` if the process is known to be gone.
+    fn on_boot_ended(&self, boot: NodeBoot, since: Option<Instant>) {
+        let node = boot.node;
+        {
+            let mut disconnected_at = self.disconnected_at.lock();
+            if since.is_some_and(|since| disconnected_at.get(&node) != Some(&since)) {
+                // Stale timer: the node has reconnected since the timer was started.
+                return;
+            }
+            disconnected_at.remove(&node);
+            self.ended_boots.lock().insert(boot);
+            self.notify(PeerEvent::Expired(node));
+        }
+        if let Some(group) = &self.metadata_group {
+            group.changed.notify_one();
+        }
+    }
+
+    /// Covers nodes that stopped before this one started: the links never report those as down.
+    fn on_not_listening(&self, name: &str) {
+        let Some(group) = &self.metadata_group else { return };
+        let state = group.replica.metadata.state();
+        for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
+            if self.boot_of(node.id).is_none() && !self.is_presumed_down(node.id) {
+                self.on_boot_ended(NodeBoot { node: node.id, boot: node.boot }, None);
+            }
+        }
+    }
+
+    /// Starts a grace period for nodes that have not connected since this node booted. `boots`
+    /// yields the last recorded boot of each node.
+    pub(crate) fn start_grace_for_unseen(self: &Arc<Self>, boots: impl Iterator<Item = NodeBoot>) {
+        for boot in boots {
+            let is_tracked = boot.node == self.local.node
+                || self.peers.lock().contains_key(&boot.node)
+                || self.disconnected_at.lock().contains_key(&boot.node)
+                || self.is_presumed_down(boot.node);
+            if !is_tracked {
+                Arc::clone(self).start_grace_period(boot);
+            }
+        }
+    }
+
+    /// Marks `boot` as terminated unless the node reconnects within the grace period.
+    fn start_grace_period(self: Arc<Self>, boot: NodeBoot) {
+        let (node, since) = (boot.node, Instant::now());
+        self.disconnected_at.lock().insert(node, since);
+        let (cluster, node_grace_period) = (Arc::downgrade(&self), self.node_grace_period);
+        tokio::spawn(async move {
+            tokio::time::sleep(node_grace_period).await;
+            if let Some(cluster) = cluster.upgrade() {
+                cluster.on_boot_ended(boot, Some(since));
+            }
+        });
+    }
+
+    fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
+        match channel {
+            channel::RAFT_MESSAGES => self.host.on_messages(from, messages),
+            channel::METADATA => {
+                messages.drain(..).for_each(|message| self.on_applied_index(from, &message));
+            }
+            channel::ALARMS => {
+                messages.drain(..).for_each(|message| self.on_alarms(from, &message));
+            }
+            _ => {
+                if let Some(handler) = self.handler(from, channel) {
+                    for message in messages.drain(..) {
+                        handler.on_message(from, channel, message);
+                    }
+                }
+            }
+        }
+    }
+
+    fn on_request(
+        self: Arc<Self>,
+        from: NodeId,
+        channel: u8,
+        payload: Bytes,
+        responder: Responder,
+    ) {
+        match channel {
+            channel::RAFT_REQUESTS => {
+                self.host.on_request(from, payload, Box::new(move |bytes| responder.send(bytes)));
+            }
+            channel::METADATA => self.on_proposal(payload, responder),
+            channel::FORMATION => match FormationRequest::decode(payload) {
+                Ok(request) => self.on_formation_request(from, request, responder),
+                Err(error) => tracing::warn!(%from, %error, "failed to decode formation request"),
+            },
+            _ => {
+                if let Some(handler) = self.handler(from, channel) {
+                    handler.on_request(from, channel, payload, responder);
+                }
+            }
+        }
     }
 }
 
@@ -523,257 +661,6 @@ impl Handler for PeerDispatcher {
             self.0.upgrade().as_ref().and_then(|cluster| cluster.metadata_group.as_ref())
         {
             group.replica.failed.send_replace(Some(error));
-        }
-    }
-}
-
-impl Cluster {
-    fn on_up(&self, peer: &Identity) {
-        tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "peer connected");
-        self.peers.lock().insert(peer.id, peer.clone());
-        self.refused_as_foreign.store(false, Ordering::Relaxed);
-        self.host.on_up(peer.id);
-        self.announce_all(peer.id);
-        self.send_alarms(peer.id);
-        {
-            // Hold the lock so that a concurrent grace period expiry reaches the shards before the
-            // reconnect does.
-            let mut disconnected_at = self.disconnected_at.lock();
-            disconnected_at.remove(&peer.id);
-            self.ended_boots.lock().retain(|boot| boot.node != peer.id);
-            let node = NodeBoot { node: peer.id, boot: peer.boot };
-            self.broadcast_to_shards(|| Command::NodeUp { node });
-        }
-        self.pairs.on_node_status(peer.id, true);
-        self.recovery_wakeup.notify_one();
-        self.triggers.on_peers_changed();
-        if let Some(group) = &self.metadata_group {
-            group.proposer.on_up(peer.id);
-            group.changed.notify_one();
-        }
-    }
-
-    fn on_down(self: Arc<Self>, peer: &Identity, reason: DisconnectReason) {
-        let node = peer.id;
-        tracing::warn!(node = %peer.name, id = %node, %reason, "lost connection to peer");
-        self.peers.lock().remove(&node);
-        self.send_queues.on_disconnected(node);
-        self.remote_leaders.lock().retain(|_, leader| leader.node != node);
-        self.alarms.set_remote(node, Alarms::default());
-        self.host.on_down(node);
-        self.triggers.on_peers_changed();
-        self.broadcast_to_shards(|| Command::NodeLost { node });
-        self.pairs.on_node_status(node, false);
-        match reason {
-            // The peer's process is known to be gone, so no grace period applies.
-            DisconnectReason::Refused | DisconnectReason::Restarted | DisconnectReason::Removed => {
-                self.on_boot_ended(NodeBoot { node, boot: peer.boot }, None);
-            }
-            DisconnectReason::Reset => {}
-            DisconnectReason::Unreachable | DisconnectReason::TimedOut => {
-                Arc::clone(&self).start_grace_period(NodeBoot { node, boot: peer.boot });
-            }
-        }
-        if let Some(group) = &self.metadata_group {
-            let was_leader = group.proposer.leader() == Some(node);
-            group.proposer.on_down(peer.id);
-            group.changed.notify_one();
-            if was_leader {
-                Arc::clone(&self).schedule_campaign();
-            }
-        }
-    }
-
-    /// Campaigns after the metadata leader disconnects, without waiting for the election timeout.
-    /// Voters are staggered by node ID.
-    fn schedule_campaign(self: Arc<Self>) {
-        let Some(group) = &self.metadata_group else { return };
-        let (voters, _) = group.proposer.members();
-        if !voters.contains(&self.local.node) {
-            return;
-        }
-        let peers = self.peers.lock();
-        let lower_ids =
-            voters.iter().filter(|voter| **voter < self.local.node && peers.contains_key(voter));
-        let rank = u32::try_from(lower_ids.count()).unwrap_or(u32::MAX);
-        drop(peers);
-        let cluster = Arc::downgrade(&self);
-        tokio::spawn(async move {
-            // Give the other voters time to detect the disconnect.
-            tokio::time::sleep(CAMPAIGN_DELAY + CAMPAIGN_STAGGER.saturating_mul(rank)).await;
-            let Some(cluster) = cluster.upgrade() else { return };
-            let Some(group) = &cluster.metadata_group else { return };
-            if group.proposer.has_leader() {
-                return;
-            }
-            if let Err(error) = cluster.host.campaign(METADATA_GROUP).await {
-                tracing::warn!(%error, "failed to campaign for metadata leadership");
-            }
-        });
-    }
-
-    /// Marks a boot of a disconnected node as terminated. `since` is the start of the grace period
-    /// that expired, or `None` if the process is known to be gone.
-    fn on_boot_ended(&self, boot: NodeBoot, since: Option<Instant>) {
-        let node = boot.node;
-        {
-            let mut disconnected_at = self.disconnected_at.lock();
-            if since.is_some_and(|since| disconnected_at.get(&node) != Some(&since)) {
-                // Stale timer: the node has reconnected since the timer was started.
-                return;
-            }
-            disconnected_at.remove(&node);
-            self.ended_boots.lock().insert(boot);
-            self.broadcast_to_shards(|| Command::NodeExpired { node });
-        }
-        if let Some(group) = &self.metadata_group {
-            group.changed.notify_one();
-        }
-    }
-
-    /// Covers nodes that stopped before this one started: the links never report those as down.
-    fn on_not_listening(&self, name: &str) {
-        let Some(group) = &self.metadata_group else { return };
-        let state = group.replica.metadata.state();
-        for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
-            if self.boot_of(node.id).is_none() && !self.is_presumed_down(node.id) {
-                self.on_boot_ended(NodeBoot { node: node.id, boot: node.boot }, None);
-            }
-        }
-    }
-
-    /// Starts a grace period for nodes that have not connected since this node booted. `boots`
-    /// yields the last recorded boot of each node.
-    pub(crate) fn start_grace_for_unseen(self: &Arc<Self>, boots: impl Iterator<Item = NodeBoot>) {
-        for boot in boots {
-            let is_tracked = boot.node == self.local.node
-                || self.peers.lock().contains_key(&boot.node)
-                || self.disconnected_at.lock().contains_key(&boot.node)
-                || self.is_presumed_down(boot.node);
-            if !is_tracked {
-                Arc::clone(self).start_grace_period(boot);
-            }
-        }
-    }
-
-    /// Marks `boot` as terminated unless the node reconnects within the grace period.
-    fn start_grace_period(self: Arc<Self>, boot: NodeBoot) {
-        let (node, since) = (boot.node, Instant::now());
-        self.disconnected_at.lock().insert(node, since);
-        let (cluster, node_grace_period) = (Arc::downgrade(&self), self.node_grace_period);
-        tokio::spawn(async move {
-            tokio::time::sleep(node_grace_period).await;
-            if let Some(cluster) = cluster.upgrade() {
-                cluster.on_boot_ended(boot, Some(since));
-            }
-        });
-    }
-
-    /// Sends a direct reply to the consumer identified by its routing key. Returns `false` if a
-    /// local consumer is gone or a remote consumer's node is disconnected.
-    pub(crate) fn send_direct_reply(&self, message: &Message) -> bool {
-        let name = message.routing_key();
-        match reply_to::parse_node(name).filter(|node| *node != self.local.node) {
-            Some(node) => {
-                let mut reply = BytesMut::with_capacity(message.encoded_len());
-                message.encode_into(&mut reply);
-                self.send_queues.send(node, channel::DIRECT_REPLIES, reply.freeze())
-            }
-            None => self.reply_to.deliver(name, message),
-        }
-    }
-
-    /// Returns whether the direct reply-to consumer `name` exists on any node.
-    pub(crate) async fn has_reply_consumer(&self, name: &str) -> bool {
-        match reply_to::parse_node(name).filter(|node| *node != self.local.node) {
-            Some(node) => {
-                let name = Bytes::copy_from_slice(name.as_bytes());
-                let response = self
-                    .transport
-                    .request(node, channel::DIRECT_REPLIES, name, REPLY_LOOKUP_TIMEOUT)
-                    .await;
-                response.is_some_and(|response| *response == [1])
-            }
-            None => self.reply_to.is_registered(name),
-        }
-    }
-
-    fn on_reply(&self, from: NodeId, reply: Bytes) {
-        match Message::decode(reply) {
-            Ok(message) if self.reply_to.deliver(message.routing_key(), &message) => {}
-            Ok(_) => self.discards.add(DiscardReason::DirectReply, 1),
-            Err(error) => tracing::warn!(%from, ?error, "failed to decode direct reply from peer"),
-        }
-    }
-
-    fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
-        match channel {
-            channel::RAFT_MESSAGES => self.host.on_messages(from, messages),
-            channel::METADATA => {
-                messages.drain(..).for_each(|message| self.on_applied_index(from, &message))
-            }
-            channel::QUEUE_COMMANDS => {
-                messages.drain(..).for_each(|batch| self.on_queue_commands(from, batch))
-            }
-            channel::QUEUE_RESPONSES => {
-                messages.drain(..).for_each(|response| self.on_queue_response(from, response))
-            }
-            channel::BODY_FETCH => {
-                messages.drain(..).for_each(|fetch| self.on_body_fetch(from, fetch))
-            }
-            channel::ALARMS => {
-                messages.drain(..).for_each(|message| self.on_alarms(from, &message))
-            }
-            channel::DIRECT_REPLIES => {
-                messages.drain(..).for_each(|reply| self.on_reply(from, reply))
-            }
-            channel::PAIRS => {
-                messages.drain(..).for_each(|message| self.pairs.on_frame(from, message))
-            }
-            channel::LEADER_ANNOUNCEMENTS => {
-                messages.drain(..).for_each(|message| self.on_announcements(from, message));
-            }
-            other => {
-                tracing::warn!(%from, channel = other, "dropping peer messages on unknown channel");
-            }
-        }
-    }
-
-    fn on_request(
-        self: Arc<Self>,
-        from: NodeId,
-        channel: u8,
-        payload: Bytes,
-        responder: Responder,
-    ) {
-        match channel {
-            channel::RAFT_REQUESTS => {
-                self.host.on_request(from, payload, Box::new(move |bytes| responder.send(bytes)));
-            }
-            channel::METADATA => self.on_proposal(payload, responder),
-            channel::FORMATION => match FormationRequest::decode(payload) {
-                Ok(request) => self.on_formation_request(from, request, responder),
-                Err(error) => tracing::warn!(%from, %error, "failed to decode formation request"),
-            },
-            channel::DIRECT_REPLIES => {
-                let open = std::str::from_utf8(&payload)
-                    .is_ok_and(|name| self.reply_to.is_registered(name));
-                responder.send(Bytes::from_static(if open { &[1] } else { &[0] }));
-            }
-            channel::CLIENT_COUNTS => {
-                if let Some(count) = self.connection_limits.on_count_request(&payload) {
-                    responder.send(count);
-                }
-            }
-            // During startup the responder is dropped, which fails the peer's request.
-            channel::ADMIN_REQUESTS => {
-                if let Some(admin_handler) = self.admin_handler.get() {
-                    admin_handler.handle(from, payload, responder);
-                }
-            }
-            other => {
-                tracing::warn!(%from, channel = other, "dropping peer request on unknown channel");
-            }
         }
     }
 }

@@ -302,7 +302,7 @@ impl Gateway {
             self.node.publishers.fetch_sub(1, Ordering::Relaxed);
         }
         if let Some((_, name)) = self.reply_consumers.remove(&channel) {
-            self.node.cluster.reply_to.unregister(&name);
+            self.node.reply_to.unregister(&name);
         }
         self.detach_holders(unsettled);
         for (consumer, queue) in consumers {
@@ -558,7 +558,7 @@ impl client_api::session::ClientSession for Gateway {
 impl Drop for Gateway {
     fn drop(&mut self) {
         for (_, name) in self.reply_consumers.values() {
-            self.node.cluster.reply_to.unregister(name);
+            self.node.reply_to.unregister(name);
         }
         self.flush();
         if self.pending_requests > 0 || !(self.internal || self.disconnected) {

@@ -29,6 +29,7 @@ pub mod run;
 pub(crate) mod runtime;
 
 mod start;
+mod wiring;
 
 mod node;
 

@@ -17,10 +17,11 @@ pub mod alarms;
 pub mod memory;
 pub mod usage;
 
-use alarms::{AlarmMonitor, Alarms};
+use alarms::AlarmMonitor;
 use memory::AvailableMemory;
 use usage::Usage;
 
+use crate::cluster::alarms::Alarms;
 use crate::config::value::DisplaySize;
 use crate::config::{Config, MemoryLimit};
 

@@ -31,7 +31,7 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
     node.maintenance.send_replace(true);
     let connections = node.gateway.connections.close(CLOSE_REASON, |_| true);
     let (leaders_moved, failed_transfers) = node.members.transfer_all_leadership().await;
-    let journals = node.cluster.pairs.switch_over_all().await;
+    let journals = node.subsystems.pairs.switch_over_all().await;
     node.cluster.transfer_metadata_leadership().await;
     let state = node.router.state();
     let stayed = failed_transfers.into_iter().filter_map(|(id, error)| {

@@ -24,6 +24,7 @@ use crate::queue_shard::totals::Totals;
 use crate::queue_shard::view::QueueView;
 use crate::reconciler::Reconciler;
 use crate::reconciler::members::MembershipService;
+use crate::wiring::Subsystems;
 
 /// The protocol and bound address of an open listener.
 #[derive(Debug, Clone)]
@@ -48,6 +49,7 @@ pub(crate) struct Node {
     pub(crate) router: Arc<Router>,
     pub(crate) metadata_store: Arc<MetadataStore>,
     pub(crate) cluster: Arc<Cluster>,
+    pub(crate) subsystems: Arc<Subsystems>,
     /// Executes membership changes of quorum queues.
     pub(crate) members: Arc<MembershipService>,
     /// Keeps quorum queues at their target group size.
@@ -97,7 +99,7 @@ impl Node {
                 .post(Batch::single(Command::ViewAll { include_followers, reply_tx: reply }));
             receivers.push(reply_rx);
         }
-        for inbox in self.cluster.pairs.inboxes() {
+        for inbox in self.subsystems.pairs.inboxes() {
             let (reply, reply_rx) = oneshot::channel();
             inbox.post(Batch::single(Command::ViewAll { include_followers, reply_tx: reply }));
             receivers.push(reply_rx);

@@ -8,15 +8,22 @@
 //!                         └─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! This module is the driver; the `reconciler-planner` crate makes the decisions. Examining a queue
-//! uses only the leader's local state and sends no messages. Leadership is confirmed before each
-//! step.
+//! [`Reconciler`] is the driver; the `reconciler-planner` crate makes the decisions. Examining a
+//! queue uses only the leader's local state and sends no messages. Leadership is confirmed before
+//! each step.
+//!
+//! Operator commands and the reconciler's steps share one path: [`MembershipService`] finds the
+//! queue's leader, where [`change_executor`] updates the member records and the Raft group.
+//! [`change_recovery`] completes changes that a crash or an election interrupted. Both reach the
+//! node through [`membership_backend`], which simulations replace.
+//!
+//! A node spawns [`Reconciler::run`] and [`change_recovery::run`], and reports events to
+//! [`triggers::Triggers`].
 
 pub(crate) mod change_executor;
 pub(crate) mod change_recovery;
 pub(crate) mod config;
 mod event_loop;
-pub(crate) mod forget;
 pub(crate) mod lost_replicas;
 pub(crate) mod members;
 pub(crate) mod membership_backend;
@@ -40,6 +47,7 @@ use parking_lot::Mutex;
 use raft::api::Role;
 use raft::group::GroupId;
 use rand::Rng as _;
+use reconciler_planner::desired::DesiredState;
 use reconciler_planner::observed::ObservedState;
 use reconciler_planner::plan::{Plan, plan};
 use reconciler_planner::scheduler::stats::SchedulerStats;
@@ -57,7 +65,7 @@ use crate::reconciler::config::ReconciliationConfig;
 use crate::reconciler::event_loop::{ReconcileLoop, run_loop};
 use crate::reconciler::lost_replicas::LostReplicaPoller;
 use crate::reconciler::members::MembershipService;
-use crate::reconciler::observer::Observer;
+use crate::reconciler::observer::{ObserveContext, Observer};
 
 /// How long a majority may take to confirm that this node leads.
 const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -105,16 +113,11 @@ enum StepError {
 }
 
 impl Reconciler {
-    pub(crate) fn new(
-        cluster: Arc<Cluster>,
-        metadata: Arc<MetadataStore>,
-        members: Arc<MembershipService>,
-        settings: ReconciliationConfig,
-    ) -> Self {
+    pub(crate) fn new(members: Arc<MembershipService>, settings: ReconciliationConfig) -> Self {
         let scheduler = Scheduler::new(queue_shard::now(), settings.timing(), jitter());
         Self {
-            cluster,
-            metadata,
+            cluster: Arc::clone(&members.cluster),
+            metadata: Arc::clone(&members.metadata),
             members,
             settings: Mutex::new(settings),
             scheduler: Mutex::new(scheduler),
@@ -132,7 +135,7 @@ impl Reconciler {
         if before != settings {
             tracing::info!(?settings, "membership reconciliation settings changed");
             self.dispatch(Event::Reloaded(settings.timing()));
-            self.cluster.triggers.on_metadata_changed();
+            self.members.triggers.on_metadata_changed();
         }
     }
 
@@ -155,7 +158,7 @@ impl Reconciler {
 
     /// Converts pending triggers into scheduler events.
     fn process_triggers(&self) {
-        let pending = self.cluster.triggers.take();
+        let pending = self.members.triggers.take();
         for (queue, is_leader) in pending.leadership {
             if is_leader {
                 self.dispatch(Event::LeadershipGained(queue));
@@ -252,6 +255,18 @@ impl Reconciler {
         Some(plan)
     }
 
+    /// Calls [`Observer::observe`] with the current settings and scheduler state.
+    pub(crate) fn observe(&self, id: QueueId) -> Option<(DesiredState, ObservedState)> {
+        let now = queue_shard::now();
+        let cx = ObserveContext {
+            now,
+            settings: self.settings(),
+            is_busy: self.members.is_busy(id),
+            avoided: self.scheduler.lock().avoided(now, id),
+        };
+        self.observer.lock().observe(&self.members.executor.backend, id, cx)
+    }
+
     fn log_skip_reasons(&self, observed: &ObservedState, plan: &Plan) {
         // Warn about conditions that do not resolve themselves and are not logged elsewhere.
         for skip_reason in &plan.skip_reasons {
@@ -301,12 +316,12 @@ impl Reconciler {
                     self.observer.lock().clear_lost(node, queue);
                 }
                 if changed {
-                    tracing::info!(queue = name, step = %step.action, reason = %step.reason, "reconciliation step completed");
+                    tracing::info!(vhost, queue = name, step = %step.action, reason = %step.reason, "reconciliation step completed");
                 }
                 Outcome::Done
             }
             Err(StepError::NotStarted(cause)) => {
-                tracing::info!(queue = name, step = %step.action, reason = %step.reason, cause, "reconciliation step not started");
+                tracing::info!(vhost, queue = name, step = %step.action, reason = %step.reason, cause, "reconciliation step not started");
                 Outcome::NotStarted
             }
             Err(StepError::Failed(error)) => {
@@ -371,7 +386,7 @@ impl Reconciler {
         }
         if !newly_lost.is_empty() {
             // Wake the loop, because the scheduler's deadline has moved forward.
-            self.cluster.triggers.on_metadata_changed();
+            self.members.triggers.on_metadata_changed();
         }
     }
 }
@@ -383,7 +398,7 @@ impl ReconcileLoop for LoopDriver {
     type StepOutput = FinishedStep;
 
     async fn wait_for_trigger(&self) {
-        self.0.cluster.triggers.notified().await;
+        self.0.members.triggers.notified().await;
     }
 
     fn process_triggers(&self) {

@@ -191,7 +191,7 @@ async fn reload_on_sighup(node: Arc<Node>, sources: ConfigSources) {
         let mut applied = node.config.clone();
         applied.quorum_queues.reconciliation = settings;
         applied.journal = applied.journal.with_reloadable_from(config.journal);
-        node.cluster.pairs.reload(config.journal);
+        node.subsystems.pairs.reload(config.journal);
         if applied == config {
             tracing::info!("configuration reloaded");
         } else {

@@ -41,8 +41,9 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::identity::{self, NodeIdentity};
 use crate::cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
+use crate::cluster::proposer::Proposer;
 use crate::cluster::resource_alarms::ResourceAlarms;
-use crate::cluster::{Cluster, METADATA_GROUP};
+use crate::cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
 use crate::config::Config;
 use crate::gateway::context::{GatewayConfig, GatewayContext};
 use crate::gateway::exchange_counts::ExchangeCounts;
@@ -53,6 +54,7 @@ use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
 use crate::queue_classic::ClassicQueue;
+use crate::queue_quorum::version;
 use crate::queue_rpc::cluster_handle::ClusterHandle;
 use crate::queue_shard::body_cache::MemoryUsage;
 use crate::queue_shard::command::{Batch, Command as ShardCommand};
@@ -61,6 +63,7 @@ use crate::queue_shard::memory::ShardMemory;
 use crate::queue_shard::outboxes::Outboxes;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
+use crate::queue_shard::spec::{QueueSpec, uses_queue_rpc};
 use crate::queue_shard::storage::ShardStorage;
 use crate::queue_shard::totals::{Counters, Totals};
 use crate::queue_shard::{self, Shard};
@@ -69,6 +72,8 @@ use crate::reconciler::{Reconciler, change_recovery};
 use crate::rocksdb_store::RocksDbStore;
 use crate::runtime::critical_task;
 use crate::start::standalone::MetadataLoader;
+use crate::wiring::Subsystems;
+use crate::wiring::metadata_fanout::MetadataFanout;
 
 /// Bodies that exist only in memory (queued transient messages) may use the memory limit divided by
 /// this number. The excess is spilled to the journal.
@@ -177,7 +182,7 @@ struct OpenedStorage {
 struct ClusterComponents {
     router: Arc<Router>,
     metadata_store: Arc<MetadataStore>,
-    cluster: Arc<Cluster>,
+    subsystems: Arc<Subsystems>,
     /// The node number; `None` until the node has joined the cluster.
     number: watch::Receiver<Option<u16>>,
     tasks: Vec<JoinHandle<()>>,
@@ -223,16 +228,13 @@ pub(crate) fn start_standalone(
     }
     metadata.execute(Command::Restarted)?;
     let MetadataLoader { state, applied, .. } = metadata;
-    let router = Arc::new(Router::new(state.clone()));
-    let local_node = opened.local_node(None);
-    let metadata_store =
-        MetadataStore::new(opened.metadata_store_parts(&router, local_node), state, applied, 0);
-    let cluster = Cluster::standalone(opened.local, &opened.config.node.name, opened.host_parts());
+    let (metadata_store, router) = opened.metadata_store(state, applied, None);
+    let subsystems = opened.subsystems(&router, None);
     let (_, number) = watch::channel(Some(0));
     opened.launch(ClusterComponents {
         router,
-        metadata_store: Arc::new(metadata_store),
-        cluster: Arc::new(cluster),
+        metadata_store,
+        subsystems,
         number,
         tasks: Vec::new(),
     })
@@ -342,38 +344,41 @@ impl OpenedStorage {
         Ok(self)
     }
 
-    fn local_node(&self, proposer: Option<Arc<crate::cluster::proposer::Proposer>>) -> LocalNode {
-        let default_group_size = self.config.quorum_queues.initial_group_size;
-        let capacity = self.resource_limits.metadata_capacity();
-        LocalNode { local: self.local, default_group_size, capacity, proposer }
-    }
-
-    fn metadata_store_parts(
+    /// Creates the metadata store and the router that reads its published state.
+    fn metadata_store(
         &self,
-        router: &Arc<Router>,
-        local_node: LocalNode,
-    ) -> MetadataStoreDeps {
-        MetadataStoreDeps {
-            router: Arc::clone(router),
+        state: State,
+        applied: u64,
+        proposer: Option<Arc<Proposer>>,
+    ) -> (Arc<MetadataStore>, Arc<Router>) {
+        let router = Arc::new(Router::new(state.clone()));
+        let deps = MetadataStoreDeps {
+            published: Arc::clone(&router.state),
             journal: Arc::clone(&self.journal),
-            shards: Arc::clone(&self.shards),
             kv: Arc::clone(&self.kv) as Arc<dyn KvStore>,
             durable: self.durable.clone(),
-            totals: Arc::clone(&self.totals),
-            exchange_counts: Arc::clone(&self.exchange_counts),
-            consumer_timeout: self.config.consumer_timeout.map(Millis::from),
-            pairs: Arc::clone(&self.pairs),
-            local_node,
-        }
+            observer: Box::new(MetadataFanout {
+                shards: Arc::clone(&self.shards),
+                pairs: Arc::clone(&self.pairs),
+                totals: Arc::clone(&self.totals),
+                exchange_counts: Arc::clone(&self.exchange_counts),
+            }),
+            local_node: LocalNode {
+                local: self.local,
+                default_group_size: self.config.quorum_queues.initial_group_size,
+                consumer_timeout: self.config.consumer_timeout.map(Millis::from),
+                capacity: self.resource_limits.metadata_capacity(),
+                proposer,
+            },
+        };
+        (Arc::new(MetadataStore::new(deps, state, applied, 0)), router)
     }
 
-    fn host_parts(&self) -> crate::cluster::ClusterDeps {
-        crate::cluster::ClusterDeps {
-            discards: Arc::clone(&self.totals.discards),
+    /// Creates the cluster and the components attached to it. A standalone node has no `group`.
+    fn subsystems(&self, router: &Arc<Router>, group: Option<MetadataGroup>) -> Arc<Subsystems> {
+        let deps = ClusterDeps {
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
-            shards: Arc::clone(&self.shards),
-            pairs: Arc::clone(&self.pairs),
             node_grace_period: self.config.quorum_queues.consumer_disconnected_timeout,
             hibernation: HibernationPolicy {
                 idle_timeout: self.config.quorum_queues.hibernate_after,
@@ -383,7 +388,16 @@ impl OpenedStorage {
             alarms: Arc::clone(&self.resource_alarms),
             boot_nonces: self.boot_nonces.clone(),
             cluster_id: self.cluster_id,
-        }
+            machine_version: version::LATEST,
+        };
+        Subsystems::connect(
+            &Arc::new(Cluster::new(self.local, &self.config.node.name, deps, group)),
+            Arc::clone(&self.journal),
+            Arc::clone(router),
+            Arc::clone(&self.shards),
+            Arc::clone(&self.pairs),
+            Arc::clone(&self.totals.discards),
+        )
     }
 
     /// Restores the queues and spawns the shards and background tasks.
@@ -406,8 +420,9 @@ impl OpenedStorage {
             pairs,
             ..
         } = self;
-        let ClusterComponents { router, metadata_store, cluster, number, tasks: cluster_tasks } =
+        let ClusterComponents { router, metadata_store, subsystems, number, tasks: cluster_tasks } =
             ready;
+        let cluster = Arc::clone(&subsystems.cluster);
         let state = metadata_store.finish_startup();
         integrity::report_loss(&config.data_dir, &state, local.node);
         let RestoredQueues { shards: restored, groups, orphaned_streams } = restore_queues(
@@ -418,25 +433,29 @@ impl OpenedStorage {
             delivery_marks.as_ref(),
             &shards,
         )?;
-        cluster.replicas.add_recovered(groups);
-        for queue in state.all_queues().filter(|queue| metadata_store.uses_queue_rpc(queue)) {
-            let open = ShardCommand::Open(Box::new(metadata_store.queue_spec(&state, queue)));
+        subsystems.queues.replicas.add_recovered(groups);
+        for queue in state.all_queues().filter(|queue| uses_queue_rpc(queue, local.node)) {
+            let spec = QueueSpec::new(&state, queue, metadata_store.local_node.consumer_timeout);
+            let open = ShardCommand::Open(Box::new(spec));
             shards.post(queue.id, Batch::single(open));
         }
-        cluster.set_orphaned_streams(orphaned_streams);
+        subsystems.queues.replicas.set_orphaned_streams(orphaned_streams);
+        if cluster.metadata_group.is_none() {
+            subsystems.queues.replicas.drop_orphaned_streams(&state, local.node);
+        }
 
         let (usage_sender, usage) = watch::channel(Usage::default());
-        let (alarms_sender, alarms) = watch::channel(crate::limits::alarms::Alarms::default());
+        let (alarms_sender, alarms) = watch::channel(crate::cluster::alarms::Alarms::default());
         let data_dir = config.data_dir.clone();
         resource_alarms.set_sampled(crate::limits::initial_alarms(&resource_limits, &data_dir));
-        let members =
-            Arc::new(MembershipService::new(Arc::clone(&cluster), Arc::clone(&metadata_store)));
-        let reconciler = Arc::new(Reconciler::new(
+        let members = Arc::new(MembershipService::new(
             Arc::clone(&cluster),
             Arc::clone(&metadata_store),
-            Arc::clone(&members),
-            config.quorum_queues.reconciliation,
+            Arc::clone(&subsystems.queues),
+            Arc::clone(&subsystems.triggers),
         ));
+        let reconciler =
+            Arc::new(Reconciler::new(Arc::clone(&members), config.quorum_queues.reconciliation));
         let memory = memory_budget::MemoryBudget::new(resource_limits.memory_limit);
         let gateway = Arc::new(GatewayContext {
             config: gateway_config(&config),
@@ -445,6 +464,8 @@ impl OpenedStorage {
             router: Arc::clone(&router),
             metadata_store: Arc::clone(&metadata_store),
             cluster: Arc::clone(&cluster),
+            reply_to: Arc::clone(&subsystems.reply_to),
+            connection_limits: Arc::clone(&subsystems.connection_limits),
             replica_health: Box::new(QuorumReplicaHealth(Arc::clone(&members))),
             totals: Arc::clone(&totals),
             exchange_counts,
@@ -471,6 +492,7 @@ impl OpenedStorage {
             router,
             metadata_store,
             cluster,
+            subsystems: Arc::clone(&subsystems),
             number: number.clone(),
             journal: Arc::clone(&journal),
             totals: Arc::clone(&totals),
@@ -485,7 +507,7 @@ impl OpenedStorage {
             let address = links.local_addr();
             node.listeners.lock().push(BoundListener { protocol: "clustering", address });
         }
-        crate::admin::rpc::register_server(&node);
+        node.cluster.register_handler(channel::ADMIN_REQUESTS, &node);
         let init_ids = Arc::clone(&gateway).init_id_generators(number, local.boot);
         let revocation = crate::gateway::revocation::run(Arc::clone(&gateway));
 
@@ -514,7 +536,7 @@ impl OpenedStorage {
                 inbox: Arc::clone(shards.inbox(index)),
                 shards: Arc::clone(&shards),
                 router: Arc::clone(&node.router),
-                cluster: Arc::clone(&node.cluster) as Arc<dyn ClusterHandle>,
+                cluster: Arc::clone(&subsystems.queues) as Arc<dyn ClusterHandle>,
                 publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
                 delete_requests: delete_tx.clone(),
             };
@@ -524,7 +546,7 @@ impl OpenedStorage {
         let pair_context = PairContext {
             local: node.cluster.local,
             transport: Arc::clone(&node.cluster) as _,
-            cluster: Arc::clone(&node.cluster) as _,
+            cluster: Arc::clone(&subsystems.queues) as _,
             dirs: Arc::new(journal_pair::storage::FsJournalDirs(data_dir.clone())),
             metadata: Arc::clone(&node.metadata_store),
             router: Arc::clone(&node.router),
@@ -628,7 +650,7 @@ async fn expire_leases(metadata_store: Arc<MetadataStore>) {
 }
 
 async fn forward_alarms(
-    mut alarms: watch::Receiver<crate::limits::alarms::Alarms>,
+    mut alarms: watch::Receiver<crate::cluster::alarms::Alarms>,
     resource_alarms: Arc<ResourceAlarms>,
 ) {
     while alarms.changed().await.is_ok() {
@@ -694,10 +716,10 @@ fn restore_queues(
             let highest = highest.get(&stream).copied().unwrap_or(Seq(0));
             groups.insert(stream, RecoveredLog::new(highest));
         }
-        if metadata_store.uses_queue_rpc(queue) {
+        if uses_queue_rpc(queue, metadata_store.local_id()) {
             continue;
         }
-        let spec = metadata_store.queue_spec(state, queue);
+        let spec = QueueSpec::new(state, queue, metadata_store.local_node.consumer_timeout);
         let next = highest.get(&stream).map_or(Seq(1), |highest| highest.next());
         let mark = marks.map(|marks| marks.get(&queue.id).copied().unwrap_or(Seq(0)));
         queues.insert(stream, ClassicQueue::for_recovery(spec, next, mark, now));

@@ -17,6 +17,7 @@ use crate::coordination::CoordinationCommand;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::objects::limit::{UserLimit, VhostLimit};
+use crate::objects::member::Member;
 use crate::objects::node::{NodeRole, home};
 use crate::objects::parameter::{GlobalParameter, Parameter};
 use crate::objects::permission::{Permission, TopicPermission};
@@ -317,6 +318,12 @@ pub struct MemberRef {
     pub node: u64,
     /// The member's stream in the node's journal.
     pub stream: u64,
+}
+
+impl MemberRef {
+    pub fn new(queue: QueueId, member: &Member) -> Self {
+        Self { queue: SerdeQueueId(queue), node: member.node.0, stream: member.stream.0 }
+    }
 }
 
 /// A serializable [`QueueId`].

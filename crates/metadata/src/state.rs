@@ -193,6 +193,15 @@ impl State {
         self.queues_by_id.get(&id.0)
     }
 
+    /// Returns the virtual host and name of a queue for log messages. An unknown queue is named by
+    /// its ID.
+    pub fn queue_label(&self, id: QueueId) -> (Name, Name) {
+        match self.queue_by_id(id) {
+            Some(queue) => (Arc::clone(&queue.vhost), Arc::clone(&queue.name)),
+            None => ("".into(), id.to_string().into()),
+        }
+    }
+
     pub fn queues(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
         let queues = self.vhosts.get(vhost).map(|vhost| &vhost.queues);
         queues.into_iter().flatten().map(|(_, queue)| queue)

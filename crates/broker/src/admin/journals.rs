@@ -4,15 +4,16 @@ use admin_api::admin_request::{self, AdminRequest};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 
 use crate::admin::{report, rpc};
+use crate::journal_pair::abandoned;
 use crate::journal_pair::driver::AmendResult;
-use crate::journal_pair::{abandoned, registry};
 use crate::node::Node;
+use crate::queue_shard::spec::parse_uid;
 use crate::runtime::lease_clock;
 
 /// Returns the status of this node's journal copies.
 pub(super) fn copies(node: &Node) -> Vec<JournalCopy> {
     let now = lease_clock::now();
-    let reports = node.cluster.pairs.reports().into_iter();
+    let reports = node.subsystems.pairs.reports().into_iter();
     reports.map(|(uid, report)| report.to_view(uid, now)).collect()
 }
 
@@ -33,8 +34,8 @@ pub(super) async fn all_copies(node: &Node) -> Vec<NodeCopies> {
 
 /// Applies an operator's amendment to a local copy.
 pub(super) async fn amend(node: &Node, uid: &str, amendment: CopyAmendment) -> AmendResult {
-    let uid = registry::parse_uid(uid).ok_or("invalid journal uid")?;
-    node.cluster.pairs.amend(uid, amendment).await
+    let uid = parse_uid(uid).ok_or("invalid journal uid")?;
+    node.subsystems.pairs.amend(uid, amendment).await
 }
 
 /// Lists the journals in the data directory that are unknown to the metadata.

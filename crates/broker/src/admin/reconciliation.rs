@@ -57,7 +57,7 @@ pub(super) fn trigger_local(node: &Node) -> AdminResult {
     if !node.reconciler.settings().enabled {
         return Err("reconciliation is disabled".to_owned());
     }
-    node.cluster.triggers.request_pass();
+    node.subsystems.triggers.request_pass();
     Ok(())
 }
 

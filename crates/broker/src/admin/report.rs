@@ -71,7 +71,7 @@ async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
     let record = state.queue_by_id(queue)?;
     if record.journal.is_some() {
         // The queue lives on its journal's shard; the regular shard only has an RPC client for it.
-        for inbox in node.cluster.pairs.inboxes() {
+        for inbox in node.subsystems.pairs.inboxes() {
             let (reply, reply_rx) = oneshot::channel();
             inbox.post(Batch::single(Command::View { queue, reply_tx: reply }));
             if let Ok(Some(view)) = reply_rx.await {
@@ -178,7 +178,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
     if let Some(status) = node.cluster.host.status(GroupId::from(queue)) {
         return Some(raft_member(node.cluster.local.node, queue, &status));
     }
-    node.cluster.replicas.lost_reason(queue).map(|_| RaftMember {
+    node.subsystems.queues.replicas.lost_reason(queue).map(|_| RaftMember {
         queue,
         role: RaftRole::Lost,
         has_leader: false,

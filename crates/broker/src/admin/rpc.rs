@@ -4,7 +4,7 @@
 //! respond in time are omitted; the first of consecutive failures is logged.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::admin_request::{self, AdminRequest, AdminResult, StatsQuery};
@@ -19,7 +19,7 @@ use raft::group::GroupId;
 use tokio::task::JoinSet;
 
 use crate::admin::{journals, peek, reconciliation, report};
-use crate::cluster::{AdminRequestHandler, channel};
+use crate::cluster::channel::{self, ChannelHandler};
 use crate::maintenance;
 use crate::node::Node;
 
@@ -236,7 +236,8 @@ pub(super) async fn broadcast(node: &Node, request: &AdminRequest) -> Vec<(NodeI
 
 /// Returns the queues whose member on this node or a connected node is lost.
 pub(super) async fn lost_members(node: &Node) -> BTreeSet<QueueId> {
-    let mut lost: BTreeSet<QueueId> = node.cluster.replicas.lost_queues().into_iter().collect();
+    let mut lost: BTreeSet<QueueId> =
+        node.subsystems.queues.replicas.lost_queues().into_iter().collect();
     for (_, response) in broadcast(node, &AdminRequest::LostMembers).await {
         let remote = response.and_then(|bytes| admin_request::decode::<Vec<u64>>(&bytes).ok());
         lost.extend(remote.into_iter().flatten().map(QueueId));
@@ -245,24 +246,15 @@ pub(super) async fn lost_members(node: &Node) -> BTreeSet<QueueId> {
 }
 
 /// Handles admin requests from other nodes.
-#[derive(Debug)]
-struct AdminRpcServer(Weak<Node>);
-
-/// Starts serving admin requests from other nodes.
-pub(crate) fn register_server(node: &Arc<Node>) {
-    node.cluster.set_admin_handler(Box::new(AdminRpcServer(Arc::downgrade(node))));
-}
-
-impl AdminRequestHandler for AdminRpcServer {
-    fn handle(&self, from: NodeId, request: Bytes, responder: Responder) {
-        let Some(node) = self.0.upgrade() else { return };
+impl ChannelHandler for Node {
+    fn on_request(self: Arc<Self>, from: NodeId, _: u8, request: Bytes, responder: Responder) {
         let request = match AdminRequest::decode(&request) {
             Ok(request) => request,
             // Dropping the responder fails the request at the caller.
             Err(error) => return tracing::warn!(%from, %error, "failed to decode admin request"),
         };
         tokio::spawn(async move {
-            let bytes = handle_request(&node, request).await;
+            let bytes = handle_request(&self, request).await;
             if bytes.len() > MAX_PAYLOAD_BYTES {
                 tracing::warn!(%from, bytes = bytes.len(), "dropping admin response that exceeds the maximum payload size");
             } else {
@@ -322,7 +314,7 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
         }
         AdminRequest::LostMembers => {
             let lost: Vec<u64> =
-                node.cluster.replicas.lost_queues().iter().map(|queue| queue.0).collect();
+                node.subsystems.queues.replicas.lost_queues().iter().map(|queue| queue.0).collect();
             admin_request::encode(&lost)
         }
         AdminRequest::Reconciliation => admin_request::encode(&node.reconciler.report()),

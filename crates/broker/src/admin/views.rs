@@ -308,7 +308,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         cluster_mismatch: node.cluster.is_foreign(),
         auth,
         http_auth,
-        journal: node.cluster.pairs.journals.total_with(&node.journal),
+        journal: node.subsystems.pairs.journals.total_with(&node.journal),
     }
 }
 

@@ -24,9 +24,9 @@ use metadata::state::State;
 use model::sequencing::NodeBoot;
 use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
+use raft::recovered::RecoveredLog;
 
 use crate::cluster::{Cluster, MetadataGroup, identity};
-use crate::queue_quorum::version;
 
 const VERSION: u8 = 3;
 
@@ -168,7 +168,7 @@ impl Cluster {
         HandshakeInfo {
             boot_nonces: self.boot_nonces.clone(),
             cluster_id: *self.cluster_id.lock(),
-            machine_version: version::LATEST,
+            machine_version: self.machine_version,
         }
     }
 
@@ -188,7 +188,7 @@ impl Cluster {
             .set_handshake_info(self.handshake_info().encode())
             .expect("handshake info fits the size limit");
         self.disconnect_foreign_peers();
-        self.start_metadata_group().await
+        self.start_metadata_group(RecoveredLog::default()).await
     }
 
     /// Disconnects nodes of other clusters that were admitted while this node belonged to none.

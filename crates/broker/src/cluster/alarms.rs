@@ -11,10 +11,35 @@ use bytes::Bytes;
 use model::id::NodeId;
 
 use crate::cluster::{Cluster, channel};
-use crate::limits::alarms::Alarms;
 
 const MEMORY_FLAG: u8 = 1;
 const DISK_FLAG: u8 = 2;
+
+/// The state of the memory and disk alarms.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Alarms {
+    /// Resident memory reached its limit.
+    pub memory: bool,
+    /// The data directory's file system is nearly full.
+    pub disk: bool,
+}
+
+impl Alarms {
+    /// Returns whether any alarm is raised, which blocks publishers.
+    pub fn any(self) -> bool {
+        self.memory || self.disk
+    }
+
+    /// Returns the reason to send in `connection.blocked`, or `None` if no alarm is raised.
+    pub fn reason(self) -> Option<&'static str> {
+        match (self.memory, self.disk) {
+            (false, false) => None,
+            (true, false) => Some("low on memory"),
+            (false, true) => Some("low on disk"),
+            (true, true) => Some("low on memory & disk"),
+        }
+    }
+}
 
 impl Cluster {
     /// Sends every change of the local alarms to all peers. Runs until shutdown.

@@ -1,4 +1,10 @@
-//! Channel numbers of the peer links. A number must never be reused for another purpose.
+//! Channels of the peer links. A channel number must never be reused for another purpose.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::id::NodeId;
+use peer::responder::Responder;
 
 /// Request/response traffic between Raft hosts.
 pub(crate) const RAFT_REQUESTS: u8 = 1;
@@ -26,3 +32,18 @@ pub(crate) const BODY_FETCH: u8 = 11;
 pub(crate) const DIRECT_REPLIES: u8 = 12;
 /// Requests for the number of connections or channels of a user or vhost.
 pub(crate) const CLIENT_COUNTS: u8 = 13;
+/// One more than the highest channel number.
+pub(super) const COUNT: usize = CLIENT_COUNTS as usize + 1;
+
+/// Receives the traffic of one or more channels, in the order sent. The methods run on the link's
+/// task and must not block. By default they log and drop the traffic.
+pub(crate) trait ChannelHandler: Send + Sync + 'static {
+    fn on_message(&self, from: NodeId, channel: u8, _message: Bytes) {
+        tracing::warn!(%from, channel, "dropping peer message on a request channel");
+    }
+
+    /// The response may be sent later. Dropping the responder fails the peer's request.
+    fn on_request(self: Arc<Self>, from: NodeId, channel: u8, _request: Bytes, _: Responder) {
+        tracing::warn!(%from, channel, "dropping peer request on a message channel");
+    }
+}

@@ -14,7 +14,7 @@ use metadata::command::{Command, PutNode};
 use metadata::objects::Name;
 use metadata::objects::node::NodeRole;
 use metadata::state::State;
-use model::id::{NodeId, StreamId};
+use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 use raft::change::MembershipChange;
@@ -26,8 +26,8 @@ use crate::cluster::formation::{
     self, FormationRequest, FormationStatus, FormationStep, PeerStatus,
 };
 use crate::cluster::metadata_store::MetadataStore;
+use crate::cluster::observer::ControllerObserver;
 use crate::cluster::{Cluster, METADATA_GROUP, channel, identity};
-use crate::queue_shard::router::Router;
 
 /// Poll interval while work remains.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,7 +42,7 @@ pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct ClusterController {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) metadata: Arc<MetadataStore>,
-    pub(crate) router: Arc<Router>,
+    pub(crate) observer: Arc<dyn ControllerObserver>,
     /// The address advertised to peers.
     pub(crate) address: String,
     pub(crate) role: NodeRole,
@@ -67,7 +67,7 @@ impl ClusterController {
             let done = self.step().await;
             let interval = if done { IDLE_INTERVAL } else { RETRY_INTERVAL };
             drop(tokio::time::timeout(interval, group.changed.notified()).await);
-            self.cluster.triggers.on_metadata_changed();
+            self.observer.on_wakeup();
             // Debounce: changes come in bursts, and a step may scan all queues.
             tokio::time::sleep(RETRY_INTERVAL / 5).await;
         }
@@ -83,8 +83,8 @@ impl ClusterController {
             }
             return false;
         }
-        self.cluster.sync_discovered_peers(&self.router.state());
-        self.cluster.stop_if_superseded(&self.router.state());
+        self.cluster.sync_discovered_peers(&self.metadata.state());
+        self.cluster.stop_if_superseded(&self.metadata.state());
         if !group.proposer.is_available() {
             // If the previous boot ended right after joining, the leader may be in neither the
             // configuration nor the local metadata. Discover it through the peers.
@@ -101,14 +101,7 @@ impl ClusterController {
         self.clean_up_departed_nodes().await;
         if done {
             self.persist_registration();
-            // This boot's registration is applied, so the local metadata includes all earlier
-            // queues.
-            if self.cluster.has_orphaned_streams() {
-                let (state, local_id) = (self.router.state(), self.cluster.local.node);
-                let used: BTreeSet<StreamId> =
-                    state.all_queues().filter_map(|queue| queue.stream(local_id)).collect();
-                self.cluster.drop_orphaned_streams(|stream| used.contains(&stream));
-            }
+            self.observer.on_caught_up(&self.metadata.state());
         }
         done
     }
@@ -145,7 +138,7 @@ impl ClusterController {
     /// Submits the node record if it is outdated. Returns `true` if it was already current.
     async fn register_boot(&self) -> bool {
         let local = self.cluster.local;
-        let state = self.router.state();
+        let state = self.metadata.state();
         if let Some(node) = state.node(local.node)
             && (node.boot, node.boot_nonce) == (local.boot, self.cluster.boot_nonce())
             && node.address == self.address
@@ -175,7 +168,7 @@ impl ClusterController {
     /// Publishes the node number, which allows clients to connect. Returns `false` until the node
     /// record and the default definitions exist.
     fn publish_node_number(&self) -> bool {
-        let state = self.router.state();
+        let state = self.metadata.state();
         let Some(node) = state.node(self.cluster.local.node) else { return false };
         if !state.is_bootstrapped() {
             return false;
@@ -191,7 +184,7 @@ impl ClusterController {
             return;
         }
         self.remove_previous_incarnations().await;
-        let state = self.router.state();
+        let state = self.metadata.state();
         let nodes = state.nodes().filter(|node| !node.lost);
         self.cluster
             .start_grace_for_unseen(nodes.map(|node| NodeBoot { node: node.id, boot: node.boot }));
@@ -209,7 +202,7 @@ impl ClusterController {
     async fn remove_previous_incarnations(&self) {
         let Some(group) = &self.cluster.metadata_group else { return };
         let (voters, learners) = group.proposer.members();
-        for previous in removable_incarnations(&self.router.state(), &voters, &learners) {
+        for previous in removable_incarnations(&self.metadata.state(), &voters, &learners) {
             tracing::info!(node = %previous, "removing previous incarnation from the metadata group");
             if let Err(error) =
                 self.cluster.change_metadata_members(MembershipChange::Remove(previous)).await
@@ -223,7 +216,7 @@ impl ClusterController {
     /// was nothing to do.
     async fn create_default_definitions(&self) -> bool {
         let leader = self.cluster.metadata_group.as_ref().and_then(|group| group.proposer.leader());
-        let state = self.router.state();
+        let state = self.metadata.state();
         if leader != Some(self.cluster.local.node) || state.is_bootstrapped() {
             return true;
         }

@@ -1,9 +1,9 @@
 //! Owns the metadata state machine on this node.
 //!
 //! ```text
-//!  standalone  command ─► State::apply ─► journal (stream 1) ─► RocksDB ─► shards ─► router
-//!                         └──────────── serialised by one lock ──────────────────────────┘
-//!  clustered   command ─► proposer ─► metadata Raft log ─► State::apply ─► shards ─► router
+//!  standalone  command ─► State::apply ─► journal (stream 1) ─► RocksDB ─► observer ─► publish
+//!                         └──────────── serialised by one lock ─────────────────────────────┘
+//!  clustered   command ─► proposer ─► metadata Raft log ─► State::apply ─► observer ─► publish
 //! ```
 //!
 //! On a clustered node the state is rebuilt from the last Raft snapshot and the log after it;
@@ -19,6 +19,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal::journal::Journal;
 use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
@@ -26,7 +27,7 @@ use metadata::command::{Command, CommandDecodeError};
 use metadata::leases::LeaseTracker;
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::QueueKind;
 use metadata::outcome::Outcome;
 use metadata::placement;
 use metadata::refusal::Refusal;
@@ -36,19 +37,12 @@ use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Millis;
 use parking_lot::Mutex;
-use queue_core::settings::{QueueType, Settings};
 use raft::api::CommittedEntry;
 use tokio::sync::{Notify, watch};
 
+use crate::cluster::observer::MetadataObserver;
 use crate::cluster::proposal::Proposal;
 use crate::cluster::proposer::{CommandResult, Proposer};
-use crate::gateway::exchange_counts::ExchangeCounts;
-use crate::journal_pair::registry::{self, PairRegistry};
-use crate::queue_shard::command::{Batch, Command as ShardCommand, DeleteConditions};
-use crate::queue_shard::router::Router;
-use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::{DeadLetterTarget, JournalOwner, QueueSpec};
-use crate::queue_shard::totals::{Counters, Totals};
 use crate::runtime::lease_clock;
 
 /// Journal stream that holds the metadata commands of a standalone node.
@@ -59,32 +53,41 @@ const COMMANDS_PER_FLUSH: u64 = 4096;
 /// Format version of metadata Raft snapshots.
 const SNAPSHOT_VERSION: u8 = 1;
 
-/// Applies metadata commands, notifies the shards and publishes the resulting state to the router.
+/// Applies metadata commands, notifies the observer and publishes the resulting state.
 pub(crate) struct MetadataStore {
     inner: Mutex<Inner>,
-    router: Arc<Router>,
+    published: Arc<ArcSwap<State>>,
     journal: Arc<Journal>,
-    shards: Arc<Shards>,
+    observer: Box<dyn MetadataObserver>,
     kv: Arc<dyn KvStore>,
     durable: watch::Receiver<Lsn>,
-    totals: Arc<Totals>,
-    exchange_counts: Arc<ExchangeCounts>,
-    pub(crate) consumer_timeout: Option<Millis>,
-    pairs: Arc<PairRegistry>,
-    local_node: LocalNode,
+    pub(crate) local_node: LocalNode,
     access_changed: Notify,
 }
 
-/// Identity and settings of the local node, as used by the [`MetadataStore`].
+/// Identity and settings of the local node that determine how it interprets the metadata.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalNode {
     pub(crate) local: NodeBoot,
     /// Number of members for a quorum queue that does not specify an initial group size.
     pub(crate) default_group_size: u64,
+    /// Default for queues and consumers that do not set their own timeout.
+    pub(crate) consumer_timeout: Option<Millis>,
     /// Memory limit for declared objects, in bytes; see [`State::check_capacity`].
     pub(crate) capacity: usize,
     /// `None` on a standalone node.
     pub(crate) proposer: Option<Arc<Proposer>>,
+}
+
+impl LocalNode {
+    /// Returns the latest recorded boot of `node`. If that boot is still running, it is applying
+    /// the current command for the first time rather than replaying it.
+    pub(crate) fn recorded_boot(&self, state: &State, node: NodeId) -> Option<NodeBoot> {
+        match &self.proposer {
+            Some(_) => state.node(node).map(|record| NodeBoot { node, boot: record.boot }),
+            None => (node == self.local.node).then_some(self.local),
+        }
+    }
 }
 
 /// The result of processing one command from the Raft log.
@@ -102,7 +105,7 @@ struct Inner {
     applied: u64,
     /// Last applied sequence number of each proposer.
     dedup: DedupTable,
-    /// Suppresses shard notifications during startup, when the shards are built from the full
+    /// Suppresses `before_publish` during startup, when the shards are built from the full
     /// state.
     starting: bool,
     /// Journal records up to this sequence number have been released.
@@ -122,37 +125,21 @@ impl std::fmt::Debug for MetadataStore {
 
 /// Node components and settings needed to construct a [`MetadataStore`].
 pub(crate) struct MetadataStoreDeps {
-    pub(crate) router: Arc<Router>,
+    /// Receives each new state. Must initially hold the state passed to [`MetadataStore::new`].
+    pub(crate) published: Arc<ArcSwap<State>>,
     pub(crate) journal: Arc<Journal>,
-    pub(crate) shards: Arc<Shards>,
+    pub(crate) observer: Box<dyn MetadataObserver>,
     pub(crate) kv: Arc<dyn KvStore>,
     pub(crate) durable: watch::Receiver<Lsn>,
-    pub(crate) totals: Arc<Totals>,
-    pub(crate) exchange_counts: Arc<ExchangeCounts>,
-    /// Default for queues and consumers that do not set their own timeout.
-    pub(crate) consumer_timeout: Option<Millis>,
-    /// Journal pairs that have a copy on this node.
-    pub(crate) pairs: Arc<PairRegistry>,
     pub(crate) local_node: LocalNode,
 }
 
 impl MetadataStore {
     /// Creates the store from a recovered `state` that reflects `applied` commands, of which
-    /// `flushed` are durable in the key-value store. Shard notifications begin with
+    /// `flushed` are durable in the key-value store. Change notifications begin with
     /// [`MetadataStore::finish_startup`].
     pub(crate) fn new(deps: MetadataStoreDeps, state: State, applied: u64, flushed: u64) -> Self {
-        let MetadataStoreDeps {
-            router,
-            journal,
-            shards,
-            kv,
-            durable,
-            totals,
-            exchange_counts,
-            consumer_timeout,
-            pairs,
-            local_node,
-        } = deps;
+        let MetadataStoreDeps { published, journal, observer, kv, durable, local_node } = deps;
         let inner = Mutex::new(Inner {
             state,
             applied,
@@ -164,25 +151,20 @@ impl MetadataStore {
         });
         Self {
             inner,
-            router,
+            published,
             journal,
-            shards,
+            observer,
             kv,
             durable,
-            totals,
-            exchange_counts,
-            consumer_timeout,
-            pairs,
             local_node,
             access_changed: Notify::new(),
         }
     }
 
-    /// Runs `callback` while changes are blocked. All shard notifications for the given state have
-    /// already been posted.
-    pub(crate) fn with_locked_state<T>(&self, callback: impl FnOnce(&Self, &State) -> T) -> T {
-        let inner = self.inner.lock();
-        callback(self, &inner.state)
+    /// Runs `callback` while changes are blocked. The observer has already been notified of the
+    /// given state.
+    pub(crate) fn with_locked_state<T>(&self, callback: impl FnOnce(&State) -> T) -> T {
+        callback(&self.inner.lock().state)
     }
 
     /// Starts or stops tracking lock leases when this node gains or loses metadata leadership.
@@ -213,7 +195,7 @@ impl MetadataStore {
 
     /// Returns the most recently published state.
     pub(crate) fn state(&self) -> Arc<State> {
-        self.router.state()
+        self.published.load_full()
     }
 
     pub(crate) fn local_id(&self) -> NodeId {
@@ -269,7 +251,7 @@ impl MetadataStore {
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let command = self.assign_placement(command);
         let encoded = command.encode_checked()?;
-        self.router.state().check_capacity(&command, self.local_node.capacity)?;
+        self.state().check_capacity(&command, self.local_node.capacity)?;
         let Some(proposer) = &self.local_node.proposer else {
             return self.apply_standalone(command, encoded);
         };
@@ -300,7 +282,7 @@ impl MetadataStore {
                 proposer,
                 ..
             } = &self.local_node;
-            let state = self.router.state();
+            let state = self.state();
             let is_reachable = |node: NodeId| {
                 node == *local_id
                     || proposer.as_ref().is_some_and(|proposer| proposer.is_connected(node))
@@ -365,8 +347,8 @@ impl MetadataStore {
         if inner.applied - inner.flushed >= COMMANDS_PER_FLUSH {
             self.flush(&mut inner);
         }
-        // Notify the shards first: a connection may post to a new queue as soon as it is published.
-        self.notify_shards(&inner.state, &outcome, true);
+        // Notify first: a connection may post to a new queue as soon as it is published.
+        self.observer.before_publish(&self.local_node, &inner.state, &outcome, true);
         self.publish(&inner.state, outcome.access_changed);
         Ok((outcome, durable.then_some(lsn)))
     }
@@ -449,15 +431,15 @@ impl MetadataStore {
         })?;
         inner.state = new_state;
         if !inner.starting {
-            self.notify_shards(&inner.state, &outcome, true);
+            self.observer.before_publish(&self.local_node, &inner.state, &outcome, true);
         }
         Ok(outcome)
     }
 
     /// Makes `state` visible to connections.
     fn publish(&self, state: &State, access_changed: bool) {
-        self.router.publish(state.clone());
-        self.pairs.notify_changes();
+        self.published.store(Arc::new(state.clone()));
+        self.observer.after_publish();
         if access_changed {
             self.access_changed.notify_one();
         }
@@ -528,7 +510,7 @@ impl MetadataStore {
             leases.on_applied(state, lease_clock::now());
         }
         if !inner.starting {
-            self.notify_shards(&inner.state, &outcome, false);
+            self.observer.before_publish(&self.local_node, &inner.state, &outcome, false);
         }
         self.publish(&inner.state, true);
         Ok(dedup)
@@ -562,147 +544,6 @@ impl MetadataStore {
             self.flush(&mut self.inner.lock());
         }
     }
-
-    /// Propagates `outcome` to the shards, journal pairs and counters. `is_live` is `true` for a
-    /// single command and `false` for the difference produced by a snapshot.
-    fn notify_shards(&self, state: &State, outcome: &Outcome, is_live: bool) {
-        // Every node applies the change, but the sum over nodes must count it once.
-        let proposer = self.local_node.proposer.as_ref();
-        let is_leader =
-            proposer.is_none_or(|proposer| proposer.leader() == Some(self.local_node.local.node));
-        let mut counters = Counters::default();
-        for queue in &outcome.queues_created {
-            counters.queues_created += u64::from(is_leader);
-            let mut spec = Box::new(self.queue_spec(state, queue));
-            spec.initial_leader = spec
-                .initial_members()
-                .first()
-                .filter(|_| is_live)
-                .and_then(|first| self.recorded_boot(state, *first));
-            if let Some(owner) = &spec.journal {
-                self.pairs.post(owner.journal, || ShardCommand::EnsurePaired(spec.clone()));
-            }
-            self.post(queue.id, ShardCommand::Create(spec));
-        }
-        for queue in &outcome.queues_deleted {
-            counters.queues_deleted += u64::from(is_leader);
-            let delete = || {
-                let (reply, _) = tokio::sync::oneshot::channel();
-                ShardCommand::Delete {
-                    queue: queue.id,
-                    conditions: DeleteConditions::default(),
-                    reply_tx: reply,
-                }
-            };
-            if let Some(owner) = journal_owner(state, queue) {
-                self.pairs.post(owner.journal, delete);
-            }
-            if self.uses_queue_rpc(queue) {
-                self.post(queue.id, ShardCommand::Remove { queue: queue.id });
-                continue;
-            }
-            self.post(queue.id, delete());
-        }
-        for id in &outcome.queues_changed {
-            if let Some(queue) = state.queue_by_id(*id) {
-                let spec = Box::new(self.queue_spec(state, queue));
-                if let Some(owner) = &spec.journal {
-                    self.pairs.post(owner.journal, || ShardCommand::Configure(spec.clone()));
-                }
-                self.post(*id, ShardCommand::Configure(spec));
-            }
-        }
-        self.totals.add(&mut counters);
-        if !outcome.journals_changed.is_empty() {
-            self.pairs.mark_changed();
-        }
-        let definitions_changed = !outcome.queues_created.is_empty()
-            || !outcome.queues_deleted.is_empty()
-            || !outcome.bindings_created.is_empty()
-            || !outcome.bindings_deleted.is_empty();
-        if definitions_changed && state.journals().next().is_some() {
-            self.pairs.mark_declarations_changed();
-        }
-        if !is_live || !outcome.exchanges_deleted.is_empty() {
-            self.totals.traffic.prune(state);
-        }
-        for exchange in &outcome.exchanges_deleted {
-            self.exchange_counts.remove(&exchange.vhost, &exchange.name);
-        }
-    }
-
-    /// Returns the latest recorded boot of `node`. If that boot is still running, it is applying
-    /// the current command for the first time rather than replaying it.
-    fn recorded_boot(&self, state: &State, node: NodeId) -> Option<NodeBoot> {
-        match &self.local_node.proposer {
-            Some(_) => state.node(node).map(|record| NodeBoot { node, boot: record.boot }),
-            None => (node == self.local_node.local.node).then_some(self.local_node.local),
-        }
-    }
-
-    fn post(&self, queue: QueueId, command: ShardCommand) {
-        self.shards.post(queue, Batch::single(command));
-    }
-
-    /// Returns whether `queue` is replicated or has its home on another node.
-    pub(crate) fn uses_queue_rpc(&self, queue: &Queue) -> bool {
-        queue.kind.capabilities().raft_group
-            || queue.journal.is_some()
-            || (queue.home != NodeId(0) && queue.home != self.local_node.local.node)
-    }
-
-    /// Builds the shard's description of `queue`, with policies and defaults resolved.
-    pub(crate) fn queue_spec(&self, state: &State, queue: &Queue) -> QueueSpec {
-        let effective = state.effective_queue(queue);
-        let dead_letter = effective.dead_letter_exchange.map(|exchange| DeadLetterTarget {
-            exchange,
-            routing_key: effective.dead_letter_routing_key,
-        });
-        QueueSpec {
-            id: queue.id,
-            vhost: Arc::clone(&queue.vhost),
-            name: Arc::clone(&queue.name),
-            durable: queue.durable,
-            home: queue.home,
-            journal: journal_owner(state, queue),
-            quorum: queue.kind.capabilities().raft_group.then(|| queue.members.clone()),
-            initial_leader: None,
-            settings: Settings {
-                max_length: effective.max_length,
-                max_length_bytes: effective.max_bytes,
-                overflow: effective.overflow,
-                message_ttl: effective.ttl,
-                expires: effective.expires,
-                dead_letter: dead_letter.is_some(),
-                at_least_once: effective.dead_letters_at_least_once,
-                delivery_limit: effective
-                    .delivery_limit
-                    .map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
-                delayed_retry: effective.delayed_retry,
-                max_priority: effective.max_priority,
-                single_active_consumer: effective.single_active_consumer,
-                consumer_timeout: effective.consumer_timeout.or(self.consumer_timeout),
-                auto_delete: queue.auto_delete,
-                ..Settings::new(match queue.kind {
-                    QueueKind::Classic => QueueType::Classic,
-                    QueueKind::Quorum => QueueType::Quorum,
-                })
-            },
-            dead_letter,
-        }
-    }
-}
-
-/// Returns the named journal that stores `queue` and the boot on which it is active.
-fn journal_owner(state: &State, queue: &Queue) -> Option<JournalOwner> {
-    let journal = state.journal(queue.journal.as_deref()?)?;
-    let active_node =
-        journal.active.map(|served| NodeBoot { node: NodeId(served.node), boot: served.boot });
-    Some(JournalOwner {
-        journal: registry::parse_uid(&journal.uid)?,
-        active_node,
-        term: journal.term,
-    })
 }
 
 /// Returns whether `command` must be applied even after a timeout, because the shard has already
@@ -714,7 +555,7 @@ fn must_apply(command: &Command) -> bool {
     )
 }
 
-/// Computes the changes to report to the shards when `after` replaces `before`.
+/// Computes the changes to report to the observer when `after` replaces `before`.
 fn diff_states(before: &State, after: &State) -> Outcome {
     let existing: BTreeSet<QueueId> = before.all_queues().map(|queue| queue.id).collect();
     let mut outcome = Outcome::default();

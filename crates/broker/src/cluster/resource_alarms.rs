@@ -8,7 +8,7 @@ use model::id::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::limits::alarms::Alarms;
+use crate::cluster::alarms::Alarms;
 
 /// This node's view of the resource alarms in the cluster.
 #[derive(Debug)]

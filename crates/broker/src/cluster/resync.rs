@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use journal::op::Op;
-use metadata::command::Command;
+use metadata::command::{Command, MemberRef};
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use model::id::{NodeId, Seq};
@@ -24,7 +24,6 @@ use crate::cluster::controller::{JOIN_TIMEOUT, RETRY_INTERVAL};
 use crate::cluster::formation::FormationRequest;
 use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::{Cluster, METADATA_GROUP, MetadataGroup, identity};
-use crate::reconciler::change_executor;
 
 /// Reported in the log and by the HTTP API during a resynchronisation.
 pub(crate) const STATUS_MESSAGE: &str = "this node's journal has lost data; the node does not vote or \
@@ -55,8 +54,7 @@ impl Cluster {
 
         // Kept until now, because `recover-metadata` may need it if there is no majority.
         self.journal.submit(vec![Op::Release { stream, first: Seq(0), last: highest }]);
-        self.replicas.add_recovered([(stream, RecoveredLog::new(highest))]);
-        self.start_metadata_group().await?;
+        self.start_metadata_group(RecoveredLog::new(highest)).await?;
         retry(|| self.send_to_leader(group, FormationRequest::Join { name: self.name.clone() }))
             .await;
         retry(|| mark_members_lost(metadata)).await;
@@ -113,9 +111,7 @@ async fn mark_members_lost(metadata: &MetadataStore) -> Result<(), String> {
         if let Some(member) =
             queue.member(local_id).filter(|member| member.stage != MemberStage::Lost)
         {
-            pending.push(
-                metadata.submit(Command::MemberLost(change_executor::member_key(queue.id, member))),
-            );
+            pending.push(metadata.submit(Command::MemberLost(MemberRef::new(queue.id, member))));
         }
     }
     try_join_all(pending).await.map(drop).map_err(|refusal| refusal.text)

@@ -107,8 +107,10 @@ impl Gateway {
         if self.last_timeout.is_none_or(|(cached, _)| cached != queue) {
             let state = &self.session.as_ref()?.state;
             let queue_timeout = state.effective_queue(state.queue_by_id(queue)?).consumer_timeout;
-            self.last_timeout =
-                Some((queue, queue_timeout.or(self.node.metadata_store.consumer_timeout)));
+            self.last_timeout = Some((
+                queue,
+                queue_timeout.or(self.node.metadata_store.local_node.consumer_timeout),
+            ));
         }
         self.last_timeout?.1
     }
@@ -253,14 +255,7 @@ impl Gateway {
             return Err(Error { code: 406, text: "reply consumer already set".into() });
         }
         let consumer = self.node.next_consumer_id();
-        let cluster = &self.node.cluster;
-        let name = cluster.reply_to.register(
-            cluster.local.node,
-            vhost,
-            &self.handle,
-            consume.channel,
-            consumer,
-        );
+        let name = self.node.reply_to.register(vhost, &self.handle, consume.channel, consumer);
         self.reply_consumers.insert(consume.channel, (consumer, name));
         Ok(Reply::Consuming { consumer, queue: reply_to::PSEUDO_QUEUE_ID, timeout: None })
     }
@@ -273,7 +268,7 @@ impl Gateway {
     ) -> Result<(), Error> {
         if queue == reply_to::PSEUDO_QUEUE_ID {
             if let Some((_, name)) = self.reply_consumers.remove(&channel) {
-                self.node.cluster.reply_to.unregister(&name);
+                self.node.reply_to.unregister(&name);
             }
             return Ok(());
         }

@@ -11,10 +11,13 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use metadata::objects::Name;
+use model::id::NodeId;
 use parking_lot::Mutex;
+use peer::responder::Responder;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, channel};
+use crate::cluster::Cluster;
+use crate::cluster::channel::{self, ChannelHandler};
 
 /// The clients of a peer that does not answer within this time are not counted.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,11 +81,11 @@ impl Usage {
 
 /// This node's counts. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ConnectionLimits(Arc<Mutex<HashMap<Counter, Usage>>>);
+struct LocalCounts(Arc<Mutex<HashMap<Counter, Usage>>>);
 
-impl ConnectionLimits {
+impl LocalCounts {
     /// Returns the response to a peer's count request, or `None` if the request is malformed.
-    pub(crate) fn on_count_request(&self, request: &[u8]) -> Option<Bytes> {
+    fn on_count_request(&self, request: &[u8]) -> Option<Bytes> {
         let counter = Counter::decode(request)?;
         Some(self.0.lock().get(&counter).copied().unwrap_or_default().encode())
     }
@@ -92,7 +95,7 @@ impl ConnectionLimits {
         let mut counts = self.0.lock();
         let usage = counts.entry(counter.clone()).or_default();
         usage.reserved += 1;
-        (Permit { limits: self.clone(), counter: counter.clone(), committed: false }, *usage)
+        (Permit { counts: self.clone(), counter: counter.clone(), committed: false }, *usage)
     }
 
     async fn reserve<F: Future<Output = Vec<Option<Bytes>>>>(
@@ -129,7 +132,18 @@ impl ConnectionLimits {
     }
 }
 
-impl Cluster {
+/// Admits local connections and channels, and reports their counts to peers.
+#[derive(Debug)]
+pub(crate) struct ConnectionLimits {
+    cluster: Arc<Cluster>,
+    counts: LocalCounts,
+}
+
+impl ConnectionLimits {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster, counts: LocalCounts::default() }
+    }
+
     /// Reserves a slot of `counter`. Peers are queried only if there is a limit.
     ///
     /// # Errors
@@ -140,20 +154,33 @@ impl Cluster {
         limit: Option<u64>,
     ) -> Result<Permit, u64> {
         let query_peers = |request: Bytes| {
-            let peers: Vec<_> = self.peers.lock().keys().copied().collect();
+            let peers: Vec<_> = self.cluster.peers.lock().keys().copied().collect();
             let query = |peer| {
-                self.transport.request(peer, channel::CLIENT_COUNTS, request.clone(), PEER_TIMEOUT)
+                self.cluster.transport.request(
+                    peer,
+                    channel::CLIENT_COUNTS,
+                    request.clone(),
+                    PEER_TIMEOUT,
+                )
             };
             join_all(peers.into_iter().map(query))
         };
-        self.connection_limits.reserve(counter, limit, query_peers).await
+        self.counts.reserve(counter, limit, query_peers).await
+    }
+}
+
+impl ChannelHandler for ConnectionLimits {
+    fn on_request(self: Arc<Self>, _: NodeId, _: u8, request: Bytes, responder: Responder) {
+        if let Some(count) = self.counts.on_count_request(&request) {
+            responder.send(count);
+        }
     }
 }
 
 /// One slot of a [`Counter`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    limits: ConnectionLimits,
+    counts: LocalCounts,
     counter: Counter,
     committed: bool,
 }
@@ -161,7 +188,7 @@ pub(crate) struct Permit {
 impl Permit {
     /// Marks the connection or channel as open, so that competing clients stop retrying.
     pub(crate) fn commit(mut self) -> Self {
-        if let Some(usage) = self.limits.0.lock().get_mut(&self.counter) {
+        if let Some(usage) = self.counts.0.lock().get_mut(&self.counter) {
             usage.committed += u64::from(!self.committed);
         }
         self.committed = true;
@@ -171,7 +198,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut counts = self.limits.0.lock();
+        let mut counts = self.counts.0.lock();
         let Some(usage) = counts.get_mut(&self.counter) else { return };
         usage.reserved -= 1;
         usage.committed -= u64::from(self.committed);
@@ -185,11 +212,7 @@ impl Drop for Permit {
 mod tests {
     use super::*;
 
-    async fn connect(
-        nodes: &[ConnectionLimits; 3],
-        node: usize,
-        limit: u64,
-    ) -> Result<Permit, u64> {
+    async fn connect(nodes: &[LocalCounts; 3], node: usize, limit: u64) -> Result<Permit, u64> {
         let query_peers = |request: Bytes| async move {
             // Network latency, so that all clients reserve before any is answered.
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -201,7 +224,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn simultaneous_clients_on_three_nodes_fill_the_limit_exactly() {
-        let nodes = <[ConnectionLimits; 3]>::default();
+        let nodes = <[LocalCounts; 3]>::default();
         for limit in [0, 1, 3, 59, 60] {
             let clients = join_all((0..60).map(|client| connect(&nodes, client % 3, limit))).await;
             assert_eq!(clients.iter().flatten().count() as u64, limit);

@@ -16,12 +16,14 @@ use tokio::sync::{oneshot, watch};
 use crate::cluster::Cluster;
 use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::resource_alarms::ResourceAlarms;
+use crate::gateway::connection_limits::ConnectionLimits;
 use crate::gateway::connections::Connections;
 use crate::gateway::declare::delete_command;
 use crate::gateway::exchange_counts::ExchangeCounts;
 use crate::gateway::id_generator::IdGenerator;
 use crate::gateway::login::Throttle;
 use crate::gateway::message_sizes::SizeHistogram;
+use crate::gateway::reply_to::ReplyToRegistry;
 use crate::queue_shard::command::{Batch, Command};
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
@@ -58,6 +60,8 @@ pub(crate) struct GatewayContext {
     pub(crate) router: Arc<Router>,
     pub(crate) metadata_store: Arc<MetadataStore>,
     pub(crate) cluster: Arc<Cluster>,
+    pub(crate) reply_to: Arc<ReplyToRegistry>,
+    pub(crate) connection_limits: Arc<ConnectionLimits>,
     pub(crate) replica_health: Box<dyn ReplicaHealth>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) exchange_counts: Arc<ExchangeCounts>,

@@ -255,7 +255,7 @@ impl Gateway {
         let name = &declare.queue;
         self.session()?.access.check_not_revoked().map_err(to_amqp_error)?;
         let exists = name == reply_to::PSEUDO_QUEUE_NAME
-            || (self.may_reply_to(name) && self.node.cluster.has_reply_consumer(name).await);
+            || (self.may_reply_to(name) && self.node.reply_to.has_consumer(name).await);
         if exists {
             let queue = declare.queue.clone();
             return Ok(Reply::QueueDeclared { queue, messages: 0, consumers: 1 });

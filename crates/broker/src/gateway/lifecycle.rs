@@ -60,9 +60,9 @@ impl Gateway {
     pub(super) async fn open_vhost(&mut self, vhost: &str) -> Result<(), Error> {
         let user = self.user_name()?;
         let state = self.node.router.state();
-        let cluster = &self.node.cluster;
+        let slots = &self.node.connection_limits;
         let node_permit =
-            cluster.reserve(Counter::NodeConnections, self.node.config.max_connections).await;
+            slots.reserve(Counter::NodeConnections, self.node.config.max_connections).await;
         let node_permit = node_permit.map_err(|limit| {
             let text = format!("connection refused: node connection limit ({limit}) is reached");
             Error::not_allowed(text)
@@ -70,14 +70,14 @@ impl Gateway {
         state.check_vhost(vhost).map_err(to_amqp_error)?;
         let limit = state.vhost_limit(vhost, VhostLimit::MaxConnections);
         let vhost_permit =
-            cluster.reserve(Counter::VhostConnections(vhost.into()), limit).await.map_err(
+            slots.reserve(Counter::VhostConnections(vhost.into()), limit).await.map_err(
                 |limit| to_amqp_error(access::vhost_connection_limit_error(vhost, &user, limit)),
             )?;
         let limit = state.user_limit(&user, UserLimit::MaxConnections);
-        let user_permit = cluster
-            .reserve(Counter::UserConnections(Arc::clone(&user)), limit)
-            .await
-            .map_err(|limit| to_amqp_error(access::user_connection_limit_error(&user, limit)))?;
+        let user_permit =
+            slots.reserve(Counter::UserConnections(Arc::clone(&user)), limit).await.map_err(
+                |limit| to_amqp_error(access::user_connection_limit_error(&user, limit)),
+            )?;
         let access = state.access(&user, vhost).map_err(to_amqp_error)?;
         let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
             return Err(Error { code: 530, text: format!("vhost {vhost} not found") });
@@ -102,16 +102,15 @@ impl Gateway {
 
     pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
         let user = self.user_name()?;
-        let cluster = &self.node.cluster;
-        let node_permit =
-            cluster.reserve(Counter::NodeChannels, self.node.config.max_channels).await;
+        let slots = &self.node.connection_limits;
+        let node_permit = slots.reserve(Counter::NodeChannels, self.node.config.max_channels).await;
         let node_permit = node_permit.map_err(|limit| {
             Error::not_allowed(format!(
                 "number of channels opened on the node has reached its limit ({limit})"
             ))
         })?;
         let limit = self.node.router.state().user_limit(&user, UserLimit::MaxChannels);
-        let user_permit = cluster
+        let user_permit = slots
             .reserve(Counter::UserChannels(Arc::clone(&user)), limit)
             .await
             .map_err(|limit| to_amqp_error(access::user_channel_limit_error(&user, limit)))?;

@@ -12,13 +12,19 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, Delivery, Event};
 use model::id::{ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
+use peer::responder::Responder;
 
+use crate::cluster::Cluster;
+use crate::cluster::channel::{self, ChannelHandler};
 use crate::queue_shard::connection_handle::ConnectionHandle;
+use crate::queue_shard::discards::{DiscardReason, Discards};
 
 pub(crate) const PSEUDO_QUEUE_NAME: &str = "amq.rabbitmq.reply-to";
 pub(crate) const ADDRESS_PREFIX: &str = "amq.rabbitmq.reply-to.";
@@ -26,9 +32,11 @@ pub(crate) const ADDRESS_PREFIX: &str = "amq.rabbitmq.reply-to.";
 pub(crate) const PSEUDO_QUEUE_ID: QueueId = QueueId(0);
 /// Number of hexadecimal digits of the node ID in an address.
 const NODE_DIGITS: usize = 16;
+/// Timeout for asking a peer whether a direct reply-to consumer exists.
+const REPLY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the requester's node, or `None` if the address is malformed.
-pub(crate) fn parse_node(address: &str) -> Option<NodeId> {
+fn parse_node(address: &str) -> Option<NodeId> {
     let digits = address.strip_prefix(ADDRESS_PREFIX)?.get(..NODE_DIGITS)?;
     u64::from_str_radix(digits, 16).ok().map(NodeId)
 }
@@ -48,21 +56,27 @@ struct Requester {
 }
 
 /// The node's direct reply-to consumers, by reply address.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReplyToRegistry {
+    cluster: Arc<Cluster>,
+    discards: Arc<Discards>,
     requesters: Mutex<HashMap<String, Requester>>,
 }
 
 impl ReplyToRegistry {
+    pub(crate) fn new(cluster: Arc<Cluster>, discards: Arc<Discards>) -> Self {
+        Self { cluster, discards, requesters: Mutex::default() }
+    }
+
     /// Registers a local consumer and returns its new reply address.
     pub(crate) fn register(
         &self,
-        node: NodeId,
         vhost: u64,
         connection: &Arc<ConnectionHandle>,
         channel: ChannelId,
         consumer: ConsumerId,
     ) -> String {
+        let node = self.cluster.local.node;
         let address =
             format!("{ADDRESS_PREFIX}{:016x}{vhost:016x}{:032x}", node.0, rand::random::<u128>());
         let requester = Requester { connection: Arc::clone(connection), channel, consumer };
@@ -74,12 +88,42 @@ impl ReplyToRegistry {
         self.requesters.lock().remove(address);
     }
 
-    pub(crate) fn is_registered(&self, address: &str) -> bool {
+    /// Sends a direct reply to the consumer identified by its routing key. Returns `false` if a
+    /// local consumer is gone or a remote consumer's node is disconnected.
+    pub(crate) fn send(&self, message: &Message) -> bool {
+        let name = message.routing_key();
+        match parse_node(name).filter(|node| *node != self.cluster.local.node) {
+            Some(node) => {
+                let mut reply = BytesMut::with_capacity(message.encoded_len());
+                message.encode_into(&mut reply);
+                self.cluster.send_queues.send(node, channel::DIRECT_REPLIES, reply.freeze())
+            }
+            None => self.deliver(name, message),
+        }
+    }
+
+    /// Returns whether the direct reply-to consumer `name` exists on any node.
+    pub(crate) async fn has_consumer(&self, name: &str) -> bool {
+        match parse_node(name).filter(|node| *node != self.cluster.local.node) {
+            Some(node) => {
+                let name = Bytes::copy_from_slice(name.as_bytes());
+                let response = self
+                    .cluster
+                    .transport
+                    .request(node, channel::DIRECT_REPLIES, name, REPLY_LOOKUP_TIMEOUT)
+                    .await;
+                response.is_some_and(|response| *response == [1])
+            }
+            None => self.is_registered(name),
+        }
+    }
+
+    fn is_registered(&self, address: &str) -> bool {
         self.requesters.lock().contains_key(address)
     }
 
     /// Delivers a reply. Returns `false` if the address is not registered.
-    pub(crate) fn deliver(&self, address: &str, message: &Message) -> bool {
+    fn deliver(&self, address: &str, message: &Message) -> bool {
         let requesters = self.requesters.lock();
         let Some(requester) = requesters.get(address) else { return false };
         requester.connection.sink.post_one(Event::Deliver(Delivery {
@@ -91,5 +135,20 @@ impl ReplyToRegistry {
             message: message.clone(),
         }));
         true
+    }
+}
+
+impl ChannelHandler for ReplyToRegistry {
+    fn on_message(&self, from: NodeId, _: u8, reply: Bytes) {
+        match Message::decode(reply) {
+            Ok(message) if self.deliver(message.routing_key(), &message) => {}
+            Ok(_) => self.discards.add(DiscardReason::DirectReply, 1),
+            Err(error) => tracing::warn!(%from, ?error, "failed to decode direct reply from peer"),
+        }
+    }
+
+    fn on_request(self: Arc<Self>, _: NodeId, _: u8, address: Bytes, responder: Responder) {
+        let exists = std::str::from_utf8(&address).is_ok_and(|address| self.is_registered(address));
+        responder.send(Bytes::from_static(if exists { &[1] } else { &[0] }));
     }
 }

@@ -42,6 +42,7 @@ use crate::queue_shard::memory::ShardMemory;
 use crate::queue_shard::outboxes::Outboxes;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
+use crate::queue_shard::spec::QueueSpec;
 use crate::queue_shard::totals::{Counters, Totals};
 use crate::queue_shard::{self, Shard};
 use crate::runtime::{critical_task, task};
@@ -150,10 +151,11 @@ impl ActiveJournal {
         }
         let inbox = Arc::<Inbox>::default();
         // From here on, changes to the journal's queues are buffered in the inbox.
-        let specs = cx.metadata.with_locked_state(|metadata, state| {
+        let specs = cx.metadata.with_locked_state(|state| {
             cx.pairs.register_inbox(uid, Arc::clone(&inbox));
             let queues = state.queues_in_journal(name);
-            queues.map(|queue| metadata.queue_spec(state, queue)).collect::<Vec<_>>()
+            let timeout = cx.metadata.local_node.consumer_timeout;
+            queues.map(|queue| QueueSpec::new(state, queue, timeout)).collect::<Vec<_>>()
         });
         let now = queue_shard::now();
         let highest: BTreeMap<StreamId, Seq> = recovery
@@ -217,7 +219,7 @@ impl ActiveJournal {
     ) {
         // Every queue that can already submit operations is in this metadata state.
         self.replicated.attach(session, limits, || {
-            cx.metadata.with_locked_state(|_, state| {
+            cx.metadata.with_locked_state(|state| {
                 let queues = state.queues_in_journal(name);
                 queues.map(|queue| StreamId::from(queue.id)).collect::<Vec<_>>()
             })

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, oneshot};
 
+use crate::cluster::channel::ChannelHandler;
 use crate::journal_pair::config::JournalConfig;
 use crate::journal_pair::driver::{AmendResult, CopyReport, Input, SwitchoverResult};
 use crate::journal_pair::transport::PairSession;
@@ -177,9 +178,10 @@ impl PairRegistry {
     }
 }
 
-/// Parses the hexadecimal journal UID used in the metadata.
-pub(crate) fn parse_uid(text: &str) -> Option<JournalUid> {
-    u128::from_str_radix(text, 16).ok().map(JournalUid)
+impl ChannelHandler for PairRegistry {
+    fn on_message(&self, from: NodeId, _: u8, frame: Bytes) {
+        self.on_frame(from, frame);
+    }
 }
 
 #[cfg(test)]
@@ -200,14 +202,5 @@ mod tests {
         let second =
             tokio::time::timeout(std::time::Duration::ZERO, pairs.changed.notified()).await;
         assert!(second.is_err(), "notified twice");
-    }
-
-    #[test]
-    fn parses_hex_uid() {
-        assert_eq!(
-            parse_uid("0123456789abcdef0011223344556677").unwrap().to_string(),
-            "0123456789abcdef0011223344556677"
-        );
-        assert_eq!(parse_uid("no uid"), None);
     }
 }

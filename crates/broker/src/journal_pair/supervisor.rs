@@ -13,14 +13,14 @@ use model::id::NodeId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, channel};
 use crate::journal_pair::active::PairContext;
 use crate::journal_pair::dir::DirContents;
 use crate::journal_pair::driver::{Driver, DriverParams, Input};
 use crate::journal_pair::lock_client::LockClient;
-use crate::journal_pair::registry;
 use crate::journal_pair::transport::PairTransport;
 use crate::queue_shard::command;
+use crate::queue_shard::spec::parse_uid;
 use crate::runtime::{critical_task, task};
 
 /// Delay before retrying a driver that failed to start.
@@ -78,7 +78,7 @@ async fn reconcile(
     let state = cx.router.state();
     let mut assigned = BTreeMap::new();
     for entry in state.journals().filter(|entry| needs_driver(entry, local_id)) {
-        if let Some(uid) = registry::parse_uid(&entry.uid) {
+        if let Some(uid) = parse_uid(&entry.uid) {
             assigned.insert(uid, Arc::clone(entry));
         }
     }
@@ -188,7 +188,7 @@ async fn stop_drivers(running: BTreeMap<JournalUid, DriverHandle>) {
 
 impl PairTransport for Cluster {
     fn send(&self, to: NodeId, frame: Bytes) -> bool {
-        self.send_pair_message(to, frame)
+        self.send_queues.send(to, channel::PAIRS, frame)
     }
 
     fn is_up(&self, node: NodeId) -> bool {

@@ -3,32 +3,7 @@
 use std::time::Duration;
 
 use super::usage::Usage;
-
-/// The state of the memory and disk alarms.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Alarms {
-    /// Resident memory reached its limit.
-    pub memory: bool,
-    /// The data directory's file system is nearly full.
-    pub disk: bool,
-}
-
-impl Alarms {
-    /// Returns whether any alarm is raised, which blocks publishers.
-    pub fn any(self) -> bool {
-        self.memory || self.disk
-    }
-
-    /// Returns the reason to send in `connection.blocked`, or `None` if no alarm is raised.
-    pub fn reason(self) -> Option<&'static str> {
-        match (self.memory, self.disk) {
-            (false, false) => None,
-            (true, false) => Some("low on memory"),
-            (false, true) => Some("low on disk"),
-            (true, true) => Some("low on memory & disk"),
-        }
-    }
-}
+use crate::cluster::alarms::Alarms;
 
 /// Minimum time between samples. Taking a sample costs tens of microseconds.
 pub const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);

@@ -5,6 +5,8 @@
 //!  announcements = (queue u64 · leader node u64 · term u64)*
 //! ```
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -13,17 +15,21 @@ use metadata::access::Right;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
+use parking_lot::Mutex;
 use raft::api::{Role, StateMachine};
 use raft::group::GroupId;
 
+use crate::cluster::Cluster;
 use crate::cluster::admission::HandshakeInfo;
-use crate::cluster::{Cluster, channel};
+use crate::cluster::channel::{self, ChannelHandler};
 use crate::queue_quorum::body_fetch::{BodyFetch, FetchedBody};
+use crate::queue_quorum::local_replicas::LocalReplicas;
 use crate::queue_quorum::version;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
 use crate::queue_rpc::response::QueueResponse;
 use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::QueueSpec;
 
 /// Larger responses are split, because frames have a size limit and delay the frames behind them.
@@ -31,39 +37,77 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const ANNOUNCEMENT_BYTES: usize = 24;
 const MAX_ANNOUNCEMENTS_PER_MESSAGE: usize = 4096;
 
-impl ClusterHandle for Cluster {
+/// Follows which quorum queues this node leads. The methods may run under a lock of
+/// [`NodeClusterHandle`], so they must neither block nor call the handle.
+pub(crate) trait LeadershipObserver: Send + Sync {
+    fn on_leadership_gained(&self, queue: QueueId);
+
+    /// May also be called for a queue that this node did not lead.
+    fn on_leadership_lost(&self, queue: QueueId);
+}
+
+/// Passes a command batch to a queue of a journal pair that is active on this node.
+pub(crate) type PostToPair = Box<dyn Fn(JournalUid, QueueId, Bytes) + Send + Sync>;
+
+/// Connects the shards to the cluster, and tracks the local replicas and the known queue leaders.
+pub(crate) struct NodeClusterHandle {
+    cluster: Arc<Cluster>,
+    shards: Arc<Shards>,
+    pub(crate) replicas: LocalReplicas,
+    observer: Arc<dyn LeadershipObserver>,
+    post_to_pair: PostToPair,
+    /// Queues that this node leads.
+    led_queues: Mutex<BTreeMap<QueueId, Leader>>,
+    /// Leaders announced by peers. Cached because an announcement can arrive before the queue's
+    /// declaration is applied locally.
+    remote_leaders: Mutex<BTreeMap<QueueId, Leader>>,
+}
+
+impl fmt::Debug for NodeClusterHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeClusterHandle").finish_non_exhaustive()
+    }
+}
+
+impl ClusterHandle for NodeClusterHandle {
     fn local_boot(&self) -> NodeBoot {
-        self.local
+        self.cluster.local
     }
 
     fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
-        Cluster::boot_of(self, node)
+        self.cluster.boot_of(node)
     }
 
     fn is_presumed_down(&self, node: NodeId) -> bool {
-        self.ended_boots.lock().iter().any(|boot| boot.node == node)
+        self.cluster.is_presumed_down(node)
     }
 
     fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        if node == self.local.node {
+        if node == self.cluster.local.node {
             return Some(version::LATEST);
         }
-        Some(HandshakeInfo::decode(&self.peers.lock().get(&node)?.handshake_info)?.machine_version)
+        Some(
+            HandshakeInfo::decode(&self.cluster.peers.lock().get(&node)?.handshake_info)?
+                .machine_version,
+        )
     }
 
     fn is_disk_full(&self, node: NodeId) -> bool {
-        let is_local = node == self.local.node;
-        let alarms =
-            if is_local { self.alarms.local_alarms() } else { self.alarms.remote_alarms(node) };
+        let is_local = node == self.cluster.local.node;
+        let alarms = if is_local {
+            self.cluster.alarms.local_alarms()
+        } else {
+            self.cluster.alarms.remote_alarms(node)
+        };
         alarms.disk
     }
 
     fn has_alarm(&self) -> bool {
-        self.alarms.is_blocked()
+        self.cluster.alarms.is_blocked()
     }
 
     fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
-        self.metadata_group.as_ref().is_none_or(|group| {
+        self.cluster.metadata_group.as_ref().is_none_or(|group| {
             let access = group.replica.metadata.state().access(user, &queue.vhost);
             access.is_ok_and(|access| access.check_queue(Right::Read, &queue.name).is_ok())
         })
@@ -71,17 +115,17 @@ impl ClusterHandle for Cluster {
 
     fn halt_replica(&self, queue: QueueId) {
         self.led_queues.lock().remove(&queue);
-        self.triggers.set_leading(queue, false);
-        let host = self.host.clone();
+        self.observer.on_leadership_lost(queue);
+        let host = self.cluster.host.clone();
         tokio::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
     }
 
     fn node_loss_timeout(&self) -> Millis {
-        Millis(u64::try_from(self.node_grace_period.as_millis()).unwrap_or(u64::MAX))
+        Millis(u64::try_from(self.cluster.node_grace_period.as_millis()).unwrap_or(u64::MAX))
     }
 
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
-        if to == self.local.node {
+        if to == self.cluster.local.node {
             return self
                 .shards
                 .post(queue, Batch::single(Command::RemoteCommands { queue, batch }));
@@ -90,49 +134,56 @@ impl ClusterHandle for Cluster {
         out.put_u64_le(queue.0);
         out.put_slice(&batch);
         // A failed send needs no handling: the shards are notified of every disconnect.
-        self.send_queues.send(to, channel::QUEUE_COMMANDS, out.freeze());
+        self.cluster.send_queues.send(to, channel::QUEUE_COMMANDS, out.freeze());
     }
 
     fn send_to_journal(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
-        self.pairs.post_commands(journal, queue, batch);
+        (self.post_to_pair)(journal, queue, batch);
     }
 
     fn send_response(&self, to: NodeId, response: &QueueResponse) {
         // A failed send needs no handling: a disconnected node resets its state and resends its
         // requests after reconnecting.
         if response.size_hint() <= MAX_RESPONSE_BYTES {
-            self.send_queues.send(to, channel::QUEUE_RESPONSES, response.encode());
+            self.cluster.send_queues.send(to, channel::QUEUE_RESPONSES, response.encode());
             return;
         }
         for part in response.split(MAX_RESPONSE_BYTES) {
-            self.send_queues.send(to, channel::QUEUE_RESPONSES, part.encode());
+            self.cluster.send_queues.send(to, channel::QUEUE_RESPONSES, part.encode());
         }
     }
 
     fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
-        self.send_queues.send(from, channel::BODY_FETCH, BodyFetch::Request(queue, seqs).encode());
+        self.cluster.send_queues.send(
+            from,
+            channel::BODY_FETCH,
+            BodyFetch::Request(queue, seqs).encode(),
+        );
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        self.send_queues.send(to, channel::BODY_FETCH, BodyFetch::Response(queue, bodies).encode());
+        self.cluster.send_queues.send(
+            to,
+            channel::BODY_FETCH,
+            BodyFetch::Response(queue, bodies).encode(),
+        );
     }
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
-        self.host.propose(GroupId::from(queue), entry).is_ok()
+        self.cluster.host.propose(GroupId::from(queue), entry).is_ok()
     }
 
     fn request_leader(&self, queue: QueueId) {
-        self.host.prioritize_election(GroupId::from(queue));
+        self.cluster.host.prioritize_election(GroupId::from(queue));
     }
 
     fn announce_leader(&self, queue: QueueId, leader: Leader) {
         self.led_queues.lock().insert(queue, leader);
         self.remote_leaders.lock().remove(&queue);
-        self.triggers.set_leading(queue, true);
-        self.recovery_wakeup.notify_one();
+        self.observer.on_leadership_gained(queue);
         let bytes = encode_announcements([(queue, leader)].into_iter());
-        for peer in self.connected_peers() {
-            self.send_queues.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
+        for peer in self.cluster.connected_peers() {
+            self.cluster.send_queues.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
         }
     }
 
@@ -156,26 +207,67 @@ impl ClusterHandle for Cluster {
 
     fn delete_replica(&self, queue: QueueId, stream: StreamId) {
         self.led_queues.lock().remove(&queue);
-        self.triggers.set_leading(queue, false);
+        self.observer.on_leadership_lost(queue);
         self.replicas.delete(queue, stream);
     }
 
     fn forget_queue(&self, queue: QueueId) {
         self.led_queues.lock().remove(&queue);
-        self.triggers.set_leading(queue, false);
+        self.observer.on_leadership_lost(queue);
         self.remote_leaders.lock().remove(&queue);
     }
 }
 
-impl Cluster {
-    pub(crate) fn on_queue_commands(&self, from: NodeId, mut message: Bytes) {
+impl ChannelHandler for NodeClusterHandle {
+    fn on_message(&self, from: NodeId, channel: u8, message: Bytes) {
+        match channel {
+            channel::QUEUE_COMMANDS => self.on_queue_commands(from, message),
+            channel::QUEUE_RESPONSES => self.on_queue_response(from, message),
+            channel::BODY_FETCH => self.on_body_fetch(from, message),
+            channel::LEADER_ANNOUNCEMENTS => self.on_announcements(from, message),
+            _ => tracing::warn!(%from, channel, "dropping queue message on unknown channel"),
+        }
+    }
+}
+
+impl NodeClusterHandle {
+    /// The channels for which the handle must be registered.
+    pub(crate) const CHANNELS: [u8; 4] = [
+        channel::QUEUE_COMMANDS,
+        channel::QUEUE_RESPONSES,
+        channel::BODY_FETCH,
+        channel::LEADER_ANNOUNCEMENTS,
+    ];
+
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        shards: Arc<Shards>,
+        replicas: LocalReplicas,
+        observer: Arc<dyn LeadershipObserver>,
+        post_to_pair: PostToPair,
+    ) -> Self {
+        let (led_queues, remote_leaders) = Default::default();
+        Self { cluster, shards, replicas, observer, post_to_pair, led_queues, remote_leaders }
+    }
+
+    /// Returns the quorum queues whose last known leader is this node, in ascending order.
+    pub(crate) fn led_queues(&self) -> Vec<QueueId> {
+        self.led_queues.lock().keys().copied().collect()
+    }
+
+    /// Discards the leader announcements of a disconnected peer.
+    pub(crate) fn forget_announcements(&self, node: NodeId) {
+        self.remote_leaders.lock().retain(|_, leader| leader.node != node);
+    }
+
+    fn on_queue_commands(&self, from: NodeId, mut message: Bytes) {
         let Ok(queue) = message.try_get_u64_le().map(QueueId) else {
             return tracing::warn!(%from, "dropping queue commands with a truncated header");
         };
         self.shards.post(queue, Batch::single(Command::RemoteCommands { queue, batch: message }));
     }
 
-    pub(crate) fn on_queue_response(&self, from: NodeId, message: Bytes) {
+    fn on_queue_response(&self, from: NodeId, message: Bytes) {
         match QueueResponse::decode(message) {
             Ok(response) => {
                 let queue = response.queue;
@@ -186,7 +278,7 @@ impl Cluster {
     }
 
     /// Forwards a body fetch request or response to the queue's shard.
-    pub(crate) fn on_body_fetch(&self, from: NodeId, message: Bytes) {
+    fn on_body_fetch(&self, from: NodeId, message: Bytes) {
         let command = match BodyFetch::decode(message) {
             Ok(BodyFetch::Request(queue, seqs)) => Command::ServeBodies { queue, to: from, seqs },
             Ok(BodyFetch::Response(queue, bodies)) => {
@@ -202,7 +294,7 @@ impl Cluster {
     }
 
     /// Records the leaders announced by a peer and notifies the shards.
-    pub(crate) fn on_announcements(&self, from: NodeId, mut message: Bytes) {
+    fn on_announcements(&self, from: NodeId, mut message: Bytes) {
         while message.len() >= ANNOUNCEMENT_BYTES {
             let queue = QueueId(message.get_u64_le());
             let leader = Leader { node: NodeId(message.get_u64_le()), term: message.get_u64_le() };
@@ -213,7 +305,7 @@ impl Cluster {
             let mut led_queues = self.led_queues.lock();
             if led_queues.get(&queue).is_some_and(|local| local.term < leader.term) {
                 led_queues.remove(&queue);
-                self.triggers.set_leading(queue, false);
+                self.observer.on_leadership_lost(queue);
             }
             drop(led_queues);
             self.record_remote_leader(queue, leader);
@@ -233,37 +325,23 @@ impl Cluster {
     /// because a replica can step down without learning of a new leader.
     pub(crate) fn announce_all(&self, to: NodeId) {
         let is_follower = |queue: QueueId| {
-            matches!(self.host.role(GroupId::from(queue)), Some(Role::Follower { .. }))
+            matches!(self.cluster.host.role(GroupId::from(queue)), Some(Role::Follower { .. }))
         };
         self.led_queues.lock().retain(|queue, _| {
             let is_leader = !is_follower(*queue);
             if !is_leader {
-                self.triggers.set_leading(*queue, false);
+                self.observer.on_leadership_lost(*queue);
             }
             is_leader
         });
         let led_queues: Vec<(QueueId, Leader)> =
             self.led_queues.lock().iter().map(|(queue, leader)| (*queue, *leader)).collect();
         for chunk in led_queues.chunks(MAX_ANNOUNCEMENTS_PER_MESSAGE) {
-            self.send_queues.send(
+            self.cluster.send_queues.send(
                 to,
                 channel::LEADER_ANNOUNCEMENTS,
                 encode_announcements(chunk.iter().copied()),
             );
-        }
-    }
-
-    /// Sends a message to the other node of a journal pair. Returns `false` if that node is
-    /// disconnected.
-    pub(crate) fn send_pair_message(&self, to: NodeId, message: Bytes) -> bool {
-        self.send_queues.send(to, channel::PAIRS, message)
-    }
-
-    /// Posts a command to every shard, including those of journal pairs.
-    pub(crate) fn broadcast_to_shards(&self, command: impl Fn() -> Command) {
-        self.pairs.post_all(&command);
-        for index in 0..self.shards.len() {
-            self.shards.inbox(index).post(Batch::single(command()));
         }
     }
 }

@@ -5,13 +5,14 @@
 //! started, because it could vote twice in a term or lack entries that it acknowledged. It is
 //! reported as lost until its member record is removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use journal::op::Op;
 use metadata::objects::member::MemberStage;
-use model::id::{QueueId, StreamId};
+use metadata::state::State;
+use model::id::{NodeId, QueueId, StreamId};
 use parking_lot::Mutex;
 use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
@@ -22,6 +23,7 @@ use raft::recovered::RecoveredLog;
 use tokio::task::JoinHandle;
 
 use crate::queue_rpc::cluster_handle::ReplicaSpec;
+use crate::queue_shard::router::Router;
 
 /// Shared handle to the quorum queue replicas on this node.
 #[derive(Clone)]
@@ -30,8 +32,12 @@ pub(crate) struct LocalReplicas(Arc<Inner>);
 struct Inner {
     host: Host,
     journal: Arc<dyn RaftJournal>,
+    /// Resolves queue names for log messages.
+    router: Arc<Router>,
     /// Raft state read from the journal for replicas that have not started yet.
     recovered: Mutex<BTreeMap<StreamId, RecoveredLog>>,
+    /// Journal streams that belonged to no known queue at startup.
+    orphaned: Mutex<Vec<StreamId>>,
     tasks: Mutex<TaskChains>,
     /// Lost replicas, each with the reason why it cannot start.
     lost: Mutex<BTreeMap<QueueId, String>>,
@@ -54,9 +60,9 @@ impl fmt::Debug for LocalReplicas {
 }
 
 impl LocalReplicas {
-    pub(crate) fn new(host: Host, journal: Arc<dyn RaftJournal>) -> Self {
-        let (recovered, tasks, lost) = Default::default();
-        Self(Arc::new(Inner { host, journal, recovered, tasks, lost }))
+    pub(crate) fn new(host: Host, journal: Arc<dyn RaftJournal>, router: Arc<Router>) -> Self {
+        let (recovered, orphaned, tasks, lost) = Default::default();
+        Self(Arc::new(Inner { host, journal, router, recovered, orphaned, tasks, lost }))
     }
 
     /// Keeps Raft state read from the journal until the replicas start.
@@ -64,15 +70,38 @@ impl LocalReplicas {
         self.0.recovered.lock().extend(logs);
     }
 
-    pub(crate) fn discard_recovered(&self, streams: &[StreamId]) {
-        let mut recovered = self.0.recovered.lock();
-        for stream in streams {
-            recovered.remove(stream);
+    /// Registers journal streams that belong to no known queue. They are kept for now, because
+    /// the local metadata may be stale.
+    pub(crate) fn set_orphaned_streams(&self, streams: Vec<StreamId>) {
+        *self.0.orphaned.lock() = streams;
+    }
+
+    /// Drops the orphaned streams that no queue in `state` uses. `state` must include all commands
+    /// committed before this boot.
+    pub(crate) fn drop_orphaned_streams(&self, state: &State, local_id: NodeId) {
+        let mut streams = std::mem::take(&mut *self.0.orphaned.lock());
+        if streams.is_empty() {
+            return;
+        }
+        let used: BTreeSet<StreamId> =
+            state.all_queues().filter_map(|queue| queue.stream(local_id)).collect();
+        streams.retain(|stream| !used.contains(stream));
+        if !streams.is_empty() {
+            tracing::info!(
+                streams = streams.len(),
+                "dropping orphaned journal streams of deleted queues"
+            );
+            let mut recovered = self.0.recovered.lock();
+            for stream in &streams {
+                recovered.remove(stream);
+            }
+            drop(recovered);
+            self.0.journal.submit(streams.into_iter().map(|stream| Op::Drop { stream }).collect());
         }
     }
 
     /// Removes and returns the recovered state of `stream`, or an empty state if there is none.
-    pub(crate) fn take_recovered(&self, stream: StreamId) -> RecoveredLog {
+    fn take_recovered(&self, stream: StreamId) -> RecoveredLog {
         self.0.recovered.lock().remove(&stream).unwrap_or_default().with_stream(stream)
     }
 
@@ -129,20 +158,22 @@ impl LocalReplicas {
             if shrink {
                 this.force_shrink(queue, address).await;
             } else if let Err(error) = this.0.host.set_address(GroupId::from(queue), address) {
-                tracing::info!(%queue, %error, "failed to change the Raft group address");
+let (vhost, name) = this.0.router.state().queue_label(queue);
+                tracing::info!(%vhost, queue = %name, %error, "failed to change the Raft group address");
             }
         });
     }
 
     async fn force_shrink(&self, queue: QueueId, address: GroupId) {
+        let (vhost, name) = self.0.router.state().queue_label(queue);
         match self.0.host.force_shrink(GroupId::from(queue), address).await {
             Ok(()) => tracing::warn!(
-                %queue,
+                %vhost, queue = %name,
                 "force-shrank quorum queue to the local member; messages stored only on other \
                  members are lost"
             ),
             Err(error) => {
-                tracing::error!(%queue, %error, "failed to force-shrink quorum queue to the local member")
+                tracing::error!(%vhost, queue = %name, %error, "failed to force-shrink quorum queue to the local member");
             }
         }
     }
@@ -173,8 +204,9 @@ impl LocalReplicas {
     }
 
     fn mark_lost(&self, queue: QueueId, reason: String) {
+        let (vhost, name) = self.0.router.state().queue_label(queue);
         tracing::error!(
-            %queue, reason,
+            %vhost, queue = %name, reason,
             "local quorum queue member is lost and must be replaced; it neither votes nor \
              serves. Run `leveretctl add_member` to replace it, or delete the queue if it has no \
              other members"

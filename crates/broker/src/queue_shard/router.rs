@@ -19,7 +19,8 @@ use crate::queue_shard::dead_letter::DeadLetter;
 /// Holds the current metadata snapshot, which is read without locks and replaced atomically.
 #[derive(Debug)]
 pub(crate) struct Router {
-    state: ArcSwap<State>,
+    /// Shared with the metadata store, which publishes each new state here.
+    pub(crate) state: Arc<ArcSwap<State>>,
 }
 
 /// The message properties that affect how a queue stores and delivers a message.
@@ -32,7 +33,7 @@ pub(crate) struct DeliveryOptions {
 
 impl Router {
     pub(crate) fn new(state: State) -> Self {
-        Self { state: ArcSwap::from_pointee(state) }
+        Self { state: Arc::new(ArcSwap::from_pointee(state)) }
     }
 
     /// Returns the current snapshot.
@@ -42,10 +43,6 @@ impl Router {
 
     pub(crate) fn is_current(&self, state: &Arc<State>) -> bool {
         Arc::ptr_eq(&self.state.load(), state)
-    }
-
-    pub(crate) fn publish(&self, state: State) {
-        self.state.store(Arc::new(state));
     }
 
     /// Reads the options of a message built by the broker, without validating its properties.

@@ -1,11 +1,16 @@
 //! The configuration and placement of a queue.
 
+use std::sync::Arc;
+
 use journal_activation::file::JournalUid;
 use metadata::objects::Name;
 use metadata::objects::member::{self, Member};
+use metadata::objects::queue::{Queue, QueueKind};
+use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
-use queue_core::settings::Settings;
+use model::time::Millis;
+use queue_core::settings::{QueueType, Settings};
 
 /// The parts of a queue's declaration and effective policies that its shard needs.
 #[derive(Debug, Clone)]
@@ -29,6 +34,51 @@ pub(crate) struct QueueSpec {
 }
 
 impl QueueSpec {
+    /// Builds the shard's description of `queue`, with policies and defaults resolved.
+    pub(crate) fn new(
+        state: &State,
+        queue: &Queue,
+        default_consumer_timeout: Option<Millis>,
+    ) -> Self {
+        let effective = state.effective_queue(queue);
+        let dead_letter = effective.dead_letter_exchange.map(|exchange| DeadLetterTarget {
+            exchange,
+            routing_key: effective.dead_letter_routing_key,
+        });
+        Self {
+            id: queue.id,
+            vhost: Arc::clone(&queue.vhost),
+            name: Arc::clone(&queue.name),
+            durable: queue.durable,
+            home: queue.home,
+            journal: journal_owner(state, queue),
+            quorum: queue.kind.capabilities().raft_group.then(|| queue.members.clone()),
+            initial_leader: None,
+            settings: Settings {
+                max_length: effective.max_length,
+                max_length_bytes: effective.max_bytes,
+                overflow: effective.overflow,
+                message_ttl: effective.ttl,
+                expires: effective.expires,
+                dead_letter: dead_letter.is_some(),
+                at_least_once: effective.dead_letters_at_least_once,
+                delivery_limit: effective
+                    .delivery_limit
+                    .map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
+                delayed_retry: effective.delayed_retry,
+                max_priority: effective.max_priority,
+                single_active_consumer: effective.single_active_consumer,
+                consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
+                auto_delete: queue.auto_delete,
+                ..Settings::new(match queue.kind {
+                    QueueKind::Classic => QueueType::Classic,
+                    QueueKind::Quorum => QueueType::Quorum,
+                })
+            },
+            dead_letter,
+        }
+    }
+
     /// Whether the local node accesses the queue through queue RPC. True for quorum, paired and
     /// remote classic queues.
     pub(crate) fn is_cluster_queue(&self, local_id: NodeId) -> bool {
@@ -63,4 +113,38 @@ pub(crate) struct JournalOwner {
 pub(crate) struct DeadLetterTarget {
     pub(crate) exchange: Name,
     pub(crate) routing_key: Option<Name>,
+}
+
+/// Returns whether `queue` is replicated or has its home on another node.
+pub(crate) fn uses_queue_rpc(queue: &Queue, local_id: NodeId) -> bool {
+    queue.kind.capabilities().raft_group
+        || queue.journal.is_some()
+        || (queue.home != NodeId(0) && queue.home != local_id)
+}
+
+/// Returns the named journal that stores `queue` and the boot on which it is active.
+pub(crate) fn journal_owner(state: &State, queue: &Queue) -> Option<JournalOwner> {
+    let journal = state.journal(queue.journal.as_deref()?)?;
+    let active_node =
+        journal.active.map(|served| NodeBoot { node: NodeId(served.node), boot: served.boot });
+    Some(JournalOwner { journal: parse_uid(&journal.uid)?, active_node, term: journal.term })
+}
+
+/// Parses the hexadecimal journal UID used in the metadata.
+pub(crate) fn parse_uid(text: &str) -> Option<JournalUid> {
+    u128::from_str_radix(text, 16).ok().map(JournalUid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_hex_uid() {
+        assert_eq!(
+            parse_uid("0123456789abcdef0011223344556677").unwrap().to_string(),
+            "0123456789abcdef0011223344556677"
+        );
+        assert_eq!(parse_uid("no uid"), None);
+    }
 }

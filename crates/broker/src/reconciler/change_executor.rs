@@ -180,7 +180,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             "force-shrinking quorum queue to the local member"
         );
         self.backend
-            .submit(Command::ForceShrink(member_key(id, &member)))
+            .submit(Command::ForceShrink(MemberRef::new(id, &member)))
             .await
             .map_err(unavailable_error)?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
@@ -218,7 +218,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let replaces = !previous.is_empty() || lost.is_some();
         if let Some(lost) = lost {
             // Record the loss first so that the next leader knows a replacement is needed.
-            let command = Command::MemberLost(member_key(id, &lost));
+            let command = Command::MemberLost(MemberRef::new(id, &lost));
             self.backend.submit(command).await.map_err(unavailable_error)?;
         }
         let (member, is_new) = self.ensure_record(&view, node).await?;
@@ -320,7 +320,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
         self.wait_for_catch_up(id, node, target_index).await?;
         // The member may vote from here on, so it must never again start without its data.
-        let started = Command::MembersStarted(vec![member_key(id, member)]);
+        let started = Command::MembersStarted(vec![MemberRef::new(id, member)]);
         self.backend.submit(started).await.map_err(unavailable_error)?;
         let is_same_member = |current: &Member| {
             current.stream == member.stream && current.stage == MemberStage::Started
@@ -376,13 +376,14 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     async fn roll_back_add(&self, id: QueueId, member: &Member) {
         let node = member.node;
         let Ok(status) = self.leader_status(id) else { return };
+        let (vhost, name) = self.backend.state().queue_label(id);
         let is_member = status.members.iter().any(|peer| peer.node == node);
         if is_member && let Err(error) = self.remove_from_group(id, node, false).await {
-            tracing::warn!(queue = %id, %node, %error, "failed to remove member from the Raft group during rollback");
+            tracing::warn!(%vhost, queue = %name, %node, %error, "failed to remove member from the Raft group during rollback");
             return;
         }
         if let Err(error) = self.remove_record(id, member).await {
-            tracing::warn!(queue = %id, %node, %error, "failed to remove member record during rollback");
+            tracing::warn!(%vhost, queue = %name, %node, %error, "failed to remove member record during rollback");
         }
     }
 
@@ -523,7 +524,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         id: QueueId,
         member: &Member,
     ) -> Result<(), MemberError> {
-        let key = member_key(id, member);
+        let key = MemberRef::new(id, member);
         let remove = match member.stage {
             MemberStage::Initial | MemberStage::Unstarted => Command::WithdrawMember(key),
             MemberStage::Lost | MemberStage::SoleSurvivor => Command::RemoveMember(key),
@@ -576,10 +577,6 @@ impl GroupView {
     fn is_voter(&self, node: NodeId) -> bool {
         self.voters().any(|voter| voter == node)
     }
-}
-
-pub(crate) fn member_key(queue: QueueId, member: &Member) -> MemberRef {
-    MemberRef { queue: SerdeQueueId(queue), node: member.node.0, stream: member.stream.0 }
 }
 
 fn unavailable_error(refusal: Refusal) -> MemberError {

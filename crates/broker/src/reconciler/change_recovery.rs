@@ -29,7 +29,7 @@ use raft::status::GroupStatus;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::reconciler::change_executor::{ChangeExecutor, MemberChange, member_key};
+use crate::reconciler::change_executor::{ChangeExecutor, MemberChange};
 use crate::reconciler::members::MembershipService;
 use crate::reconciler::membership_backend::MembershipBackend;
 
@@ -99,7 +99,7 @@ pub(crate) async fn run(members: Arc<MembershipService>) {
                 Ok(queue) => backlog.complete(queue),
                 Err(error) => tracing::error!(%error, "membership recovery task panicked or was cancelled"),
             },
-            _ = tokio::time::timeout_at(next_scan, members.cluster.recovery_wakeup.notified()) => {
+            _ = tokio::time::timeout_at(next_scan, members.triggers.recovery_wakeup.notified()) => {
                 tokio::time::sleep(DEBOUNCE_DELAY).await;
                 let started_at = Instant::now();
                 let mut interval = SCAN_INTERVAL;
@@ -108,7 +108,7 @@ pub(crate) async fn run(members: Arc<MembershipService>) {
                     if full_scan {
                         next_full_scan = started_at + FULL_SCAN_INTERVAL;
                     }
-                    let led_queues = members.cluster.led_queues();
+                    let led_queues = members.queues.led_queues();
                     let pending = scan(&members.executor, &led_queues, full_scan).await;
                     if pending.is_empty() {
                         let count = u32::try_from(led_queues.len()).unwrap_or(u32::MAX);
@@ -121,13 +121,14 @@ pub(crate) async fn run(members: Arc<MembershipService>) {
             }
         }
         while let Some(queue) = backlog.start_next() {
-            let members = Arc::clone(&members);
+            let (members, metadata) = (Arc::clone(&members), Arc::clone(&members.metadata));
             let work = tokio::spawn(async move { recover_queue(&members.executor, queue).await });
             tasks.spawn(async move {
                 // The nested task ensures that a panic does not leave the queue marked as in
                 // progress.
                 if let Err(error) = work.await {
-                    tracing::error!(%queue, %error, "membership recovery task panicked or was cancelled");
+                    let (vhost, name) = metadata.state().queue_label(queue);
+                    tracing::error!(%vhost, queue = %name, %error, "membership recovery task panicked or was cancelled");
                 }
                 queue
             });
@@ -220,7 +221,7 @@ async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, id: Q
         }
         for member in stale_records {
             let node = member.node;
-            tracing::info!(queue = %queue.name, %node, "removing stale member record");
+            tracing::info!(vhost = %queue.vhost, queue = %queue.name, %node, "removing stale member record");
             if let Err(error) = executor.remove_record(id, &member).await {
                 tracing::warn!(vhost = %queue.vhost, queue = %queue.name, %node, %error, "failed to remove stale member record");
             }
@@ -229,7 +230,8 @@ async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, id: Q
     };
     for node in to_add {
         if let Err(error) = executor.execute(id, node, MemberChange::Add).await {
-            tracing::info!(queue = %id, %node, %error, "failed to add pending member; will retry");
+            let (vhost, name) = executor.backend.state().queue_label(id);
+            tracing::info!(%vhost, queue = %name, %node, %error, "failed to add pending member; will retry");
         }
     }
 }
@@ -306,7 +308,7 @@ fn plan_recovery(
             (Some(raft_member), _) if raft_member.is_voter => {
                 let is_leader = status.leader == Some(member.node);
                 if is_leader || raft_member.matched.is_some() {
-                    plan.started.push(member_key(queue.id, member));
+                    plan.started.push(MemberRef::new(queue.id, member));
                 }
             }
             (Some(_) | None, _) if is_up(member.node) => plan.to_add.push(member.node),

@@ -28,18 +28,24 @@ use admin_api::admin_request::{self, AdminRequest, MemberChangeResult};
 use admin_api::members::MemberError;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use bytes::Bytes;
+use metadata::command::Command;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
+use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
 use raft::api::Role;
+use raft::change::MembershipChange;
 use raft::group::GroupId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::metadata_store::MetadataStore;
+use crate::cluster::proposer::no_majority;
 use crate::cluster::{Cluster, channel};
+use crate::queue_quorum::handle::NodeClusterHandle;
 use crate::reconciler::change_executor::{ChangeExecutor, MemberChange};
 use crate::reconciler::membership_backend::{MembershipBackend as _, NodeBackend};
+use crate::reconciler::triggers::Triggers;
 
 /// Timeout for a forwarded change. Exceeds the leader's catch-up timeout.
 const REMOTE_CHANGE_TIMEOUT: Duration = Duration::from_mins(11);
@@ -55,19 +61,26 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// stalled node from delaying the lookup.
 const NEWER_TERM_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Entry point for quorum queue membership changes and leadership transfers.
+/// Entry point for quorum queue membership changes, leadership transfers and node removal.
 #[derive(Debug)]
 pub(crate) struct MembershipService {
     pub(super) cluster: Arc<Cluster>,
     pub(super) metadata: Arc<MetadataStore>,
+    pub(super) queues: Arc<NodeClusterHandle>,
+    pub(super) triggers: Arc<Triggers>,
     pub(super) executor: ChangeExecutor<NodeBackend>,
 }
 
 impl MembershipService {
-    pub(crate) fn new(cluster: Arc<Cluster>, metadata: Arc<MetadataStore>) -> Self {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        metadata: Arc<MetadataStore>,
+        queues: Arc<NodeClusterHandle>,
+        triggers: Arc<Triggers>,
+    ) -> Self {
         let backend =
             NodeBackend { cluster: Arc::clone(&cluster), metadata: Arc::clone(&metadata) };
-        Self { cluster, metadata, executor: ChangeExecutor::new(backend) }
+        Self { cluster, metadata, queues, triggers, executor: ChangeExecutor::new(backend) }
     }
 
     /// Adds a voter on `node` to `queue`.
@@ -241,7 +254,7 @@ impl MembershipService {
         self: &Arc<Self>,
     ) -> (usize, Vec<(QueueId, MemberError)>) {
         let (mut moved, mut failed) = (0, Vec::new());
-        for chunk in self.cluster.led_queues().chunks(MAX_CONCURRENT_TRANSFERS) {
+        for chunk in self.queues.led_queues().chunks(MAX_CONCURRENT_TRANSFERS) {
             let mut transfers = JoinSet::new();
             for id in chunk.iter().copied() {
                 let Ok(view) = self.executor.leader_view(id) else { continue };
@@ -257,6 +270,57 @@ impl MembershipService {
             }
         }
         (moved, failed)
+    }
+
+    /// Checks that `node` can be forgotten, without changing anything. Must run on the metadata
+    /// leader.
+    ///
+    /// # Errors
+    /// Fails if the node is running or unknown, or if no majority is reachable.
+    pub(crate) async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
+        let state = self.metadata.state();
+        let record = state.node(node);
+        let Some(record) = record else {
+            return Err(Refusal::not_found(format!("no node '{node}'")));
+        };
+        if self.is_up(node) {
+            return Err(Refusal::precondition(format!(
+                "node '{}' is running; it must be stopped before it can be forgotten",
+                record.name
+            )));
+        }
+        let Some(group) = &self.cluster.metadata_group else {
+            return Err(Refusal::not_allowed("this node is not clustered"));
+        };
+        if group.proposer.leader() != Some(self.cluster.local.node) {
+            return Err(no_majority());
+        }
+        // Commit a no-op to confirm that a majority is reachable.
+        self.metadata.submit(Command::MembersStarted(Vec::new())).await.map(drop)
+    }
+
+    /// Removes `node` from the metadata group and deletes its record. Must run on the metadata
+    /// leader, after the node's queue members have been removed.
+    ///
+    /// Queues hosted only on that node are deleted, and remaining members are reported as dangling.
+    /// An interrupted removal can be retried.
+    ///
+    /// # Errors
+    /// See [`check_forget`](Self::check_forget).
+    pub(crate) async fn forget_node(&self, node: NodeId) -> Result<(), Refusal> {
+        self.check_forget(node).await?;
+        let Some(group) = &self.cluster.metadata_group else { return Err(no_majority()) };
+        let (voters, learners) = group.proposer.members();
+        if voters.contains(&node) || learners.contains(&node) {
+            self.cluster
+                .change_metadata_members(MembershipChange::Remove(node))
+                .await
+                .map_err(|error| Refusal::unavailable(error.to_string()))?;
+        }
+        let state = self.metadata.state();
+        let name = state.node(node).map(|record| &*record.name).unwrap_or_default();
+        tracing::warn!(node = name, id = %node, "forgetting node");
+        self.metadata.submit(Command::ForgetNode { id: node.0 }).await.map(drop)
     }
 
     /// Returns the reachable nodes that accept new queues, which may include the local node.
@@ -290,7 +354,7 @@ impl MembershipService {
         match remaining[..] {
             [] => queue.kind.capabilities().raft_group,
             [last] if last == self.cluster.local.node => {
-                self.cluster.replicas.lost_reason(queue.id).is_some()
+                self.queues.replicas.lost_reason(queue.id).is_some()
             }
             [last] => self.executor.backend.is_replica_lost(queue.id, last).await,
             _ => false,

@@ -14,13 +14,22 @@ use raft::status::{GroupStatus, MemberStatus};
 use reconciler_planner::desired::{DesiredState, TargetSize};
 use reconciler_planner::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
 
-use crate::queue_shard;
-use crate::reconciler::Reconciler;
 use crate::reconciler::config::ReconciliationConfig;
 use crate::reconciler::membership_backend::MembershipBackend;
 
 /// How long the per-node member counts are cached.
 const LOAD_CACHE_TTL: Millis = Millis(1000);
+
+/// Reconciler state that is included in an observation.
+#[derive(Debug)]
+pub(crate) struct ObserveContext {
+    pub(crate) now: Timestamp,
+    pub(crate) settings: ReconciliationConfig,
+    /// A membership change or change recovery is in progress for the queue.
+    pub(crate) is_busy: bool,
+    /// Nodes that the planner should skip.
+    pub(crate) avoided: Vec<NodeId>,
+}
 
 /// Caches the observations that are shared between queues.
 #[derive(Debug, Default)]
@@ -110,20 +119,7 @@ impl Observer {
                 .map_or(ReplicaData::Intact, |replacement| ReplicaData::Lost { replacement }),
         }
     }
-}
 
-/// Reconciler state that is included in an observation.
-#[derive(Debug)]
-pub(crate) struct ObserveContext {
-    pub(crate) now: Timestamp,
-    pub(crate) settings: ReconciliationConfig,
-    /// A membership change or change recovery is in progress for the queue.
-    pub(crate) is_busy: bool,
-    /// Nodes that the planner should skip.
-    pub(crate) avoided: Vec<NodeId>,
-}
-
-impl Observer {
     /// Returns the desired and observed state of a queue, or `None` if it does not exist or has no
     /// local replica.
     pub(crate) fn observe(
@@ -167,20 +163,6 @@ impl Observer {
             avoided: cx.avoided,
         };
         Some((desired, observed))
-    }
-}
-
-impl Reconciler {
-    /// Calls [`Observer::observe`] with the current settings and scheduler state.
-    pub(crate) fn observe(&self, id: QueueId) -> Option<(DesiredState, ObservedState)> {
-        let now = queue_shard::now();
-        let cx = ObserveContext {
-            now,
-            settings: self.settings(),
-            is_busy: self.members.is_busy(id),
-            avoided: self.scheduler.lock().avoided(now, id),
-        };
-        self.observer.lock().observe(&self.members.executor.backend, id, cx)
     }
 }
 

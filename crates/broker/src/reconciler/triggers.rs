@@ -9,11 +9,15 @@ use model::id::QueueId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::queue_quorum::handle::LeadershipObserver;
+
 /// Collects events until the reconciler takes them.
 #[derive(Debug, Default)]
 pub(crate) struct Triggers {
     pending: Mutex<PendingTriggers>,
     notify: Notify,
+    /// Wakes the task that completes interrupted membership changes.
+    pub(crate) recovery_wakeup: Notify,
 }
 
 /// Events since the last call to [`Triggers::take`].
@@ -30,8 +34,7 @@ pub(crate) struct PendingTriggers {
 }
 
 impl Triggers {
-    /// Records that this node gained or lost leadership of `queue`.
-    pub(crate) fn set_leading(&self, queue: QueueId, is_leader: bool) {
+    fn set_leading(&self, queue: QueueId, is_leader: bool) {
         self.pending.lock().leadership.insert(queue, is_leader);
         self.notify.notify_one();
     }
@@ -60,5 +63,16 @@ impl Triggers {
     /// Waits for an event. Returns immediately if one has occurred since the previous call.
     pub(crate) async fn notified(&self) {
         self.notify.notified().await;
+    }
+}
+
+impl LeadershipObserver for Triggers {
+    fn on_leadership_gained(&self, queue: QueueId) {
+        self.set_leading(queue, true);
+        self.recovery_wakeup.notify_one();
+    }
+
+    fn on_leadership_lost(&self, queue: QueueId) {
+        self.set_leading(queue, false);
     }
 }

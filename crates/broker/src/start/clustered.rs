@@ -22,13 +22,10 @@ use crate::cluster::admission::HandshakeInfo;
 use crate::cluster::controller::ClusterController;
 use crate::cluster::discovered_peers::is_dialable;
 use crate::cluster::metadata_replica::MetadataReplica;
-use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::transport::PeerTransport;
-use crate::cluster::{Cluster, METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
+use crate::cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
 use crate::config::Role;
-use crate::queue_quorum::version;
-use crate::queue_shard::router::Router;
 use crate::runtime::critical_task;
 use crate::start::{ClusterComponents, OpenedStorage, StartError, standalone};
 
@@ -49,15 +46,9 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
             config.data_dir.display()
         )));
     }
-    let router = Arc::new(Router::new(State::new()));
     let proposer = Arc::new(Proposer::new(opened.local));
-    let local_node = opened.local_node(Some(Arc::clone(&proposer)));
-    let metadata_store = Arc::new(MetadataStore::new(
-        opened.metadata_store_parts(&router, local_node),
-        State::new(),
-        0,
-        0,
-    ));
+    let (metadata_store, router) =
+        opened.metadata_store(State::new(), 0, Some(Arc::clone(&proposer)));
     let transport = PeerTransport::default();
     let changed = Arc::new(Notify::new());
     let replica = Arc::new(MetadataReplica {
@@ -79,24 +70,17 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         formed: AtomicBool::new(formed),
         membership_change: tokio::sync::Mutex::default(),
     };
-    let parts = opened.host_parts();
-    let cluster = Arc::new(Cluster::clustered(
-        opened.local,
-        &config.node.name,
-        parts,
-        transport.clone(),
-        group,
-    ));
+    let subsystems = opened.subsystems(&router, Some(group));
+    let cluster = Arc::clone(&subsystems.cluster);
     if formed && !opened.resync {
-        cluster.replicas.add_recovered([(METADATA_GROUP.stream(), recover_metadata_log(opened)?)]);
-        cluster.start_metadata_group().await.map_err(StartError)?;
+        cluster.start_metadata_group(recover_metadata_log(opened)?).await.map_err(StartError)?;
     }
     let state = router.state();
     let local_record = state.node(opened.local.node).filter(|_| state.is_bootstrapped());
     let initial_number = local_record.map(|node| node.number);
     let (number_sender, number) = watch::channel(initial_number);
 
-    let links = bind_peer_listener(opened).await?;
+    let links = bind_peer_listener(opened, cluster.handshake_info()).await?;
     let address = links.local_identity().address.clone();
     transport.set_links(Arc::clone(&links));
     let role = match config.node.role {
@@ -122,7 +106,7 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
     let controller = ClusterController {
         cluster: Arc::clone(&cluster),
         metadata: Arc::clone(&metadata_store),
-        router: Arc::clone(&router),
+        observer: Arc::clone(&subsystems) as _,
         address,
         role,
         zone,
@@ -158,7 +142,7 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         &opened.failed_sender,
         controller.run(),
     ));
-    Ok(ClusterComponents { router, metadata_store, cluster, number, tasks })
+    Ok(ClusterComponents { router, metadata_store, subsystems, number, tasks })
 }
 
 /// Collects the records of the metadata Raft group from the journal.
@@ -180,7 +164,10 @@ fn highest_metadata_seq(opened: &OpenedStorage) -> Seq {
     stream.map_or(Seq(0), |known| known.highest_seq)
 }
 
-async fn bind_peer_listener(opened: &OpenedStorage) -> Result<Arc<Links>, StartError> {
+async fn bind_peer_listener(
+    opened: &OpenedStorage,
+    info: HandshakeInfo,
+) -> Result<Arc<Links>, StartError> {
     let config = &opened.config;
     let Some(listener) = &config.listeners.peer else {
         return Err(StartError("listeners.peer: required when cluster.peers is set".into()));
@@ -192,12 +179,7 @@ async fn bind_peer_listener(opened: &OpenedStorage) -> Result<Arc<Links>, StartE
             id: opened.local.node,
             boot: opened.local.boot,
             address: advertised.as_ref().map(Address::to_string).unwrap_or_default(),
-            handshake_info: HandshakeInfo {
-                boot_nonces: opened.boot_nonces.clone(),
-                cluster_id: opened.cluster_id,
-                machine_version: version::LATEST,
-            }
-            .encode(),
+            handshake_info: info.encode(),
         },
         cluster: config.cluster.name.as_str().into(),
         secret: Secret::new(config.cluster.secret.as_bytes()),

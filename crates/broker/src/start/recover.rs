@@ -28,12 +28,10 @@ use raft::log::RaftJournal;
 use raft::offline::{OfflineError, OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 
-use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::proposal::Proposal;
 use crate::cluster::{METADATA_GROUP, identity};
 use crate::config::Config;
 use crate::node::cluster_name;
-use crate::queue_shard::router::Router;
 use crate::start::{OpenedStorage, StartError, clustered, has_stream};
 
 /// Maximum number of lost queues that the summary lists by name.
@@ -192,10 +190,7 @@ impl OfflineMetadata {
         let offline_log =
             OfflineLog::new(METADATA_GROUP.stream(), clustered::recover_metadata_log(&opened)?)
                 .map_err(load_error)?;
-        let router = Arc::new(Router::new(State::new()));
-        let place = opened.local_node(None);
-        let metadata_store =
-            MetadataStore::new(opened.metadata_store_parts(&router, place), State::new(), 0, 0);
+        let (metadata_store, router) = opened.metadata_store(State::new(), 0, None);
         let log: &dyn RaftJournal = &*opened.journal;
         offline_log
             .replay(log, |part| match part {

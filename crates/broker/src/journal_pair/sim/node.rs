@@ -52,8 +52,10 @@ use crate::queue_shard::memory::ShardMemory;
 use crate::queue_shard::outboxes::Outboxes;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
+use crate::queue_shard::spec::QueueSpec;
 use crate::queue_shard::storage::ShardStorage;
 use crate::queue_shard::totals::{Counters, Totals};
+use crate::wiring::metadata_fanout::MetadataFanout;
 
 /// How long the consumers of an unreachable node keep their unacked messages.
 const NODE_LOSS_TIMEOUT: Duration = Duration::from_secs(6);
@@ -100,19 +102,21 @@ pub(super) fn new_metadata_store(
     let local_node = LocalNode {
         local,
         default_group_size: 3,
+        consumer_timeout: None,
         capacity: usize::MAX,
         proposer: Some(Arc::clone(proposer)),
     };
     let parts = MetadataStoreDeps {
-        router: Arc::clone(&router),
+        published: Arc::clone(&router.state),
         journal: Arc::clone(idle_journal),
-        shards: Arc::clone(shards),
+        observer: Box::new(MetadataFanout {
+            shards: Arc::clone(shards),
+            pairs: Arc::clone(pairs),
+            totals: Arc::default(),
+            exchange_counts: Arc::default(),
+        }),
         kv: Arc::new(MemoryStore::new()),
         durable: watch::channel(Lsn(0)).1,
-        totals: Arc::default(),
-        exchange_counts: Arc::default(),
-        consumer_timeout: None,
-        pairs: Arc::clone(pairs),
         local_node,
     };
     (Arc::new(MetadataStore::new(parts, State::new(), 0, 0)), router)
@@ -193,7 +197,7 @@ impl Node {
         node.apply_up_to(world, applied);
         let state = node.metadata.finish_startup();
         for queue in state.all_queues() {
-            node.post(Command::Open(Box::new(node.metadata.queue_spec(&state, queue))));
+            node.post(Command::Open(Box::new(QueueSpec::new(&state, queue, None))));
         }
         node.metadata.submit_detached(Change::PutNode(PutNode {
             id: local.node.0,

@@ -513,7 +513,8 @@ impl TestNode {
         let log = Arc::clone(&journal) as Arc<dyn raft::log::RaftJournal>;
         let host =
             Host::new(Options::new(local.node), Arc::clone(&log), watermark, Arc::new(transport));
-        let replicas = LocalReplicas::new(host.clone(), log);
+        let router = Arc::new(Router::new(metadata::state::State::new()));
+        let replicas = LocalReplicas::new(host.clone(), log, Arc::clone(&router));
         replicas.add_recovered(recovered);
         network.hosts.lock().insert(local.node, (host.clone(), Arc::clone(&shards)));
         let cluster = TestClusterHandle {
@@ -539,7 +540,7 @@ impl TestNode {
             journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
             inbox: Arc::clone(shards.inbox(0)),
             shards: Arc::clone(&shards),
-            router: Arc::new(Router::new(metadata::state::State::new())),
+            router,
             cluster: Arc::new(cluster),
             publish_timeout: Millis(8000),
             delete_requests,

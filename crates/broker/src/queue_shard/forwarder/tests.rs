@@ -62,7 +62,7 @@ impl Fixture {
         };
         state.apply(MetadataCommand::DeclareQueue(declare)).unwrap();
         let id = state.queue("/", name).unwrap().id;
-        self.cx.router.publish(state);
+        self.cx.router.state.store(state.into());
         id
     }
 

@@ -92,7 +92,7 @@ impl Fixture {
         let stale_view = self.stale_view.replace((self.group.clone(), knows_deposed));
         assert_eq!(stale_view, None, "the leader is deposed only once");
         self.group.insert(node, true);
-        let started = Command::MembersStarted(vec![member_key(self.queue, &member)]);
+        let started = Command::MembersStarted(vec![MemberRef::new(self.queue, &member)]);
         self.state.apply(started).expect("record member as started");
     }
 

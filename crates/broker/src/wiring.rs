@@ -1,0 +1,114 @@
+//! Connects a node's subsystems to the cluster's channels and observer hooks.
+//!
+//! The subsystems own the cluster, which refers back to them only weakly. A reference cycle would
+//! keep the journal and the key-value store open after shutdown.
+
+pub(crate) mod metadata_fanout;
+
+use std::sync::Arc;
+
+use journal::journal::Journal;
+use metadata::state::State;
+
+use crate::cluster::observer::{ControllerObserver, PeerEvent, PeerObserver};
+use crate::cluster::{Cluster, channel};
+use crate::gateway::connection_limits::ConnectionLimits;
+use crate::gateway::reply_to::ReplyToRegistry;
+use crate::journal_pair::registry::PairRegistry;
+use crate::queue_quorum::handle::NodeClusterHandle;
+use crate::queue_quorum::local_replicas::LocalReplicas;
+use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::discards::Discards;
+use crate::queue_shard::router::Router;
+use crate::queue_shard::shards::Shards;
+use crate::reconciler::triggers::Triggers;
+
+/// The cluster and the components that receive its traffic and events.
+#[derive(Debug)]
+pub(crate) struct Subsystems {
+    pub(crate) cluster: Arc<Cluster>,
+    shards: Arc<Shards>,
+    pub(crate) queues: Arc<NodeClusterHandle>,
+    pub(crate) pairs: Arc<PairRegistry>,
+    pub(crate) triggers: Arc<Triggers>,
+    pub(crate) reply_to: Arc<ReplyToRegistry>,
+    pub(crate) connection_limits: Arc<ConnectionLimits>,
+}
+
+impl Subsystems {
+    /// Creates the components and registers them with `cluster`. Call before the links start.
+    pub(crate) fn connect(
+        cluster: &Arc<Cluster>,
+        journal: Arc<Journal>,
+        router: Arc<Router>,
+        shards: Arc<Shards>,
+        pairs: Arc<PairRegistry>,
+        discards: Arc<Discards>,
+    ) -> Arc<Self> {
+        let triggers = Arc::<Triggers>::default();
+        let registry = Arc::clone(&pairs);
+        let queues = Arc::new(NodeClusterHandle::new(
+            Arc::clone(cluster),
+            Arc::clone(&shards),
+            LocalReplicas::new(cluster.host.clone(), journal, router),
+            Arc::clone(&triggers) as _,
+            Box::new(move |journal, queue, batch| registry.post_commands(journal, queue, batch)),
+        ));
+        let this = Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            shards,
+            queues,
+            pairs,
+            triggers,
+            reply_to: Arc::new(ReplyToRegistry::new(Arc::clone(cluster), discards)),
+            connection_limits: Arc::new(ConnectionLimits::new(Arc::clone(cluster))),
+        });
+        for channel in NodeClusterHandle::CHANNELS {
+            cluster.register_handler(channel, &this.queues);
+        }
+        cluster.register_handler(channel::PAIRS, &this.pairs);
+        cluster.register_handler(channel::DIRECT_REPLIES, &this.reply_to);
+        cluster.register_handler(channel::CLIENT_COUNTS, &this.connection_limits);
+        cluster.set_observer(&this);
+        this
+    }
+
+    /// Posts a command to every shard, including those of journal pairs.
+    fn broadcast_to_shards(&self, command: impl Fn() -> Command) {
+        self.pairs.post_all(&command);
+        for index in 0..self.shards.len() {
+            self.shards.inbox(index).post(Batch::single(command()));
+        }
+    }
+}
+
+impl PeerObserver for Subsystems {
+    fn on_peer_event(&self, event: PeerEvent) {
+        match event {
+            PeerEvent::Connected(node) => self.queues.announce_all(node),
+            PeerEvent::Up(node) => self.broadcast_to_shards(|| Command::NodeUp { node }),
+            PeerEvent::Ready(node) => {
+                self.pairs.on_node_status(node, true);
+                self.triggers.recovery_wakeup.notify_one();
+                self.triggers.on_peers_changed();
+            }
+            PeerEvent::Disconnected(node) => self.queues.forget_announcements(node),
+            PeerEvent::Down(node) => {
+                self.triggers.on_peers_changed();
+                self.broadcast_to_shards(|| Command::NodeLost { node });
+                self.pairs.on_node_status(node, false);
+            }
+            PeerEvent::Expired(node) => self.broadcast_to_shards(|| Command::NodeExpired { node }),
+        }
+    }
+}
+
+impl ControllerObserver for Subsystems {
+    fn on_wakeup(&self) {
+        self.triggers.on_metadata_changed();
+    }
+
+    fn on_caught_up(&self, state: &State) {
+        self.queues.replicas.drop_orphaned_streams(state, self.cluster.local.node);
+    }
+}

@@ -1,0 +1,102 @@
+//! Propagates metadata changes to the shards, journal pairs and counters.
+
+use std::sync::Arc;
+
+use metadata::outcome::Outcome;
+use metadata::state::State;
+use model::id::QueueId;
+
+use crate::cluster::metadata_store::LocalNode;
+use crate::cluster::observer::MetadataObserver;
+use crate::gateway::exchange_counts::ExchangeCounts;
+use crate::journal_pair::registry::PairRegistry;
+use crate::queue_shard::command::{Batch, Command, DeleteConditions};
+use crate::queue_shard::shards::Shards;
+use crate::queue_shard::spec::{QueueSpec, journal_owner, uses_queue_rpc};
+use crate::queue_shard::totals::{Counters, Totals};
+
+/// The [`MetadataObserver`] of a node.
+#[derive(Debug)]
+pub(crate) struct MetadataFanout {
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) pairs: Arc<PairRegistry>,
+    pub(crate) totals: Arc<Totals>,
+    pub(crate) exchange_counts: Arc<ExchangeCounts>,
+}
+
+impl MetadataFanout {
+    fn post(&self, queue: QueueId, command: Command) {
+        self.shards.post(queue, Batch::single(command));
+    }
+}
+
+impl MetadataObserver for MetadataFanout {
+    fn before_publish(&self, node: &LocalNode, state: &State, outcome: &Outcome, is_live: bool) {
+        // Every node applies the change, but the sum over nodes must count it once.
+        let proposer = node.proposer.as_ref();
+        let is_leader = proposer.is_none_or(|proposer| proposer.leader() == Some(node.local.node));
+        let mut counters = Counters::default();
+        for queue in &outcome.queues_created {
+            counters.queues_created += u64::from(is_leader);
+            let mut spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
+            spec.initial_leader = spec
+                .initial_members()
+                .first()
+                .filter(|_| is_live)
+                .and_then(|first| node.recorded_boot(state, *first));
+            if let Some(owner) = &spec.journal {
+                self.pairs.post(owner.journal, || Command::EnsurePaired(spec.clone()));
+            }
+            self.post(queue.id, Command::Create(spec));
+        }
+        for queue in &outcome.queues_deleted {
+            counters.queues_deleted += u64::from(is_leader);
+            let delete = || {
+                let (reply, _) = tokio::sync::oneshot::channel();
+                Command::Delete {
+                    queue: queue.id,
+                    conditions: DeleteConditions::default(),
+                    reply_tx: reply,
+                }
+            };
+            if let Some(owner) = journal_owner(state, queue) {
+                self.pairs.post(owner.journal, delete);
+            }
+            if uses_queue_rpc(queue, node.local.node) {
+                self.post(queue.id, Command::Remove { queue: queue.id });
+                continue;
+            }
+            self.post(queue.id, delete());
+        }
+        for id in &outcome.queues_changed {
+            if let Some(queue) = state.queue_by_id(*id) {
+                let spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
+                if let Some(owner) = &spec.journal {
+                    self.pairs.post(owner.journal, || Command::Configure(spec.clone()));
+                }
+                self.post(*id, Command::Configure(spec));
+            }
+        }
+        self.totals.add(&mut counters);
+        if !outcome.journals_changed.is_empty() {
+            self.pairs.mark_changed();
+        }
+        let definitions_changed = !outcome.queues_created.is_empty()
+            || !outcome.queues_deleted.is_empty()
+            || !outcome.bindings_created.is_empty()
+            || !outcome.bindings_deleted.is_empty();
+        if definitions_changed && state.journals().next().is_some() {
+            self.pairs.mark_declarations_changed();
+        }
+        if !is_live || !outcome.exchanges_deleted.is_empty() {
+            self.totals.traffic.prune(state);
+        }
+        for exchange in &outcome.exchanges_deleted {
+            self.exchange_counts.remove(&exchange.vhost, &exchange.name);
+        }
+    }
+
+    fn after_publish(&self) {
+        self.pairs.notify_changes();
+    }
+}
