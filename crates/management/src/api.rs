@@ -1,21 +1,25 @@
 //! The HTTP API.
 //!
 //! ```text
-//!  request ── path ── resource ── authentication ── authorization ── handler ── response
+//!  request ── router ── authentication ── authorization ── handler ── response
 //! ```
+//!
+//! To add an endpoint, annotate its handler with `#[utoipa::path]` and list it, with the access it
+//! requires, in the `routes` function of its module. Its doc comment appears in
+//! `/api/openapi.json`.
 
 pub mod context;
-pub mod resource;
+pub(crate) mod router;
 
 mod access;
 mod activation;
+mod authentication;
 mod bindings;
 mod cluster;
 mod confirmation;
 mod connections;
 mod consumers;
 mod definitions;
-mod dispatch;
 mod exchanges;
 mod features;
 mod health;
@@ -23,6 +27,7 @@ mod journals;
 mod limits;
 mod messages;
 mod nodes;
+mod openapi;
 mod overview;
 mod parameters;
 mod permissions;

@@ -208,21 +208,10 @@ async fn buffer_small_body(request: Request) -> Result<Request, StatusCode> {
 
 /// Builds the router for the API and the status page.
 pub fn router<N: Node>(api: Api<N>) -> Router {
-    let handler = move |request: Request| {
-        let api = api.clone();
-        async move {
-            let path = request.uri().path();
-            if path == "/api" || path.starts_with("/api/") {
-                api.handle(request).await
-            } else {
-                ApiError::not_found().into_response()
-            }
-        }
-    };
-    Router::new()
+    crate::api::router::build(api)
         .route("/", get(page))
         .route("/page.js", get(script))
-        .fallback(handler)
+        .fallback(async || ApiError::not_found())
         .layer(axum::middleware::from_fn(crate::http::browser::protect))
 }
 

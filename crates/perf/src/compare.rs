@@ -304,24 +304,8 @@ fn today() -> String {
 }
 
 /// Formats a number of days since 1970-01-01.
-fn format_date(mut day: u64) -> String {
-    let is_leap = |year: u64| {
-        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-    };
-    let mut year = 1970;
-    while day >= 365 + u64::from(is_leap(year)) {
-        day -= 365 + u64::from(is_leap(year));
-        year += 1;
-    }
-    let mut month = 1;
-    for length in [31, 28 + u64::from(is_leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] {
-        if day < length {
-            break;
-        }
-        day -= length;
-        month += 1;
-    }
-    format!("{year}-{month:02}-{:02}", day + 1)
+fn format_date(day: u64) -> String {
+    (chrono::DateTime::UNIX_EPOCH.date_naive() + chrono::Days::new(day)).to_string()
 }
 
 #[cfg(test)]

@@ -80,7 +80,6 @@ impl ConnectionState {
 
 /// The TLS parameters of a connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct TlsInfo {
     /// Such as `tlsv1.3`.
     pub protocol: String,

@@ -8,7 +8,6 @@ use super::counters::AuthCounters;
 
 /// The current resource usage, limits and listeners of a node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct NodeStats {
     /// Such as `leveret@host`.
@@ -119,7 +118,6 @@ pub struct CertificateFile {
 
 /// Sums over the node's own journal and its open copies of named journals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct JournalStats {
     /// Segment files on disk, the reserve included.
     pub segments: u64,

@@ -82,8 +82,6 @@ pub enum QueueState {
     Running,
     /// A quorum queue without a majority.
     Minority,
-    /// The queue stopped after an error and is read-only.
-    Crashed,
     /// The home node or leader is unavailable.
     Down,
 }
@@ -111,7 +109,6 @@ impl QueueState {
         match self {
             Self::Running => "running",
             Self::Minority => "minority",
-            Self::Crashed => "crashed",
             Self::Down => "down",
         }
     }

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// The status of one node's reconciler.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReconciliationReport {
     pub node: String,
     /// The node's clock, in milliseconds since the Unix epoch. The other timestamps use the same
@@ -44,7 +45,7 @@ pub struct ReconciliationReport {
 }
 
 /// The result of a reconciliation dry run for one quorum queue.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanReport {
     /// The node that leads the queue.
     pub leader: String,
@@ -65,7 +66,7 @@ pub struct PlanReport {
 }
 
 /// A current member of the queue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedMember {
     pub node: String,
     /// `voter`, `learner`, `lost`, `dangling` or `unstarted`.
@@ -77,7 +78,7 @@ pub struct PlannedMember {
 }
 
 /// A planned membership change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedStep {
     /// `add`, `promote`, `remove` or `replace`.
     pub kind: String,
@@ -87,7 +88,7 @@ pub struct PlannedStep {
 }
 
 /// A reason that prevents a membership change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanBlocker {
     /// Machine-readable code.
     pub kind: String,

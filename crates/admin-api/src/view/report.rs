@@ -1,7 +1,6 @@
 //! The statistics that a node reports about its queues and clients.
 //!
-//! Reports are sent as JSON. Missing fields get defaults and unknown fields are ignored, so nodes
-//! of different versions interoperate.
+//! Reports are sent as JSON. Fields that are usually empty or zero are omitted.
 
 use std::collections::BTreeMap;
 
@@ -20,30 +19,21 @@ pub struct NodeReport {
     #[serde(with = "node_id")]
     pub id: NodeId,
     /// The classic queues that the node hosts and the quorum queues that it leads, sorted by ID.
-    #[serde(default)]
     pub queues: Vec<QueueReport>,
     /// The last known state of local quorum queue replicas that have no leader, sorted by ID.
-    #[serde(default)]
     pub leaderless: Vec<QueueReport>,
     /// The local quorum queue members, sorted by queue ID.
-    #[serde(default)]
     pub members: Vec<ReplicaReport>,
-    #[serde(default)]
     pub connections: Vec<ConnectionInfo>,
-    #[serde(default)]
     pub channels: Vec<ChannelInfo>,
     /// Connection names and addresses, sent if `connections` was not requested.
-    #[serde(default)]
     pub clients: Vec<ClientReport>,
     /// Empty unless exchanges were requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exchanges: Vec<ExchangeReport>,
-    #[serde(default)]
     pub messages: MessageCounters,
     /// Client message counters by virtual host. Empty unless clients were requested.
-    #[serde(default)]
     pub vhosts: BTreeMap<String, MessageCounters>,
-    #[serde(default)]
     pub churn: ChurnCounters,
     /// Present if node statistics were requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]

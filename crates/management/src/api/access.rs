@@ -14,56 +14,70 @@ use axum::http::StatusCode;
 use metadata::objects::vhost::Vhost;
 
 use super::context::RequestContext;
-use super::resource::{PolicyKind, Resource};
 use crate::http::error::{ApiError, ApiResult};
 
-impl<N: Node> RequestContext<'_, N> {
-    /// Checks that the user may send a body to a resource, before any of it is read. Handlers check
-    /// again, and more precisely.
-    pub(super) fn authorize_upload(&self, resource: &Resource) -> ApiResult<()> {
-        match resource {
-            Resource::Exchange(vhost, _)
-            | Resource::Publish(vhost, _)
-            | Resource::Queue(vhost, _)
-            | Resource::QueueGet(vhost, _)
-            | Resource::QueueActions(vhost, _) => self.require_vhost_access(vhost),
-            Resource::BindingsBetween(endpoints) => self.require_vhost_access(&endpoints.vhost),
-            Resource::Parameter(_, vhost, _) | Resource::Policy(PolicyKind::Regular, vhost, _) => {
-                self.require_policymaker_in(vhost)
+/// The access that a route requires, checked before its handler runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    /// No credentials. The handler has no [`RequestContext`].
+    Public,
+    /// Any management tag. The handler restricts the request to the objects that the user may see.
+    Management,
+    /// A permission entry in the `{vhost}` of the path, even for administrators.
+    VhostPermission,
+    Policymaker,
+    /// A policymaker who may view the `{vhost}` of the path.
+    VhostPolicymaker,
+    Monitoring,
+    Administrator,
+    /// An administrator, on a node that allows quorum queue replica operations.
+    ReplicaOperator,
+}
+
+impl Access {
+    /// The user tag that is required, or `None` for a public route.
+    pub(super) fn tag(self) -> Option<&'static str> {
+        match self {
+            Self::Public => None,
+            Self::Management | Self::VhostPermission => Some("management"),
+            Self::Policymaker | Self::VhostPolicymaker => Some("policymaker"),
+            Self::Monitoring => Some("monitoring"),
+            Self::Administrator | Self::ReplicaOperator => Some("administrator"),
+        }
+    }
+}
+
+impl<N: Node> RequestContext<N> {
+    pub(super) fn authorize(&self, access: Access) -> ApiResult<()> {
+        let vhost = || self.param("vhost").ok_or_else(ApiError::not_found);
+        match access {
+            Access::Public | Access::Management => Ok(()),
+            Access::VhostPermission => self.require_vhost_access(vhost()?),
+            Access::Policymaker => require(self.user.is_policymaker(), "Not policymaker user"),
+            Access::VhostPolicymaker => {
+                self.authorize(Access::Policymaker)?;
+                self.require_vhost_visible(vhost()?)
             }
+            Access::Monitoring => require(self.user.is_monitor(), "Not monitor user"),
+            Access::ReplicaOperator if !self.node.allows_replica_operations() => {
+                let reason = "Broker settings disallow quorum queue replica operations.";
+                Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason))
+            }
+            Access::Administrator | Access::ReplicaOperator => self.require_administrator(),
+        }
+    }
+
+    /// Checks that the user may send a body, before any of it is read. Outside a virtual host, only
+    /// administrators may.
+    pub(super) fn authorize_upload(&self, access: Access) -> ApiResult<()> {
+        match access {
+            Access::VhostPermission | Access::VhostPolicymaker => self.authorize(access),
             _ => self.require_administrator(),
         }
     }
 
     pub(super) fn require_administrator(&self) -> ApiResult<()> {
-        if self.user.is_administrator() {
-            Ok(())
-        } else {
-            Err(ApiError::not_authorised("Not administrator user"))
-        }
-    }
-
-    pub(super) fn require_monitor(&self) -> ApiResult<()> {
-        if self.user.is_monitor() {
-            Ok(())
-        } else {
-            Err(ApiError::not_authorised("Not monitor user"))
-        }
-    }
-
-    pub(super) fn require_policymaker(&self) -> ApiResult<()> {
-        if self.user.is_policymaker() {
-            Ok(())
-        } else {
-            Err(ApiError::not_authorised("Not policymaker user"))
-        }
-    }
-
-    /// Checks that the virtual host exists and that the user may change its policies and
-    /// parameters.
-    pub(super) fn require_policymaker_in(&self, vhost: &str) -> ApiResult<()> {
-        self.require_policymaker()?;
-        self.require_vhost_visible(vhost)
+        require(self.user.is_administrator(), "Not administrator user")
     }
 
     /// Checks that the virtual host exists and that the user may view its objects.
@@ -84,7 +98,7 @@ impl<N: Node> RequestContext<'_, N> {
 
     /// Checks that the virtual host exists and has a permission entry for the user. Administrators
     /// are not exempt.
-    pub(super) fn require_vhost_access(&self, vhost: &str) -> ApiResult<()> {
+    fn require_vhost_access(&self, vhost: &str) -> ApiResult<()> {
         self.require_vhost_exists(vhost)?;
         if self.state.permission(vhost, self.username()).is_some() {
             Ok(())
@@ -113,11 +127,7 @@ impl<N: Node> RequestContext<'_, N> {
     }
 
     pub(super) fn require_user_visible(&self, user: &str) -> ApiResult<()> {
-        if self.can_view_user(user) {
-            Ok(())
-        } else {
-            Err(ApiError::not_authorised("User not authorised to access object"))
-        }
+        require(self.can_view_user(user), "User not authorised to access object")
     }
 
     /// The virtual hosts that a listing covers: `vhost` if given, otherwise all that the user may
@@ -137,6 +147,10 @@ impl<N: Node> RequestContext<'_, N> {
         let vhosts = self.state.vhosts().map(AsRef::as_ref);
         vhosts.filter(|vhost| self.can_monitor_vhost(&vhost.name)).collect()
     }
+}
+
+fn require(is_allowed: bool, reason: &str) -> ApiResult<()> {
+    if is_allowed { Ok(()) } else { Err(ApiError::not_authorised(reason)) }
 }
 
 /// Users without access to a virtual host get 404, as if it did not exist.

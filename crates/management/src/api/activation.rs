@@ -14,40 +14,53 @@ use metadata::coordination::CoordinationCommand;
 use metadata::objects::Name;
 use metadata::state::State;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::confirmation::Confirmation;
 use super::context::RequestContext;
 use super::journals::{amend_copy, reachable_copy, target_node_name};
+use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember};
 
-/// `GET /activation`.
-pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Monitoring, routes!(list)),
+        Route::new(Access::Monitoring, routes!(get)),
+        Route::new(Access::Administrator, routes!(set_coordinated)),
+        Route::new(Access::Administrator, routes!(set_local)),
+    ]
+}
+
+/// Lists the activation state of all journals.
+#[utoipa::path(get, path = "/activation", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     cx.node.sync_metadata().await?;
     let (state, names) = (cx.node.state(), cx.node.node_names());
     let reports = cx.node.all_journal_copies().await;
     let to_json = |journal| {
         let info = JournalInfo::new(&state, &names, &reports, journal);
-        to_json(cx, &state, &info)
+        to_json(&cx, &state, &info)
     };
     list::respond(state.journals().map(|journal| to_json(journal)), &cx.query)
 }
 
-/// `GET /activation/JOURNAL`.
-pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
+/// Returns the activation state of a journal.
+#[utoipa::path(get, path = "/activation/{journal}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
     let reports = cx.node.all_journal_copies().await;
     let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
     let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
-    Ok(list::respond_one(to_json(cx, &state, &info), &cx.query))
+    Ok(list::respond_one(to_json(&cx, &state, &info), &cx.query))
 }
 
-fn to_json<N: Node>(cx: &RequestContext<'_, N>, state: &State, info: &JournalInfo<'_>) -> Value {
+fn to_json<N: Node>(cx: &RequestContext<N>, state: &State, info: &JournalInfo<'_>) -> Value {
     let names = cx.node.node_names();
     let journal = info.journal;
     let register = info.view.and_then(|view| view.register);
@@ -92,7 +105,7 @@ fn format_incarnation(incarnation: Incarnation) -> String {
     format!("{:016x}", incarnation.0)
 }
 
-fn parse_target_sequence<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ActivationSequence> {
+fn parse_target_sequence<N: Node>(cx: &RequestContext<N>) -> ApiResult<ActivationSequence> {
     let to = cx.body.integer("to")?.ok_or_else(|| crate::http::body::missing_field("to"))?;
     let to = u64::try_from(to).ok().and_then(ActivationSequence::new_forced);
     to.ok_or_else(|| {
@@ -103,16 +116,16 @@ fn parse_target_sequence<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<Activ
     })
 }
 
-/// `PUT /activation/JOURNAL/coordinated` with `to`.
+/// Sets the coordinated sequence of a journal to `to`.
 ///
 /// `node` selects a copy if several have that sequence. A change that may lose messages requires
 /// `force`, and the journal's name as `confirm`. `dry_run` only reports the effect on each copy.
-pub(super) async fn set_coordinated<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let confirmation = Confirmation::from_request(cx, name)?;
-    let to = parse_target_sequence(cx)?;
+#[utoipa::path(put, path = "/activation/{journal}/coordinated",
+    responses((status = 200), (status = 409), (status = 412)))]
+async fn set_coordinated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let confirmation = Confirmation::from_request(&cx, name)?;
+    let to = parse_target_sequence(&cx)?;
     cx.node.sync_metadata().await?;
     let (state, names) = (cx.node.state(), cx.node.node_names());
     let reports = cx.node.all_journal_copies().await;
@@ -139,7 +152,7 @@ pub(super) async fn set_coordinated<N: Node>(
         format!("set the coordinated sequence of journal '{name}' from {register} to {to}");
     confirmation.check(&action, &dangers)?;
     if !confirmation.dry_run {
-        force_register(cx, &journal.uid, &view, &force).await?;
+        force_register(&cx, &journal.uid, &view, &force).await?;
         tracing::warn!(
             journal = %name, from, to = %force.to, by = cx.username(), ?dangers,
             "the coordinated sequence was set by an operator"
@@ -167,7 +180,7 @@ pub(super) async fn set_coordinated<N: Node>(
 /// Fails with 409 if a node holds the lock, or if the register no longer matches `expected`, from
 /// which the risks were assessed.
 pub(super) async fn force_register<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     uid: &Name,
     expected: &RegisterView,
     force: &ForcedSequence,
@@ -265,20 +278,21 @@ pub(super) fn describe_danger(info: &JournalInfo<'_>, danger: &ForceRisk) -> Str
     }
 }
 
-/// `PUT /activation/JOURNAL/local` with `to` and `node` (default: this node): sets the sequence of
-/// a copy that is not in use. Increasing it requires `force` and `confirm`.
-pub(super) async fn set_local<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let confirmation = Confirmation::from_request(cx, name)?;
-    let to = parse_target_sequence(cx)?;
+/// Sets the sequence of an unused copy to `to`.
+///
+/// `node` defaults to this node. Increasing the sequence requires `force` and `confirm`.
+#[utoipa::path(put, path = "/activation/{journal}/local",
+    responses((status = 200), (status = 409), (status = 412)))]
+async fn set_local<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let confirmation = Confirmation::from_request(&cx, name)?;
+    let to = parse_target_sequence(&cx)?;
     let state = cx.node.state();
     let names = cx.node.node_names();
     let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
     let reports = cx.node.all_journal_copies().await;
     let info = JournalInfo::new(&state, &names, &reports, journal);
-    let (member, copy) = reachable_copy(&info, &target_node_name(cx)?)?;
+    let (member, copy) = reachable_copy(&info, &target_node_name(&cx)?)?;
     let copy_state = copy.local_state().map(|local| local.record.state);
     let mut dangers = Vec::new();
     if copy_state.is_none_or(|copy_state| promotes_copy(copy_state, to)) {
@@ -296,7 +310,7 @@ pub(super) async fn set_local<N: Node>(
     let mut from = copy.standing.clone();
     if !confirmation.dry_run {
         let amendment = CopyAmendment::SetSequence { to: to.get(), forced: confirmation.confirmed };
-        from = amend_copy(cx, member, &journal.uid, amendment).await?;
+        from = amend_copy(&cx, member, &journal.uid, amendment).await?;
         tracing::warn!(
             journal = %name, node = member.name, %from, to = %to, by = cx.username(),
             "the local sequence was set by an operator"

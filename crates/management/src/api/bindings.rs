@@ -7,22 +7,38 @@ use admin_api::view::declaration::BindingRequest;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::state::State;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
-use super::resource::{BindingEnd, BindingEndpoints, PropertiesKey};
+use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table, uri};
 
-/// `GET /bindings`, `/bindings/VHOST`. Includes each queue's implicit binding to the default
-/// exchange.
-pub(super) fn list<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list)).alias("/bindings/{vhost}"),
+        Route::new(Access::Management, routes!(list_for_queue)),
+        Route::new(Access::Management, routes!(list_from_exchange)),
+        Route::new(Access::Management, routes!(list_to_exchange)),
+        Route::new(Access::Management, routes!(list_between))
+            .alias("/bindings/{vhost}/e/{source}/e/{exchange}"),
+        Route::new(Access::VhostPermission, routes!(post))
+            .alias("/bindings/{vhost}/e/{source}/e/{exchange}"),
+        Route::new(Access::Management, routes!(get))
+            .alias("/bindings/{vhost}/e/{source}/e/{exchange}/{key}"),
+        Route::new(Access::VhostPermission, routes!(delete))
+            .alias("/bindings/{vhost}/e/{source}/e/{exchange}/{key}"),
+    ]
+}
+
+/// Lists bindings, including each queue's implicit binding to the default exchange.
+#[utoipa::path(get, path = "/bindings", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let mut items = Vec::new();
-    for vhost in cx.visible_vhosts(vhost)? {
+    for vhost in cx.visible_vhosts(cx.param("vhost"))? {
         let queues = cx.state.queues(&vhost.name);
         items.extend(queues.map(|queue| to_json(&State::default_binding(queue))));
         items.extend(cx.state.bindings(&vhost.name).map(|binding| to_json(binding)));
@@ -30,12 +46,10 @@ pub(super) fn list<N: Node>(
     list::respond(items, &cx.query)
 }
 
-/// `GET /queues/VHOST/NAME/bindings`. Returns an empty list for an unknown queue.
-pub(super) fn list_for_queue<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
+/// Lists the bindings of a queue; empty for an unknown queue.
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/bindings", params(list::ListParams))]
+async fn list_for_queue<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let Some(queue) = cx.state.queue(vhost, name) else {
         return list::respond(Vec::<Value>::new(), &cx.query);
@@ -46,46 +60,50 @@ pub(super) fn list_for_queue<N: Node>(
     list::respond(items, &cx.query)
 }
 
-/// `GET /exchanges/VHOST/NAME/bindings/source`, `.../destination`. Returns an empty list for an
-/// unknown exchange.
-pub(super) fn list_for_exchange<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-    end: BindingEnd,
-) -> ApiResult<ApiResponse> {
+/// Lists the bindings whose source is an exchange; empty for an unknown exchange.
+#[utoipa::path(
+    get,
+    path = "/exchanges/{vhost}/{exchange}/bindings/source",
+    params(list::ListParams)
+)]
+async fn list_from_exchange<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    let items: Vec<Value> = match end {
-        BindingEnd::Source if name.is_empty() => {
-            cx.state.queues(vhost).map(|queue| to_json(&State::default_binding(queue))).collect()
-        }
-        BindingEnd::Source => {
-            cx.state.bindings_from(vhost, name).map(|binding| to_json(binding)).collect()
-        }
-        BindingEnd::Destination => {
-            let destination = Destination::Exchange(name.into());
-            cx.state.bindings_to(vhost, &destination).map(|binding| to_json(binding)).collect()
-        }
-    };
+    if name.is_empty() {
+        let items = cx.state.queues(vhost).map(|queue| to_json(&State::default_binding(queue)));
+        return list::respond(items, &cx.query);
+    }
+    list::respond(cx.state.bindings_from(vhost, name).map(|binding| to_json(binding)), &cx.query)
+}
+
+/// Lists the bindings whose destination is an exchange; empty for an unknown exchange.
+#[utoipa::path(
+    get,
+    path = "/exchanges/{vhost}/{exchange}/bindings/destination",
+    params(list::ListParams)
+)]
+async fn list_to_exchange<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    cx.require_vhost_visible(vhost)?;
+    let destination = Destination::Exchange(name.into());
+    let items = cx.state.bindings_to(vhost, &destination).map(|binding| to_json(binding));
     list::respond(items, &cx.query)
 }
 
-/// `GET /bindings/VHOST/e/SOURCE/q/DESTINATION`.
-pub(super) fn list_between<N: Node>(
-    cx: &RequestContext<'_, N>,
-    endpoints: &BindingEndpoints,
-) -> ApiResult<ApiResponse> {
-    let found = find_between(cx, endpoints)?;
+/// Lists the bindings between a source and a destination.
+#[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}", params(list::ListParams))]
+async fn list_between<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let endpoints = &BindingEndpoints::from_path(&cx);
+    let found = find_between(&cx, endpoints)?;
     list::respond(found.iter().map(to_json), &cx.query)
 }
 
-/// `POST /bindings/VHOST/e/SOURCE/q/DESTINATION`. Returns 201 with a `Location` header, even if the
-/// binding already exists.
-pub(super) async fn post<N: Node>(
-    cx: &RequestContext<'_, N>,
-    endpoints: &BindingEndpoints,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(&endpoints.vhost)?;
+/// Creates a binding with `routing_key` and `arguments`.
+///
+/// Returns 201 with a `Location` header, even if the binding already exists.
+#[utoipa::path(post, path = "/bindings/{vhost}/e/{source}/q/{queue}", responses((status = 201)))]
+async fn post<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let endpoints = &BindingEndpoints::from_path(&cx);
     let routing_key =
         validate_short_string("routing_key", cx.body.string_or("routing_key", Some(""))?)?;
     let arguments = table::from_json(&cx.body.object("arguments")?)?;
@@ -97,7 +115,7 @@ pub(super) async fn post<N: Node>(
         arguments: arguments.clone(),
     }
     .properties_key();
-    cx.node.bind(build_request(cx, endpoints, routing_key, arguments)).await?;
+    cx.node.bind(build_request(&cx, endpoints, routing_key, arguments)).await?;
     Ok(ApiResponse::CreatedAt(format!(
         "{}/{}",
         uri::encode(&endpoints.destination),
@@ -105,31 +123,42 @@ pub(super) async fn post<N: Node>(
     )))
 }
 
-/// `GET /bindings/VHOST/e/SOURCE/q/DESTINATION/KEY`.
-pub(super) fn get<N: Node>(
-    cx: &RequestContext<'_, N>,
-    endpoints: &BindingEndpoints,
-    key: &PropertiesKey,
-) -> ApiResult<ApiResponse> {
-    Ok(list::respond_one(to_json(&find(cx, endpoints, key)?), &cx.query))
+/// Returns the binding with a properties key.
+#[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let endpoints = &BindingEndpoints::from_path(&cx);
+    Ok(list::respond_one(to_json(&find(&cx, endpoints)?), &cx.query))
 }
 
-/// `DELETE /bindings/VHOST/e/SOURCE/q/DESTINATION/KEY`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    endpoints: &BindingEndpoints,
-    key: &PropertiesKey,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(&endpoints.vhost)?;
-    let found = find(cx, endpoints, key)?;
+/// Deletes the binding with a properties key.
+#[utoipa::path(delete, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}",
+    responses((status = 204)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let endpoints = &BindingEndpoints::from_path(&cx);
+    let found = find(&cx, endpoints)?;
     let request =
-        build_request(cx, endpoints, found.routing_key.to_string(), found.arguments.clone());
+        build_request(&cx, endpoints, found.routing_key.to_string(), found.arguments.clone());
     cx.node.unbind(request).await?;
     Ok(ApiResponse::NoContent)
 }
 
+/// The source and destination of a binding. The default exchange has an empty name.
+struct BindingEndpoints {
+    vhost: String,
+    source: String,
+    destination: String,
+    to_queue: bool,
+}
+
+impl BindingEndpoints {
+    fn from_path<N>(cx: &RequestContext<N>) -> Self {
+        let [vhost, source, destination] = cx.params().map(str::to_owned);
+        Self { vhost, source, destination, to_queue: cx.param("queue").is_some() }
+    }
+}
+
 fn build_request<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     endpoints: &BindingEndpoints,
     routing_key: String,
     arguments: amq_protocol_types::FieldTable,
@@ -152,7 +181,7 @@ fn destination(endpoints: &BindingEndpoints) -> Destination {
 
 /// Returns the bindings between two endpoints; empty if either does not exist.
 fn find_between<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     endpoints: &BindingEndpoints,
 ) -> ApiResult<Vec<Binding>> {
     cx.require_vhost_visible(&endpoints.vhost)?;
@@ -173,12 +202,9 @@ fn find_between<N: Node>(
 
 /// Looks up a binding by its properties key. The key should be percent-encoded a second time in the
 /// path, but not all tools do that, so both forms are tried.
-fn find<N: Node>(
-    cx: &RequestContext<'_, N>,
-    endpoints: &BindingEndpoints,
-    key: &PropertiesKey,
-) -> ApiResult<Binding> {
+fn find<N: Node>(cx: &RequestContext<N>, endpoints: &BindingEndpoints) -> ApiResult<Binding> {
     let found = find_between(cx, endpoints)?;
+    let key = cx.segment("key").ok_or_else(ApiError::not_found)?;
     let find_by_key = |properties_key: &str| {
         found.iter().find(|binding| binding.properties_key() == properties_key)
     };

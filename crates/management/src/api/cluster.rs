@@ -13,19 +13,30 @@ use metadata::objects::journal::Journal;
 use metadata::objects::queue::{Queue, QueueKind};
 use model::id::NodeId;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::quorum::is_quorum;
 use super::replicas;
+use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::JournalInfo;
 
-/// `POST /nodes/NODE/drain`.
-pub(super) async fn drain<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Administrator, routes!(drain)),
+        Route::new(Access::Administrator, routes!(revive)),
+        Route::new(Access::Administrator, routes!(forget)),
+        Route::new(Access::Administrator, routes!(rebalance)),
+    ]
+}
+
+/// Puts a node into maintenance mode.
+#[utoipa::path(post, path = "/nodes/{node}/drain")]
+async fn drain<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let node = cx.node.node_names().find(name).ok_or_else(ApiError::not_found)?;
     let report = cx.node.drain(node).await?;
     let leaders = report
@@ -45,27 +56,24 @@ pub(super) async fn drain<N: Node>(
     })))
 }
 
-/// `POST /nodes/NODE/revive`.
-pub(super) async fn revive<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Takes a node out of maintenance mode.
+#[utoipa::path(post, path = "/nodes/{node}/revive", responses((status = 204)))]
+async fn revive<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let node = cx.node.node_names().find(name).ok_or_else(ApiError::not_found)?;
     cx.node.revive(node).await?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `DELETE /nodes/NODE`: removes the node's quorum queue members, then forgets the node.
+/// Removes a node's quorum queue members, then forgets the node.
 ///
 /// `"force": true` accepts the loss of data stored only on that node. `"keep_members": true` leaves
 /// the members dangling, for the reconciler or an operator to remove later.
-pub(super) async fn forget<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let nodes = replicas::resolve_incarnations(cx, name)?;
+#[utoipa::path(delete, path = "/nodes/{node}", request_body = Option<Object>,
+    responses((status = 200), (status = 412), (status = 503)))]
+async fn forget<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let nodes = replicas::resolve_incarnations(&cx, name)?;
     let force = cx.body.bool_or("force", false)?;
     let names = cx.node.node_names();
     let (local_name, others) = (cx.node.stats().name, cx.node.other_nodes());
@@ -98,7 +106,7 @@ pub(super) async fn forget<N: Node>(
         );
         return Err(ApiError::precondition_failed(reason));
     }
-    let journals = journals_at_risk(cx, &nodes).await;
+    let journals = journals_at_risk(&cx, &nodes).await;
     if !journals.is_empty() && !force {
         let reason = format!(
             "journals or their latest confirmed messages would be lost, because no other running \
@@ -118,7 +126,7 @@ pub(super) async fn forget<N: Node>(
     let mut rows = if keep_members {
         Vec::new()
     } else {
-        replicas::shrink_all(cx, &nodes, false, |queue| !is_only_on(queue, &nodes)).await
+        replicas::shrink_all(&cx, &nodes, false, |queue| !is_only_on(queue, &nodes)).await
     };
     let failed = rows.iter().filter(|row| row["result"] != "ok").count();
     if failed > 0 {
@@ -135,7 +143,7 @@ pub(super) async fn forget<N: Node>(
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
     // with the node record.
-    for queue in lost_queues.into_iter().filter(|queue| queue.kind == QueueKind::Quorum) {
+    for queue in lost_queues.into_iter().filter(|queue| is_quorum(queue)) {
         cx.node.delete_lost_queue(queue.id).await?;
         let (vhost, name) = (&*queue.vhost, &*queue.name);
         rows.push(json!({"vhost": vhost, "name": name, "size": 0, "result": "lost"}));
@@ -147,7 +155,7 @@ pub(super) async fn forget<N: Node>(
 }
 
 /// Returns the quoted names of journals whose newest copy may exist only on `nodes`.
-async fn journals_at_risk<N: Node>(cx: &RequestContext<'_, N>, nodes: &[NodeId]) -> Vec<String> {
+async fn journals_at_risk<N: Node>(cx: &RequestContext<N>, nodes: &[NodeId]) -> Vec<String> {
     let has_copy_on_nodes = |journal: &&Arc<Journal>| nodes.iter().any(|node| journal.is_on(*node));
     if !cx.state.journals().any(|journal| has_copy_on_nodes(&journal)) {
         return Vec::new();
@@ -177,21 +185,21 @@ fn is_only_on(queue: &Queue, nodes: &[NodeId]) -> bool {
 /// How often the rebalance lock is renewed while leaders are being transferred.
 const LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// `POST /rebalance/queues`: spreads quorum queue leaders evenly over the nodes. Only one rebalance
-/// runs in the cluster at a time.
+/// Spreads quorum queue leaders evenly over the nodes. Only one rebalance runs at a time.
 ///
 /// As in RabbitMQ, the response is empty; `?report=true` returns the leader count of each node.
-pub(super) async fn rebalance<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let queues = replicas::matching_queues(cx)?;
+#[utoipa::path(post, path = "/rebalance/queues", params(("report" = Option<bool>, Query)),
+    responses((status = 200), (status = 204)))]
+async fn rebalance<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let queues = replicas::matching_queues(&cx)?;
     let token = cx.node.begin_rebalance().await?;
-    let result = rebalance_leaders(cx, queues, token).await;
+    let result = rebalance_leaders(&cx, queues, token).await;
     cx.node.end_rebalance(token).await;
     result
 }
 
 async fn rebalance_leaders<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     queues: Vec<&Queue>,
     token: u64,
 ) -> ApiResult<ApiResponse> {

@@ -14,12 +14,8 @@ pub(super) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Parses the fields from the request body. Requires an administrator.
-    pub(super) fn from_request<N: Node>(
-        cx: &RequestContext<'_, N>,
-        journal: &str,
-    ) -> ApiResult<Self> {
-        cx.require_administrator()?;
+    /// Parses the fields from the request body.
+    pub(super) fn from_request<N: Node>(cx: &RequestContext<N>, journal: &str) -> ApiResult<Self> {
         let force = cx.body.bool_or("force", false)?;
         let confirm = cx.body.string_or("confirm", Some(""))?;
         let dry_run = cx.body.bool_or("dry_run", false)?;

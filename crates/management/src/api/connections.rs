@@ -4,8 +4,11 @@ use admin_api::admin_request::StatsQuery;
 use admin_api::node::Node;
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use super::{consumers, stats};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
@@ -14,11 +17,23 @@ use crate::sampler::{Rates, rate_details};
 
 const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
 
-/// `GET /connections`, `/vhosts/VHOST/connections`.
-pub(super) async fn list<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list)).alias("/vhosts/{vhost}/connections"),
+        Route::new(Access::Management, routes!(list_for_user)),
+        Route::new(Access::Management, routes!(get)),
+        Route::new(Access::Management, routes!(close)),
+        Route::new(Access::Management, routes!(close_for_user)),
+        Route::new(Access::Management, routes!(list_connection_channels)),
+        Route::new(Access::Management, routes!(list_channels)).alias("/vhosts/{vhost}/channels"),
+        Route::new(Access::Management, routes!(get_channel)),
+    ]
+}
+
+/// Lists connections.
+#[utoipa::path(get, path = "/connections", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
     }
@@ -26,71 +41,68 @@ pub(super) async fn list<N: Node>(
     connections.retain(|connection| {
         cx.can_view_user(&connection.user) && vhost.is_none_or(|name| connection.vhost == name)
     });
-    respond(cx, &connections)
+    respond(&cx, &connections)
 }
 
-/// `GET /connections/username/USER`.
-pub(super) async fn list_for_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: &str,
-) -> ApiResult<ApiResponse> {
+/// Lists the connections of a user.
+#[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams))]
+async fn list_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user] = cx.params();
     cx.require_user_visible(user)?;
     let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     connections.retain(|connection| connection.user == user);
-    respond(cx, &connections)
+    respond(&cx, &connections)
 }
 
-/// `GET /connections/NAME`.
-pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    let connection = find(cx, name).await?;
+/// Returns a connection.
+#[utoipa::path(get, path = "/connections/{name}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let connection = find(&cx, name).await?;
     Ok(list::respond_one(to_json(&connection, &cx.rates), &cx.query))
 }
 
-/// `DELETE /connections/NAME`. The `X-Reason` header sets the reply text of `connection.close`.
-pub(super) async fn close<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let connection = find(cx, name).await?;
+/// Closes a connection. The `X-Reason` header sets the reply text of `connection.close`.
+#[utoipa::path(delete, path = "/connections/{name}", responses((status = 204)))]
+async fn close<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let connection = find(&cx, name).await?;
     if cx.username() != connection.user {
         cx.require_administrator()?;
     }
-    cx.node.close_connection(name, close_reason(cx)).await;
+    cx.node.close_connection(name, close_reason(&cx)).await;
     Ok(ApiResponse::NoContent)
 }
 
-/// `DELETE /connections/username/USER`.
-pub(super) async fn close_for_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: &str,
-) -> ApiResult<ApiResponse> {
+/// Closes the connections of a user. Only administrators may close those of other users.
+#[utoipa::path(delete, path = "/connections/username/{user}", responses((status = 204)))]
+async fn close_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user] = cx.params();
     if cx.username() != user {
         cx.require_administrator()?;
     }
     for connection in cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections {
         if connection.user == user {
-            cx.node.close_connection(&connection.name, close_reason(cx)).await;
+            cx.node.close_connection(&connection.name, close_reason(&cx)).await;
         }
     }
     Ok(ApiResponse::NoContent)
 }
 
-/// `GET /connections/NAME/channels`.
-pub(super) async fn list_connection_channels<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let connection = find(cx, name).await?;
+/// Lists the channels of a connection.
+#[utoipa::path(get, path = "/connections/{name}/channels", params(list::ListParams))]
+async fn list_connection_channels<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let connection = find(&cx, name).await?;
     let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
     channels.retain(|channel| channel.connection == connection.id);
-    respond_channels(cx, &channels)
+    respond_channels(&cx, &channels)
 }
 
-/// `GET /channels`, `/vhosts/VHOST/channels`.
-pub(super) async fn list_channels<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
+/// Lists channels.
+#[utoipa::path(get, path = "/channels", params(list::ListParams))]
+async fn list_channels<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
     }
@@ -98,14 +110,13 @@ pub(super) async fn list_channels<N: Node>(
     channels.retain(|channel| {
         cx.can_view_user(&channel.user) && vhost.is_none_or(|name| channel.vhost == name)
     });
-    respond_channels(cx, &channels)
+    respond_channels(&cx, &channels)
 }
 
-/// `GET /channels/NAME`.
-pub(super) async fn get_channel<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
+/// Returns a channel with its consumers.
+#[utoipa::path(get, path = "/channels/{name}")]
+async fn get_channel<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
     let channel = cluster_stats
         .channels
@@ -124,11 +135,11 @@ pub(super) async fn get_channel<N: Node>(
     Ok(list::respond_one(item, &cx.query))
 }
 
-fn close_reason<'a, N>(cx: &'a RequestContext<'_, N>) -> &'a str {
+fn close_reason<'a, N>(cx: &'a RequestContext<N>) -> &'a str {
     cx.headers.get("x-reason").and_then(|value| value.to_str().ok()).unwrap_or(DEFAULT_CLOSE_REASON)
 }
 
-async fn find<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ConnectionInfo> {
+async fn find<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<ConnectionInfo> {
     let connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     let found = connections.into_iter().find(|connection| connection.name == name);
     let found = found.ok_or_else(ApiError::not_found)?;
@@ -137,7 +148,7 @@ async fn find<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<Conn
 }
 
 fn respond<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     connections: &[ConnectionInfo],
 ) -> ApiResult<ApiResponse> {
     let rates = &*cx.rates;
@@ -146,7 +157,7 @@ fn respond<N: Node>(
 }
 
 fn respond_channels<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     channels: &[ChannelInfo],
 ) -> ApiResult<ApiResponse> {
     let rates = &*cx.rates;

@@ -9,15 +9,18 @@ use admin_api::node::Node;
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::exchange::Exchange;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::Queue;
 use metadata::refusal::RefusalKind;
 use model::id::NodeId;
 use serde_json::{Map, Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::exchanges::definition_to_json;
 use super::overview::format_timestamp;
+use super::router::{BodyKind, Route};
 use super::{limits, parameters, permissions, policies, users, vhosts};
 use crate::clock::now_ms;
 use crate::http::body::JsonBody;
@@ -27,14 +30,25 @@ use crate::http::response::ApiResponse;
 use crate::http::table;
 use crate::version;
 
-/// `GET /definitions`.
-pub(super) fn export<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Administrator, routes!(export)).alias("/all-configuration"),
+        Route::new(Access::Administrator, routes!(export_vhost)),
+        Route::new(Access::Administrator, routes!(import))
+            .body(BodyKind::Definitions)
+            .alias("/all-configuration")
+            .alias("/definitions/{vhost}"),
+    ]
+}
+
+/// Exports the definitions of the cluster.
+#[utoipa::path(get, path = "/definitions", params(("download" = Option<String>, Query)))]
+async fn export<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let state = &cx.state;
     let vhost_names: Vec<String> = state.vhosts().map(|vhost| vhost.name.to_string()).collect();
-    let mut item = export_header(cx, "cluster");
+    let mut item = export_header(&cx, "cluster");
     item["original_cluster_name"] = json!(cx.node.stats().cluster_name);
-    item["users"] = state.users().map(|user| users::to_json(cx, user)).collect();
+    item["users"] = state.users().map(|user| users::to_json(&cx, user)).collect();
     item["vhosts"] = state.vhosts().map(|vhost| vhosts::definition_to_json(vhost)).collect();
     item["global_parameters"] =
         state.global_parameters().map(|parameter| parameters::global_to_json(parameter)).collect();
@@ -42,18 +56,16 @@ pub(super) fn export<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiRespon
     item["permissions"] = permissions.map(permissions::to_json).collect();
     let topics = vhost_names.iter().flat_map(|vhost| state.topic_permissions(vhost));
     item["topic_permissions"] = topics.map(|topic| permissions::topic_to_json(topic)).collect();
-    add_objects(cx, &mut item, &vhost_names, true);
-    Ok(export_response(cx, item))
+    add_objects(&cx, &mut item, &vhost_names, true);
+    Ok(export_response(&cx, item))
 }
 
-/// `GET /definitions/VHOST`.
-pub(super) fn export_vhost<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Exports the definitions of a virtual host.
+#[utoipa::path(get, path = "/definitions/{vhost}", params(("download" = Option<String>, Query)))]
+async fn export_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
-    let mut item = export_header(cx, "single_virtual_host");
+    let mut item = export_header(&cx, "single_virtual_host");
     item["original_vhost_name"] = json!(vhost);
     if let Some(found) = cx.state.vhost(vhost) {
         let definition = vhosts::definition_to_json(found);
@@ -61,11 +73,11 @@ pub(super) fn export_vhost<N: Node>(
         item["default_queue_type"] = definition["default_queue_type"].clone();
         item["metadata"] = definition["metadata"].clone();
     }
-    add_objects(cx, &mut item, &[vhost.to_owned()], false);
-    Ok(export_response(cx, item))
+    add_objects(&cx, &mut item, &[vhost.to_owned()], false);
+    Ok(export_response(&cx, item))
 }
 
-fn export_header<N: Node>(cx: &RequestContext<'_, N>, format: &str) -> Value {
+fn export_header<N: Node>(cx: &RequestContext<N>, format: &str) -> Value {
     json!({
         "rabbit_version": version::RABBITMQ_VERSION,
         "rabbitmq_version": version::RABBITMQ_VERSION,
@@ -79,7 +91,7 @@ fn export_header<N: Node>(cx: &RequestContext<'_, N>, format: &str) -> Value {
     })
 }
 
-fn export_response<N: Node>(cx: &RequestContext<'_, N>, item: Value) -> ApiResponse {
+fn export_response<N: Node>(cx: &RequestContext<N>, item: Value) -> ApiResponse {
     match cx.query.get("download") {
         Some(name) if !name.is_empty() => ApiResponse::Download(item, name.to_owned()),
         _ => ApiResponse::Json(item),
@@ -88,7 +100,7 @@ fn export_response<N: Node>(cx: &RequestContext<'_, N>, item: Value) -> ApiRespo
 
 /// Adds the queues, exchanges, bindings, policies and parameters of `vhosts` to an export.
 fn add_objects<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     item: &mut Value,
     vhosts: &[String],
     include_vhost: bool,
@@ -106,7 +118,7 @@ fn add_objects<N: Node>(
     let exchanges = vhosts.iter().flat_map(|vhost| state.exchanges(vhost));
     let user_defined = exchanges
         .filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."));
-    item["exchanges"] = user_defined.map(|exchange| strip(exchange_to_json(exchange))).collect();
+    item["exchanges"] = user_defined.map(|exchange| strip(definition_to_json(exchange))).collect();
     let bindings = vhosts.iter().flat_map(|vhost| state.bindings(vhost));
     let exported = bindings.filter(|binding| match &binding.destination {
         Destination::Queue(name) => {
@@ -129,18 +141,6 @@ fn queue_to_json(queue: &Queue) -> Value {
         "durable": queue.durable,
         "auto_delete": queue.auto_delete,
         "arguments": table::to_json(&queue.arguments),
-    })
-}
-
-fn exchange_to_json(exchange: &Exchange) -> Value {
-    json!({
-        "name": &*exchange.name,
-        "vhost": &*exchange.vhost,
-        "type": exchange.kind.as_str(),
-        "durable": exchange.durable,
-        "auto_delete": exchange.auto_delete,
-        "internal": exchange.internal,
-        "arguments": table::to_json(&exchange.arguments),
     })
 }
 
@@ -182,20 +182,19 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
     Ok(file.into_bytes())
 }
 
-/// `POST /definitions`, `/definitions/VHOST`.
-pub(super) async fn import<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
-    // Required even for a single virtual host: an import bypasses permission checks and may contain
-    // operator policies.
-    cx.require_administrator()?;
+/// Imports definitions from JSON, or from the `file` part of a multipart form.
+///
+/// Requires an administrator even for a single virtual host: an import bypasses permission checks
+/// and may contain operator policies.
+#[utoipa::path(post, path = "/definitions", responses((status = 200), (status = 204)))]
+async fn import<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_exists(vhost)?;
     }
     // Parse everything first, so that malformed input changes nothing.
     let mut skipped = Vec::new();
-    let commands = build_commands(cx, vhost, &mut skipped)?;
+    let commands = build_commands(&cx, vhost, &mut skipped)?;
     for (label, command) in commands {
         let is_declaration = matches!(
             command,
@@ -234,7 +233,7 @@ pub(super) async fn import<N: Node>(
 type LabeledCommands = Vec<(String, Command)>;
 
 fn build_commands<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     vhost: Option<&str>,
     skipped: &mut Vec<Value>,
 ) -> ApiResult<LabeledCommands> {
@@ -389,10 +388,10 @@ fn add_parameter(
             commands.push((label, Command::PutOperatorPolicy(policy)));
         }
         // A parameter of an unsupported plugin must not fail the whole import.
-        _ => match parameters::parse(&component, vhost, &name, value) {
-            Ok(parameter) => commands.push((label, Command::PutParameter(parameter))),
-            Err(error) => skipped.push(json!({"object": label, "reason": error.reason})),
-        },
+        _ => {
+            let reason = parameters::unknown_component_error(&component).reason;
+            skipped.push(json!({"object": label, "reason": reason}));
+        }
     }
     Ok(())
 }

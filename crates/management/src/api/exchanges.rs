@@ -8,44 +8,51 @@ use admin_api::node::Node;
 use admin_api::view::declaration::{ExchangeDeclaration, ExchangeDeletion};
 use metadata::objects::exchange::Exchange;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use super::stats;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
 
-/// `GET /exchanges`, `/exchanges/VHOST`.
-pub(super) async fn list<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
-    let vhosts = cx.visible_vhosts(vhost)?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list)).alias("/exchanges/{vhost}"),
+        Route::new(Access::Management, routes!(get)),
+        Route::new(Access::VhostPermission, routes!(put)),
+        Route::new(Access::VhostPermission, routes!(delete)),
+    ]
+}
+
+/// Lists exchanges.
+#[utoipa::path(get, path = "/exchanges",
+    params(list::ListParams, ("disable_stats" = Option<bool>, Query)))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let exchanges = vhosts.iter().flat_map(|vhost| cx.state.exchanges(&vhost.name));
-    let items = to_json(cx, exchanges.map(AsRef::as_ref)).await;
+    let items = to_json(&cx, exchanges.map(AsRef::as_ref)).await;
     list::respond(items, &cx.query)
 }
 
-/// `GET /exchanges/VHOST/NAME`.
-pub(super) async fn get<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let exchange = find(cx, vhost, name)?;
-    let mut item = to_json(cx, [exchange]).await.remove(0);
+/// Returns an exchange.
+#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let exchange = find(&cx, vhost, name)?;
+    let mut item = to_json(&cx, [exchange]).await.remove(0);
     item["incoming"] = json!([]);
     item["outgoing"] = json!([]);
     Ok(list::respond_one(item, &cx.query))
 }
 
-/// `PUT /exchanges/VHOST/NAME`.
-pub(super) async fn put<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
+/// Declares an exchange with `type`, `durable`, `auto_delete`, `internal` and `arguments`.
+#[utoipa::path(put, path = "/exchanges/{vhost}/{exchange}",
+    responses((status = 201), (status = 204)))]
+async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     let declaration = ExchangeDeclaration {
         vhost: vhost.to_owned(),
         exchange: http::name::validate_short_string("exchange name", name.to_owned())?,
@@ -59,14 +66,12 @@ pub(super) async fn put<N: Node>(
     Ok(ApiResponse::for_put(cx.node.declare_exchange(declaration).await?))
 }
 
-/// `DELETE /exchanges/VHOST/NAME`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
-    find(cx, vhost, name)?;
+/// Deletes an exchange.
+#[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}",
+    params(("if-unused" = Option<bool>, Query)), responses((status = 204)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    find(&cx, vhost, name)?;
     let deletion = ExchangeDeletion {
         vhost: vhost.to_owned(),
         exchange: name.to_owned(),
@@ -79,7 +84,7 @@ pub(super) async fn delete<N: Node>(
 
 /// Looks up an exchange that the user may view.
 pub(super) fn find<'a, N: Node>(
-    cx: &'a RequestContext<'_, N>,
+    cx: &'a RequestContext<N>,
     vhost: &str,
     name: &str,
 ) -> ApiResult<&'a Exchange> {
@@ -88,7 +93,7 @@ pub(super) fn find<'a, N: Node>(
 }
 
 async fn to_json<'a, N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     exchanges: impl IntoIterator<Item = &'a Exchange>,
 ) -> Vec<Value> {
     let rates = &*cx.rates;
@@ -100,6 +105,7 @@ async fn to_json<'a, N: Node>(
     };
     let to_json = |exchange: &Exchange| {
         let mut item = definition_to_json(exchange);
+        item["user_who_performed_action"] = json!(&*exchange.user_who_performed_action);
         let policy = cx.state.exchange_policy(exchange);
         item["policy"] = json!(policy.map(|policy| &*policy.name));
         if with_stats {
@@ -113,7 +119,7 @@ async fn to_json<'a, N: Node>(
     exchanges.into_iter().map(to_json).collect()
 }
 
-fn definition_to_json(exchange: &Exchange) -> Value {
+pub(super) fn definition_to_json(exchange: &Exchange) -> Value {
     json!({
         "name": &*exchange.name,
         "vhost": &*exchange.vhost,
@@ -122,6 +128,5 @@ fn definition_to_json(exchange: &Exchange) -> Value {
         "auto_delete": exchange.auto_delete,
         "internal": exchange.internal,
         "arguments": table::to_json(&exchange.arguments),
-        "user_who_performed_action": &*exchange.user_who_performed_action,
     })
 }

@@ -1,10 +1,13 @@
-//! `/feature-flags` and `/deprecated-features`. All features are always enabled; these endpoints
-//! exist for compatibility with RabbitMQ's tools.
+//! Endpoints that exist for compatibility with RabbitMQ's tools: feature flags (always enabled),
+//! deprecated features and unsupported plugins.
 
 use admin_api::node::Node;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -20,8 +23,37 @@ const FLAGS: [(&str, &str, &str); 7] = [
     ("rabbitmq_4.3.0", "The supported features of RabbitMQ 4.3", "stable"),
 ];
 
-/// `GET /feature-flags`.
-pub(super) fn list_flags<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list_flags)),
+        Route::new(Access::Administrator, routes!(enable)),
+        Route::new(Access::Management, routes!(list_deprecated)),
+        Route::new(Access::Management, routes!(list_used_deprecated)),
+        Route::new(Access::Management, routes!(list_unsupported))
+            .alias("/trace-files")
+            .alias("/connections/{name}/sessions")
+            .alias("/shovels")
+            .alias("/shovels/{vhost}")
+            .alias("/federation-links")
+            .alias("/federation-links/{vhost}")
+            .alias("/traces")
+            .alias("/traces/{vhost}")
+            .alias("/stream/connections")
+            .alias("/stream/connections/{vhost}")
+            .alias("/stream/publishers")
+            .alias("/stream/publishers/{vhost}")
+            .alias("/stream/consumers")
+            .alias("/stream/consumers/{vhost}"),
+        Route::new(Access::Administrator, routes!(reset_statistics))
+            .alias("/reset/{node}")
+            .alias("/auth/attempts/{node}")
+            .alias("/auth/attempts/{node}/source"),
+    ]
+}
+
+/// Lists feature flags.
+#[utoipa::path(get, path = "/feature-flags", params(list::ListParams))]
+async fn list_flags<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let to_json = |(name, desc, stability): &(&str, &str, &str)| {
         json!({
             "name": name,
@@ -35,27 +67,42 @@ pub(super) fn list_flags<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiRe
     list::respond(FLAGS.iter().map(to_json), &cx.query)
 }
 
-/// `PUT /feature-flags/NAME/enable`.
-pub(super) fn enable<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Enables a feature flag; a no-op for supported flags.
+#[utoipa::path(put, path = "/feature-flags/{name}/enable", responses((status = 204)))]
+async fn enable<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     if name == "all" || FLAGS.iter().any(|(flag, ..)| *flag == name) {
         return Ok(ApiResponse::NoContent);
     }
     Err(ApiError::bad_request(format!("unsupported feature flag: {name}")))
 }
 
-/// `GET /deprecated-features`: features that RabbitMQ has deprecated and Leveret continues to
-/// support.
-pub(super) fn list_deprecated<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+/// Lists the features that RabbitMQ has deprecated and Leveret continues to support.
+#[utoipa::path(get, path = "/deprecated-features", params(list::ListParams))]
+async fn list_deprecated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     list::respond([deprecated_to_json(GLOBAL_QOS), deprecated_to_json(TRANSIENT_QUEUES)], &cx.query)
 }
 
-/// `GET /deprecated-features/used`. Only detects transient queues, because per-channel prefetch
-/// limits are not recorded in the metadata.
-pub(super) fn list_used_deprecated<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+/// Lists the deprecated features in use.
+///
+/// Only detects transient queues, because the metadata does not record prefetch limits.
+#[utoipa::path(get, path = "/deprecated-features/used", params(list::ListParams))]
+async fn list_used_deprecated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let is_used =
         cx.state.all_queues().any(|queue| !queue.durable && queue.exclusive_owner.is_none());
     list::respond(is_used.then(|| deprecated_to_json(TRANSIENT_QUEUES)), &cx.query)
+}
+
+/// Returns an empty list, for plugins and protocols that are not supported.
+#[utoipa::path(get, path = "/extensions")]
+async fn list_unsupported() -> ApiResponse {
+    ApiResponse::Json(json!([]))
+}
+
+/// Does nothing, because there is no statistics database to reset.
+#[utoipa::path(delete, path = "/reset", responses((status = 204)))]
+async fn reset_statistics() -> ApiResponse {
+    ApiResponse::NoContent
 }
 
 const GLOBAL_QOS: (&str, &str) = ("global_qos", "Prefetch limits per channel");

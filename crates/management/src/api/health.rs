@@ -7,109 +7,159 @@ use admin_api::admin_request::StatsQuery;
 use admin_api::node::Node;
 use admin_api::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::RaftRole;
+use axum::extract::State;
 use axum::http::StatusCode;
 use metadata::objects::member::MemberStage;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
+use utoipa_axum::routes;
 
-use super::context::RequestContext;
-use super::resource::Resource;
+use super::access::Access;
+use super::context::{Api, RequestContext};
+use super::quorum::is_quorum;
+use super::router::Route;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalHealth, JournalInfo, JournalMember};
-use crate::version;
 
 /// How long the runtime that serves clients may take to run a task before probes fail.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    let leaders = "/health/checks/quorum-queues-without-elected-leaders";
+    vec![
+        Route::new(Access::Public, routes!(check_in_service)).probe(),
+        Route::new(Access::Public, routes!(check_ready)).probe(),
+        Route::new(Access::Public, routes!(check_connection_limit)),
+        Route::new(Access::Public, routes!(check_cluster_size)),
+        Route::new(Access::Management, routes!(check_cluster_alarms)),
+        Route::new(Access::Management, routes!(check_local_alarms)),
+        Route::new(Access::Management, routes!(check_port_listener)),
+        Route::new(Access::Management, routes!(check_protocol_listener)),
+        Route::new(Access::Management, routes!(check_certificates)),
+        Route::new(Access::Management, routes!(check_vhosts)),
+        Route::new(Access::Management, routes!(check_quorum_critical)),
+        Route::new(Access::Management, routes!(check_initial_sync)),
+        Route::new(Access::Management, routes!(check_ghost_members)),
+        Route::new(Access::Management, routes!(check_leaders))
+            .alias(&format!("{leaders}/all-vhosts/{{pattern}}"))
+            .alias(&format!("{leaders}/all-vhosts/pattern/{{pattern}}"))
+            .alias(&format!("{leaders}/vhost/{{name}}"))
+            .alias(&format!("{leaders}/vhost/{{name}}/{{pattern}}"))
+            .alias(&format!("{leaders}/vhost/{{name}}/pattern/{{pattern}}")),
+        Route::new(Access::Management, routes!(check_journal_integrity)),
+        Route::new(Access::Management, routes!(check_journals_served)),
+        Route::new(Access::Management, routes!(check_journals_in_sync)),
+        Route::new(Access::Management, routes!(check_metadata_store))
+            .alias("/health/checks/metadata-store/initialized/with-data"),
+        Route::new(Access::Management, routes!(check_aliveness)).probe(),
+        Route::new(Access::Management, routes!(check_legacy))
+            .probe()
+            .alias("/healthchecks/node/{node}"),
+        Route::new(Access::Management, routes!(unknown_check)).undocumented(),
+        Route::new(Access::Public, routes!(unknown_probe))
+            .undocumented()
+            .alias("/health/checks/ready-to-serve-clients/{*rest}")
+            .alias("/health/checks/below-node-connection-limit/{*rest}")
+            .alias("/health/checks/reached-target-cluster-size/{*rest}"),
+    ]
+}
+
 /// The failure of a readiness or liveness probe if the runtime that serves clients is stalled. The
 /// API has its own thread, so it would otherwise report success.
-pub(super) async fn check_runtime_stall(
-    client_runtime: &Handle,
-    resource: &Resource,
-) -> Option<ApiResponse> {
-    let is_probe = match resource {
-        Resource::Health(path) => *path == ["is-in-service"] || *path == ["ready-to-serve-clients"],
-        other => matches!(other, Resource::Aliveness(_) | Resource::LegacyHealth),
-    };
-    if !is_probe {
-        return None;
-    }
+pub(super) async fn check_runtime_stall(client_runtime: &Handle) -> Option<ApiResponse> {
     match tokio::time::timeout(STALL_TIMEOUT, client_runtime.spawn(async {})).await {
         Ok(Ok(())) => None,
         _ => Some(failed("the threads that serve clients are not responding", json!({}))),
     }
 }
 
-/// Handles the endpoints that need no authentication, because probes carry no credentials.
-pub(super) fn handle_public<N: Node>(node: &N, resource: &Resource) -> ApiResult<ApiResponse> {
-    let path = match resource {
-        Resource::Version => return Ok(ApiResponse::Json(Value::from(version::RABBITMQ_VERSION))),
-        Resource::Auth => return Ok(ApiResponse::Json(json!({"oauth_enabled": false}))),
-        Resource::Health(path) => path,
-        _ => return Err(ApiError::not_found()),
-    };
-    let stats = node.stats();
-    match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        ["is-in-service"] => Ok(if stats.serving && !stats.draining {
-            ok(json!({}))
-        } else {
-            failed("this rabbit is not in service", json!({}))
-        }),
-        ["ready-to-serve-clients"] => Ok(check_ready(&stats)),
-        ["below-node-connection-limit"] => Ok(check_connection_limit(&stats)),
-        ["reached-target-cluster-size"] => Ok(check_cluster_size(node, &stats)),
-        _ => Err(ApiError::not_found()),
+/// Checks that the node has started and is not in maintenance mode.
+#[utoipa::path(get, path = "/health/checks/is-in-service",
+    responses((status = 200), (status = 503)))]
+async fn check_in_service<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+    let stats = api.node.stats();
+    if stats.serving && !stats.draining {
+        ok(json!({}))
+    } else {
+        failed("this rabbit is not in service", json!({}))
     }
 }
 
-/// `GET /health/checks/...` with credentials.
-pub(super) async fn check<N: Node>(
-    cx: &RequestContext<'_, N>,
-    path: &[String],
-) -> ApiResult<ApiResponse> {
-    let stats = cx.node.stats();
-    let response = match path.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        ["alarms"] => {
-            let others = cx.node.other_nodes();
-            check_alarms(&stats, &others, "There are alarms in effect in the cluster")
-        }
-        ["local-alarms"] => check_alarms(&stats, &[], "There are alarms in effect on the node"),
-        ["port-listener", port] => check_port_listener(&stats, port)?,
-        ["protocol-listener", protocols] => check_protocol_listener(&stats, protocols),
-        ["certificate-expiration", within, unit] => {
-            check_certificates(&stats.name, &cx.node.certificates(), within, unit)?
-        }
-        ["virtual-hosts"] => ok(json!({})),
-        ["node-is-quorum-critical"] => check_quorum_critical(cx).await,
-        ["new-quorum-queue-replicas-have-finished-initial-sync"] => check_initial_sync(cx),
-        ["quorum-queues-without-ghost-members"] => check_ghost_members(cx).await,
-        ["quorum-queues-without-elected-leaders", rest @ ..] => check_leaders(cx, rest).await?,
-        ["journal-integrity"] => match &stats.journal_loss {
-            Some(loss) => failed(loss, json!({})),
-            None => ok(json!({})),
-        },
-        ["journals-are-served"] => check_journals(cx, false).await,
-        ["journals-are-in-sync"] => check_journals(cx, true).await,
-        ["metadata-store", "initialized"] | ["metadata-store", "initialized", "with-data"] => {
-            if stats.serving {
-                ok(json!({}))
-            } else {
-                failed("Metadata store has not yet been initialized", json!({}))
-            }
-        }
-        _ => return Err(ApiError::not_found()),
-    };
-    Ok(redact(cx, response))
+/// Checks that no node has a resource alarm.
+#[utoipa::path(get, path = "/health/checks/alarms", responses((status = 200), (status = 503)))]
+async fn check_cluster_alarms<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+    let reason = "There are alarms in effect in the cluster";
+    check_alarms(&cx.node.stats(), &cx.node.other_nodes(), reason)
 }
 
-/// Removes the queues and journals that the user may not see from a failed check. The status stays:
+/// Checks that this node has no resource alarm.
+#[utoipa::path(get, path = "/health/checks/local-alarms",
+    responses((status = 200), (status = 503)))]
+async fn check_local_alarms<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+    check_alarms(&cx.node.stats(), &[], "There are alarms in effect on the node")
+}
+
+/// Always succeeds, because virtual hosts cannot stop.
+#[utoipa::path(get, path = "/health/checks/virtual-hosts")]
+async fn check_vhosts() -> ApiResponse {
+    ok(json!({}))
+}
+
+/// Checks that the node's journal has not lost data.
+#[utoipa::path(get, path = "/health/checks/journal-integrity",
+    responses((status = 200), (status = 503)))]
+async fn check_journal_integrity<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+    cx.node.stats().journal_loss.map_or_else(|| ok(json!({})), |loss| failed(&loss, json!({})))
+}
+
+/// Checks that every named journal is active.
+#[utoipa::path(get, path = "/health/checks/journals-are-served",
+    responses((status = 200), (status = 503)))]
+async fn check_journals_served<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+    check_journals(&cx, false).await
+}
+
+/// Checks that every named journal is active and that its backup is in sync.
+#[utoipa::path(get, path = "/health/checks/journals-are-in-sync",
+    responses((status = 200), (status = 503)))]
+async fn check_journals_in_sync<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+    check_journals(&cx, true).await
+}
+
+/// Checks that the metadata store is initialized.
+#[utoipa::path(get, path = "/health/checks/metadata-store/initialized",
+    responses((status = 200), (status = 503)))]
+async fn check_metadata_store<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+    if cx.node.stats().serving {
+        ok(json!({}))
+    } else {
+        failed("Metadata store has not yet been initialized", json!({}))
+    }
+}
+
+/// Refuses an unknown check with 404.
+#[utoipa::path(get, path = "/health/checks/{*rest}")]
+async fn unknown_check() -> ApiError {
+    ApiError::not_found()
+}
+
+/// Refuses a path below a public check with 404.
+#[utoipa::path(get, path = "/health/checks/is-in-service/{*rest}")]
+async fn unknown_probe() -> ApiError {
+    ApiError::not_found()
+}
+
+/// A failed check without the queues and journals that the user may not see. The status stays:
 /// a restart script must not be told that a node is safe to stop when it is not.
-fn redact<N: Node>(cx: &RequestContext<'_, N>, mut response: ApiResponse) -> ApiResponse {
-    let ApiResponse::Status(_, details) = &mut response else { return response };
+fn failed_redacted<N: Node>(
+    cx: &RequestContext<N>,
+    reason: &str,
+    mut details: Value,
+) -> ApiResponse {
     if let Some(Value::Array(queues)) = details.get_mut("queues") {
         queues.retain(|queue| {
             queue["virtual_host"].as_str().is_some_and(|vhost| cx.can_view_vhost(vhost))
@@ -120,7 +170,7 @@ fn redact<N: Node>(cx: &RequestContext<'_, N>, mut response: ApiResponse) -> Api
     {
         journals.clear();
     }
-    response
+    failed(reason, details)
 }
 
 /// Returns the number of running nodes and the total, both including this node.
@@ -129,10 +179,14 @@ fn count_nodes<N: Node>(node: &N) -> (usize, usize) {
     (1 + others.iter().filter(|other| other.running).count(), 1 + others.len())
 }
 
-/// Whether the cluster has formed and this node has joined it. This is a startup probe, so it must
-/// not fail because another node is down.
-fn check_cluster_size<N: Node>(node: &N, stats: &NodeStats) -> ApiResponse {
-    let (online, target) = count_nodes(node);
+/// Checks that the cluster has formed and this node has joined it.
+///
+/// This is a startup probe, so it does not fail because another node is down.
+#[utoipa::path(get, path = "/health/checks/reached-target-cluster-size",
+    responses((status = 200), (status = 503)))]
+async fn check_cluster_size<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+    let stats = api.node.stats();
+    let (online, target) = count_nodes(&*api.node);
     let counts = json!({"online": online, "target": target});
     if stats.serving {
         ok(counts)
@@ -141,9 +195,13 @@ fn check_cluster_size<N: Node>(node: &N, stats: &NodeStats) -> ApiResponse {
     }
 }
 
-/// Fails if stopping this node would leave a quorum queue or the metadata group without a majority,
-/// or a journal pair without an eligible copy.
-async fn check_quorum_critical<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+/// Checks that this node can be stopped safely.
+///
+/// Fails if that would leave a quorum queue or the metadata group without a majority, or a journal
+/// pair without an eligible copy.
+#[utoipa::path(get, path = "/health/checks/node-is-quorum-critical",
+    responses((status = 200), (status = 503)))]
+async fn check_quorum_critical<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     if cx.node.other_nodes().is_empty() {
         return ok(json!({"reason": "single node cluster"}));
     }
@@ -162,18 +220,20 @@ async fn check_quorum_critical<N: Node>(cx: &RequestContext<'_, N>) -> ApiRespon
     let queues: Vec<Value> = cx
         .state
         .all_queues()
-        .filter(|queue| queue.kind == QueueKind::Quorum && critical(queue))
+        .filter(|queue| is_quorum(queue) && critical(queue))
         .map(|queue| queue_to_json(queue))
         .collect();
     if !queues.is_empty() {
-        return failed(
+        return failed_redacted(
+            &cx,
             "There are quorum queues that would lose their quorum if the target node is shut down",
             json!({ "queues": queues }),
         );
     }
-    let journals = critical_journals(cx, &local_name).await;
+    let journals = critical_journals(&cx, &local_name).await;
     if !journals.is_empty() {
-        return failed(
+        return failed_redacted(
+            &cx,
             "There are journals that would become unavailable if the target node is shut down",
             json!({ "queues": [], "journals": journals }),
         );
@@ -193,7 +253,7 @@ async fn check_quorum_critical<N: Node>(cx: &RequestContext<'_, N>) -> ApiRespon
 ///
 /// A failure lists the nodes that may activate each journal and why the others are waiting. Uses
 /// local metadata, so it works without a majority.
-async fn check_journals<N: Node>(cx: &RequestContext<'_, N>, require_in_sync: bool) -> ApiResponse {
+async fn check_journals<N: Node>(cx: &RequestContext<N>, require_in_sync: bool) -> ApiResponse {
     let names = cx.node.node_names();
     let reports = cx.node.all_journal_copies().await;
     let mut unhealthy = Vec::new();
@@ -227,11 +287,11 @@ async fn check_journals<N: Node>(cx: &RequestContext<'_, N>, require_in_sync: bo
     } else {
         "There are journals without an active node"
     };
-    failed(reason, json!({ "journals": unhealthy }))
+    failed_redacted(cx, reason, json!({ "journals": unhealthy }))
 }
 
 /// Returns the journal pairs for which only this node has a copy eligible for activation.
-async fn critical_journals<N: Node>(cx: &RequestContext<'_, N>, local_name: &str) -> Vec<Value> {
+async fn critical_journals<N: Node>(cx: &RequestContext<N>, local_name: &str) -> Vec<Value> {
     let paired = || cx.state.journals().filter(|journal| journal.paired && journal.backup.0 != 0);
     if paired().next().is_none() {
         return Vec::new();
@@ -252,7 +312,9 @@ async fn critical_journals<N: Node>(cx: &RequestContext<'_, N>, local_name: &str
 }
 
 /// Fails if any local quorum queue member is still a learner.
-fn check_initial_sync<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+#[utoipa::path(get, path = "/health/checks/new-quorum-queue-replicas-have-finished-initial-sync",
+    responses((status = 200), (status = 503)))]
+async fn check_initial_sync<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     let members = cx.node.raft_members().into_iter();
     let learners = members.filter(|member| member.role == RaftRole::Learner);
     let queues: Vec<Value> = learners
@@ -262,18 +324,21 @@ fn check_initial_sync<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
     if queues.is_empty() {
         return ok(json!({}));
     }
-    failed(
+    failed_redacted(
+        &cx,
         "There are new quorum queue replicas on this node that have not finished initial sync",
         json!({ "queues": queues }),
     )
 }
 
 /// Fails if a quorum queue has a member whose node has left the cluster or lost the member's data.
-async fn check_ghost_members<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+#[utoipa::path(get, path = "/health/checks/quorum-queues-without-ghost-members",
+    responses((status = 200), (status = 503)))]
+async fn check_ghost_members<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     let lost = cx.node.lost_members().await;
     let is_node_gone = |node| cx.state.node(node).is_none_or(|node| node.lost);
     let mut queues = Vec::new();
-    for queue in cx.state.all_queues().filter(|queue| queue.kind == QueueKind::Quorum) {
+    for queue in cx.state.all_queues().filter(|queue| is_quorum(queue)) {
         // A standalone node has no node record.
         let has_dangling_member =
             cx.state.nodes().next().is_some() && queue.nodes().any(is_node_gone);
@@ -285,34 +350,25 @@ async fn check_ghost_members<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse
     if queues.is_empty() {
         return ok(json!({}));
     }
-    failed(
+    failed_redacted(
+        &cx,
         "There are quorum queues with members whose nodes were forgotten or have lost their data",
         json!({ "queues": queues }),
     )
 }
 
-/// `GET .../quorum-queues-without-elected-leaders/all-vhosts/[pattern/PATTERN]`, or
-/// `.../vhost/VHOST/[pattern/PATTERN]`.
-async fn check_leaders<N: Node>(
-    cx: &RequestContext<'_, N>,
-    path: &[&str],
-) -> ApiResult<ApiResponse> {
-    let (vhost, pattern) = match path {
-        ["all-vhosts"] => (None, ".*"),
-        ["all-vhosts", pattern] | ["all-vhosts", "pattern", pattern] => (None, *pattern),
-        ["vhost", vhost] => (Some(*vhost), ".*"),
-        ["vhost", vhost, pattern] | ["vhost", vhost, "pattern", pattern] => {
-            (Some(*vhost), *pattern)
-        }
-        _ => return Err(ApiError::not_found()),
-    };
+/// Checks that the selected quorum queues have a leader.
+#[utoipa::path(get, path = "/health/checks/quorum-queues-without-elected-leaders/all-vhosts",
+    responses((status = 200), (status = 503)))]
+async fn check_leaders<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let (vhost, pattern) = (cx.param("name"), cx.param("pattern").unwrap_or(".*"));
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
     }
     let pattern = Matcher::pattern(pattern)
         .map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
     let is_selected = |queue: &&Arc<Queue>| {
-        queue.kind == QueueKind::Quorum
+        is_quorum(queue)
             && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
             && cx.can_view_vhost(&queue.vhost)
             && pattern.matches(&queue.name)
@@ -333,7 +389,11 @@ async fn check_leaders<N: Node>(
     Ok(if queues.is_empty() {
         ok(json!({}))
     } else {
-        failed("Detected quorum queues without an elected leader", json!({ "queues": queues }))
+        failed_redacted(
+            &cx,
+            "Detected quorum queues without an elected leader",
+            json!({ "queues": queues }),
+        )
     })
 }
 
@@ -346,17 +406,17 @@ fn queue_to_json(queue: &Queue) -> Value {
     })
 }
 
-/// `GET /aliveness-test/VHOST`. As in RabbitMQ 4, only checks that the virtual host exists.
-pub(super) fn check_aliveness<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-) -> ApiResult<ApiResponse> {
+/// As in RabbitMQ 4, only checks that the virtual host exists.
+#[utoipa::path(get, path = "/aliveness-test/{vhost}", responses((status = 200), (status = 503)))]
+async fn check_aliveness<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost] = cx.params();
     cx.require_vhost_visible(vhost)?;
     Ok(ok(json!({})))
 }
 
-/// `GET /healthchecks/node`, used by older tools.
-pub(super) fn check_legacy<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+/// Reports resource alarms with status 200, for older tools.
+#[utoipa::path(get, path = "/healthchecks/node")]
+async fn check_legacy<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     let stats = cx.node.stats();
     if stats.memory_alarm || stats.disk_alarm {
         return ApiResponse::Json(json!({
@@ -390,7 +450,12 @@ fn check_alarms(stats: &NodeStats, others: &[RemoteNodeStatus], reason: &str) ->
     if alarms.is_empty() { ok(json!({})) } else { failed(reason, json!({ "alarms": alarms })) }
 }
 
-fn check_port_listener(stats: &NodeStats, port: &str) -> ApiResult<ApiResponse> {
+/// Checks that the node listens on a port.
+#[utoipa::path(get, path = "/health/checks/port-listener/{port}",
+    responses((status = 200), (status = 503)))]
+async fn check_port_listener<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [port] = cx.params();
+    let stats = cx.node.stats();
     let port: u16 = port.parse().map_err(|_| ApiError::bad_request("Invalid port"))?;
     let mut ports: Vec<u16> = stats.listeners.iter().map(|listener| listener.port).collect();
     ports.sort_unstable();
@@ -401,7 +466,12 @@ fn check_port_listener(stats: &NodeStats, port: &str) -> ApiResult<ApiResponse> 
     Ok(failed("No active listener", json!({"missing": port, "ports": ports})))
 }
 
-fn check_protocol_listener(stats: &NodeStats, requested: &str) -> ApiResponse {
+/// Checks that the node has a listener for each of the comma-separated protocols.
+#[utoipa::path(get, path = "/health/checks/protocol-listener/{protocols}",
+    responses((status = 200), (status = 503)))]
+async fn check_protocol_listener<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+    let [requested] = cx.params();
+    let stats = cx.node.stats();
     let mut protocols: Vec<&str> =
         stats.listeners.iter().map(|listener| listener.protocol.as_str()).collect();
     protocols.sort_unstable();
@@ -430,12 +500,12 @@ fn canonical_protocol(alias: &str) -> String {
     .to_owned()
 }
 
-fn check_certificates(
-    node: &str,
-    listeners: &[ListenerCertificates],
-    within: &str,
-    unit: &str,
-) -> ApiResult<ApiResponse> {
+/// Checks that no listener certificate expires within a number of days, weeks, months or years.
+#[utoipa::path(get, path = "/health/checks/certificate-expiration/{within}/{unit}",
+    responses((status = 200), (status = 503)))]
+async fn check_certificates<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [within, unit] = cx.params();
+    let (node, listeners) = (cx.node.stats().name, cx.node.certificates());
     let within: u64 = within
         .parse()
         .map_err(|_| ApiError::bad_request(format!("Invalid expiration value: {within}")))?;
@@ -458,7 +528,7 @@ fn check_certificates(
     };
     let path = |file: &CertificateFile| file.path.as_ref().map(|path| path.display().to_string());
     let mut expired = Vec::new();
-    for ListenerCertificates { listener, chain, authorities } in listeners {
+    for ListenerCertificates { listener, chain, authorities } in &listeners {
         let (chain_expiry, ca_expiry) = (expiring(chain), expiring(authorities));
         if !chain_expiry.is_empty() || !ca_expiry.is_empty() {
             expired.push(json!({
@@ -480,7 +550,11 @@ fn check_certificates(
     })
 }
 
-fn check_ready(stats: &NodeStats) -> ApiResponse {
+/// Checks that the node can accept AMQP connections.
+#[utoipa::path(get, path = "/health/checks/ready-to-serve-clients",
+    responses((status = 200), (status = 503)))]
+async fn check_ready<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+    let stats = api.node.stats();
     if stats.cluster_mismatch {
         return failed("the node's peers belong to another cluster", json!({}));
     }
@@ -490,15 +564,19 @@ fn check_ready(stats: &NodeStats) -> ApiResponse {
     if !stats.listeners.iter().any(|listener| listener.protocol.starts_with("amqp")) {
         return failed("there are no active listeners for AMQP clients", json!({}));
     }
-    if !is_below_limit(stats) {
+    if !is_below_limit(&stats) {
         return failed("node connection limit is reached", json!({}));
     }
     ok(json!({}))
 }
 
-fn check_connection_limit(stats: &NodeStats) -> ApiResponse {
+/// Checks that the node is below its connection limit.
+#[utoipa::path(get, path = "/health/checks/below-node-connection-limit",
+    responses((status = 200), (status = 503)))]
+async fn check_connection_limit<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+    let stats = api.node.stats();
     let count = json!({ "connections": stats.sockets_used });
-    if is_below_limit(stats) {
+    if is_below_limit(&stats) {
         ok(count)
     } else {
         failed("node connection limit is reached", count)

@@ -7,45 +7,65 @@ use admin_api::view::copy::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
 use axum::http::StatusCode;
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::force::ForcedSequence;
-use journal_activation::register::{Incarnation, Register};
+use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use metadata::command::{Command, JournalChange};
 use metadata::objects::journal::Journal;
 use metadata::state::State;
 use model::id::NodeId;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::activation::{self, describe_danger};
 use super::confirmation::Confirmation;
 use super::context::RequestContext;
+use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember, node_name_matches};
 
-/// `GET /journals`.
-pub(super) fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
-    list::respond(cx.state.journals().map(|journal| to_json(cx, journal)), &cx.query)
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Monitoring, routes!(list)),
+        Route::new(Access::Monitoring, routes!(get)),
+        Route::new(Access::Administrator, routes!(put)),
+        Route::new(Access::Administrator, routes!(delete)),
+        Route::new(Access::Administrator, routes!(set_backup)),
+        Route::new(Access::Administrator, routes!(remove_backup)),
+        Route::new(Access::Monitoring, routes!(list_abandoned)),
+        Route::new(Access::Administrator, routes!(adopt)),
+        Route::new(Access::Administrator, routes!(restore)),
+        Route::new(Access::Administrator, routes!(discard)),
+    ]
 }
 
-/// `GET /journals/NAME`.
-pub(super) fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
-    Ok(list::respond_one(to_json(cx, find(cx, name)?), &cx.query))
+/// Lists named journals.
+#[utoipa::path(get, path = "/journals", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    list::respond(cx.state.journals().map(|journal| to_json(&cx, journal)), &cx.query)
 }
 
-/// `PUT /journals/NAME` with `node` (default: this node) and, for a journal pair, `backup`.
-pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Returns a journal.
+#[utoipa::path(get, path = "/journals/{name}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    Ok(list::respond_one(to_json(&cx, find(&cx, name)?), &cx.query))
+}
+
+/// Creates a journal on `node` (default: this node) and, for a journal pair, on `backup`.
+#[utoipa::path(put, path = "/journals/{name}", responses((status = 201), (status = 204)))]
+async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let names = cx.node.node_names();
     let node = match cx.body.string_or("node", Some(""))?.as_str() {
-        "" => resolve_node(cx, &cx.node.stats().name)?,
-        node_name => resolve_node(cx, node_name)?,
+        "" => resolve_node(&cx, &cx.node.stats().name)?,
+        node_name => resolve_node(&cx, node_name)?,
     };
     let backup = match cx.body.string_or("backup", Some(""))?.as_str() {
         "" => NodeId(0),
-        node_name => resolve_node(cx, node_name)?,
+        node_name => resolve_node(&cx, node_name)?,
     };
     if let Some(existing) = cx.state.journal(name) {
         // Repeating an equivalent request succeeds.
@@ -69,37 +89,31 @@ pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiR
     Ok(ApiResponse::for_put(is_new))
 }
 
-/// `DELETE /journals/NAME`. The journal must have no queues.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    change(cx, JournalChange::Delete { name: name.into() }).await
+/// Deletes a journal, which must have no queues.
+#[utoipa::path(delete, path = "/journals/{name}", responses((status = 204)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    change(&cx, JournalChange::Delete { name: name.into() }).await
 }
 
-/// `PUT /journals/NAME/backup` with `node`.
-pub(super) async fn set_backup<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let node = resolve_node(cx, &cx.body.string("node")?)?;
-    change(cx, JournalChange::SetBackup { name: name.into(), node: node.0 }).await
+/// Makes `node` the backup of a journal.
+#[utoipa::path(put, path = "/journals/{name}/backup", responses((status = 204)))]
+async fn set_backup<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let node = resolve_node(&cx, &cx.body.string("node")?)?;
+    change(&cx, JournalChange::SetBackup { name: name.into(), node: node.0 }).await
 }
 
-/// `DELETE /journals/NAME/backup`.
-pub(super) async fn remove_backup<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    change(cx, JournalChange::RemoveBackup { name: name.into() }).await
+/// Removes the backup of a journal.
+#[utoipa::path(delete, path = "/journals/{name}/backup", responses((status = 204)))]
+async fn remove_backup<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    change(&cx, JournalChange::RemoveBackup { name: name.into() }).await
 }
 
-/// `GET /abandoned-journals`: journals that exist on disk but not in the metadata.
-pub(super) async fn list_abandoned<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
+/// Lists the journals that exist on disk but not in the metadata.
+#[utoipa::path(get, path = "/abandoned-journals", params(list::ListParams))]
+async fn list_abandoned<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let rows = cx.node.abandoned_journals().await.into_iter().flat_map(|report| {
         let node = report.node;
         let row = move |journal| {
@@ -146,7 +160,7 @@ fn locked_error(reason: String) -> ApiError {
 }
 
 /// The `node` field of the request body, defaulting to this node.
-pub(super) fn target_node_name<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<String> {
+pub(super) fn target_node_name<N: Node>(cx: &RequestContext<N>) -> ApiResult<String> {
     let node = cx.body.string_or("node", Some(""))?;
     Ok(if node.is_empty() { cx.node.stats().name } else { node })
 }
@@ -154,7 +168,7 @@ pub(super) fn target_node_name<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult
 /// Modifies a copy and returns a description of its previous state. Fails with 409 if the copy is
 /// in use.
 pub(super) async fn amend_copy<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     member: &JournalMember,
     uid: &str,
     amendment: CopyAmendment,
@@ -165,19 +179,19 @@ pub(super) async fn amend_copy<N: Node>(
     })
 }
 
-/// `POST /journals/NAME/adopt`.
+/// Adopts a copy of a journal.
 ///
 /// For a journal in the metadata, makes the copy on `node` authoritative regardless of its state
 /// file. For an abandoned journal, registers it again together with the queues declared in it.
-pub(super) async fn adopt<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let confirmation = Confirmation::from_request(cx, name)?;
+#[utoipa::path(post, path = "/journals/{name}/adopt",
+    responses((status = 200), (status = 409), (status = 412)))]
+async fn adopt<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let confirmation = Confirmation::from_request(&cx, name)?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
     let Some(journal) = state.journal(name) else {
-        return adopt_abandoned(cx, &state, name, &confirmation).await;
+        return adopt_abandoned(&cx, &state, name, &confirmation).await;
     };
     let reports = cx.node.all_journal_copies().await;
     let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
@@ -187,7 +201,7 @@ pub(super) async fn adopt<N: Node>(
              adopt"
         ))
     })?;
-    let node = target_node_name(cx)?;
+    let node = target_node_name(&cx)?;
     let member = unlocked_copy(&state, &info, &node)?;
     let record = member.copy.as_ref().and_then(JournalCopy::local_state).map(|local| local.record);
     // A valid copy keeps its sequence and incarnation, so it stays comparable with other copies. A
@@ -206,23 +220,7 @@ pub(super) async fn adopt<N: Node>(
     });
     let force =
         ForcedSequence { to, adopted_incarnation, incarnation: Incarnation(rand::random()) };
-    let adopted = |candidate: &JournalMember, local: Option<LocalState>| {
-        let copy_state = CopyState::Valid(to);
-        let record = StateRecord { state: copy_state, incarnation: Some(adopted_incarnation) };
-        let updated = LocalState { record, is_empty: false, is_initial_member: false };
-        if candidate.node == member.node { Some(updated) } else { local }
-    };
-    let local_states: Vec<Option<LocalState>> = info
-        .members
-        .iter()
-        .zip(info.local_states())
-        .map(|(member, local)| adopted(member, local))
-        .collect();
-    let mut dangers: Vec<String> = force
-        .risks(&view, &local_states)
-        .iter()
-        .map(|danger| describe_danger(&info, danger))
-        .collect();
+    let mut dangers = dangers_of_promoting(&info, member, &view, &force);
     let copy_state = member.copy.as_ref().map_or("", |copy| copy.standing.as_str());
     if recorded.is_none() {
         dangers.push(format!(
@@ -235,8 +233,8 @@ pub(super) async fn adopt<N: Node>(
     if !confirmation.dry_run {
         let amendment =
             CopyAmendment::Adopt { sequence: to.get(), incarnation: adopted_incarnation.0 };
-        amend_copy(cx, member, &journal.uid, amendment).await?;
-        activation::force_register(cx, &journal.uid, &view, &force).await?;
+        amend_copy(&cx, member, &journal.uid, amendment).await?;
+        activation::force_register(&cx, &journal.uid, &view, &force).await?;
         tracing::warn!(journal = %name, node = member.name, sequence = %to, by = cx.username(), ?dangers, "a copy was adopted by an operator");
     }
     Ok(ApiResponse::Json(json!({
@@ -245,9 +243,25 @@ pub(super) async fn adopt<N: Node>(
     })))
 }
 
+/// Describes the risks of `force` once the copy of `member` has the forced sequence.
+fn dangers_of_promoting(
+    info: &JournalInfo<'_>,
+    member: &JournalMember,
+    view: &RegisterView,
+    force: &ForcedSequence,
+) -> Vec<String> {
+    let incarnation = Some(force.adopted_incarnation);
+    let record = StateRecord { state: CopyState::Valid(force.to), incarnation };
+    let promoted = Some(LocalState { record, is_empty: false, is_initial_member: false });
+    let copies = info.members.iter().zip(info.local_states());
+    let states: Vec<_> =
+        copies.map(|(other, old)| if other.node == member.node { promoted } else { old }).collect();
+    force.risks(view, &states).iter().map(|danger| describe_danger(info, danger)).collect()
+}
+
 /// Recreates the metadata of an abandoned journal from the declarations stored with its copy.
 async fn adopt_abandoned<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     state: &State,
     name: &str,
     confirmation: &Confirmation,
@@ -315,13 +329,14 @@ async fn adopt_abandoned<N: Node>(
     })))
 }
 
-/// `POST /journals/NAME/restore-copy` with `sequence`: replaces the copy on `node` with a saved
-/// copy and makes that authoritative. Always requires `force` and `confirm`.
-pub(super) async fn restore<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let confirmation = Confirmation::from_request(cx, name)?;
+/// Replaces the copy on `node` with the saved copy that has `sequence`.
+///
+/// The restored copy becomes authoritative. Always requires `force` and `confirm`.
+#[utoipa::path(post, path = "/journals/{name}/restore-copy",
+    responses((status = 200), (status = 409), (status = 412)))]
+async fn restore<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let confirmation = Confirmation::from_request(&cx, name)?;
     let sequence = cx.body.integer("sequence")?.and_then(|number| u64::try_from(number).ok());
     let sequence = sequence.and_then(ActivationSequence::new_forced);
     let to = sequence
@@ -336,7 +351,7 @@ pub(super) async fn restore<N: Node>(
             "journal '{name}' never had a backup, so it has no saved copies"
         ))
     })?;
-    let node = target_node_name(cx)?;
+    let node = target_node_name(&cx)?;
     let member = unlocked_copy(&state, &info, &node)?;
     let saved = member.copy.as_ref().map(|copy| copy.saved.as_slice()).unwrap_or_default();
     // If several match, use the most recently saved copy.
@@ -366,23 +381,7 @@ pub(super) async fn restore<N: Node>(
     };
     let force =
         ForcedSequence { to, adopted_incarnation, incarnation: Incarnation(rand::random()) };
-    let restored = |candidate: &JournalMember, local: Option<LocalState>| {
-        let record =
-            StateRecord { state: CopyState::Valid(to), incarnation: Some(adopted_incarnation) };
-        let updated = LocalState { record, is_empty: false, is_initial_member: false };
-        if candidate.node == member.node { Some(updated) } else { local }
-    };
-    let local_states: Vec<Option<LocalState>> = info
-        .members
-        .iter()
-        .zip(info.local_states())
-        .map(|(member, local)| restored(member, local))
-        .collect();
-    let mut dangers: Vec<String> = force
-        .risks(&view, &local_states)
-        .iter()
-        .map(|danger| describe_danger(&info, danger))
-        .collect();
+    let mut dangers = dangers_of_promoting(&info, member, &view, &force);
     dangers.push(match saved_copy {
         Some(saved_copy) => format!(
             "all messages confirmed after copy {} ({} bytes) was saved will be lost",
@@ -396,9 +395,9 @@ pub(super) async fn restore<N: Node>(
     if !confirmation.dry_run {
         if let Some(saved_copy) = saved_copy {
             let amendment = CopyAmendment::Restore { name: saved_copy.name.clone() };
-            from = Some(amend_copy(cx, member, &journal.uid, amendment).await?);
+            from = Some(amend_copy(&cx, member, &journal.uid, amendment).await?);
         }
-        activation::force_register(cx, &journal.uid, &view, &force).await?;
+        activation::force_register(&cx, &journal.uid, &view, &force).await?;
         let copy = saved_copy.map(|saved_copy| &saved_copy.name);
         tracing::warn!(journal = %name, node = member.name, copy, by = cx.username(), ?dangers, "a saved copy was restored by an operator");
     }
@@ -408,22 +407,21 @@ pub(super) async fn restore<N: Node>(
     })))
 }
 
-/// `POST /journals/NAME/discard-copy`: sets aside the unused copy on `node`, which then runs an
-/// initial sync from the active node.
+/// Sets aside the unused copy on `node`, which then runs an initial sync from the active node.
 ///
 /// Requires `force` and `confirm` if the copy is eligible for activation or the journal has no
 /// active node.
-pub(super) async fn discard<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let confirmation = Confirmation::from_request(cx, name)?;
+#[utoipa::path(post, path = "/journals/{name}/discard-copy",
+    responses((status = 200), (status = 409), (status = 412)))]
+async fn discard<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let confirmation = Confirmation::from_request(&cx, name)?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
     let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
     let reports = cx.node.all_journal_copies().await;
     let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
-    let node = target_node_name(cx)?;
+    let node = target_node_name(&cx)?;
     let (member, copy) = reachable_copy(&info, &node)?;
     let mut dangers = Vec::new();
     if info.can_activate(member) {
@@ -438,7 +436,7 @@ pub(super) async fn discard<N: Node>(
         .check(&format!("set aside the copy of journal '{name}' on {}", member.name), &dangers)?;
     let mut from = copy.standing.clone();
     if !confirmation.dry_run {
-        from = amend_copy(cx, member, &journal.uid, CopyAmendment::Discard).await?;
+        from = amend_copy(&cx, member, &journal.uid, CopyAmendment::Discard).await?;
         tracing::warn!(journal = %name, node = member.name, %from, by = cx.username(), "a copy was set aside by an operator");
     }
     Ok(ApiResponse::Json(json!({
@@ -446,27 +444,24 @@ pub(super) async fn discard<N: Node>(
     })))
 }
 
-async fn change<N: Node>(
-    cx: &RequestContext<'_, N>,
-    change: JournalChange,
-) -> ApiResult<ApiResponse> {
+async fn change<N: Node>(cx: &RequestContext<N>, change: JournalChange) -> ApiResult<ApiResponse> {
     cx.node.submit(Command::ChangeJournal(change), cx.username()).await?;
     Ok(ApiResponse::NoContent)
 }
 
-fn find<'a, N: Node>(cx: &'a RequestContext<'_, N>, name: &str) -> ApiResult<&'a Journal> {
+fn find<'a, N: Node>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Journal> {
     cx.state.journal(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
 /// Looks up a node by name, ignoring any `prefix@`.
-fn resolve_node<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<NodeId> {
+fn resolve_node<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
     let short = name.rsplit_once('@').map_or(name, |(_, short)| short);
     let node_id = cx.state.node_by_name(short).map(|node| node.id);
     node_id
         .ok_or_else(|| ApiError::bad_request(format!("there is no node '{name}' in the cluster")))
 }
 
-fn to_json<N: Node>(cx: &RequestContext<'_, N>, journal: &Journal) -> Value {
+fn to_json<N: Node>(cx: &RequestContext<N>, journal: &Journal) -> Value {
     let names = cx.node.node_names();
     let name = |node: NodeId| Value::from(names.name_of(node));
     let local_copy = cx.node.journal_copies().into_iter().find(|copy| *copy.uid == *journal.uid);

@@ -5,56 +5,67 @@ use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::vhost::Vhost;
 use serde_json::{Map, Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use super::users;
 use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// `GET /vhost-limits`, `/vhost-limits/VHOST`. Omits virtual hosts without limits.
-pub(super) fn list_vhost<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list_vhost)).alias("/vhost-limits/{vhost}"),
+        Route::new(Access::Management, routes!(get_vhost)),
+        Route::new(Access::Administrator, routes!(put_vhost)),
+        Route::new(Access::Administrator, routes!(delete_vhost)),
+        Route::new(Access::Administrator, routes!(list_users)),
+        Route::new(Access::Management, routes!(list_user)),
+        Route::new(Access::Management, routes!(get_user)),
+        Route::new(Access::Administrator, routes!(put_user)),
+        Route::new(Access::Administrator, routes!(delete_user)),
+    ]
+}
+
+/// Lists the limits of the virtual hosts that have any.
+#[utoipa::path(get, path = "/vhost-limits", params(list::ListParams))]
+async fn list_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
     }
     let is_selected = |candidate: &&Vhost| vhost.is_none_or(|name| *candidate.name == *name);
     let vhosts = cx.monitored_vhosts().into_iter().filter(is_selected);
     let items = vhosts.filter_map(|vhost| {
-        let value = vhost_limits(cx, &vhost.name);
+        let value = vhost_limits(&cx, &vhost.name);
         (!value.is_empty()).then(|| json!({"vhost": &*vhost.name, "value": value}))
     });
     list::respond(items, &cx.query)
 }
 
-pub(super) fn vhost_limits<N: Node>(cx: &RequestContext<'_, N>, vhost: &str) -> Map<String, Value> {
+pub(super) fn vhost_limits<N: Node>(cx: &RequestContext<N>, vhost: &str) -> Map<String, Value> {
     let limits = cx.state.vhost_limits(vhost);
     limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
 }
 
-/// `GET /vhost-limits/VHOST/NAME`.
-pub(super) fn get_vhost<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
+/// Returns a limit of a virtual host.
+#[utoipa::path(get, path = "/vhost-limits/{vhost}/{name}")]
+async fn get_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     cx.require_vhost_monitoring(vhost)?;
-    match vhost_limits(cx, vhost).remove(name) {
+    match vhost_limits(&cx, vhost).remove(name) {
         Some(value) => Ok(ApiResponse::Json(json!({"vhost": vhost, "value": {name: value}}))),
         None => Err(ApiError::not_found()),
     }
 }
 
-/// `PUT /vhost-limits/VHOST/NAME`.
-pub(super) async fn put_vhost<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Sets a limit of a virtual host to `value`.
+#[utoipa::path(put, path = "/vhost-limits/{vhost}/{name}", responses((status = 204)))]
+async fn put_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let limit = parse_vhost_limit(name)?;
     let value = cx.body.integer("value")?.ok_or_else(|| missing_field("value"))?;
@@ -63,13 +74,10 @@ pub(super) async fn put_vhost<N: Node>(
     Ok(ApiResponse::NoContent)
 }
 
-/// `DELETE /vhost-limits/VHOST/NAME`.
-pub(super) async fn delete_vhost<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Clears a limit of a virtual host.
+#[utoipa::path(delete, path = "/vhost-limits/{vhost}/{name}", responses((status = 204)))]
+async fn delete_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let limit = parse_vhost_limit(name)?;
     if cx.state.vhost_limits(vhost).any(|(existing, _)| existing == limit) {
@@ -81,7 +89,7 @@ pub(super) async fn delete_vhost<N: Node>(
 
 /// `PUT /parameters/vhost-limits/VHOST/limits`: replaces all limits of the virtual host.
 pub(super) async fn put_all<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     vhost: &str,
     limits: &JsonBody,
 ) -> ApiResult<ApiResponse> {
@@ -109,7 +117,7 @@ pub(super) async fn put_all<N: Node>(
 
 /// `DELETE /parameters/vhost-limits/VHOST/limits`.
 pub(super) async fn delete_all<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     vhost: &str,
 ) -> ApiResult<ApiResponse> {
     cx.require_administrator()?;
@@ -125,19 +133,22 @@ pub(super) fn parse_vhost_limit(name: &str) -> ApiResult<VhostLimit> {
     VhostLimit::parse(name).ok_or_else(|| unknown_limit_error(name))
 }
 
-/// `GET /user-limits`, `/user-limits/USER`. Omits users without limits. Users may always view their
-/// own limits.
-pub(super) fn list_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: Option<&str>,
-) -> ApiResult<ApiResponse> {
-    match user {
-        None => cx.require_administrator()?,
-        Some(user) => {
-            cx.require_user_visible(user)?;
-            users::find(cx, user)?;
-        }
-    }
+/// Lists the limits of the users that have any.
+#[utoipa::path(get, path = "/user-limits", params(list::ListParams))]
+async fn list_users<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    respond_users(&cx, None)
+}
+
+/// Lists the limits of a user. Users may always view their own limits.
+#[utoipa::path(get, path = "/user-limits/{user}", params(list::ListParams))]
+async fn list_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user] = cx.params();
+    cx.require_user_visible(user)?;
+    users::find(&cx, user)?;
+    respond_users(&cx, Some(user))
+}
+
+fn respond_users<N: Node>(cx: &RequestContext<N>, user: Option<&str>) -> ApiResult<ApiResponse> {
     let users =
         cx.state.users().filter(|candidate| user.is_none_or(|name| &*candidate.name == name));
     let items = users.filter_map(|user| {
@@ -147,32 +158,27 @@ pub(super) fn list_user<N: Node>(
     list::respond(items, &cx.query)
 }
 
-fn user_limits<N: Node>(cx: &RequestContext<'_, N>, user: &str) -> Map<String, Value> {
+pub(super) fn user_limits<N: Node>(cx: &RequestContext<N>, user: &str) -> Map<String, Value> {
     let limits = cx.state.user_limits(user);
     limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
 }
 
-/// `GET /user-limits/USER/NAME`.
-pub(super) fn get_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
+/// Returns a limit of a user.
+#[utoipa::path(get, path = "/user-limits/{user}/{name}")]
+async fn get_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user, name] = cx.params();
     cx.require_user_visible(user)?;
-    match user_limits(cx, user).remove(name) {
+    match user_limits(&cx, user).remove(name) {
         Some(value) => Ok(ApiResponse::Json(json!({"user": user, "value": {name: value}}))),
         None => Err(ApiError::not_found()),
     }
 }
 
-/// `PUT /user-limits/USER/NAME`.
-pub(super) async fn put_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    users::find(cx, user)?;
+/// Sets a limit of a user to `value`.
+#[utoipa::path(put, path = "/user-limits/{user}/{name}", responses((status = 204)))]
+async fn put_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user, name] = cx.params();
+    users::find(&cx, user)?;
     let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
     let value = cx.body.integer("value")?.ok_or_else(|| missing_field("value"))?;
     let command = Command::PutUserLimit { user: user.into(), limit, value };
@@ -180,14 +186,11 @@ pub(super) async fn put_user<N: Node>(
     Ok(ApiResponse::NoContent)
 }
 
-/// `DELETE /user-limits/USER/NAME`.
-pub(super) async fn delete_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    users::find(cx, user)?;
+/// Clears a limit of a user.
+#[utoipa::path(delete, path = "/user-limits/{user}/{name}", responses((status = 204)))]
+async fn delete_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user, name] = cx.params();
+    users::find(&cx, user)?;
     let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
     if cx.state.user_limits(user).any(|(existing, _)| existing == limit) {
         let command = Command::DeleteUserLimit { user: user.into(), limit: Some(limit) };

@@ -11,13 +11,16 @@ use admin_api::view::message::{
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use metadata::objects::queue::QueueKind;
 use metadata::refusal::Refusal;
 use model::message::Message;
 use serde_json::json;
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
 use super::queues;
+use super::quorum::is_quorum;
+use super::router::{BodyKind, Route};
 use crate::http::body::missing_field;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
@@ -36,13 +39,19 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of body bytes that a peek returns.
 const MAX_PEEK_BYTES: usize = 1 << 20;
 
-/// `POST /exchanges/VHOST/NAME/publish`.
-pub(super) async fn publish<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::VhostPermission, routes!(publish)).body(BodyKind::Message),
+        Route::new(Access::VhostPermission, routes!(get)),
+        Route::new(Access::Administrator, routes!(peek))
+            .alias("/queues/{vhost}/{name}/peek/{position}"),
+    ]
+}
+
+/// Publishes a message with `routing_key`, `properties`, `payload` and `payload_encoding`.
+#[utoipa::path(post, path = "/exchanges/{vhost}/{exchange}/publish")]
+async fn publish<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     if cx.state.exchange(vhost, name).is_none() {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "exchange_not_found"));
     }
@@ -87,13 +96,10 @@ fn publish_error(refusal: &Refusal) -> ApiError {
     ApiError::bad_request(format!("{} {refusal}", refusal.code))
 }
 
-/// `POST /queues/VHOST/NAME/get`.
-pub(super) async fn get<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
+/// Fetches up to `count` messages with `ackmode`, `encoding` and optionally `truncate`.
+#[utoipa::path(post, path = "/queues/{vhost}/{name}/get")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     if cx.state.queue(vhost, name).is_none() {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "queue_not_found"));
     }
@@ -157,17 +163,13 @@ pub(super) async fn get<N: Node>(
     Ok(ApiResponse::Stream(axum::body::Body::from_stream(stream)))
 }
 
-/// `GET /queues/quorum/VHOST/NAME/peek/POSITION`, optionally with `truncate`: returns a ready
-/// message without dequeuing it. Positions start at 1, in delivery order.
-pub(super) async fn peek<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-    position: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let queue = queues::find(cx, vhost, name)?;
-    if queue.kind != QueueKind::Quorum {
+/// Returns a ready message without dequeuing it. Positions start at 1, in delivery order.
+#[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/peek/{position}",
+    params(("truncate" = Option<u64>, Query)))]
+async fn peek<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name, position] = cx.params();
+    let queue = queues::find(&cx, vhost, name)?;
+    if !is_quorum(queue) {
         return Err(ApiError::bad_request("Cannot peek into a classic queue"));
     }
     let position: Option<u64> = position.parse().ok().filter(|position| *position > 0);

@@ -9,8 +9,11 @@ use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::QueueKind;
 use serde_json::{Map, Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
@@ -18,10 +21,24 @@ use crate::http::response::ApiResponse;
 use crate::sampler::{Rates, rate_details};
 use crate::version;
 
-/// `GET /nodes`.
-pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
-    let reachable = fetch_node_stats(cx).await;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Monitoring, routes!(list)),
+        Route::new(Access::Monitoring, routes!(get)),
+        Route::new(Access::Monitoring, routes!(memory_bytes)),
+        Route::new(Access::Monitoring, routes!(memory_percent)),
+        Route::new(Access::Management, routes!(cluster_name)),
+        Route::new(Access::Administrator, routes!(rename_cluster)),
+        Route::new(Access::Management, routes!(delete_cluster_name)).undocumented(),
+        Route::new(Access::Monitoring, routes!(auth_attempts))
+            .alias("/auth/attempts/{node}/source"),
+    ]
+}
+
+/// Lists the nodes of the cluster.
+#[utoipa::path(get, path = "/nodes", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let reachable = fetch_node_stats(&cx).await;
     let mut nodes: Vec<Value> = reachable.values().map(|node| to_json(node, &cx.rates)).collect();
     let unreachable = cx.node.other_nodes();
     let unreachable = unreachable.iter().filter(|other| !reachable.contains_key(&other.name));
@@ -30,23 +47,36 @@ pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiRe
     list::respond(nodes, &cx.query)
 }
 
-/// `GET /nodes/NODE`.
-pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
-    let item = match find_node(cx, name).await? {
+/// Returns a node.
+#[utoipa::path(get, path = "/nodes/{node}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let item = match find_node(&cx, name).await? {
         NodeLookup::Reachable(stats) => to_json(&stats, &cx.rates),
         NodeLookup::Unreachable(other) => unreachable_to_json(&other),
     };
     Ok(list::respond_one(item, &cx.query))
 }
 
-/// `GET /nodes/NODE/memory`, `.../memory/relative`.
-pub(super) async fn memory<N: Node>(
-    cx: &RequestContext<'_, N>,
+/// Returns the memory usage of a node in bytes.
+#[utoipa::path(get, path = "/nodes/{node}/memory")]
+async fn memory_bytes<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    memory(&cx, name, false).await
+}
+
+/// Returns the memory usage of a node in percent.
+#[utoipa::path(get, path = "/nodes/{node}/memory/relative")]
+async fn memory_percent<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    memory(&cx, name, true).await
+}
+
+async fn memory<N: Node>(
+    cx: &RequestContext<N>,
     name: &str,
     relative: bool,
 ) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
     let NodeLookup::Reachable(stats) = find_node(cx, name).await? else {
         return Ok(list::respond_one(json!({ "memory": "not_available" }), &cx.query));
     };
@@ -57,7 +87,7 @@ pub(super) async fn memory<N: Node>(
     for (id, queue) in queues.into_iter().filter(|(_, queue)| queue.placement.node == name) {
         match cx.state.queue_by_id(id).map(|queue| queue.kind) {
             Some(QueueKind::Quorum) => quorum += queue.stats.memory,
-            _ => classic += queue.stats.memory,
+            Some(QueueKind::Classic) | None => classic += queue.stats.memory,
         }
         bodies += queue.stats.in_memory_bytes;
     }
@@ -119,14 +149,15 @@ fn percent(part: u64, total: u64) -> u64 {
     part.saturating_mul(100).checked_div(total).unwrap_or(0)
 }
 
-/// `GET /cluster-name`.
-pub(super) fn cluster_name<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+/// Returns the name of the cluster.
+#[utoipa::path(get, path = "/cluster-name")]
+async fn cluster_name<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     ApiResponse::Json(json!({"name": cx.node.stats().cluster_name}))
 }
 
-/// `PUT /cluster-name`.
-pub(super) async fn rename_cluster<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Renames the cluster to `name`.
+#[utoipa::path(put, path = "/cluster-name", responses((status = 204)))]
+async fn rename_cluster<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let value = Value::from(cx.body.string("name")?);
     let command =
         Command::PutGlobalParameter(GlobalParameter { name: "cluster_name".into(), value });
@@ -134,13 +165,17 @@ pub(super) async fn rename_cluster<N: Node>(cx: &RequestContext<'_, N>) -> ApiRe
     Ok(ApiResponse::NoContent)
 }
 
-/// `GET /auth/attempts/NODE`.
-pub(super) async fn auth_attempts<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
-    let NodeLookup::Reachable(stats) = find_node(cx, name).await? else {
+/// Refuses to delete the name of the cluster.
+#[utoipa::path(delete, path = "/cluster-name")]
+async fn delete_cluster_name() -> ApiError {
+    ApiError::method_not_allowed()
+}
+
+/// Returns the authentication counters of a node.
+#[utoipa::path(get, path = "/auth/attempts/{node}")]
+async fn auth_attempts<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let NodeLookup::Reachable(stats) = find_node(&cx, name).await? else {
         return Err(ApiError::unavailable(format!("node {name} did not respond")));
     };
     let rows = [("amqp091", stats.auth), ("http", stats.http_auth)].map(|(protocol, auth)| {
@@ -160,7 +195,7 @@ enum NodeLookup {
     Unreachable(RemoteNodeStatus),
 }
 
-async fn find_node<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<NodeLookup> {
+async fn find_node<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeLookup> {
     let local = cx.node.stats();
     if local.name == name {
         return Ok(NodeLookup::Reachable(Box::new(local)));
@@ -174,7 +209,7 @@ async fn find_node<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult
 }
 
 /// Returns the statistics of the nodes that respond, by node name.
-async fn fetch_node_stats<N: Node>(cx: &RequestContext<'_, N>) -> BTreeMap<String, NodeStats> {
+async fn fetch_node_stats<N: Node>(cx: &RequestContext<N>) -> BTreeMap<String, NodeStats> {
     let nodes = cx.node.cluster_stats(StatsQuery::NODES).await.nodes;
     nodes.into_iter().filter_map(|(name, info)| Some((name, info.stats?))).collect()
 }

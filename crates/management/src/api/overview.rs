@@ -4,9 +4,13 @@ use admin_api::admin_request::StatsQuery;
 use admin_api::node::Node;
 use admin_api::view::counters::{ChurnCounters, MessageCounters};
 use admin_api::view::node::NodeStats;
+use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::{Map, Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use super::vhosts::VhostTotals;
 use super::{nodes, stats};
 use crate::http::error::ApiResult;
@@ -29,9 +33,19 @@ const CHURN_FIELDS: [ChurnField; 7] = [
     ("queue_deleted", |churn| churn.queue_deleted),
 ];
 
-/// `GET /overview`. Users without monitoring access get the totals of their own virtual hosts and
-/// no node details.
-pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(get)),
+        Route::new(Access::Public, routes!(get_version)),
+    ]
+}
+
+/// Returns cluster-wide totals and rates.
+///
+/// Users without monitoring access get the totals of their own virtual hosts and no node details.
+#[utoipa::path(get, path = "/overview",
+    params(("lengths_age" = Option<u64>, Query), ("msg_rates_age" = Option<u64>, Query)))]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let is_monitor = cx.user.is_monitor();
     let node = cx.node.stats();
     let vhosts = cx.monitored_vhosts();
@@ -70,7 +84,7 @@ pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiRes
         if is_monitor {
             VhostTotals::sampled_for_cluster(sample)
         } else {
-            VhostTotals::sampled_for_vhosts(cx, &vhosts, sample)
+            VhostTotals::sampled_for_vhosts(&cx, &vhosts, sample)
         }
     });
     let mut message_stats = stats::for_totals(&totals.messages, &sampled, |sum| &sum.messages);
@@ -93,7 +107,7 @@ pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiRes
         "rates_mode": "basic",
         "sample_retention_policies": {"global": [600], "basic": [], "detailed": []},
         "cluster_name": node.cluster_name,
-        "cluster_tags": cluster_tags(cx),
+        "cluster_tags": cluster_tags(&cx),
         "node_tags": {},
         "release_series_support_status": "supported",
         "statistics_db_event_queue": 0,
@@ -123,7 +137,13 @@ pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiRes
     Ok(list::respond_one(item, &cx.query))
 }
 
-fn cluster_tags<N: Node>(cx: &RequestContext<'_, N>) -> Value {
+/// Returns the RabbitMQ version that the node is compatible with.
+#[utoipa::path(get, path = "/version")]
+async fn get_version() -> ApiResponse {
+    ApiResponse::Json(Value::from(version::RABBITMQ_VERSION))
+}
+
+fn cluster_tags<N: Node>(cx: &RequestContext<N>) -> Value {
     let parameter = cx.state.global_parameter("cluster_tags");
     match parameter.map(|parameter| &parameter.value) {
         Some(tags @ Value::Object(_)) => tags.clone(),
@@ -168,44 +188,8 @@ fn churn(churn: &ChurnCounters, rates: &Rates) -> Value {
 /// Formats milliseconds since the Unix epoch as RabbitMQ does: `2026-01-31T12:00:00.000+00:00`,
 /// always in UTC.
 pub(super) fn format_timestamp(at_ms: u64) -> String {
-    let seconds = at_ms / 1000;
-    let (days, time) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = civil_from_days(days);
-    let digits = |number: u64, count: u32| {
-        (0..count)
-            .rev()
-            .map(move |exponent| char::from(b'0' + (number / 10_u64.pow(exponent) % 10) as u8))
-    };
-    let mut text = String::with_capacity(29);
-    let parts = [
-        (year, 4, "-"),
-        (month, 2, "-"),
-        (day, 2, "T"),
-        (time / 3600, 2, ":"),
-        (time / 60 % 60, 2, ":"),
-        (time % 60, 2, "."),
-        (at_ms % 1000, 3, "+00:00"),
-    ];
-    for (number, count, suffix) in parts {
-        text.extend(digits(number, count));
-        text.push_str(suffix);
-    }
-    text
-}
-
-/// The Gregorian date of a number of days since 1970-01-01 (Howard Hinnant, "chrono-Compatible
-/// Low-Level Date Algorithms"): years begin in March, so that the leap day comes last.
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let era = days / 146_097;
-    let day_of_era = days % 146_097;
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let (month, carry) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    (year_of_era + era * 400 + carry, month, day)
+    let time = i64::try_from(at_ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::Millis, false)
 }
 
 #[cfg(test)]

@@ -2,56 +2,59 @@
 
 use admin_api::node::Node;
 use metadata::command::Command;
-use metadata::objects::parameter::{GlobalParameter, Parameter};
+use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
-use super::resource::PolicyKind;
+use super::router::Route;
 use super::{limits, policies};
 use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// Supported parameter components. Shovel and federation parameters would have no effect, so they
-/// are refused as in RabbitMQ without those plugins.
-const COMPONENTS: [&str; 0] = [];
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Policymaker, routes!(list))
+            .alias("/parameters/{component}")
+            .alias("/parameters/{component}/{vhost}"),
+        Route::new(Access::VhostPolicymaker, routes!(get)),
+        Route::new(Access::VhostPolicymaker, routes!(put)),
+        Route::new(Access::VhostPolicymaker, routes!(delete)),
+        Route::new(Access::Policymaker, routes!(list_global)),
+        Route::new(Access::Policymaker, routes!(get_global)),
+        Route::new(Access::Administrator, routes!(put_global)),
+        Route::new(Access::Administrator, routes!(delete_global)),
+    ]
+}
 
-/// `GET /parameters`, `/parameters/COMPONENT`, `/parameters/COMPONENT/VHOST`.
-pub(super) fn list<N: Node>(
-    cx: &RequestContext<'_, N>,
-    component: Option<&str>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
-    cx.require_policymaker()?;
-    let vhosts = cx.visible_vhosts(vhost)?;
-    let parameters = vhosts.iter().flat_map(|vhost| vhost_parameters(cx, &vhost.name));
+/// Lists virtual host parameters.
+#[utoipa::path(get, path = "/parameters", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let component = cx.param("component");
+    let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
+    let parameters = vhosts.iter().flat_map(|vhost| vhost_parameters(&cx, &vhost.name));
     let is_selected =
         |item: &Value| component.is_none_or(|component| item["component"] == component);
     list::respond(parameters.filter(is_selected), &cx.query)
 }
 
-/// `GET /parameters/COMPONENT/VHOST/NAME`.
-pub(super) fn get<N: Node>(
-    cx: &RequestContext<'_, N>,
-    component: &str,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_policymaker_in(vhost)?;
-    let mut all = vhost_parameters(cx, vhost).into_iter();
+/// Returns a virtual host parameter.
+#[utoipa::path(get, path = "/parameters/{component}/{vhost}/{name}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [component, vhost, name] = cx.params();
+    let mut all = vhost_parameters(&cx, vhost).into_iter();
     let found = all.find(|item| item["component"] == component && item["name"] == name);
     Ok(list::respond_one(found.ok_or_else(ApiError::not_found)?, &cx.query))
 }
 
 /// The parameters of a virtual host, for listings and exports. Includes limits and operator
 /// policies, which RabbitMQ models as parameters.
-pub(super) fn vhost_parameters<N: Node>(cx: &RequestContext<'_, N>, vhost: &str) -> Vec<Value> {
+pub(super) fn vhost_parameters<N: Node>(cx: &RequestContext<N>, vhost: &str) -> Vec<Value> {
     let to_json = |component: &str, name: &str, value: Value| json!({"component": component, "vhost": vhost, "name": name, "value": value});
-    let stored = cx.state.parameters(vhost);
-    let mut items: Vec<Value> = stored
-        .map(|parameter| to_json(&parameter.component, &parameter.name, parameter.value.clone()))
-        .collect();
+    let mut items = Vec::new();
     let limits = limits::vhost_limits(cx, vhost);
     if !limits.is_empty() {
         items.push(to_json("vhost-limits", "limits", Value::Object(limits)));
@@ -66,107 +69,76 @@ pub(super) fn vhost_parameters<N: Node>(cx: &RequestContext<'_, N>, vhost: &str)
     items
 }
 
-/// `PUT /parameters/COMPONENT/VHOST/NAME`.
-pub(super) async fn put<N: Node>(
-    cx: &RequestContext<'_, N>,
-    component: &str,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_policymaker_in(vhost)?;
+/// Sets a `vhost-limits` or `operator_policy` parameter to `value`. Both need an administrator.
+#[utoipa::path(put, path = "/parameters/{component}/{vhost}/{name}",
+    responses((status = 201), (status = 204)))]
+async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [component, vhost, name] = cx.params();
     let value = cx.body.get("value").cloned().ok_or_else(|| missing_field("value"))?;
     // RabbitMQ models limits and operator policies as parameters; here they have dedicated
     // commands.
     match (component, &value) {
         ("vhost-limits", Value::Object(limits)) => {
-            return limits::put_all(cx, vhost, &JsonBody::from(limits.clone())).await;
+            limits::put_all(&cx, vhost, &JsonBody::from(limits.clone())).await
         }
         ("operator_policy", Value::Object(policy)) => {
             cx.require_administrator()?;
             let policy = policies::parse(&JsonBody::from(policy.clone()), vhost, name)?;
             let command = Command::PutOperatorPolicy(policy);
-            return Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?));
+            Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
         }
-        _ => {}
+        _ => Err(unknown_component_error(component)),
     }
-    let parameter = parse(component, vhost, name, value)?;
-    Ok(ApiResponse::for_put(cx.node.submit(Command::PutParameter(parameter), cx.username()).await?))
 }
 
-/// `DELETE /parameters/COMPONENT/VHOST/NAME`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    component: &str,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_policymaker_in(vhost)?;
+/// Deletes a `vhost-limits` or `operator_policy` parameter. Both need an administrator.
+#[utoipa::path(delete, path = "/parameters/{component}/{vhost}/{name}", responses((status = 204)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [component, vhost, name] = cx.params();
     match component {
-        "vhost-limits" => return limits::delete_all(cx, vhost).await,
+        "vhost-limits" => limits::delete_all(&cx, vhost).await,
         "operator_policy" => {
-            return policies::delete(cx, PolicyKind::Operator, vhost, name).await;
+            cx.require_administrator()?;
+            policies::remove_operator(&cx, vhost, name).await
         }
-        _ => {}
+        _ => Err(ApiError::not_found()),
     }
-    cx.state.parameter(component, vhost, name).ok_or_else(ApiError::not_found)?;
-    let command = Command::DeleteParameter {
-        component: component.into(),
-        vhost: vhost.into(),
-        name: name.into(),
-    };
-    cx.node.submit(command, cx.username()).await?;
-    Ok(ApiResponse::NoContent)
 }
 
-/// Builds a parameter. Fails with 400 for an unsupported component.
-pub(super) fn parse(
-    component: &str,
-    vhost: &str,
-    name: &str,
-    value: Value,
-) -> ApiResult<Parameter> {
-    if !COMPONENTS.contains(&component) {
-        return Err(ApiError::bad_request(format!(
-            "Validation failed\n\ncomponent {component} not found\n"
-        )));
-    }
-    Ok(Parameter { component: component.into(), vhost: vhost.into(), name: name.into(), value })
+/// Shovel and federation parameters would have no effect, so they are refused as in RabbitMQ
+/// without those plugins.
+pub(super) fn unknown_component_error(component: &str) -> ApiError {
+    ApiError::bad_request(format!("Validation failed\n\ncomponent {component} not found\n"))
 }
 
-/// `GET /global-parameters`.
-pub(super) fn list_global<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_policymaker()?;
+/// Lists global parameters.
+#[utoipa::path(get, path = "/global-parameters", params(list::ListParams))]
+async fn list_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let items = cx.state.global_parameters().map(|parameter| global_to_json(parameter));
     list::respond(items, &cx.query)
 }
 
-/// `GET /global-parameters/NAME`.
-pub(super) fn get_global<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_policymaker()?;
+/// Returns a global parameter.
+#[utoipa::path(get, path = "/global-parameters/{name}")]
+async fn get_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let found = cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
     Ok(list::respond_one(global_to_json(found), &cx.query))
 }
 
-/// `PUT /global-parameters/NAME`.
-pub(super) async fn put_global<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Sets a global parameter to `value`.
+#[utoipa::path(put, path = "/global-parameters/{name}", responses((status = 201), (status = 204)))]
+async fn put_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let value = cx.body.get("value").cloned().ok_or_else(|| missing_field("value"))?;
     let command = Command::PutGlobalParameter(GlobalParameter { name: name.into(), value });
     Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
 }
 
-/// `DELETE /global-parameters/NAME`.
-pub(super) async fn delete_global<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Deletes a global parameter.
+#[utoipa::path(delete, path = "/global-parameters/{name}", responses((status = 204)))]
+async fn delete_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
     let command = Command::DeleteGlobalParameter { name: name.into() };
     cx.node.submit(command, cx.username()).await?;

@@ -4,153 +4,147 @@ use admin_api::node::Node;
 use metadata::command::Command;
 use metadata::objects::permission::{Permission, TopicPermission};
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use super::users;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// `GET /permissions`.
-pub(super) fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    respond(cx, |_| true)
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Administrator, routes!(list)),
+        Route::new(Access::Administrator, routes!(list_for_vhost)),
+        Route::new(Access::Administrator, routes!(list_for_user)),
+        Route::new(Access::Administrator, routes!(get)),
+        Route::new(Access::Administrator, routes!(put)),
+        Route::new(Access::Administrator, routes!(delete)),
+        Route::new(Access::Administrator, routes!(list_topics)),
+        Route::new(Access::Administrator, routes!(list_topics_for_vhost)),
+        Route::new(Access::Administrator, routes!(list_topics_for_user)),
+        Route::new(Access::Administrator, routes!(get_topics)),
+        Route::new(Access::Administrator, routes!(get_topic)),
+        Route::new(Access::Administrator, routes!(put_topic)),
+        Route::new(Access::Administrator, routes!(delete_topics))
+            .alias("/topic-permissions/{vhost}/{user}/{exchange}"),
+    ]
 }
 
-/// `GET /vhosts/VHOST/permissions`.
-pub(super) fn list_for_vhost<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Lists all permissions.
+#[utoipa::path(get, path = "/permissions", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    respond(&cx, |_| true)
+}
+
+/// Lists the permissions in a virtual host.
+#[utoipa::path(get, path = "/vhosts/{vhost}/permissions", params(list::ListParams))]
+async fn list_for_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
-    respond(cx, |permission| &*permission.vhost == vhost)
+    respond(&cx, |permission| &*permission.vhost == vhost)
 }
 
-/// `GET /users/USER/permissions`.
-pub(super) fn list_for_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    users::find(cx, user)?;
-    respond(cx, |permission| &*permission.user == user)
+/// Lists the permissions of a user.
+#[utoipa::path(get, path = "/users/{user}/permissions", params(list::ListParams))]
+async fn list_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user] = cx.params();
+    users::find(&cx, user)?;
+    respond(&cx, |permission| &*permission.user == user)
 }
 
-/// `GET /permissions/VHOST/USER`.
-pub(super) fn get<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    user: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Returns the permissions of a user in a virtual host.
+#[utoipa::path(get, path = "/permissions/{vhost}/{user}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, user] = cx.params();
     let permission = cx.state.permission(vhost, user).ok_or_else(ApiError::not_found)?;
     Ok(list::respond_one(to_json(permission), &cx.query))
 }
 
-/// `PUT /permissions/VHOST/USER`.
-pub(super) async fn put<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    user: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    require_vhost_and_user(cx, vhost, user)?;
+/// Sets the `configure`, `write` and `read` patterns of a user in a virtual host.
+#[utoipa::path(put, path = "/permissions/{vhost}/{user}",
+    responses((status = 201), (status = 204)))]
+async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, user] = cx.params();
+    require_vhost_and_user(&cx, vhost, user)?;
     let permission = parse(&cx.body, vhost, user)?;
     Ok(ApiResponse::for_put(
         cx.node.submit(Command::PutPermission(permission), cx.username()).await?,
     ))
 }
 
-/// `DELETE /permissions/VHOST/USER`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    user: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Revokes the permissions of a user in a virtual host.
+#[utoipa::path(delete, path = "/permissions/{vhost}/{user}", responses((status = 204)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, user] = cx.params();
     cx.state.permission(vhost, user).ok_or_else(ApiError::not_found)?;
     let command = Command::DeletePermission { vhost: vhost.into(), user: user.into() };
     cx.node.submit(command, cx.username()).await?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `GET /topic-permissions`.
-pub(super) fn list_topics<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    respond_topics(cx, |_| true)
+/// Lists all topic permissions.
+#[utoipa::path(get, path = "/topic-permissions", params(list::ListParams))]
+async fn list_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    respond_topics(&cx, |_| true)
 }
 
-/// `GET /vhosts/VHOST/topic-permissions`.
-pub(super) fn list_topics_for_vhost<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Lists the topic permissions in a virtual host.
+#[utoipa::path(get, path = "/vhosts/{vhost}/topic-permissions", params(list::ListParams))]
+async fn list_topics_for_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
-    respond_topics(cx, |permission| &*permission.vhost == vhost)
+    respond_topics(&cx, |permission| &*permission.vhost == vhost)
 }
 
-/// `GET /users/USER/topic-permissions`.
-pub(super) fn list_topics_for_user<N: Node>(
-    cx: &RequestContext<'_, N>,
-    user: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    users::find(cx, user)?;
-    respond_topics(cx, |permission| &*permission.user == user)
+/// Lists the topic permissions of a user.
+#[utoipa::path(get, path = "/users/{user}/topic-permissions", params(list::ListParams))]
+async fn list_topics_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [user] = cx.params();
+    users::find(&cx, user)?;
+    respond_topics(&cx, |permission| &*permission.user == user)
 }
 
-/// `GET /topic-permissions/VHOST/USER`.
-pub(super) fn get_topics<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    user: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let found = find_topics(cx, vhost, user, None);
+/// Lists the topic permissions of a user in a virtual host.
+#[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}", params(list::ListParams))]
+async fn get_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, user] = cx.params();
+    let found = find_topics(&cx, vhost, user, None);
     if found.is_empty() {
         return Err(ApiError::not_found());
     }
     list::respond(found.into_iter().map(topic_to_json), &cx.query)
 }
 
-/// `GET /topic-permissions/VHOST/USER/EXCHANGE`.
-pub(super) fn get_topic<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    user: &str,
-    exchange: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let found = find_topics(cx, vhost, user, Some(exchange));
+/// Returns the topic permissions of a user for an exchange.
+#[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}/{exchange}")]
+async fn get_topic<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, user, exchange] = cx.params();
+    let found = find_topics(&cx, vhost, user, Some(exchange));
     let permission = found.first().ok_or_else(ApiError::not_found)?;
     Ok(list::respond_one(topic_to_json(permission), &cx.query))
 }
 
-/// `PUT /topic-permissions/VHOST/USER`.
-pub(super) async fn put_topic<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    user: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    require_vhost_and_user(cx, vhost, user)?;
+/// Sets the `write` and `read` routing key patterns of a user for `exchange`.
+#[utoipa::path(put, path = "/topic-permissions/{vhost}/{user}",
+    responses((status = 201), (status = 204)))]
+async fn put_topic<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, user] = cx.params();
+    require_vhost_and_user(&cx, vhost, user)?;
     let permission = parse_topic(&cx.body, vhost, user)?;
     let command = Command::PutTopicPermission(permission);
     Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
 }
 
-/// `DELETE /topic-permissions/VHOST/USER`, `.../EXCHANGE`.
-pub(super) async fn delete_topics<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    user: &str,
-    exchange: Option<&str>,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    if find_topics(cx, vhost, user, exchange).is_empty() {
+/// Revokes topic permissions of a user.
+#[utoipa::path(delete, path = "/topic-permissions/{vhost}/{user}", responses((status = 204)))]
+async fn delete_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, user] = cx.params();
+    let exchange = cx.param("exchange");
+    if find_topics(&cx, vhost, user, exchange).is_empty() {
         return Err(ApiError::not_found());
     }
     let command = Command::DeleteTopicPermission {
@@ -186,7 +180,7 @@ pub(super) fn parse_topic(body: &JsonBody, vhost: &str, user: &str) -> ApiResult
 }
 
 fn require_vhost_and_user<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     vhost: &str,
     user: &str,
 ) -> ApiResult<()> {
@@ -197,7 +191,7 @@ fn require_vhost_and_user<N: Node>(
 }
 
 fn respond<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     is_selected: impl Fn(&Permission) -> bool,
 ) -> ApiResult<ApiResponse> {
     let vhosts = cx.state.vhosts();
@@ -207,7 +201,7 @@ fn respond<N: Node>(
 }
 
 fn respond_topics<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     is_selected: impl Fn(&TopicPermission) -> bool,
 ) -> ApiResult<ApiResponse> {
     let vhosts = cx.state.vhosts();
@@ -217,7 +211,7 @@ fn respond_topics<N: Node>(
 }
 
 fn find_topics<'a, N: Node>(
-    cx: &'a RequestContext<'_, N>,
+    cx: &'a RequestContext<N>,
     vhost: &str,
     user: &str,
     exchange: Option<&str>,

@@ -4,98 +4,108 @@ use admin_api::node::Node;
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
-use super::resource::PolicyKind;
+use super::router::Route;
 use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// `GET /policies`, `/policies/VHOST`.
-pub(super) fn list<N: Node>(
-    cx: &RequestContext<'_, N>,
-    kind: PolicyKind,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
-    let vhosts = cx.visible_vhosts(vhost)?;
-    let items = vhosts.iter().flat_map(|vhost| match kind {
-        PolicyKind::Regular => cx.state.policies(&vhost.name).map(to_json).collect::<Vec<_>>(),
-        PolicyKind::Operator => cx.state.operator_policies(&vhost.name).map(to_json).collect(),
-    });
-    list::respond(items, &cx.query)
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list_regular)).alias("/policies/{vhost}"),
+        Route::new(Access::Management, routes!(get_regular)),
+        Route::new(Access::VhostPolicymaker, routes!(put_regular)),
+        Route::new(Access::VhostPolicymaker, routes!(delete_regular)),
+        Route::new(Access::Management, routes!(list_operator)).alias("/operator-policies/{vhost}"),
+        Route::new(Access::Management, routes!(get_operator)),
+        Route::new(Access::Administrator, routes!(put_operator)),
+        Route::new(Access::Administrator, routes!(delete_operator)),
+    ]
 }
 
-/// `GET /policies/VHOST/NAME`.
-pub(super) fn get<N: Node>(
-    cx: &RequestContext<'_, N>,
-    kind: PolicyKind,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
+/// Lists policies.
+#[utoipa::path(get, path = "/policies", params(list::ListParams))]
+async fn list_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
+    let policies = vhosts.iter().flat_map(|vhost| cx.state.policies(&vhost.name));
+    list::respond(policies.map(to_json), &cx.query)
+}
+
+/// Returns a policy.
+#[utoipa::path(get, path = "/policies/{vhost}/{name}")]
+async fn get_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    Ok(list::respond_one(to_json(find(cx, kind, vhost, name)?), &cx.query))
+    let policy = cx.state.policy(vhost, name).ok_or_else(ApiError::not_found)?;
+    Ok(list::respond_one(to_json(policy), &cx.query))
 }
 
-/// `PUT /policies/VHOST/NAME`.
-pub(super) async fn put<N: Node>(
-    cx: &RequestContext<'_, N>,
-    kind: PolicyKind,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize_change(cx, kind, vhost)?;
-    let policy = parse(&cx.body, vhost, name)?;
-    let command = match kind {
-        PolicyKind::Regular => Command::PutPolicy(policy),
-        PolicyKind::Operator => Command::PutOperatorPolicy(policy),
-    };
+/// Sets a policy with `pattern`, `definition`, `apply-to` and `priority`.
+#[utoipa::path(put, path = "/policies/{vhost}/{name}", responses((status = 201), (status = 204)))]
+async fn put_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let command = Command::PutPolicy(parse(&cx.body, vhost, name)?);
     Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
 }
 
-/// `DELETE /policies/VHOST/NAME`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    kind: PolicyKind,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize_change(cx, kind, vhost)?;
-    find(cx, kind, vhost, name)?;
-    let (vhost, name) = (vhost.into(), name.into());
-    let command = match kind {
-        PolicyKind::Regular => Command::DeletePolicy { vhost, name },
-        PolicyKind::Operator => Command::DeleteOperatorPolicy { vhost, name },
-    };
+/// Deletes a policy.
+#[utoipa::path(delete, path = "/policies/{vhost}/{name}", responses((status = 204)))]
+async fn delete_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    cx.state.policy(vhost, name).ok_or_else(ApiError::not_found)?;
+    let command = Command::DeletePolicy { vhost: vhost.into(), name: name.into() };
     cx.node.submit(command, cx.username()).await?;
     Ok(ApiResponse::NoContent)
 }
 
-fn authorize_change<N: Node>(
-    cx: &RequestContext<'_, N>,
-    kind: PolicyKind,
-    vhost: &str,
-) -> ApiResult<()> {
-    match kind {
-        PolicyKind::Regular => cx.require_policymaker_in(vhost),
-        PolicyKind::Operator => {
-            cx.require_administrator()?;
-            cx.require_vhost_exists(vhost)
-        }
-    }
+/// Lists operator policies.
+#[utoipa::path(get, path = "/operator-policies", params(list::ListParams))]
+async fn list_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
+    let policies = vhosts.iter().flat_map(|vhost| cx.state.operator_policies(&vhost.name));
+    list::respond(policies.map(to_json), &cx.query)
 }
 
-fn find<'a, N: Node>(
-    cx: &'a RequestContext<'_, N>,
-    kind: PolicyKind,
+/// Returns an operator policy.
+#[utoipa::path(get, path = "/operator-policies/{vhost}/{name}")]
+async fn get_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    cx.require_vhost_visible(vhost)?;
+    let policy = cx.state.operator_policy(vhost, name).ok_or_else(ApiError::not_found)?;
+    Ok(list::respond_one(to_json(policy), &cx.query))
+}
+
+/// Sets an operator policy with `pattern`, `definition`, `apply-to` and `priority`.
+#[utoipa::path(put, path = "/operator-policies/{vhost}/{name}",
+    responses((status = 201), (status = 204)))]
+async fn put_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    cx.require_vhost_exists(vhost)?;
+    let command = Command::PutOperatorPolicy(parse(&cx.body, vhost, name)?);
+    Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
+}
+
+/// Deletes an operator policy.
+#[utoipa::path(delete, path = "/operator-policies/{vhost}/{name}", responses((status = 204)))]
+async fn delete_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    cx.require_vhost_exists(vhost)?;
+    remove_operator(&cx, vhost, name).await
+}
+
+pub(super) async fn remove_operator<N: Node>(
+    cx: &RequestContext<N>,
     vhost: &str,
     name: &str,
-) -> ApiResult<&'a Policy> {
-    let found = match kind {
-        PolicyKind::Regular => cx.state.policy(vhost, name),
-        PolicyKind::Operator => cx.state.operator_policy(vhost, name),
-    };
-    found.ok_or_else(ApiError::not_found)
+) -> ApiResult<ApiResponse> {
+    cx.state.operator_policy(vhost, name).ok_or_else(ApiError::not_found)?;
+    let command = Command::DeleteOperatorPolicy { vhost: vhost.into(), name: name.into() };
+    cx.node.submit(command, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
 }
 
 /// Parses a policy from a request body or a definitions entry.

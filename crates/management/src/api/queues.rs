@@ -10,21 +10,36 @@ use admin_api::view::declaration::{QueueDeclaration, QueueDeletion};
 use amq_protocol_types::AMQPValue;
 use metadata::objects::queue::Queue;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
 use self::row::{DefinitionRow, RowBuilder};
+use super::access::Access;
 use super::consumers;
 use super::context::RequestContext;
+use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::object::ListItem;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
 
-/// `GET /queues`, `/queues/VHOST`.
-pub(super) async fn list<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: Option<&str>,
-) -> ApiResult<ApiResponse> {
-    let vhosts = cx.visible_vhosts(vhost)?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list))
+            .alias("/queues/detailed")
+            .alias("/queues/{vhost}"),
+        Route::new(Access::Management, routes!(get)),
+        Route::new(Access::VhostPermission, routes!(put)),
+        Route::new(Access::VhostPermission, routes!(delete)),
+        Route::new(Access::VhostPermission, routes!(purge)),
+        Route::new(Access::VhostPermission, routes!(run_action)),
+    ]
+}
+
+/// Lists queues.
+#[utoipa::path(get, path = "/queues", params(list::ListParams,
+    ("disable_stats" = Option<bool>, Query), ("enable_queue_totals" = Option<bool>, Query)))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
     if cx.query.is_true("disable_stats") && !cx.query.is_true("enable_queue_totals") {
         // The metadata does not record which node leads a queue or which members are online.
@@ -38,26 +53,24 @@ pub(super) async fn list<N: Node>(
         });
         return list::respond(items, &cx.query);
     }
-    let builder = row_builder(cx, StatsQuery::QUEUES).await;
+    let builder = row_builder(&cx, StatsQuery::QUEUES).await;
     if list::is_plain_query(&cx.query) {
         return Ok(list::respond_streaming(builder.stream_rows(queues.cloned().collect())));
     }
     list::respond(queues.filter_map(|queue| builder.row(queue)), &cx.query)
 }
 
-async fn row_builder<N: Node>(cx: &RequestContext<'_, N>, query: StatsQuery) -> RowBuilder {
+async fn row_builder<N: Node>(cx: &RequestContext<N>, query: StatsQuery) -> RowBuilder {
     let cluster_stats = cx.node.cluster_stats(query).await;
     RowBuilder { cluster_stats, state: Arc::clone(&cx.state), rates: Arc::clone(&cx.rates) }
 }
 
-/// `GET /queues/VHOST/NAME`.
-pub(super) async fn get<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let queue = find(cx, vhost, name)?;
-    let builder = row_builder(cx, StatsQuery::queue(queue.id)).await;
+/// Returns a queue with its consumers.
+#[utoipa::path(get, path = "/queues/{vhost}/{name}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = find(&cx, vhost, name)?;
+    let builder = row_builder(&cx, StatsQuery::queue(queue.id)).await;
     let consumer_details: Value =
         builder.cluster_stats.consumers().map(consumers::to_json).collect();
     let mut item = builder.row(queue).ok_or_else(ApiError::not_found)?.into_value();
@@ -67,13 +80,10 @@ pub(super) async fn get<N: Node>(
     Ok(list::respond_one(item, &cx.query))
 }
 
-/// `PUT /queues/VHOST/NAME`.
-pub(super) async fn put<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
+/// Declares a queue with `durable`, `auto_delete` and `arguments`.
+#[utoipa::path(put, path = "/queues/{vhost}/{name}", responses((status = 201), (status = 204)))]
+async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
     let queue = http::name::validate_name("queue", name.to_owned())?;
     let mut arguments = table::from_json(&cx.body.object("arguments")?)?;
     // rabbitmqadmin sends the type as a top-level field instead of an argument.
@@ -92,14 +102,13 @@ pub(super) async fn put<N: Node>(
     Ok(ApiResponse::for_put(cx.node.declare_queue(declaration).await?))
 }
 
-/// `DELETE /queues/VHOST/NAME`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
-    find(cx, vhost, name)?;
+/// Deletes a queue.
+#[utoipa::path(delete, path = "/queues/{vhost}/{name}",
+    params(("if-unused" = Option<bool>, Query), ("if-empty" = Option<bool>, Query)),
+    responses((status = 204)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    find(&cx, vhost, name)?;
     let deletion = QueueDeletion {
         vhost: vhost.to_owned(),
         queue: name.to_owned(),
@@ -111,27 +120,20 @@ pub(super) async fn delete<N: Node>(
     Ok(ApiResponse::NoContent)
 }
 
-/// `DELETE /queues/VHOST/NAME/contents`.
-pub(super) async fn purge<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
-    find(cx, vhost, name)?;
+/// Purges the ready messages of a queue.
+#[utoipa::path(delete, path = "/queues/{vhost}/{name}/contents", responses((status = 204)))]
+async fn purge<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    find(&cx, vhost, name)?;
     cx.node.purge_queue(vhost, name, cx.username()).await?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `POST /queues/VHOST/NAME/actions`. The actions applied to mirrored queues; they are accepted and
-/// ignored.
-pub(super) fn run_action<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_vhost_access(vhost)?;
-    find(cx, vhost, name)?;
+/// Accepts and ignores an `action` for mirrored queues.
+#[utoipa::path(post, path = "/queues/{vhost}/{name}/actions", responses((status = 204)))]
+async fn run_action<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    find(&cx, vhost, name)?;
     match cx.body.string("action")?.as_str() {
         "sync" | "cancel_sync" => Ok(ApiResponse::NoContent),
         other => Err(ApiError::bad_request(format!("not_an_action: {other}"))),
@@ -140,7 +142,7 @@ pub(super) fn run_action<N: Node>(
 
 /// Looks up a queue that the user may view.
 pub(super) fn find<'a, N: Node>(
-    cx: &'a RequestContext<'_, N>,
+    cx: &'a RequestContext<N>,
     vhost: &str,
     name: &str,
 ) -> ApiResult<&'a Queue> {

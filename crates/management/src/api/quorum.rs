@@ -4,60 +4,60 @@ use admin_api::node::Node;
 use admin_api::view::raft::MemberReport;
 use metadata::objects::queue::{Queue, QueueKind};
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use super::{queues, replicas};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// `GET /queues/quorum/VHOST/NAME/status`.
-pub(super) async fn status<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let queue = find(cx, vhost, name)?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(status)),
+        Route::new(Access::Administrator, routes!(transfer_leadership)),
+        Route::new(Access::Administrator, routes!(snapshot)),
+        Route::new(Access::Administrator, routes!(snapshot_matching)),
+    ]
+}
+
+/// Lists the Raft status of each member of a quorum queue.
+#[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/status", params(list::ListParams))]
+async fn status<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = find(&cx, vhost, name)?;
     let reports = cx.node.quorum_status(queue.id).await;
     list::respond(reports.iter().map(to_json), &cx.query)
 }
 
-/// `PUT /queues/quorum/VHOST/NAME/leader` with `{"node": NODE}`.
-pub(super) async fn transfer_leadership<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let queue = find(cx, vhost, name)?;
+/// Transfers the leadership of a quorum queue to `node`.
+#[utoipa::path(put, path = "/queues/quorum/{vhost}/{name}/leader", responses((status = 204)))]
+async fn transfer_leadership<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = find(&cx, vhost, name)?;
     let node = cx.body.string("node")?;
     let to = cx.node.node_names().find(&node).ok_or_else(ApiError::not_found)?;
     cx.node.transfer_leadership(queue.id, to).await?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `POST /queues/quorum/VHOST/NAME/checkpoint`: makes every member take a snapshot and compact its
-/// log.
-pub(super) async fn snapshot<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let queue = find(cx, vhost, name)?;
+/// Makes every member of a quorum queue take a snapshot and compact its log.
+#[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/checkpoint", responses((status = 204)))]
+async fn snapshot<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = find(&cx, vhost, name)?;
     match cx.node.snapshot_queues(vec![queue.id]).await.remove(&queue.id) {
         None => Ok(ApiResponse::NoContent),
         Some(reason) => Err(ApiError::unavailable(reason)),
     }
 }
 
-/// `POST /queues/quorum/replicas/checkpoint`, optionally with `vhost_pattern` and `queue_pattern`:
-/// snapshots all matching queues and returns one row per queue.
-pub(super) async fn snapshot_matching<N: Node>(
-    cx: &RequestContext<'_, N>,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let queues = replicas::matching_queues(cx)?;
+/// Snapshots the queues that match `vhost_pattern` and `queue_pattern`; one row per queue.
+#[utoipa::path(post, path = "/queues/quorum/replicas/checkpoint")]
+async fn snapshot_matching<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let queues = replicas::matching_queues(&cx)?;
     let failed = cx.node.snapshot_queues(queues.iter().map(|queue| queue.id).collect()).await;
     let row = |queue: &&Queue| {
         let result = match failed.get(&queue.id) {
@@ -69,13 +69,21 @@ pub(super) async fn snapshot_matching<N: Node>(
     Ok(ApiResponse::Json(queues.iter().map(row).collect()))
 }
 
+/// Whether the queue is a Raft group, with members, a leader and a log.
+pub(super) fn is_quorum(queue: &Queue) -> bool {
+    match queue.kind {
+        QueueKind::Quorum => true,
+        QueueKind::Classic => false,
+    }
+}
+
 pub(super) fn find<'a, N: Node>(
-    cx: &'a RequestContext<'_, N>,
+    cx: &'a RequestContext<N>,
     vhost: &str,
     name: &str,
 ) -> ApiResult<&'a Queue> {
     let queue = queues::find(cx, vhost, name)?;
-    if queue.kind == QueueKind::Quorum {
+    if is_quorum(queue) {
         return Ok(queue);
     }
     Err(ApiError::bad_request("not a quorum queue"))

@@ -2,25 +2,38 @@
 //! queues.
 
 use admin_api::node::Node;
+use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
 use super::quorum;
+use super::router::Route;
 use crate::http::error::ApiResult;
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// `GET /reconciliation`: returns one report per responding node.
-pub(super) async fn status<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_monitor()?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Monitoring, routes!(status)),
+        Route::new(Access::Administrator, routes!(trigger)),
+        Route::new(Access::Management, routes!(plan)),
+    ]
+}
+
+/// Returns one reconciliation report per responding node.
+#[utoipa::path(get, path = "/reconciliation", params(list::ListParams),
+    responses((status = 200, body = Vec<ReconciliationReport>)))]
+async fn status<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let reports = cx.node.reconciliation_reports().await;
     let reports = reports.iter().map(|report| json!(report));
     list::respond(reports, &cx.query)
 }
 
-/// `POST /reconciliation/now`: starts a pass on every reachable node.
-pub(super) async fn trigger<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Starts a reconciliation pass on every reachable node.
+#[utoipa::path(post, path = "/reconciliation/now")]
+async fn trigger<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let results = cx.node.reconcile_now().await;
     let rows = results.into_iter().map(|(node, result)| match result {
         Ok(()) => json!({"node": node, "result": "ok"}),
@@ -29,13 +42,12 @@ pub(super) async fn trigger<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<Ap
     Ok(ApiResponse::Json(Value::Array(rows.collect())))
 }
 
-/// `GET /queues/quorum/VHOST/NAME/plan`.
-pub(super) async fn plan<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    let queue = quorum::find(cx, vhost, name)?;
+/// Returns the reconciler's plan for a quorum queue.
+#[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/plan",
+    responses((status = 200, body = PlanReport)))]
+async fn plan<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = quorum::find(&cx, vhost, name)?;
     let plan = cx.node.reconciliation_plan(queue.id).await?;
     Ok(ApiResponse::Json(json!(plan)))
 }

@@ -8,76 +8,80 @@ use admin_api::node::Node;
 use admin_api::view::raft::RaftRole;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use model::id::NodeId;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
-use super::quorum;
+use super::quorum::{self, is_quorum};
+use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
 const MAX_CONCURRENT_CHANGES: usize = 16;
 
-/// `POST /queues/quorum/VHOST/NAME/replicas/add` with `{"node": NODE}`.
-pub(super) async fn add<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize(cx)?;
-    let queue = quorum::find(cx, vhost, name)?;
-    validate_membership(cx)?;
-    let node = resolve_node(cx, &cx.body.string("node")?)?;
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::ReplicaOperator, routes!(add)),
+        Route::new(Access::ReplicaOperator, routes!(delete)),
+        Route::new(Access::ReplicaOperator, routes!(grow)),
+        Route::new(Access::ReplicaOperator, routes!(grow_to_count)),
+        Route::new(Access::ReplicaOperator, routes!(shrink)),
+        Route::new(Access::ReplicaOperator, routes!(force_shrink)),
+        Route::new(Access::ReplicaOperator, routes!(force_shrink_all)),
+    ]
+}
+
+/// Adds a member on `node` to a quorum queue.
+#[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/add",
+    responses((status = 204)))]
+async fn add<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = quorum::find(&cx, vhost, name)?;
+    validate_membership(&cx)?;
+    let node = resolve_node(&cx, &cx.body.string("node")?)?;
     cx.node.add_member(queue.id, node).await.map_err(to_api_error)?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `DELETE /queues/quorum/VHOST/NAME/replicas/delete` with `{"node": NODE}` and optionally
-/// `"force": true`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize(cx)?;
-    let queue = quorum::find(cx, vhost, name)?;
+/// Removes the member on `node` from a quorum queue, optionally with `force`.
+#[utoipa::path(delete, path = "/queues/quorum/{vhost}/{name}/replicas/delete",
+    request_body = Option<Object>, responses((status = 202)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = quorum::find(&cx, vhost, name)?;
     let force = cx.body.bool_or("force", false)?;
-    let nodes = resolve_incarnations(cx, &cx.body.string("node")?)?;
+    let nodes = resolve_incarnations(&cx, &cx.body.string("node")?)?;
     let node = find_member_node(queue, &nodes).unwrap_or(nodes[0]);
     cx.node.delete_member(queue.id, node, force).await.map_err(to_api_error)?;
     Ok(ApiResponse::Accepted)
 }
 
-/// `POST /queues/quorum/replicas/on/NODE/grow` with `strategy`, `vhost_pattern` and
-/// `queue_pattern`: adds a member on the node to each matching queue. Strategy `even` selects only
-/// queues with an even member count.
-pub(super) async fn grow<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize(cx)?;
-    validate_membership(cx)?;
-    let node = resolve_node(cx, name)?;
-    let even_only = is_even_strategy(cx)?;
-    let queues = matching_queues(cx)?;
+/// Adds a member on a node to the queues that match `vhost_pattern` and `queue_pattern`.
+///
+/// The `strategy` `even` selects only queues with an even member count.
+#[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/grow")]
+async fn grow<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    validate_membership(&cx)?;
+    let node = resolve_node(&cx, name)?;
+    let even_only = is_even_strategy(&cx)?;
+    let queues = matching_queues(&cx)?;
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in queues {
         let size = queue.members.len();
         if queue.member(node).is_none() && (!even_only || size.is_multiple_of(2)) {
-            tasks.push(Box::pin(add_members(cx, queue, vec![node])));
+            tasks.push(Box::pin(add_members(&cx, queue, vec![node])));
         }
     }
     Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
 }
 
 /// Adds members one at a time, stopping at the first error.
-async fn add_members<N: Node>(
-    cx: &RequestContext<'_, N>,
-    queue: &Queue,
-    nodes: Vec<NodeId>,
-) -> Value {
+async fn add_members<N: Node>(cx: &RequestContext<N>, queue: &Queue, nodes: Vec<NodeId>) -> Value {
     let mut result: MemberChangeResult = Err(MemberError::NotStable);
     for node in nodes {
         result = if is_stable(cx, queue).await {
@@ -94,7 +98,7 @@ async fn add_members<N: Node>(
 
 /// Removes members one at a time, stopping at the first error.
 async fn remove_members<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     queue: &Queue,
     nodes: Vec<NodeId>,
     force: bool,
@@ -109,15 +113,16 @@ async fn remove_members<N: Node>(
     result_row(queue, &result)
 }
 
-/// `POST /queues/quorum/replicas/grow` with `count` and the fields of [`grow`]: grows each matching
-/// queue to `count` members, preferring the nodes with the fewest members.
-pub(super) async fn grow_to_count<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    authorize(cx)?;
-    validate_membership(cx)?;
+/// Grows queues to `count` members, preferring the nodes with the fewest members.
+///
+/// `vhost_pattern`, `queue_pattern` and `strategy` select the queues.
+#[utoipa::path(post, path = "/queues/quorum/replicas/grow")]
+async fn grow_to_count<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    validate_membership(&cx)?;
     let count = cx.body.integer("count")?.and_then(|count| usize::try_from(count).ok());
     let count = count.filter(|count| *count > 0);
     let count = count.ok_or_else(|| ApiError::bad_request("count must be a positive number"))?;
-    let even_only = is_even_strategy(cx)?;
+    let even_only = is_even_strategy(&cx)?;
     let running = cx.node.running_nodes();
     let count = count.min(running.len());
     let state = cx.node.state();
@@ -128,7 +133,7 @@ pub(super) async fn grow_to_count<N: Node>(cx: &RequestContext<'_, N>) -> ApiRes
         })
         .collect();
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
-    for queue in matching_queues(cx)? {
+    for queue in matching_queues(&cx)? {
         let size = queue.members.len();
         if size >= count || (even_only && !size.is_multiple_of(2)) {
             continue;
@@ -144,27 +149,25 @@ pub(super) async fn grow_to_count<N: Node>(cx: &RequestContext<'_, N>) -> ApiRes
                 *node
             })
             .collect();
-        tasks.push(Box::pin(add_members(cx, queue, chosen)));
+        tasks.push(Box::pin(add_members(&cx, queue, chosen)));
     }
     Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
 }
 
-/// `DELETE /queues/quorum/replicas/on/NODE/shrink`: removes the node's member from every queue. The
-/// node may be down.
-pub(super) async fn shrink<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize(cx)?;
-    let nodes = resolve_incarnations(cx, name)?;
+/// Removes a node's member from every queue. The node may be down.
+#[utoipa::path(delete, path = "/queues/quorum/replicas/on/{node}/shrink",
+    request_body = Option<Object>, responses((status = 202)))]
+async fn shrink<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let nodes = resolve_incarnations(&cx, name)?;
     let force = cx.body.bool_or("force", false)?;
-    let rows = shrink_all(cx, &nodes, force, |_| true).await;
+    let rows = shrink_all(&cx, &nodes, force, |_| true).await;
     Ok(ApiResponse::Status(StatusCode::ACCEPTED, rows.into()))
 }
 
 /// Removes the members on `nodes` from the selected queues. Returns one row per affected queue.
 pub(super) async fn shrink_all<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     nodes: &[NodeId],
     force: bool,
     is_selected: impl Fn(&Queue) -> bool,
@@ -179,43 +182,39 @@ pub(super) async fn shrink_all<N: Node>(
     run_tasks(tasks).await
 }
 
-/// `POST /queues/quorum/VHOST/NAME/replicas/force-shrink` with `{"node": NODE, "force": true}`:
-/// reduces a queue that has permanently lost its majority to the member on that node.
-pub(super) async fn force_shrink<N: Node>(
-    cx: &RequestContext<'_, N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize(cx)?;
-    let queue = quorum::find(cx, vhost, name)?;
-    let node = resolve_node(cx, &cx.body.string("node")?)?;
-    require_force(cx)?;
+/// Reduces a queue that has permanently lost its majority to the member on `node`. Needs `force`.
+#[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/force-shrink",
+    responses((status = 204)))]
+async fn force_shrink<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [vhost, name] = cx.params();
+    let queue = quorum::find(&cx, vhost, name)?;
+    let node = resolve_node(&cx, &cx.body.string("node")?)?;
+    require_force(&cx)?;
     cx.node.force_shrink(queue.id, node).await.map_err(to_api_error)?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `POST /queues/quorum/replicas/on/NODE/force-shrink` with `"force": true` and optionally
-/// `vhost_pattern` and `queue_pattern`: force-shrinks each matching queue that has a member on the
-/// node. Returns one row per queue.
-pub(super) async fn force_shrink_all<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    authorize(cx)?;
-    let node = resolve_node(cx, name)?;
-    let queues = matching_queues(cx)?;
-    require_force(cx)?;
+/// Force-shrinks the queues that have a member on a node. Needs `force`.
+///
+/// `vhost_pattern` and `queue_pattern` select the queues. Returns one row per queue.
+#[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/force-shrink")]
+async fn force_shrink_all<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let node = resolve_node(&cx, name)?;
+    let queues = matching_queues(&cx)?;
+    require_force(&cx)?;
+    let local = &cx.node;
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in queues.into_iter().filter(|queue| queue.member(node).is_some()) {
         tasks.push(Box::pin(async move {
-            result_row(queue, &cx.node.force_shrink(queue.id, node).await)
+            result_row(queue, &local.force_shrink(queue.id, node).await)
         }));
     }
     Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
 }
 
 /// Force-shrinking can lose messages, so it needs explicit confirmation.
-fn require_force<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<()> {
+fn require_force<N: Node>(cx: &RequestContext<N>) -> ApiResult<()> {
     if cx.body.bool_or("force", false)? {
         return Ok(());
     }
@@ -229,15 +228,6 @@ type QueueTask<'a> = Pin<Box<dyn Future<Output = Value> + Send + 'a>>;
 
 async fn run_tasks(tasks: Vec<QueueTask<'_>>) -> Vec<Value> {
     stream::iter(tasks).buffered(MAX_CONCURRENT_CHANGES).collect().await
-}
-
-/// Checks that replica operations are enabled and that the user is an administrator.
-fn authorize<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<()> {
-    if !cx.node.allows_replica_operations() {
-        let reason = "Broker settings disallow quorum queue replica operations.";
-        return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason));
-    }
-    cx.require_administrator()
 }
 
 fn result_row(queue: &Queue, outcome: &MemberChangeResult) -> Value {
@@ -266,20 +256,18 @@ fn to_api_error(error: MemberError) -> ApiError {
 }
 
 /// Whether every member is a running voter.
-async fn is_stable<N: Node>(cx: &RequestContext<'_, N>, queue: &Queue) -> bool {
+async fn is_stable<N: Node>(cx: &RequestContext<N>, queue: &Queue) -> bool {
     let reports = cx.node.quorum_status(queue.id).await;
     let is_stable = |role| matches!(role, RaftRole::Leader | RaftRole::Follower);
     reports.iter().all(|report| report.member.as_ref().is_ok_and(|member| is_stable(member.role)))
 }
 
-fn quorum_queues<'a, N: Node>(cx: &'a RequestContext<'_, N>) -> impl Iterator<Item = &'a Queue> {
+fn quorum_queues<'a, N: Node>(cx: &'a RequestContext<N>) -> impl Iterator<Item = &'a Queue> {
     let queues = cx.state.vhosts().flat_map(|vhost| cx.state.queues(&vhost.name));
-    queues.map(|queue| &**queue).filter(|queue| queue.kind == QueueKind::Quorum)
+    queues.map(|queue| &**queue).filter(|queue| is_quorum(queue))
 }
 
-pub(super) fn matching_queues<'a, N: Node>(
-    cx: &'a RequestContext<'_, N>,
-) -> ApiResult<Vec<&'a Queue>> {
+pub(super) fn matching_queues<'a, N: Node>(cx: &'a RequestContext<N>) -> ApiResult<Vec<&'a Queue>> {
     let pattern = |key: &str| {
         let text = cx.body.string_or(key, Some(".*"))?;
         Matcher::pattern(&text).map_err(|error| ApiError::bad_request(format!("{key}: {error}")))
@@ -289,7 +277,7 @@ pub(super) fn matching_queues<'a, N: Node>(
     Ok(quorum_queues(cx).filter(is_selected).collect())
 }
 
-fn is_even_strategy<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<bool> {
+fn is_even_strategy<N: Node>(cx: &RequestContext<N>) -> ApiResult<bool> {
     match cx.body.string_or("strategy", Some("all"))?.as_str() {
         "all" => Ok(false),
         "even" => Ok(true),
@@ -299,7 +287,7 @@ fn is_even_strategy<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<bool> {
 
 /// Validates the `membership` field. `promotable` and `voter` are equivalent: a member always joins
 /// as a learner and is promoted before the response is sent.
-fn validate_membership<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<()> {
+fn validate_membership<N: Node>(cx: &RequestContext<N>) -> ApiResult<()> {
     match cx.body.string_or("membership", Some("promotable"))?.as_str() {
         "promotable" | "voter" => Ok(()),
         "non_voter" => Err(ApiError::bad_request("permanent non-voters are not supported")),
@@ -308,14 +296,14 @@ fn validate_membership<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<()> {
 }
 
 /// Looks up a current cluster node by name.
-fn resolve_node<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<NodeId> {
+fn resolve_node<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
     cx.node.node_names().find(name).ok_or_else(ApiError::not_found)
 }
 
 /// Resolves a name to the node's current and previous incarnations. Also accepts a node ID (16
 /// hexadecimal digits), since a forgotten node has no name.
 pub(super) fn resolve_incarnations<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     name: &str,
 ) -> ApiResult<Vec<NodeId>> {
     let mut nodes = cx.node.node_names().incarnations(name);

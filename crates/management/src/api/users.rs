@@ -7,41 +7,59 @@ use metadata::access::password;
 use metadata::command::Command;
 use metadata::objects::limit::UserLimit;
 use metadata::objects::user::{HashingAlgorithm, User};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use crate::http::body::{JsonBody, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// `GET /users`.
-pub(super) fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    list::respond(cx.state.users().map(|user| to_json(cx, user)), &cx.query)
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Administrator, routes!(list)),
+        Route::new(Access::Administrator, routes!(list_without_permissions)),
+        Route::new(Access::Administrator, routes!(get)),
+        Route::new(Access::Administrator, routes!(put)),
+        Route::new(Access::Administrator, routes!(delete)),
+        Route::new(Access::Administrator, routes!(bulk_delete)),
+        Route::new(Access::Management, routes!(whoami)),
+        Route::new(Access::Administrator, routes!(hash_password)),
+    ]
 }
 
-/// `GET /users/without-permissions`.
-pub(super) fn list_without_permissions<N: Node>(
-    cx: &RequestContext<'_, N>,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Lists users.
+#[utoipa::path(get, path = "/users", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    list::respond(cx.state.users().map(|user| to_json(&cx, user)), &cx.query)
+}
+
+/// Lists the users that have no permissions in any virtual host.
+#[utoipa::path(get, path = "/users/without-permissions", params(list::ListParams))]
+async fn list_without_permissions<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let has_permissions = |user: &User| {
         cx.state.vhosts().any(|vhost| cx.state.permission(&vhost.name, &user.name).is_some())
     };
     let users = cx.state.users().filter(|user| !has_permissions(user));
-    list::respond(users.map(|user| to_json(cx, user)), &cx.query)
+    list::respond(users.map(|user| to_json(&cx, user)), &cx.query)
 }
 
-/// `GET /users/USER`.
-pub(super) fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    Ok(list::respond_one(to_json(cx, find(cx, name)?), &cx.query))
+/// Returns a user.
+#[utoipa::path(get, path = "/users/{user}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    Ok(list::respond_one(to_json(&cx, find(&cx, name)?), &cx.query))
 }
 
-/// `PUT /users/USER`. Omitting the password clears any existing password.
-pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Creates or updates a user with `tags`, `limits`, and `password` or `password_hash`.
+///
+/// Omitting the password clears any existing password.
+#[utoipa::path(put, path = "/users/{user}", responses((status = 201), (status = 204)))]
+async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let user = parse(&cx.body, name)?;
     let limits = parse_limits(&cx.body)?;
     let is_new = cx.node.submit(Command::PutUser(user), cx.username()).await?;
@@ -52,20 +70,18 @@ pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiR
     Ok(ApiResponse::for_put(is_new))
 }
 
-/// `DELETE /users/USER`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    find(cx, name)?;
+/// Deletes a user.
+#[utoipa::path(delete, path = "/users/{user}", responses((status = 204)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    find(&cx, name)?;
     cx.node.submit(Command::DeleteUser { name: name.into() }, cx.username()).await?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `POST /users/bulk-delete`. Skips unknown users.
-pub(super) async fn bulk_delete<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Deletes the users named in `users`, skipping unknown names.
+#[utoipa::path(post, path = "/users/bulk-delete", responses((status = 204)))]
+async fn bulk_delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let names = cx.body.string_list("users")?.ok_or_else(|| missing_field("users"))?;
     for name in names {
         if cx.state.user(&name).is_some() {
@@ -75,19 +91,18 @@ pub(super) async fn bulk_delete<N: Node>(cx: &RequestContext<'_, N>) -> ApiResul
     Ok(ApiResponse::NoContent)
 }
 
-/// `GET /whoami`.
-pub(super) fn whoami<N: Node>(cx: &RequestContext<'_, N>) -> ApiResponse {
+/// Returns the authenticated user.
+#[utoipa::path(get, path = "/whoami")]
+async fn whoami<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     ApiResponse::Json(json!({
         "name": cx.username(), "tags": cx.user.tags, "is_internal_user": true,
     }))
 }
 
-/// `GET /auth/hash_password/PASSWORD`.
-pub(super) fn hash_password<N: Node>(
-    cx: &RequestContext<'_, N>,
-    text: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Returns a salted hash of a password.
+#[utoipa::path(method(get, put), path = "/auth/hash_password/{password}")]
+async fn hash_password<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [text] = cx.params();
     Ok(ApiResponse::Json(json!({ "ok": salted_hash(text) })))
 }
 
@@ -151,21 +166,16 @@ fn salted_hash(text: &str) -> String {
     password::hash(HashingAlgorithm::default(), rand::random(), text.as_bytes())
 }
 
-pub(super) fn find<'a, N: Node>(cx: &'a RequestContext<'_, N>, name: &str) -> ApiResult<&'a User> {
+pub(super) fn find<'a, N: Node>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a User> {
     cx.state.user(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
-pub(super) fn to_json<N: Node>(cx: &RequestContext<'_, N>, user: &User) -> Value {
-    let limits: Map<String, Value> = cx
-        .state
-        .user_limits(&user.name)
-        .map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value)))
-        .collect();
+pub(super) fn to_json<N: Node>(cx: &RequestContext<N>, user: &User) -> Value {
     json!({
         "name": &*user.name,
         "password_hash": user.password_hash,
         "hashing_algorithm": user.hashing_algorithm.as_str(),
         "tags": user.tags,
-        "limits": limits,
+        "limits": super::limits::user_limits(cx, &user.name),
     })
 }

@@ -10,8 +10,11 @@ use metadata::command::Command;
 use metadata::objects::permission::Permission;
 use metadata::objects::vhost::Vhost;
 use serde_json::{Value, json};
+use utoipa_axum::routes;
 
+use super::access::Access;
 use super::context::RequestContext;
+use super::router::Route;
 use super::stats;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
@@ -22,25 +25,41 @@ use crate::sampler::{QueueDepth, Sample, rate_details};
 /// RabbitMQ's names for the stream queue type, which is not supported.
 const STREAM_TYPE_NAMES: [&str; 2] = ["stream", "rabbit_stream_queue"];
 
-/// `GET /vhosts`: lists the virtual hosts that the user may monitor.
-pub(super) async fn list<N: Node>(cx: &RequestContext<'_, N>) -> ApiResult<ApiResponse> {
-    let totals = VhostTotals::by_vhost(cx).await;
-    let items = cx.monitored_vhosts().into_iter().map(|vhost| to_json(cx, vhost, &totals));
+pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list)),
+        Route::new(Access::Administrator, routes!(get)),
+        Route::new(Access::Administrator, routes!(put)),
+        Route::new(Access::Administrator, routes!(delete)),
+        Route::new(Access::Administrator, routes!(protect)),
+        Route::new(Access::Administrator, routes!(unprotect)),
+        Route::new(Access::Administrator, routes!(start)),
+    ]
+}
+
+/// Lists the virtual hosts that the user may monitor.
+#[utoipa::path(get, path = "/vhosts", params(list::ListParams))]
+async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let totals = VhostTotals::by_vhost(&cx).await;
+    let items = cx.monitored_vhosts().into_iter().map(|vhost| to_json(&cx, vhost, &totals));
     list::respond(items, &cx.query)
 }
 
-/// `GET /vhosts/VHOST`.
-pub(super) async fn get<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let vhost = find(cx, name)?;
-    let totals = VhostTotals::by_vhost(cx).await;
-    Ok(list::respond_one(to_json(cx, vhost, &totals), &cx.query))
+/// Returns a virtual host.
+#[utoipa::path(get, path = "/vhosts/{vhost}")]
+async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let vhost = find(&cx, name)?;
+    let totals = VhostTotals::by_vhost(&cx).await;
+    Ok(list::respond_one(to_json(&cx, vhost, &totals), &cx.query))
 }
 
-/// `PUT /vhosts/VHOST`. Omitted fields keep their values. The user who creates a virtual host gets
-/// full permissions in it.
-pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+/// Creates or updates a virtual host with `description`, `tags` and `default_queue_type`.
+///
+/// Omitted fields keep their values. The creator gets full permissions in the virtual host.
+#[utoipa::path(put, path = "/vhosts/{vhost}", responses((status = 201), (status = 204)))]
+async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
     let vhost = parse(&cx.body, cx.state.vhost(name).map(AsRef::as_ref), name)?;
     let is_new = cx.node.submit(Command::PutVhost(vhost), cx.username()).await?;
     if is_new {
@@ -57,13 +76,11 @@ pub(super) async fn put<N: Node>(cx: &RequestContext<'_, N>, name: &str) -> ApiR
     Ok(ApiResponse::for_put(is_new))
 }
 
-/// `DELETE /vhosts/VHOST`.
-pub(super) async fn delete<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    let vhost = find(cx, name)?;
+/// Deletes a virtual host with all its objects.
+#[utoipa::path(delete, path = "/vhosts/{vhost}", responses((status = 204), (status = 412)))]
+async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name] = cx.params();
+    let vhost = find(&cx, name)?;
     if vhost.protected {
         return Err(ApiError::precondition_failed(format!(
             "Refusing to delete virtual host '{name}' because it is protected from deletion"
@@ -73,26 +90,33 @@ pub(super) async fn delete<N: Node>(
     Ok(ApiResponse::NoContent)
 }
 
-/// `POST` and `DELETE /vhosts/VHOST/deletion/protection`.
-pub(super) async fn set_protection<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
+/// Protects a virtual host from deletion.
+#[utoipa::path(post, path = "/vhosts/{vhost}/deletion/protection", responses((status = 204)))]
+async fn protect<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    set_protection(&cx, true).await
+}
+
+/// Lifts the deletion protection of a virtual host.
+#[utoipa::path(delete, path = "/vhosts/{vhost}/deletion/protection", responses((status = 204)))]
+async fn unprotect<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    set_protection(&cx, false).await
+}
+
+async fn set_protection<N: Node>(
+    cx: &RequestContext<N>,
     protected: bool,
 ) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
+    let [name] = cx.params();
     let vhost = Vhost { protected, ..find(cx, name)?.clone() };
     cx.node.submit(Command::PutVhost(vhost), cx.username()).await?;
     Ok(ApiResponse::NoContent)
 }
 
-/// `POST /vhosts/VHOST/start/NODE`. A no-op, since virtual hosts are always running.
-pub(super) fn start<N: Node>(
-    cx: &RequestContext<'_, N>,
-    name: &str,
-    node: &str,
-) -> ApiResult<ApiResponse> {
-    cx.require_administrator()?;
-    find(cx, name)?;
+/// Does nothing, since virtual hosts are always running.
+#[utoipa::path(post, path = "/vhosts/{vhost}/start/{node}", responses((status = 204)))]
+async fn start<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+    let [name, node] = cx.params();
+    find(&cx, name)?;
     if node != cx.node.stats().name {
         return Err(ApiError::not_found());
     }
@@ -158,7 +182,7 @@ pub(super) fn strip_stream_default(entry: &JsonBody) -> ApiResult<Option<JsonBod
     Ok(found.then(|| JsonBody::from(fields)))
 }
 
-fn find<'a, N: Node>(cx: &'a RequestContext<'_, N>, name: &str) -> ApiResult<&'a Vhost> {
+fn find<'a, N: Node>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Vhost> {
     cx.state.vhost(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
@@ -172,7 +196,7 @@ pub(super) struct VhostTotals {
 }
 
 impl VhostTotals {
-    async fn by_vhost<N: Node>(cx: &RequestContext<'_, N>) -> BTreeMap<String, Self> {
+    async fn by_vhost<N: Node>(cx: &RequestContext<N>) -> BTreeMap<String, Self> {
         let mut totals: BTreeMap<String, Self> = BTreeMap::new();
         let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
         for (id, queue) in cluster_stats.queues {
@@ -198,7 +222,7 @@ impl VhostTotals {
 
     /// The sums over the clients and queues of these virtual hosts in a sample.
     pub(super) fn sampled_for_vhosts<N: Node>(
-        cx: &RequestContext<'_, N>,
+        cx: &RequestContext<N>,
         vhosts: &[&Vhost],
         sample: &Sample,
     ) -> Self {
@@ -230,14 +254,14 @@ impl VhostTotals {
 }
 
 /// The `cluster_state` field. Every running node serves all virtual hosts.
-fn cluster_state<N: Node>(cx: &RequestContext<'_, N>) -> Value {
+fn cluster_state<N: Node>(cx: &RequestContext<N>) -> Value {
     let others = cx.node.other_nodes().into_iter().filter(|other| other.running);
     let names = std::iter::once(cx.node.stats().name).chain(others.map(|other| other.name));
     names.map(|name| (name, json!("running"))).collect()
 }
 
 fn to_json<N: Node>(
-    cx: &RequestContext<'_, N>,
+    cx: &RequestContext<N>,
     vhost: &Vhost,
     totals: &BTreeMap<String, VhostTotals>,
 ) -> Value {

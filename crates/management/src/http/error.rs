@@ -3,11 +3,14 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use metadata::refusal::{Refusal, RefusalKind};
+use serde::Serialize;
 use serde_json::json;
+use utoipa::ToSchema;
 
 /// An HTTP status with the body `{"error": "...", "reason": "..."}`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ApiError {
+    #[serde(skip)]
     pub status: StatusCode,
     /// Machine-readable error code.
     pub error: &'static str,
@@ -78,7 +81,7 @@ impl From<Refusal> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = json!({"error": self.error, "reason": self.reason}).to_string();
+        let body = json!(self).to_string();
         let mut response =
             (self.status, [(header::CONTENT_TYPE, "application/json")], body).into_response();
         if self.error == "not_authorized" {

@@ -16,6 +16,23 @@ use super::response::ApiResponse;
 use super::streaming::JsonArrayStream;
 use super::uri::Query;
 
+/// The query parameters of listings, for the API description.
+#[derive(Debug, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ListParams {
+    /// Page number, from 1. The response is then an object with the page in `items`.
+    pub page: Option<u64>,
+    pub page_size: Option<u64>,
+    /// Filters by name; a regular expression with `use_regex`.
+    pub name: Option<String>,
+    pub use_regex: Option<bool>,
+    /// The field to sort by. Dots select nested fields.
+    pub sort: Option<String>,
+    pub sort_reverse: Option<bool>,
+    /// Comma-separated fields to return.
+    pub columns: Option<String>,
+}
+
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 500;
 const MAX_FILTER_BYTES: usize = 1_000;

@@ -78,7 +78,7 @@ impl Iterator for JsonArrayStream {
 
 impl std::fmt::Debug for JsonArrayStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pieces").finish_non_exhaustive()
+        f.debug_struct("JsonArrayStream").finish_non_exhaustive()
     }
 }
 

@@ -1,9 +1,13 @@
 //! Parsing and percent-encoding of paths and query strings.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::error::{ApiError, ApiResult};
+
+/// The characters that are percent-encoded: all but the unreserved characters of RFC 3986.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A path segment in raw and decoded form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,9 +51,8 @@ impl Query {
     /// Parses `a=b&c=d`, skipping pairs that cannot be decoded.
     pub fn parse(query: &str) -> Self {
         let mut fields: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if let (Some(key), Some(value)) = (decode(key, true), decode(value, true)) {
+        for pair in query.split('&').filter(|pair| percent_decode_str(pair).decode_utf8().is_ok()) {
+            for (key, value) in form_urlencoded::parse(pair.as_bytes()).into_owned() {
                 fields.entry(key).or_default().push(value);
             }
         }
@@ -75,40 +78,13 @@ impl Query {
 /// Percent-decodes `text`, or returns `None` if the result is not UTF-8. A `%` without two
 /// hexadecimal digits is kept.
 pub fn decode(text: &str, plus_is_space: bool) -> Option<String> {
-    let bytes = text.as_bytes();
-    let mut decoded = Vec::with_capacity(bytes.len());
-    let mut index = 0;
-    while index < bytes.len() {
-        let hex = |offset: usize| {
-            bytes.get(index + offset).and_then(|digit| char::from(*digit).to_digit(16))
-        };
-        match (bytes[index], hex(1), hex(2)) {
-            (b'%', Some(high), Some(low)) => {
-                decoded.push(u8::try_from(high * 16 + low).expect("two hexadecimal digits"));
-                index += 3;
-                continue;
-            }
-            (b'+', _, _) if plus_is_space => decoded.push(b' '),
-            (byte, _, _) => decoded.push(byte),
-        }
-        index += 1;
-    }
-    String::from_utf8(decoded).ok()
+    let text = if plus_is_space { &text.replace('+', " ") } else { text };
+    percent_decode_str(text).decode_utf8().ok().map(String::from)
 }
 
 /// Percent-encodes everything but letters, digits, `-`, `.`, `_` and `~`; a space becomes `+`.
 pub fn encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                encoded.push(char::from(byte));
-            }
-            b' ' => encoded.push('+'),
-            _ => write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail"),
-        }
-    }
-    encoded
+    utf8_percent_encode(text, ESCAPED).to_string().replace("%20", "+")
 }
 
 #[cfg(test)]

@@ -223,7 +223,10 @@ impl FakeNode {
         let inner = self.inner.lock();
         let find_queue = |id: QueueId| inner.state.queue_by_id(id);
         let classic = inner.queues.iter().filter(|(id, _)| {
-            find_queue(**id).is_some_and(|queue| queue.kind == QueueKind::Classic)
+            find_queue(**id).is_some_and(|queue| match queue.kind {
+                QueueKind::Classic => true,
+                QueueKind::Quorum => false,
+            })
         });
         let queue = |(id, messages): (&QueueId, &VecDeque<_>)| QueueReport {
             id: *id,

@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::http::Request;
 use management::api::context::Api;
 use serde_json::json;
+use tower::ServiceExt as _;
 
 use crate::support::test_api;
 
@@ -58,9 +59,15 @@ async fn probes_fail_while_the_client_runtime_is_stalled() {
         rates: Arc::default(),
         client_runtime: stalled.handle().clone(),
     };
-    for check in ["is-in-service", "ready-to-serve-clients"] {
-        let request = Request::get(format!("/api/health/checks/{check}")).body(Body::empty());
-        assert_eq!(api.clone().handle(request.unwrap()).await.status(), 503);
+    let router = management::server::router(api);
+    for path in [
+        "health/checks/is-in-service",
+        "health/checks/ready-to-serve-clients",
+        "aliveness-test/%2F",
+        "healthchecks/node",
+    ] {
+        let request = Request::get(format!("/api/{path}")).body(Body::empty()).unwrap();
+        assert_eq!(router.clone().oneshot(request).await.unwrap().status(), 503);
     }
     stalled.shutdown_background();
 }

@@ -14,6 +14,7 @@ mod metrics;
 mod node;
 mod paths;
 mod replicas;
+mod routes;
 mod sockets;
 mod support;
 mod topology;

@@ -19,7 +19,8 @@ use crate::fake::FakeNode;
 #[derive(Clone)]
 pub(crate) struct TestApi {
     pub(crate) node: Arc<FakeNode>,
-    rates: Arc<SharedRates>,
+    pub(crate) rates: Arc<SharedRates>,
+    router: Router,
     credentials: Option<(String, String)>,
 }
 
@@ -37,7 +38,12 @@ pub(crate) struct TestResponse {
 /// Creates a fake node and returns a client authenticated as its administrator.
 pub(crate) fn test_api() -> TestApi {
     let credentials = Some(("guest".into(), "guest".into()));
-    TestApi { node: Arc::new(FakeNode::new()), rates: Arc::default(), credentials }
+    let api = Api {
+        node: Arc::new(FakeNode::new()),
+        rates: Arc::default(),
+        client_runtime: tokio::runtime::Handle::current(),
+    };
+    TestApi { router: router(api.clone()), node: api.node, rates: api.rates, credentials }
 }
 
 impl TestApi {
@@ -109,11 +115,6 @@ impl TestApi {
         headers: &[(&str, &str)],
         body: Body,
     ) -> TestResponse {
-        let api = Api {
-            node: Arc::clone(&self.node),
-            rates: Arc::clone(&self.rates),
-            client_runtime: tokio::runtime::Handle::current(),
-        };
         let mut request = Request::builder().method(method).uri(format!("/api/{path}"));
         if let Some((user, password)) = &self.credentials {
             let encoded = STANDARD.encode(format!("{user}:{password}"));
@@ -122,7 +123,7 @@ impl TestApi {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        dispatch(router(api), request.body(body).unwrap()).await
+        dispatch(self.router.clone(), request.body(body).unwrap()).await
     }
 
     /// Sends a GET request to the metrics router.

@@ -1,0 +1,173 @@
+//! Builds the router and the API description from the routes that each module declares.
+//!
+//! As in RabbitMQ, an unknown path (404) or method (405) is reported before authentication (401).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use admin_api::node::Node;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{Method, Uri, header};
+use axum::middleware::from_fn_with_state;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, any};
+use axum::{Extension, Router};
+use tower::ServiceExt as _;
+use utoipa::openapi::PathItem;
+use utoipa_axum::router::UtoipaMethodRouter;
+
+use super::access::Access;
+use super::context::{Api, guard};
+use super::openapi;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::uri::{encode, split_path};
+
+/// A handler with its paths, its description and the access that it requires.
+pub(super) struct Route<N> {
+    handler: UtoipaMethodRouter<Api<N>>,
+    aliases: Vec<String>,
+    options: RouteOptions,
+    is_documented: bool,
+}
+
+/// The checks that [`guard`] applies to a route.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RouteOptions {
+    pub(super) access: Access,
+    pub(super) body: BodyKind,
+    pub(super) is_probe: bool,
+}
+
+/// Selects the size limits and the accepted formats of a request body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BodyKind {
+    Object,
+    Message,
+    Definitions,
+}
+
+impl<N> Route<N> {
+    /// Creates a route from `routes!` with a single handler.
+    pub(super) fn new(access: Access, handler: UtoipaMethodRouter<Api<N>>) -> Self {
+        let options = RouteOptions { access, body: BodyKind::Object, is_probe: false };
+        Self { handler, aliases: Vec::new(), options, is_documented: true }
+    }
+
+    /// Also serves the handler at `path`.
+    pub(super) fn alias(mut self, path: &str) -> Self {
+        self.aliases.push(path.to_owned());
+        self
+    }
+
+    pub(super) fn body(self, body: BodyKind) -> Self {
+        Self { options: RouteOptions { body, ..self.options }, ..self }
+    }
+
+    /// Fails with 503, before authentication, while the runtime that serves clients is stalled.
+    pub(super) fn probe(self) -> Self {
+        Self { options: RouteOptions { is_probe: true, ..self.options }, ..self }
+    }
+
+    /// Omits a route that always fails from the API description.
+    pub(super) fn undocumented(self) -> Self {
+        Self { is_documented: false, ..self }
+    }
+}
+
+/// Builds the router for `/api`.
+pub(crate) fn build<N: Node>(api: Api<N>) -> Router {
+    let modules = [
+        ("activation", super::activation::routes()),
+        ("authentication", super::authentication::routes()),
+        ("bindings", super::bindings::routes()),
+        ("cluster", super::cluster::routes()),
+        ("connections", super::connections::routes()),
+        ("consumers", super::consumers::routes()),
+        ("definitions", super::definitions::routes()),
+        ("exchanges", super::exchanges::routes()),
+        ("features", super::features::routes()),
+        ("health", super::health::routes()),
+        ("journals", super::journals::routes()),
+        ("limits", super::limits::routes()),
+        ("messages", super::messages::routes()),
+        ("nodes", super::nodes::routes()),
+        ("openapi", openapi::routes()),
+        ("overview", super::overview::routes()),
+        ("parameters", super::parameters::routes()),
+        ("permissions", super::permissions::routes()),
+        ("policies", super::policies::routes()),
+        ("queues", super::queues::routes()),
+        ("quorum", super::quorum::routes()),
+        ("reconciliation", super::reconciliation::routes()),
+        ("replicas", super::replicas::routes()),
+        ("users", super::users::routes()),
+        ("vhosts", super::vhosts::routes()),
+    ];
+    let mut description = openapi::new_description();
+    let mut resources: BTreeMap<String, (MethodRouter<Api<N>>, PathItem)> = BTreeMap::new();
+    for (tag, routes) in modules {
+        for Route { handler, aliases, options, is_documented } in routes {
+            let (schemas, mut paths, handler) = handler;
+            description.components.get_or_insert_default().schemas.extend(schemas);
+            let (path, item) = paths.paths.pop_first().expect("a handler has a path");
+            for path in aliases.into_iter().chain([path]) {
+                if is_documented {
+                    openapi::add(&mut description, &path, item.clone(), tag, options.access);
+                }
+                let guard = from_fn_with_state((api.clone(), path.clone(), options), guard::<N>);
+                let (methods, operations) = resources.entry(path).or_default();
+                *methods = std::mem::take(methods).merge(handler.clone().route_layer(guard));
+                operations.merge_operations(item.clone());
+            }
+        }
+    }
+    let mut router = Router::new().fallback(async || ApiError::not_found());
+    for (path, (methods, operations)) in resources {
+        let allow = [(header::ALLOW, allowed_methods(&operations))];
+        let other_method = move |method: Method| async move {
+            (
+                allow,
+                (method == Method::OPTIONS).then_some(()).ok_or_else(ApiError::method_not_allowed),
+            )
+        };
+        // Normalized paths end with a slash, which a wildcard already covers.
+        let path = if path.contains('*') { path } else { path + "/" };
+        router = router.route(&path, methods.fallback(other_method));
+    }
+    let router: Router = router.layer(Extension(Arc::new(description))).with_state(api);
+    let paths = ["/api", "/api/", "/api/{*path}"];
+    paths.iter().fold(Router::new(), |outer, path| outer.route(path, any(serve))).with_state(router)
+}
+
+/// The `Allow` header in RabbitMQ's format.
+fn allowed_methods(PathItem { get, put, post, delete, .. }: &PathItem) -> String {
+    let methods = [(get, "HEAD, GET, "), (put, "PUT, "), (post, "POST, "), (delete, "DELETE, ")];
+    let allowed = methods.into_iter().filter(|(operation, _)| operation.is_some());
+    allowed.map(|(_, name)| name).chain(["OPTIONS"]).collect()
+}
+
+/// Passes a request to `router` with a normalized path. A layer would only run after routing.
+async fn serve(State(router): State<Router>, mut request: Request) -> Response {
+    let is_head = request.method() == Method::HEAD;
+    let mut response = match normalize(request.uri()) {
+        Ok(uri) => {
+            *request.uri_mut() = uri;
+            router.oneshot(request).await.into_response()
+        }
+        Err(error) => error.into_response(),
+    };
+    if is_head {
+        response.headers_mut().remove(header::CONTENT_LENGTH);
+        *response.body_mut() = Body::empty();
+    }
+    ([(header::VARY, "accept, accept-encoding, origin")], response).into_response()
+}
+
+/// The path after `/api`, in canonical encoding and with a slash after every segment. This makes a
+/// trailing slash optional and lets a parameter match an empty last segment (the default exchange).
+fn normalize(uri: &Uri) -> ApiResult<Uri> {
+    let segments = split_path(uri.path())?.into_iter().skip(1);
+    let path: String = segments.map(|segment| encode(&segment.decoded) + "/").collect();
+    format!("/{path}").parse().map_err(|_| ApiError::not_found())
+}
