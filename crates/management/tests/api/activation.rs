@@ -420,7 +420,7 @@ async fn override_is_refused_after_concurrent_register_change() {
     let path = "activation/orders/coordinated";
     let refused = api.put(path, json!({"to": 5})).await;
     assert_eq!((refused.status, &refused.json["error"]), (409, &json!("changed")));
-    assert!(refused.text.contains("5 then, 6 now"), "{}", refused.text);
+    assert!(refused.text.contains("expected 5, found 6"), "{}", refused.text);
     let state = Node::state(&*api.node);
     assert_eq!(state.coordination_view(&uid).register.unwrap().value, 6);
     // A retry reports the new risk.
