@@ -48,6 +48,7 @@ use std::time::Duration;
 
 use admin_api::view::node::MetadataQuorum;
 use bytes::{Buf, Bytes};
+use journal::handle::JournalHandle;
 use journal::journal::Journal;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
@@ -59,7 +60,6 @@ use peer::responder::Responder;
 use raft::group::GroupId;
 use raft::hibernation::policy::HibernationPolicy;
 use raft::host::{FailureDetection, Host, Options};
-use raft::log::RaftJournal;
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use tokio::sync::Notify;
@@ -190,7 +190,7 @@ impl Cluster {
             .as_ref()
             .map(|group| group.replica.transport.clone())
             .unwrap_or_default();
-        let log = Arc::clone(&journal) as Arc<dyn RaftJournal>;
+        let log = Arc::clone(&journal) as Arc<dyn JournalHandle>;
         let raft_transport = Arc::new(transport.clone());
         let options = Options { hibernation, ..Options::new(local.node) };
         let host = Host::new(options, log, watermark, raft_transport);

@@ -58,7 +58,7 @@ use tokio::sync::oneshot;
 use crate::gateway::connection_limits::Permit;
 use crate::gateway::connections::ConnectionRecord;
 use crate::gateway::context::GatewayContext;
-use crate::queue_shard::command::{Batch, Command, Settlement};
+use crate::queue_shard::command::{Batch, Command, QueueOp, Settlement, ShardEvent};
 use crate::queue_shard::connection_handle::ConnectionHandle;
 use crate::queue_shard::totals::Counters;
 use crate::queue_shard::traffic::TrafficMeter;
@@ -246,14 +246,17 @@ impl Gateway {
         match request {
             Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
             Request::RequireGrants { consumer, queue } => {
-                self.stage(queue, Command::Limit { queue, consumer });
+                self.stage(queue, Command::Queue(queue, QueueOp::Limit { consumer }));
             }
             Request::Grant { consumer, queue, count } => {
-                self.stage(queue, Command::Grant { queue, consumer, count });
+                self.stage(queue, Command::Queue(queue, QueueOp::Grant { consumer, count }));
             }
             Request::ConsumerEnded { consumer, queue } => {
                 let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
-                self.stage(queue, Command::Detach { queue, connection: self.id(), detach });
+                self.stage(
+                    queue,
+                    Command::Queue(queue, QueueOp::Detach { connection: self.id(), detach }),
+                );
             }
             Request::ChannelClosed { channel, consumers, unsettled } => {
                 self.on_channel_closed(channel, consumers, unsettled);
@@ -275,7 +278,7 @@ impl Gateway {
             }
         }
         if unsettled.iter().all(|delivery| delivery.queue == queue) {
-            self.stage(queue, Command::Settle { queue, unsettled, outcome });
+            self.stage(queue, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
             return;
         }
         let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
@@ -286,7 +289,7 @@ impl Gateway {
             }
         }
         for (queue, unsettled) in by_queue {
-            self.stage(queue, Command::Settle { queue, unsettled, outcome });
+            self.stage(queue, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
         }
     }
 
@@ -331,7 +334,7 @@ impl Gateway {
         while let Some((queue, mut detach)) = self.detached.pop_first() {
             detach.failed = !self.record.force_closed.load(Ordering::Relaxed);
             let (connection, detach) = (self.id(), Box::new(detach));
-            self.stage(queue, Command::Detach { queue, connection, detach });
+            self.stage(queue, Command::Queue(queue, QueueOp::Detach { connection, detach }));
         }
     }
 
@@ -435,7 +438,7 @@ impl Gateway {
     /// does not know which messages the connection holds, so every shard searches its queues.
     fn clean_up_after_abort(&mut self) {
         for index in 0..self.node.shards.len() {
-            let command = Command::ConnectionAborted { connection: self.handle.id };
+            let command = Command::Event(ShardEvent::ConnectionAborted(self.handle.id));
             self.node.shards.inbox(index).post(Batch::single(command));
         }
         // During shutdown, exclusive queues are left for the next boot to delete.
@@ -524,13 +527,16 @@ impl client_api::session::ClientSession for Gateway {
     fn on_written(&mut self, written: WrittenDeliveries) {
         let WrittenDeliveries { consumer, queue, count, bytes } = written;
         if queue != reply_to::PSEUDO_QUEUE_ID {
-            self.stage(queue, Command::Sent { queue, consumer, messages: count, bytes });
+            self.stage(
+                queue,
+                Command::Queue(queue, QueueOp::Sent { consumer, messages: count, bytes }),
+            );
         }
     }
 
     fn grant_credit(&mut self, request: CreditRequest) {
         let CreditRequest { queue, consumer, last, .. } = request;
-        self.stage(queue, Command::Credit { queue, consumer, last });
+        self.stage(queue, Command::Queue(queue, QueueOp::Credit { consumer, last }));
     }
 
     fn has_capacity(&self) -> bool {

@@ -23,6 +23,7 @@ pub(crate) mod queue_classic;
 pub(crate) mod queue_quorum;
 pub(crate) mod queue_rpc;
 pub(crate) mod queue_shard;
+mod queue_types;
 pub(crate) mod reconciler;
 pub mod rocksdb_store;
 pub mod run;

@@ -1,8 +1,13 @@
-//! The driver of a classic queue: connects the state machine to the body cache, the journal and the
-//! consumers.
+//! Classic queues, which are stored in one journal: that of their home node, or a journal pair.
+//!
+//! The shard that hosts a queue runs it in [`local_queues::ClassicQueues`], which also serves the
+//! commands of other nodes. Connections elsewhere use it through a [`remote_queue::RemoteQueue`].
+//!
+//! [`ClassicQueue`] connects the queue state machine to the body cache, the journal and the
+//! consumers. It applies each operation first and persists the result at the end of the batch.
 //!
 //! ```text
-//!  Command ─► state machine ─► effects ─┬─► connection outbox               (body in memory)
+//!  QueueOp ─► state machine ─► effects ─┬─► connection outbox               (body in memory)
 //!                                       ├─► `outgoing`, waits for a read    (body on disk)
 //!                                       ├─► `forwarder` ─► dead-letter exchange
 //!                                       └─► puts, metadata updates, releases ─► journal
@@ -14,9 +19,11 @@ mod dead_lettering;
 mod delivery;
 mod effects;
 mod gaps;
+pub(crate) mod local_queues;
 mod outgoing;
-mod persistence;
-pub(crate) mod remote_clients;
+pub(crate) mod persistence;
+mod remote_clients;
+pub(crate) mod remote_queue;
 pub(crate) mod spilled;
 pub(crate) mod subscriptions;
 
@@ -104,9 +111,9 @@ pub(crate) struct ClassicQueue {
     /// Whether the queue has ever written to the journal.
     in_journal: bool,
     /// Whether the queue is on the shard's dirty list.
-    pub(crate) dirty: bool,
+    dirty: bool,
     /// The deadline currently registered with the shard.
-    pub(crate) deadline: Option<Timestamp>,
+    deadline: Option<Timestamp>,
     counters: Counters,
     /// The value of `counters` at the last report to the shard.
     reported_counters: Counters,
@@ -308,32 +315,6 @@ impl ClassicQueue {
         }
     }
 
-    /// Records that deliveries have been written to the consumer's socket.
-    pub(crate) fn on_sent(
-        &mut self,
-        cx: &mut ShardContext,
-        consumer: ConsumerId,
-        messages: u32,
-        bytes: u64,
-    ) {
-        self.apply(cx, QueueCommand::Sent { consumer, messages, bytes });
-    }
-
-    /// Puts a consumer under its channel's shared prefetch limit.
-    pub(crate) fn limit(&mut self, cx: &mut ShardContext, consumer: ConsumerId) {
-        self.apply(cx, QueueCommand::RequireGrants { consumer });
-    }
-
-    /// Grants a consumer `count` slots of its channel's shared prefetch limit.
-    pub(crate) fn grant(&mut self, cx: &mut ShardContext, consumer: ConsumerId, count: u32) {
-        self.apply(cx, QueueCommand::Grant { consumer, count });
-    }
-
-    /// A consumer's connection has reserved memory for its deliveries up to `last`.
-    pub(crate) fn credit(&mut self, cx: &mut ShardContext, consumer: ConsumerId, last: Seq) {
-        self.apply(cx, QueueCommand::Credit { consumer, last });
-    }
-
     /// The highest sequence number that may have been delivered. `None` if the queue is transient
     /// or has delivered nothing.
     pub(crate) fn highest_delivered(&self) -> Option<(QueueId, Seq)> {
@@ -485,11 +466,6 @@ impl ClassicQueue {
         self.apply(cx, QueueCommand::Touch);
     }
 
-    /// Called when the queue's deadline has passed.
-    pub(crate) fn tick(&mut self, cx: &mut ShardContext) {
-        self.apply(cx, QueueCommand::Tick);
-    }
-
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         let marking = (!self.unmarked_dead_letters.is_empty()).then_some(Timestamp(0));
         [self.state_machine.next_deadline(), self.forwarder.deadline(), marking]
@@ -552,4 +528,4 @@ impl ClassicQueue {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

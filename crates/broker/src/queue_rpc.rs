@@ -1,7 +1,23 @@
-//! The protocol by which a node uses a queue that another node leads or hosts.
+//! Queue RPC: the protocol by which a node uses a queue that another node leads or hosts.
+//!
+//! ```text
+//!  QueueOp ─► QueueProxy ─► QueueClient ── QueueCommand batches ──► leader
+//!  confirms, replies, deliveries ◄─┴────── QueueResponse ◄────────────┘
+//! ```
+//!
+//! The leader is the Raft leader of a quorum queue, the home node of a classic queue or the active
+//! node of a journal pair. Commands are numbered per node boot and resent until acknowledged; the
+//! leader deduplicates them.
+//!
+//! This crate contains the wire format ([`command`], [`response`]) and the sending side ([`proxy`],
+//! [`client`]). A queue type supplies leader tracking by implementing [`queues::RpcQueue`], and
+//! the node supplies the links by implementing [`transport::QueueTransport`].
 
 pub(crate) mod client;
-pub(crate) mod cluster_handle;
 pub(crate) mod command;
 pub(crate) mod local_consumer;
+pub(crate) mod proxy;
+pub(crate) mod queues;
 pub(crate) mod response;
+pub(crate) mod transport;
+pub(crate) mod version;

@@ -47,26 +47,22 @@ use crate::cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channe
 use crate::config::Config;
 use crate::gateway::context::{GatewayConfig, GatewayContext};
 use crate::gateway::exchange_counts::ExchangeCounts;
-use crate::journal_pair;
 use crate::journal_pair::active::PairContext;
 use crate::journal_pair::registry::PairRegistry;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
 use crate::queue_classic::ClassicQueue;
-use crate::queue_quorum::version;
-use crate::queue_rpc::cluster_handle::ClusterHandle;
+use crate::queue_rpc::version;
 use crate::queue_shard::body_cache::MemoryUsage;
 use crate::queue_shard::command::{Batch, Command as ShardCommand};
-use crate::queue_shard::context::ShardContext;
-use crate::queue_shard::memory::ShardMemory;
-use crate::queue_shard::outboxes::Outboxes;
+use crate::queue_shard::context::{ShardConfig, ShardContext};
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::{QueueSpec, uses_queue_rpc};
 use crate::queue_shard::storage::ShardStorage;
-use crate::queue_shard::totals::{Counters, Totals};
-use crate::queue_shard::{self, Shard};
+use crate::queue_shard::totals::Totals;
+use crate::queue_shard::{self};
 use crate::reconciler::members::MembershipService;
 use crate::reconciler::{Reconciler, change_recovery};
 use crate::rocksdb_store::RocksDbStore;
@@ -74,6 +70,7 @@ use crate::runtime::critical_task;
 use crate::start::standalone::MetadataLoader;
 use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
+use crate::{journal_pair, queue_types};
 
 /// Bodies that exist only in memory (queued transient messages) may use the memory limit divided by
 /// this number. The excess is spilled to the journal.
@@ -520,27 +517,21 @@ impl OpenedStorage {
         };
         let mut shard_tasks = Vec::new();
         for (index, queues) in restored.into_iter().enumerate() {
-            let cx = ShardContext {
-                now: queue_shard::now(),
-                discards: Arc::clone(&totals.discards),
-                outboxes: Outboxes::default(),
-                ops: Vec::new(),
-                effects: Vec::new(),
-                pending_counters: Counters::default(),
-                usage: MemoryUsage::default(),
+            let cx = ShardContext::new(ShardConfig {
+                totals: Arc::clone(&totals),
                 budget: body_budget,
-                pinned_buffers: std::collections::VecDeque::new(),
                 consumer_window: node.config.limits.consumer_window,
-                memory: ShardMemory::new(node.memory.clone()),
+                memory: node.memory.clone(),
                 journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
                 inbox: Arc::clone(shards.inbox(index)),
                 shards: Arc::clone(&shards),
                 router: Arc::clone(&node.router),
-                cluster: Arc::clone(&subsystems.queues) as Arc<dyn ClusterHandle>,
+                cluster: Arc::clone(&subsystems.queues) as _,
                 publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
                 delete_requests: delete_tx.clone(),
-            };
-            let shard = Shard::new(cx, Arc::clone(&totals), queues).run();
+            });
+            let shard =
+                queue_types::new_shard(cx, Arc::clone(&subsystems.queues) as _, queues).run();
             shard_tasks.push(critical_task::spawn_critical("shard", &failed_sender, shard));
         }
         let pair_context = PairContext {

@@ -17,7 +17,7 @@ use queue_core::command::Detach;
 use tokio::sync::oneshot;
 
 use crate::gateway::declare::delete_command;
-use crate::queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult};
+use crate::queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult, QueueOp};
 
 #[tokio::test]
 async fn connection_panic_releases_messages_and_queues() {
@@ -89,11 +89,13 @@ async fn declare_during_delete_creates_new_queue() {
     let old = state.queue("/", "q").expect("the queue exists");
     // First step of a concurrent deletion: the shard drops the queue.
     let (reply, deleted) = oneshot::channel();
-    let delete = Command::Delete {
-        queue: old.id,
-        conditions: DeleteConditions { unused: true, empty: true, expired: false },
-        reply_tx: reply,
-    };
+    let delete = Command::Queue(
+        old.id,
+        QueueOp::Delete {
+            conditions: DeleteConditions { unused: true, empty: true, expired: false },
+            reply_tx: reply,
+        },
+    );
     fixture.running.node.shards.post(old.id, Batch::single(delete));
     assert_eq!(deleted.await, Ok(DeleteResult::Deleted(0)));
 
@@ -113,11 +115,13 @@ async fn queue_being_deleted_is_not_found() {
     client.declare(queue("q")).await;
     let id = fixture.queue_id("q").expect("the queue exists");
     let (reply, deleted) = oneshot::channel();
-    let delete = Command::Delete {
-        queue: id,
-        conditions: DeleteConditions { unused: false, empty: false, expired: false },
-        reply_tx: reply,
-    };
+    let delete = Command::Queue(
+        id,
+        QueueOp::Delete {
+            conditions: DeleteConditions { unused: false, empty: false, expired: false },
+            reply_tx: reply,
+        },
+    );
     fixture.running.node.shards.post(id, Batch::single(delete));
     deleted.await.expect("the shard replies");
     for request in [
@@ -223,7 +227,7 @@ async fn cancelled_no_ack_consumer_receives_assigned_messages() {
     let (third, consume_third, _consuming) = client.consume_command(queue, true);
     let cancel = |consumer| {
         let (reply, reply_rx) = oneshot::channel();
-        (Command::Cancel { queue, consumer, reply_tx: reply }, reply_rx)
+        (Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply }), reply_rx)
     };
     let (cancel_first, first_ended) = cancel(first);
     let (cancel_second, second_ended) = cancel(second);
@@ -233,17 +237,21 @@ async fn cancelled_no_ack_consumer_receives_assigned_messages() {
         consume_second,
         cancel_first,
         cancel_second,
-        Command::Delete {
+        Command::Queue(
             queue,
-            conditions: DeleteConditions { unused: true, empty: true, expired: false },
-            reply_tx: delete,
-        },
+            QueueOp::Delete {
+                conditions: DeleteConditions { unused: true, empty: true, expired: false },
+                reply_tx: delete,
+            },
+        ),
         consume_third,
-        Command::Detach {
+        Command::Queue(
             queue,
-            connection: ConnectionId(0),
-            detach: Box::new(Detach { consumers: [third].into(), ..Detach::default() }),
-        },
+            QueueOp::Detach {
+                connection: ConnectionId(0),
+                detach: Box::new(Detach { consumers: [third].into(), ..Detach::default() }),
+            },
+        ),
     ];
     fixture.running.node.shards.post(queue, Batch { connection: None, bytes: 0, commands });
     assert_eq!(deleted.await, Ok(DeleteResult::NotEmpty), "pending deliveries count as messages");
@@ -275,11 +283,13 @@ async fn dead_letters_survive_source_queue_deletion() {
         client.publish("q", true, b"x");
     }
     let (reply, deleted) = oneshot::channel();
-    let delete = Command::Delete {
-        queue: stream,
-        conditions: DeleteConditions { unused: false, empty: true, expired: false },
-        reply_tx: reply,
-    };
+    let delete = Command::Queue(
+        stream,
+        QueueOp::Delete {
+            conditions: DeleteConditions { unused: false, empty: true, expired: false },
+            reply_tx: reply,
+        },
+    );
     fixture.running.node.shards.post(stream, Batch::single(delete));
     assert_eq!(deleted.await, Ok(DeleteResult::Deleted(0)));
     // Each view makes the shard process a batch.

@@ -17,7 +17,7 @@ use crate::gateway::reply_to::ReplyToRegistry;
 use crate::journal_pair::registry::PairRegistry;
 use crate::queue_quorum::handle::NodeClusterHandle;
 use crate::queue_quorum::local_replicas::LocalReplicas;
-use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::command::{Batch, Command, ShardEvent};
 use crate::queue_shard::discards::Discards;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
@@ -50,7 +50,7 @@ impl Subsystems {
         let queues = Arc::new(NodeClusterHandle::new(
             Arc::clone(cluster),
             Arc::clone(&shards),
-            LocalReplicas::new(cluster.host.clone(), journal, router),
+            LocalReplicas::new(cluster.host.clone(), journal),
             Arc::clone(&triggers) as _,
             Box::new(move |journal, queue, batch| registry.post_commands(journal, queue, batch)),
         ));
@@ -86,7 +86,9 @@ impl PeerObserver for Subsystems {
     fn on_peer_event(&self, event: PeerEvent) {
         match event {
             PeerEvent::Connected(node) => self.queues.announce_all(node),
-            PeerEvent::Up(node) => self.broadcast_to_shards(|| Command::NodeUp { node }),
+            PeerEvent::Up(node) => {
+                self.broadcast_to_shards(|| Command::Event(ShardEvent::NodeUp(node)))
+            }
             PeerEvent::Ready(node) => {
                 self.pairs.on_node_status(node, true);
                 self.triggers.recovery_wakeup.notify_one();
@@ -95,10 +97,12 @@ impl PeerObserver for Subsystems {
             PeerEvent::Disconnected(node) => self.queues.forget_announcements(node),
             PeerEvent::Down(node) => {
                 self.triggers.on_peers_changed();
-                self.broadcast_to_shards(|| Command::NodeLost { node });
+                self.broadcast_to_shards(|| Command::Event(ShardEvent::NodeLost(node)));
                 self.pairs.on_node_status(node, false);
             }
-            PeerEvent::Expired(node) => self.broadcast_to_shards(|| Command::NodeExpired { node }),
+            PeerEvent::Expired(node) => {
+                self.broadcast_to_shards(|| Command::Event(ShardEvent::NodeExpired(node)))
+            }
         }
     }
 }

@@ -28,6 +28,8 @@ pub mod stats;
 
 pub mod journal;
 
+pub mod handle;
+
 // Write and read paths.
 mod submit_queue;
 

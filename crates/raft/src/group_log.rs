@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
+use journal::handle::JournalHandle;
 use journal::op::{self, Lsn, Op, PutClass};
 use model::id::{Seq, StreamId};
 use openraft::type_config::TypeConfigExt;
@@ -28,7 +29,6 @@ use crate::api::BodyRecord;
 use crate::bootstrap::Bootstrap;
 use crate::cache_budget::{EntryCacheBudget, GROUP_ALLOWANCE_BYTES};
 use crate::codec::{Reader, WriteExt};
-use crate::log::RaftJournal;
 use crate::record::{EntryKind, RecordHeader};
 use crate::recovered::{RecoveredEntry, RecoveredLog};
 use crate::snapshot::{self, StoredSnapshot};
@@ -44,7 +44,7 @@ pub(crate) mod storage;
 /// Storage resources shared by all group logs of a node.
 #[derive(Clone)]
 pub(crate) struct SharedStorage {
-    pub(crate) log: Arc<dyn RaftJournal>,
+    pub(crate) log: Arc<dyn JournalHandle>,
     pub(crate) watermark: Arc<Watermark>,
     pub(crate) budget: Arc<EntryCacheBudget>,
     pub(crate) limits: LogLimits,

@@ -9,6 +9,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use journal::handle::JournalHandle;
 use journal::op::PutClass;
 use model::id::NodeId;
 use openraft::Instant as _;
@@ -27,7 +28,6 @@ use crate::hibernation::policy::HibernationPolicy;
 use crate::hibernation::{self, HibernationState, MembershipSummary};
 use crate::inbox::{Inbox, SessionOrigin};
 use crate::links::Links;
-use crate::log::RaftJournal;
 use crate::maintenance::{self, MaintenanceEvent};
 use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
@@ -195,7 +195,7 @@ impl Host {
     /// This and all other methods must be called within a Tokio runtime.
     pub fn new(
         options: Options,
-        log: Arc<dyn RaftJournal>,
+        log: Arc<dyn JournalHandle>,
         watermark: Arc<Watermark>,
         transport: Arc<dyn Transport>,
     ) -> Self {

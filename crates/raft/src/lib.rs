@@ -43,8 +43,6 @@ pub mod change;
 pub mod status;
 
 // Log storage in the node's journal.
-pub mod log;
-
 pub mod watermark;
 
 pub mod recovered;

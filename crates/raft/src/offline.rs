@@ -15,13 +15,13 @@ use std::error::Error;
 
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
+use journal::handle::JournalHandle;
 use journal::op::{Op, Payload, PutClass};
 use model::DecodeError;
 use model::id::{NodeId, Seq, StreamId};
 
 use crate::api::CommittedEntry;
 use crate::codec::WriteExt;
-use crate::log::RaftJournal;
 use crate::record::{EntryKind, RecordHeader};
 use crate::recovered::{RecoveredEntry, RecoveredLog};
 use crate::snapshot;
@@ -99,7 +99,7 @@ impl OfflineLog {
     /// Fails if a record cannot be read or `visit` returns an error.
     pub fn replay<E: Into<Box<dyn Error + Send + Sync>>>(
         &self,
-        log: &dyn RaftJournal,
+        log: &dyn JournalHandle,
         mut visit: impl FnMut(ReplayItem) -> Result<(), E>,
     ) -> Result<(), OfflineError> {
         let mut visit = |item| visit(item).map_err(|error| OfflineError::Apply(error.into()));
@@ -132,7 +132,7 @@ impl OfflineLog {
         Ok(())
     }
 
-    fn read(&self, log: &dyn RaftJournal, positions: &[Seq]) -> Result<Vec<Bytes>, OfflineError> {
+    fn read(&self, log: &dyn JournalHandle, positions: &[Seq]) -> Result<Vec<Bytes>, OfflineError> {
         let mut results = Vec::with_capacity(positions.len());
         log.read(self.stream, positions, &mut results);
         let to_payload = |(position, result): (&Seq, Result<Bytes, _>)| {

@@ -10,6 +10,7 @@ use model::message::Message;
 use crate::admin::rpc::QUERY_TIMEOUT;
 use crate::cluster::channel;
 use crate::node::Node;
+use crate::queue_quorum::queue::QuorumEvent;
 use crate::queue_quorum::replica::peek::{self, PeekRequest};
 use crate::queue_shard::command::Command;
 use crate::queue_shard::{cc_bcc, dead_letter};
@@ -45,7 +46,9 @@ pub(super) async fn peek_local(
     position: u64,
     max_bytes: usize,
 ) -> PeekResult {
-    let command = |reply| Command::Peek { queue, peek: PeekRequest::new(position, reply) };
+    let command = |reply| {
+        Command::internal(queue, QuorumEvent::Peek { peek: PeekRequest::new(position, reply) })
+    };
     match node.gateway.call_shard(queue, command).await {
         Some(Ok(peeked)) => Ok(to_peeked_message(&peeked, max_bytes)),
         Some(Err(peek::PeekError::NoMessage)) => Err(PeekError::NoMessage),

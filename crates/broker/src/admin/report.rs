@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use crate::admin::views;
 use crate::node::Node;
-use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::command::{Batch, Command, QueueOp};
 use crate::queue_shard::view::{ConsumerView, QueueView};
 
 /// How long one request waits for optional details: head timestamps on disk and machine versions.
@@ -73,15 +73,17 @@ async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
         // The queue lives on its journal's shard; the regular shard only has an RPC client for it.
         for inbox in node.subsystems.pairs.inboxes() {
             let (reply, reply_rx) = oneshot::channel();
-            inbox.post(Batch::single(Command::View { queue, reply_tx: reply }));
+            inbox.post(Batch::single(Command::Queue(queue, QueueOp::View { reply_tx: reply })));
             if let Ok(Some(view)) = reply_rx.await {
                 return Some(view);
             }
         }
         return None;
     }
-    let view =
-        node.gateway.call_shard(queue, |reply| Command::View { queue, reply_tx: reply }).await??;
+    let view = node
+        .gateway
+        .call_shard(queue, |reply| Command::Queue(queue, QueueOp::View { reply_tx: reply }))
+        .await??;
     let is_local = match record.kind {
         QueueKind::Quorum => view.term.is_some() || view.is_leaderless,
         QueueKind::Classic => record.home == NodeId(0) || record.home == node.cluster.local.node,
@@ -195,7 +197,9 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
 
 /// [`local_raft_member`] with the machine version, which only the queue's shard knows.
 pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMember> {
-    let view = node.gateway.call_shard(queue, |reply| Command::View { queue, reply_tx: reply });
+    let view = node
+        .gateway
+        .call_shard(queue, |reply| Command::Queue(queue, QueueOp::View { reply_tx: reply }));
     let view = tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().flatten().flatten();
     let machine_version = view.and_then(|view| view.machine_version);
     Some(RaftMember { machine_version, ..local_raft_member(node, queue)? })

@@ -8,7 +8,9 @@ use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
 use crate::gateway::{Gateway, reply_to, to_amqp_error};
-use crate::queue_shard::command::{Command, Consume as Subscribe, ConsumeResult, GetResult};
+use crate::queue_shard::command::{
+    Command, Consume as Subscribe, ConsumeResult, GetResult, QueueOp,
+};
 use crate::queue_shard::credit::StandingCredit;
 
 impl Gateway {
@@ -72,7 +74,8 @@ impl Gateway {
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
         let id = self.check_readable(queue)?;
-        let purged = self.call_shard(id, |reply_tx| Command::Purge { queue: id, reply_tx }).await?;
+        let purged =
+            self.call_shard(id, |reply_tx| Command::Queue(id, QueueOp::Purge { reply_tx })).await?;
         let Some(count) = purged else { return Err(self.queue_not_found_error(queue)) };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
@@ -125,12 +128,8 @@ impl Gateway {
         let id = self.check_readable(queue)?;
         let connection = self.id();
         let result = self
-            .call_shard(id, |reply_tx| Command::Get {
-                queue: id,
-                connection,
-                no_ack,
-                max_bytes,
-                reply_tx,
+            .call_shard(id, |reply_tx| {
+                Command::Queue(id, QueueOp::Get { connection, no_ack, max_bytes, reply_tx })
             })
             .await?;
         match result {
@@ -208,7 +207,7 @@ impl Gateway {
         );
         let result = self
             .call_shard(id, |reply_tx| {
-                Command::Consume(Box::new(Subscribe {
+                Command::consume(Subscribe {
                     queue: id,
                     consumer,
                     connection,
@@ -227,7 +226,7 @@ impl Gateway {
                     arguments: consume.arguments,
                     user,
                     reply_tx,
-                }))
+                })
             })
             .await?;
         match result {
@@ -273,7 +272,9 @@ impl Gateway {
             return Ok(());
         }
         let should_delete = self
-            .call_shard(queue, |reply_tx| Command::Cancel { queue, consumer, reply_tx })
+            .call_shard(queue, |reply_tx| {
+                Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx })
+            })
             .await?;
         if should_delete {
             self.delete_unused(queue).await?;

@@ -14,7 +14,9 @@ use model::id::{NodeId, QueueId};
 
 use crate::cluster::proposer::no_majority;
 use crate::gateway::{Gateway, ShardReply, reply_to, to_amqp_error};
-use crate::queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
+use crate::queue_shard::command::{
+    Command as ShardCommand, DeleteConditions, DeleteResult, QueueOp,
+};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
 /// minimum to the maximum, about eight seconds in total.
@@ -134,7 +136,7 @@ impl Gateway {
                     Some(&session.access),
                 )
                 .map_err(to_amqp_error)?;
-            self.stage(queue.id, ShardCommand::Touch { queue: queue.id });
+            self.stage(queue.id, ShardCommand::Queue(queue.id, QueueOp::Touch));
             if let Some(reply) = self.fetch_declare_ok(&queue).await? {
                 return Ok(reply);
             }
@@ -183,7 +185,7 @@ impl Gateway {
                 }
                 queue
             };
-            self.stage(queue.id, ShardCommand::Touch { queue: queue.id });
+            self.stage(queue.id, ShardCommand::Queue(queue.id, QueueOp::Touch));
             if let Some(reply) = self.fetch_declare_ok(&queue).await? {
                 return Ok(reply);
             }
@@ -241,8 +243,9 @@ impl Gateway {
     /// queue, for example during a deletion.
     async fn fetch_declare_ok(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
         let id = queue.id;
-        let counts =
-            self.call_shard(id, |reply_tx| ShardCommand::Count { queue: id, reply_tx }).await?;
+        let counts = self
+            .call_shard(id, |reply_tx| ShardCommand::Queue(id, QueueOp::Count { reply_tx }))
+            .await?;
         Ok(counts.map(|counts| Reply::QueueDeclared {
             queue: queue.name.to_string(),
             messages: u32::try_from(counts.ready).unwrap_or(u32::MAX),
@@ -288,7 +291,7 @@ impl Gateway {
         }
         let id = queue.id;
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let delete = |reply_tx| ShardCommand::Delete { queue: id, conditions, reply_tx };
+        let delete = |reply_tx| ShardCommand::Queue(id, QueueOp::Delete { conditions, reply_tx });
         let result = match self.try_call_shard(id, delete).await? {
             // Emptiness cannot be verified while the home node is down.
             ShardReply::Received(DeleteResult::NoQueue)
@@ -335,10 +338,11 @@ impl Gateway {
             if self.record.force_closed.load(Ordering::Relaxed) {
                 continue;
             }
-            let delete = |reply_tx| ShardCommand::Delete {
-                queue,
-                conditions: DeleteConditions::UNUSED,
-                reply_tx,
+            let delete = |reply_tx| {
+                ShardCommand::Queue(
+                    queue,
+                    QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx },
+                )
             };
             if let Ok(DeleteResult::Deleted(_)) = self.call_shard(queue, delete).await {
                 self.node.metadata_store.submit_detached(delete_command(&record));
@@ -349,10 +353,11 @@ impl Gateway {
     /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
     /// consumer has subscribed since.
     pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
-        let delete = |reply_tx| ShardCommand::Delete {
-            queue,
-            conditions: DeleteConditions::UNUSED,
-            reply_tx,
+        let delete = |reply_tx| {
+            ShardCommand::Queue(
+                queue,
+                QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx },
+            )
         };
         if self.call_shard(queue, delete).await? == DeleteResult::InUse {
             return Ok(());

@@ -365,7 +365,6 @@ impl Gateway {
     /// Immediately confirms a message that goes to no queue.
     fn confirm_unrouted(&mut self, mode: &mut ConfirmMode) {
         if let ConfirmMode::Confirm { channel, number } = *mode {
-            self.pending_counters.confirmed += 1;
             self.events.push(Event::ConfirmedUnrouted { channel, number });
         }
     }

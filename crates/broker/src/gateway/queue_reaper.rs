@@ -13,7 +13,7 @@ use model::id::QueueId;
 use tokio::sync::mpsc;
 
 use crate::gateway::context::GatewayContext;
-use crate::queue_shard::command::{Command, DeleteConditions, DeleteResult};
+use crate::queue_shard::command::{Command, DeleteConditions, DeleteResult, QueueOp};
 use crate::queue_shard::context::DeleteRequest;
 
 /// The latest request received while a deletion of the same queue is in progress.
@@ -41,7 +41,7 @@ impl GatewayContext {
         }
         // The shard checks the conditions again: a client may have used the queue since the
         // request.
-        let delete = |reply_tx| Command::Delete { queue, conditions, reply_tx };
+        let delete = |reply_tx| Command::Queue(queue, QueueOp::Delete { conditions, reply_tx });
         match self.call_shard(queue, delete).await {
             Some(DeleteResult::InUse) => return,
             // The journal has moved to another node, which makes its own decision.

@@ -15,7 +15,7 @@ use model::id::{ConsumerId, QueueId};
 use crate::gateway::connections::ConnectionRecord;
 use crate::gateway::context::GatewayContext;
 use crate::gateway::reply_to;
-use crate::queue_shard::command::{Command, DeleteConditions};
+use crate::queue_shard::command::{Command, DeleteConditions, QueueOp};
 
 /// Runs for the lifetime of the node.
 pub(crate) async fn run(node: Arc<GatewayContext>) {
@@ -85,8 +85,11 @@ async fn cancel(
     queue: QueueId,
     consumer: ConsumerId,
 ) {
-    let auto_delete =
-        node.call_shard(queue, |reply| Command::Cancel { queue, consumer, reply_tx: reply }).await;
+    let auto_delete = node
+        .call_shard(queue, |reply| {
+            Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply })
+        })
+        .await;
     mailbox.post_one(Event::ConsumerCancelled { channel, consumer });
     if auto_delete == Some(true) {
         node.delete_unused(queue, DeleteConditions::UNUSED).await;

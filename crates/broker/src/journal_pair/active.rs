@@ -33,17 +33,16 @@ use crate::journal_pair::replicated_journal::ReplicatedJournal;
 use crate::journal_pair::storage::{self, JournalDir, JournalDirs, JournalStore, OpenFailure};
 use crate::journal_pair::transport::{PairSession, PairTransport};
 use crate::queue_classic::ClassicQueue;
-use crate::queue_rpc::cluster_handle::ClusterHandle;
+use crate::queue_classic::local_queues::ClassicQueues;
+use crate::queue_rpc::transport::QueueTransport;
 use crate::queue_shard::body_cache::MemoryUsage;
 use crate::queue_shard::command::{Batch, Command};
-use crate::queue_shard::context::{DeleteRequest, ShardContext};
+use crate::queue_shard::context::{DeleteRequest, ShardConfig, ShardContext};
 use crate::queue_shard::inbox::Inbox;
-use crate::queue_shard::memory::ShardMemory;
-use crate::queue_shard::outboxes::Outboxes;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::QueueSpec;
-use crate::queue_shard::totals::{Counters, Totals};
+use crate::queue_shard::totals::Totals;
 use crate::queue_shard::{self, Shard};
 use crate::runtime::{critical_task, task};
 
@@ -60,7 +59,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(crate) struct PairContext {
     pub(crate) local: NodeBoot,
     pub(crate) transport: Arc<dyn PairTransport>,
-    pub(crate) cluster: Arc<dyn ClusterHandle>,
+    pub(crate) cluster: Arc<dyn QueueTransport>,
     pub(crate) dirs: Arc<dyn JournalDirs>,
     pub(crate) metadata: Arc<MetadataStore>,
     pub(crate) router: Arc<Router>,
@@ -228,37 +227,31 @@ impl ActiveJournal {
 
     /// Starts the shard that serves the queues, in the term assigned by the metadata group.
     pub(crate) fn serve(&mut self, cx: &PairContext, deadline: &Arc<LeaseDeadline>, term: u64) {
-        let cluster = PairClusterHandle {
+        let cluster = Arc::new(PairClusterHandle {
             inner: Arc::clone(&cx.cluster),
             shards: Arc::clone(&cx.shards),
             deadline: Arc::clone(deadline),
             term,
-        };
-        let shard_cx = ShardContext {
-            now: queue_shard::now(),
-            discards: Arc::clone(&cx.totals.discards),
-            outboxes: Outboxes::default(),
-            ops: Vec::new(),
-            effects: Vec::new(),
-            pending_counters: Counters::default(),
-            usage: MemoryUsage::default(),
+        });
+        let mut shard_cx = ShardContext::new(ShardConfig {
+            totals: Arc::clone(&cx.totals),
             budget: cx.body_budget,
-            pinned_buffers: std::collections::VecDeque::new(),
             consumer_window: cx.consumer_window,
-            memory: ShardMemory::new(cx.memory.clone()),
+            memory: cx.memory.clone(),
             journal: Arc::clone(&self.replicated) as _,
             inbox: Arc::clone(&self.inbox),
             shards: Arc::clone(&cx.shards),
             router: Arc::clone(&cx.router),
-            cluster: Arc::new(cluster),
+            cluster: Arc::clone(&cluster) as _,
             publish_timeout: cx.publish_timeout,
             delete_requests: cx.delete_requests.clone(),
-        };
+        });
         let mut queues = std::mem::take(&mut self.queues);
         for queue in &mut queues {
             queue.advance_seq_past(Seq(term << TERM_BITS));
         }
-        let shard = Shard::new_paired(shard_cx, Arc::clone(&cx.totals), queues);
+        let queues = ClassicQueues::new(&mut shard_cx, cluster, queues).paired();
+        let shard = Shard::new(shard_cx, queues);
         self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard.run()));
     }
 

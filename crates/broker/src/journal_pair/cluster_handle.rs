@@ -3,16 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::id::{NodeId, QueueId, StreamId};
+use journal_activation::file::JournalUid;
+use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
-use model::time::Millis;
-use raft::api::StateMachine;
-use raft::group::GroupId;
 
 use crate::journal_pair::lease_deadline::LeaseDeadline;
-use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
 use crate::queue_rpc::response::QueueResponse;
+use crate::queue_rpc::transport::QueueTransport;
+use crate::queue_shard::cluster_status::ClusterStatus;
 use crate::queue_shard::command::{Batch, Command};
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::QueueSpec;
@@ -22,14 +20,24 @@ use crate::runtime::lease_clock;
 /// the term assigned by the metadata group. Drops all responses once the lease has expired.
 #[derive(Debug)]
 pub(crate) struct PairClusterHandle {
-    pub(crate) inner: Arc<dyn ClusterHandle>,
+    pub(crate) inner: Arc<dyn QueueTransport>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) deadline: Arc<LeaseDeadline>,
     /// Sent in responses in place of the node's boot number.
     pub(crate) term: u64,
 }
 
-impl ClusterHandle for PairClusterHandle {
+impl ClusterStatus for PairClusterHandle {
+    fn has_alarm(&self) -> bool {
+        self.inner.has_alarm()
+    }
+
+    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
+        self.inner.may_consume(user, queue)
+    }
+}
+
+impl QueueTransport for PairClusterHandle {
     fn local_boot(&self) -> NodeBoot {
         NodeBoot { boot: self.term, ..self.inner.local_boot() }
     }
@@ -38,28 +46,16 @@ impl ClusterHandle for PairClusterHandle {
         self.inner.boot_of(node)
     }
 
-    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        self.inner.max_machine_version(node)
-    }
-
     fn is_disk_full(&self, node: NodeId) -> bool {
         self.inner.is_disk_full(node)
     }
 
-    fn has_alarm(&self) -> bool {
-        self.inner.has_alarm()
-    }
-
-    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
-        self.inner.may_consume(user, queue)
-    }
-
-    fn node_loss_timeout(&self) -> Millis {
-        self.inner.node_loss_timeout()
-    }
-
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         self.inner.send_commands(to, queue, batch);
+    }
+
+    fn send_to_journal(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
+        self.inner.send_to_journal(journal, queue, batch);
     }
 
     /// Confirms and deliveries leave through this method, so the lease is checked here.
@@ -70,35 +66,10 @@ impl ClusterHandle for PairClusterHandle {
         #[cfg(test)]
         crate::journal_pair::sim::probe::on_client_output();
         if to == self.inner.local_boot().node {
-            let command = Command::Response(Box::new(response.clone()));
+            let command = Command::internal(response.queue, response.clone());
             self.shards.post(response.queue, Batch::single(command));
         } else {
             self.inner.send_response(to, response);
         }
-    }
-
-    fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
-        self.inner.propose(queue, entry)
-    }
-
-    fn announce_leader(&self, queue: QueueId, leader: Leader) {
-        self.inner.announce_leader(queue, leader);
-    }
-
-    fn start_replica(
-        &self,
-        queue: QueueId,
-        state_machine: Arc<dyn StateMachine>,
-        spec: ReplicaSpec,
-    ) {
-        self.inner.start_replica(queue, state_machine, spec);
-    }
-
-    fn change_group(&self, queue: QueueId, group: GroupId, alone: bool) {
-        self.inner.change_group(queue, group, alone);
-    }
-
-    fn delete_replica(&self, queue: QueueId, stream: StreamId) {
-        self.inner.delete_replica(queue, stream);
     }
 }

@@ -22,16 +22,7 @@ use bytes::Bytes;
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use model::id::{Seq, StreamId};
 
-/// The result of scanning a queue's stored messages from a given sequence number.
-#[derive(Debug, Clone)]
-pub(crate) struct MessageScan {
-    /// The records found, in ascending order.
-    pub(crate) records: Vec<(Seq, RecordMeta)>,
-    /// The last sequence number that the scan covers.
-    pub(crate) last_scanned: Seq,
-    /// Whether the scan reached the end of the queue.
-    pub(crate) is_last: bool,
-}
+use crate::queue_classic::persistence::MessageScan;
 
 /// Progress of the initial sync to one backup.
 #[derive(Debug)]

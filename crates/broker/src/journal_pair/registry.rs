@@ -16,7 +16,7 @@ use crate::cluster::channel::ChannelHandler;
 use crate::journal_pair::config::JournalConfig;
 use crate::journal_pair::driver::{AmendResult, CopyReport, Input, SwitchoverResult};
 use crate::journal_pair::transport::PairSession;
-use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::command::{Batch, Command, QueueOp};
 use crate::queue_shard::inbox::Inbox;
 
 /// The drivers, shard inboxes and status reports of the named journals on this node.
@@ -115,7 +115,7 @@ impl PairRegistry {
     /// Forwards queue commands to a journal's shard. If the journal is not open on this node they
     /// are dropped, and the sender resends them once it knows the active node.
     pub(crate) fn post_commands(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
-        self.post(journal, || Command::RemoteCommands { queue, batch });
+        self.post(journal, || Command::Queue(queue, QueueOp::RemoteCommands { batch }));
     }
 
     /// Routes a frame from another node to the journal's driver.

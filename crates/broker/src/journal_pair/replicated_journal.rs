@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
+use journal::handle::{JournalHandle, ReadCallback};
 use journal::op::{Lsn, Op, RecordMeta};
 use journal_activation::gate::ConfirmGate;
 use journal_activation::sequence::ActivationSequence;
@@ -26,17 +27,18 @@ use model::id::{QueueId, Seq, StreamId};
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::meta::MessageMeta as MessageHead;
-use raft::log::{RaftJournal, ReadCallback};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use crate::journal_pair::driver::Input;
-use crate::journal_pair::initial_sync::{InitialSync, MessageScan};
+use crate::journal_pair::initial_sync::InitialSync;
 use crate::journal_pair::lease_deadline::LeaseDeadline;
 use crate::journal_pair::ops;
 use crate::journal_pair::storage::JournalStore;
 use crate::journal_pair::transport::{PairSession, PairTransport};
-use crate::queue_shard::command::{Batch, Command, ScanCallback};
+use crate::queue_classic::local_queues::{ClassicEvent, ScanCallback};
+use crate::queue_classic::persistence::MessageScan;
+use crate::queue_shard::command::{Batch, Command};
 use crate::queue_shard::inbox::Inbox;
 use crate::queue_shard::storage::ShardStorage;
 use crate::runtime::{lease_clock, task};
@@ -328,12 +330,10 @@ impl ReplicatedJournal {
         let callback =
             ScanCallback(Box::new(move |scan| replicated.on_scanned(session, stream_id, scan)));
         let queue = QueueId(stream_id.0);
-        self.inbox.post(Batch::single(Command::Scan {
+        self.inbox.post(Batch::single(Command::internal(
             queue,
-            from,
-            max_records: MAX_CHUNK_RECORDS,
-            callback,
-        }));
+            ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback },
+        )));
     }
 
     /// Reads and sends the scanned records. Called by the shard between two submissions.
@@ -524,7 +524,7 @@ fn encode_ops<'o>(batch: impl Iterator<Item = &'o Op> + Clone) -> Bytes {
     out.freeze()
 }
 
-impl RaftJournal for ReplicatedJournal {
+impl JournalHandle for ReplicatedJournal {
     /// Drops `ops` while the gate is closed, and returns an LSN that never becomes durable.
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         let mut state = self.state.lock();
@@ -583,6 +583,7 @@ mod tests {
     use model::id::NodeId;
 
     use super::*;
+    use crate::queue_shard::command::QueueOp;
 
     /// A journal whose LSN never advances.
     #[derive(Debug)]
@@ -724,7 +725,12 @@ mod tests {
             let mut batches = VecDeque::new();
             self.inbox.drain_into(&mut batches);
             let command = batches.into_iter().flat_map(|batch| batch.commands).next();
-            let Some(Command::Scan { callback, .. }) = command else { panic!("{command:?}") };
+            let Some(Command::Queue(_, QueueOp::Internal(event))) = command else {
+                panic!("{command:?}")
+            };
+            let ClassicEvent::Scan { callback, .. } = *event.downcast().unwrap() else {
+                panic!("expected a scan")
+            };
             let last_scanned = records.last().map_or(Seq(0), |(seq, _)| *seq);
             (callback.0)(MessageScan { records, last_scanned, is_last: true });
         }

@@ -1,18 +1,22 @@
 //! Sends deliveries to clients and reads missing bodies from the journal.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
 use client_api::request::{Delivery, Event, Unsettled};
-use model::id::Seq;
+use journal::error::ReadError;
+use memory_budget::Reservation;
+use model::id::{QueueId, Seq};
 use model::message::Message;
 use queue_core::command::{Command as QueueCommand, Outcome as QueueOutcome};
 
 use super::outgoing::{NextDelivery, PendingDelivery};
 use super::{ClassicQueue, IncomingMessage};
+use crate::queue_classic::local_queues::ClassicEvent;
 use crate::queue_shard::body_cache::CachedBody;
-use crate::queue_shard::command::{GetResult, Settlement};
+use crate::queue_shard::command::{Batch, Command, GetResult, Settlement};
 use crate::queue_shard::context::ShardContext;
 use crate::queue_shard::memory::PoolKind;
 use crate::queue_shard::{cc_bcc, dead_letter};
@@ -187,7 +191,7 @@ impl ClassicQueue {
         let Some(memory) = cx.reserve(PoolKind::Reads, self.spec.id, bytes) else { return };
         self.reading = true;
         self.counters.disk_reads += seqs.len() as u64;
-        cx.read_bodies(self.spec.id, seqs, memory);
+        start_read(cx, self.spec.id, seqs, memory);
     }
 
     /// Handles a completed journal read. `None` marks an unreadable body.
@@ -260,6 +264,28 @@ impl ClassicQueue {
     }
 }
 
+/// Reads bodies on a blocking thread and posts them to the shard's inbox.
+fn start_read(cx: &ShardContext, queue: QueueId, seqs: Vec<Seq>, memory: Reservation) {
+    let inbox = Arc::clone(&cx.inbox);
+    let requested = seqs.clone();
+    let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
+        let bodies = requested
+            .into_iter()
+            .zip(results)
+            .map(|(seq, result)| match result {
+                Ok(bytes) => (seq, Some(bytes)),
+                Err(error) => {
+                    tracing::debug!(%queue, %seq, %error, "failed to read message from the journal");
+                    (seq, None)
+                }
+            })
+            .collect();
+        inbox.post(Batch::single(Command::internal(queue, ClassicEvent::BodiesRead { bodies })));
+        drop(memory);
+    });
+    Arc::clone(&cx.journal).read_in_background(queue.into(), seqs, callback);
+}
+
 #[cfg(test)]
 mod tests {
     use model::id::{ConsumerId, NodeId, QueueId};
@@ -267,7 +293,7 @@ mod tests {
     use queue_core::settings::{QueueType, Settings};
 
     use super::*;
-    use crate::queue_shard::spec::QueueSpec;
+    use crate::queue_shard::spec::{Placement, QueueSpec};
 
     #[test]
     fn delivery_settled_before_its_body_is_read_is_skipped() {
@@ -276,12 +302,9 @@ mod tests {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            home: NodeId(0),
-            journal: None,
             settings: Settings::new(QueueType::Classic),
             dead_letter: None,
-            quorum: None,
-            initial_leader: None,
+            placement: Placement::Home(NodeId(0)),
         };
         let mut queue = ClassicQueue::new(spec, Timestamp(1));
         let consumer = ConsumerId(1);

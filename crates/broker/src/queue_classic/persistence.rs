@@ -5,7 +5,6 @@ use model::id::Seq;
 use model::time::Timestamp;
 
 use super::ClassicQueue;
-use crate::journal_pair::initial_sync::MessageScan;
 
 /// Record metadata is the state machine's message header followed by a little-endian `u32`. Bit 0
 /// marks a spilled message, which a restart drops. The other bits are the arrival time in seconds
@@ -17,6 +16,17 @@ const ARRIVAL_EPOCH: u64 = 1_735_689_600;
 
 /// Limit on the sequence numbers examined by one scan.
 const MAX_SCAN_SPAN: u64 = 100_000;
+
+/// The result of scanning a queue's stored messages from a given sequence number.
+#[derive(Debug, Clone)]
+pub(crate) struct MessageScan {
+    /// The records found, in ascending order.
+    pub(crate) records: Vec<(Seq, RecordMeta)>,
+    /// The last sequence number that the scan covers.
+    pub(crate) last_scanned: Seq,
+    /// Whether the scan reached the end of the queue.
+    pub(crate) is_last: bool,
+}
 
 impl ClassicQueue {
     /// Removes an inclusive range of messages from the cache, the pending puts and the journal.
@@ -123,11 +133,6 @@ impl ClassicQueue {
         self.bodies.on_synced(lsn);
         self.bodies.evict(max_bytes, self.state_machine.oldest_ready().unwrap_or(Seq(u64::MAX)));
     }
-
-    /// Copies the oldest pinned bodies out of their read buffer.
-    pub(crate) fn detach_oldest(&mut self) {
-        self.bodies.detach_oldest();
-    }
 }
 
 /// See [`RECORD_META_LEN`] for the format.
@@ -158,7 +163,7 @@ mod tests {
 
     use super::*;
     use crate::queue_classic::outgoing::PendingDelivery;
-    use crate::queue_shard::spec::QueueSpec;
+    use crate::queue_shard::spec::{Placement, QueueSpec};
 
     /// Enough to overflow the stack if `release` recursed per message.
     const MESSAGE_COUNT: u64 = 200_000;
@@ -170,12 +175,9 @@ mod tests {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            home: NodeId(0),
-            journal: None,
             settings: Settings::new(QueueType::Classic),
             dead_letter: None,
-            quorum: None,
-            initial_leader: None,
+            placement: Placement::Home(NodeId(0)),
         };
         let mut queue = ClassicQueue::new(spec, Timestamp(1));
         queue.in_journal = true;

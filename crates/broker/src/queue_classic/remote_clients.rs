@@ -15,23 +15,25 @@ use model::id::{ConnectionId, NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use tokio::sync::oneshot;
 
-use crate::queue_rpc::cluster_handle::ClusterHandle;
+use crate::queue_classic::local_queues::ClassicQueues;
 use crate::queue_rpc::command::{self, ConsumerSpec, PublishedMessage, QueueCommand};
 use crate::queue_rpc::response::{QueueEvent, QueueResponse, Reply};
-use crate::queue_shard::Shard;
+use crate::queue_rpc::transport::QueueTransport;
 use crate::queue_shard::command::{
-    Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult,
+    ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult, QueueOp,
 };
-use crate::queue_shard::confirms::PendingConfirms;
+use crate::queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use crate::queue_shard::context::ShardContext;
 use crate::queue_shard::credit::StandingCredit;
 use crate::queue_shard::discards::DiscardReason;
-use crate::queue_shard::event_sink::EventSink;
+use crate::queue_shard::event_sink::{EventSink, RemoteEventSink};
+use crate::queue_shard::queue_type::QueueType;
 use crate::runtime::task;
 
 /// State kept for each remote node that uses a local queue.
 #[derive(Debug, Default)]
-pub(crate) struct RemoteClients {
+pub(super) struct RemoteClients {
     /// The [`ConnectionId::node`] of the node's connections, recorded on the first consume or get.
     connection_prefixes: BTreeMap<(QueueId, NodeId), u16>,
     /// The number of the last command applied since the node connected.
@@ -66,7 +68,7 @@ impl RemoteClients {
     }
 
     /// Drops the state of a deleted queue.
-    pub(crate) fn remove_queue(&mut self, queue: QueueId) {
+    pub(super) fn remove_queue(&mut self, queue: QueueId) {
         let range = (queue, NodeId(0))..=(queue, NodeId(u64::MAX));
         self.connection_prefixes.extract_if(range.clone(), |_, _| true).for_each(drop);
         self.last_applied.extract_if(range, |_, _| true).for_each(drop);
@@ -75,27 +77,28 @@ impl RemoteClients {
 
 /// Sends one queue's events and replies to a remote node.
 #[derive(Debug, Clone)]
-pub(crate) struct RemoteSink {
-    cluster: Arc<dyn ClusterHandle>,
-    pub(crate) queue: QueueId,
+struct RemoteSink {
+    transport: Arc<dyn QueueTransport>,
+    queue: QueueId,
     to: NodeBoot,
 }
 
 impl RemoteSink {
     fn send_response(&self, up_to: u64, expected: u64, events: Vec<QueueEvent>) {
-        let term = self.cluster.local_boot().boot;
+        let term = self.transport.local_boot().boot;
         let (queue, boot) = (self.queue, self.to.boot);
         // A classic queue applies and acknowledges commands in order, so `first` is not used.
         let response = QueueResponse { queue, term, boot, first: 0, up_to, expected, events };
-        self.cluster.send_response(self.to.node, &response);
+        self.transport.send_response(self.to.node, &response);
     }
 
     fn send(&self, up_to: u64, items: Vec<QueueEvent>) {
         self.send_response(up_to, 0, items);
     }
+}
 
-    /// Forwards the events, leaving the list empty.
-    pub(crate) fn post(&self, events: &mut Vec<Event>) {
+impl RemoteEventSink for RemoteSink {
+    fn post(&self, events: &mut Vec<Event>) {
         let items = events.drain(..).filter_map(|event| match event {
             Event::Deliver(delivery) => Some(QueueEvent::Deliver {
                 consumer: delivery.consumer?,
@@ -127,22 +130,27 @@ impl RemoteSink {
 
 /// A cumulative response to remote commands, withheld until their messages are durable.
 #[derive(Debug)]
-pub(crate) struct PendingResponse {
+struct PendingResponse {
     sink: RemoteSink,
     up_to: u64,
     items: Vec<QueueEvent>,
 }
 
-impl PendingResponse {
-    pub(crate) fn send(self) {
+impl RemoteResponse for PendingResponse {
+    fn send(self: Box<Self>) {
         self.sink.send(self.up_to, self.items);
     }
 }
 
-impl Shard {
+impl ClassicQueues {
     /// Applies encoded commands from another node to a classic queue.
-    pub(crate) fn on_remote_commands(&mut self, queue: QueueId, batch: Bytes) {
-        if self.is_paired && !self.classic_queues.contains_key(&queue) {
+    pub(super) fn on_remote_commands(
+        &mut self,
+        cx: &mut ShardContext,
+        queue: QueueId,
+        batch: Bytes,
+    ) {
+        if self.is_paired && !self.queues.contains_key(&queue) {
             // The queue is either not created yet or deleted. The sender retries, or learns of the
             // deletion from the metadata store.
             return;
@@ -150,15 +158,15 @@ impl Shard {
         let batches = match command::read_batches(batch) {
             Ok(batches) => batches,
             Err(error) => {
-                return tracing::error!(%queue, %error, "failed to decode remote queue commands");
+                return self.log_malformed(queue, &error);
             }
         };
         // The sender can apply a declaration before this node does. Treating the queue as deleted
         // would confirm and drop its messages, so the commands stay unanswered and are sent again.
-        let is_undeclared = queue > self.newest_queue && !self.classic_queues.contains_key(&queue);
+        let is_undeclared = queue > self.newest_queue && !self.queues.contains_key(&queue);
         for mut batch in batches {
             let sink =
-                RemoteSink { cluster: Arc::clone(&self.cx.cluster), queue, to: batch.sender };
+                RemoteSink { transport: Arc::clone(&self.transport), queue, to: batch.sender };
             let mut response = PendingResponse { sink, up_to: 0, items: Vec::new() };
             let mut needs_sync = false;
             let is_reset = batch.resets_sender();
@@ -184,39 +192,53 @@ impl Shard {
                 match command {
                     None => break,
                     Some(QueueCommand::Publish(publish)) => {
-                        let (accepted, durable) = self.enqueue_remote(queue, publish);
+                        let (accepted, durable) = self.enqueue_remote(cx, queue, publish);
                         needs_sync |= durable;
                         if !accepted {
                             response.items.push(QueueEvent::Refused { number });
                         }
                     }
                     Some(QueueCommand::Invalid { is_publish, error }) => {
-                        tracing::error!(%queue, %error, "rejected a malformed command from another node");
+                        self.log_malformed(queue, &error);
                         response.items.push(if is_publish {
                             QueueEvent::Refused { number }
                         } else {
                             QueueEvent::Reply { number, reply: Reply::Lost }
                         });
                     }
-                    Some(command) => self.apply_remote_command(&response.sink, number, command),
+                    Some(command) => self.apply_remote_command(cx, &response.sink, number, command),
                 }
                 response.up_to = number;
                 self.remote_clients.mark_applied(batch.sender, queue, number);
             }
             if response.up_to > 0 {
-                self.batch_confirms.push((
-                    PendingConfirms { response: Some(response), ..PendingConfirms::default() },
+                cx.batch_confirms.push((
+                    PendingConfirms {
+                        response: Some(Box::new(response)),
+                        ..PendingConfirms::default()
+                    },
                     needs_sync,
                 ));
             }
         }
-        if !is_undeclared && !self.classic_queues.contains_key(&queue) {
+        if !is_undeclared && !self.queues.contains_key(&queue) {
             self.remote_clients.remove_queue(queue);
         }
     }
 
+    fn log_malformed(&self, id: QueueId, error: &dyn std::error::Error) {
+        let spec = self.queues.get(&id).map(|queue| &queue.spec);
+        let (queue, vhost) = spec.map(|spec| (&*spec.name, &*spec.vhost)).unzip();
+        tracing::error!(queue, vhost, %id, %error, "rejected a malformed command from another node");
+    }
+
     /// Returns `(accepted, response must wait for a journal sync)`.
-    fn enqueue_remote(&mut self, queue: QueueId, publish: PublishedMessage) -> (bool, bool) {
+    fn enqueue_remote(
+        &mut self,
+        cx: &mut ShardContext,
+        queue: QueueId,
+        publish: PublishedMessage,
+    ) -> (bool, bool) {
         let PublishedMessage { persistent, priority, ttl, message } = publish;
         let content = Content::Owned(message);
         let enqueue = Enqueue {
@@ -228,41 +250,40 @@ impl Shard {
             confirm_target: ConfirmTarget::None,
         };
         // If the queue was deleted after routing, confirm as if the publish had come first.
-        self.with_classic(queue, |classic, cx| classic.publish(cx, &enqueue)).unwrap_or_else(|| {
-            self.cx.discards.add(DiscardReason::QueueDeleted, 1);
-            (true, false)
-        })
+        let Some(classic) = self.mark_dirty(cx, queue) else {
+            cx.discards.add(DiscardReason::QueueDeleted, 1);
+            return (true, false);
+        };
+        classic.publish(cx, &enqueue)
     }
 
-    fn apply_remote_command(&mut self, sink: &RemoteSink, number: u64, command: QueueCommand) {
+    fn apply_remote_command(
+        &mut self,
+        cx: &mut ShardContext,
+        sink: &RemoteSink,
+        number: u64,
+        command: QueueCommand,
+    ) {
         let (queue, node) = (sink.queue, sink.to.node);
-        match command {
+        let op = match command {
             QueueCommand::Settle { ranges, outcome } => {
                 let unsettled = command::expand_ranges(queue, &ranges);
-                self.handle_command(Command::Settle { queue, unsettled, outcome });
+                QueueOp::Settle { unsettled, outcome }
             }
             QueueCommand::Sent { consumer, messages, bytes } => {
-                self.handle_command(Command::Sent { queue, consumer, messages, bytes });
+                QueueOp::Sent { consumer, messages, bytes }
             }
-            QueueCommand::Limit { consumer } => {
-                self.handle_command(Command::Limit { queue, consumer })
-            }
-            QueueCommand::Grant { consumer, count } => {
-                self.handle_command(Command::Grant { queue, consumer, count });
-            }
-            QueueCommand::Credit { consumer, last } => {
-                self.handle_command(Command::Credit { queue, consumer, last });
-            }
-            QueueCommand::Detach { connection, detach } => {
-                self.handle_command(Command::Detach { queue, connection, detach });
-            }
+            QueueCommand::Limit { consumer } => QueueOp::Limit { consumer },
+            QueueCommand::Grant { consumer, count } => QueueOp::Grant { consumer, count },
+            QueueCommand::Credit { consumer, last } => QueueOp::Credit { consumer, last },
+            QueueCommand::Detach { connection, detach } => QueueOp::Detach { connection, detach },
             QueueCommand::Consume(subscription) => {
                 self.remote_clients.register(node, queue, subscription.connection);
-                self.subscribe_remote(sink, number, *subscription);
+                return self.subscribe_remote(cx, sink, number, *subscription);
             }
             QueueCommand::Cancel { consumer } => {
                 let reply_tx = remote_reply_sender(sink, number, Reply::Cancelled);
-                self.handle_command(Command::Cancel { queue, consumer, reply_tx });
+                QueueOp::Cancel { consumer, reply_tx }
             }
             QueueCommand::Get { connection, acks, max_bytes } => {
                 let no_ack = acks.no_ack();
@@ -275,42 +296,37 @@ impl Shard {
                     GetResult::SingleActive => Reply::SingleActive,
                     GetResult::Empty | GetResult::NoQueue => Reply::Empty,
                 });
-                self.handle_command(Command::Get {
-                    queue,
-                    connection,
-                    no_ack,
-                    max_bytes,
-                    reply_tx,
-                });
+                QueueOp::Get { connection, no_ack, max_bytes, reply_tx }
             }
             QueueCommand::ConnectionLost { connection } => {
-                self.with_classic(queue, |classic, cx| {
+                if let Some(classic) = self.mark_dirty(cx, queue) {
                     classic.detach_connections(cx, |id| id == connection, true);
-                });
+                }
+                return;
             }
-            QueueCommand::Touch => self.handle_command(Command::Touch { queue }),
+            QueueCommand::Touch => QueueOp::Touch,
             QueueCommand::Count => {
                 let reply_tx = remote_reply_sender(sink, number, |counts| match counts {
                     Some(counts) => Reply::Counted(counts),
                     None => Reply::Empty,
                 });
-                self.handle_command(Command::Count { queue, reply_tx });
+                QueueOp::Count { reply_tx }
             }
             QueueCommand::Purge => {
                 let reply_tx = remote_reply_sender(sink, number, |count: Option<u64>| {
                     Reply::Purged(count.unwrap_or(0))
                 });
-                self.handle_command(Command::Purge { queue, reply_tx });
+                QueueOp::Purge { reply_tx }
             }
             QueueCommand::Delete(conditions) => {
                 let reply_tx = remote_reply_sender(sink, number, Reply::Deleted);
-                self.handle_command(Command::Delete { queue, conditions, reply_tx });
+                QueueOp::Delete { conditions, reply_tx }
             }
             // The remote node has reset its state or has just booted.
-            QueueCommand::Hello => self.detach_node(node, queue),
+            QueueCommand::Hello => return self.detach_node(cx, node, queue),
             QueueCommand::Attach { .. } => {
-                self.detach_node(node, queue);
-                sink.send(
+                self.detach_node(cx, node, queue);
+                return sink.send(
                     0,
                     vec![QueueEvent::Attaching { number }, QueueEvent::Attached { number }],
                 );
@@ -323,23 +339,30 @@ impl Shard {
             | QueueCommand::NodeLost { .. }
             | QueueCommand::AckDeadLetters { .. }
             | QueueCommand::Invalid { .. }
-            | QueueCommand::Version(_) => {}
-        }
+            | QueueCommand::Version(_) => return,
+        };
+        self.handle(cx, queue, op);
     }
 
-    fn subscribe_remote(&mut self, sink: &RemoteSink, number: u64, subscription: ConsumerSpec) {
+    fn subscribe_remote(
+        &mut self,
+        cx: &mut ShardContext,
+        sink: &RemoteSink,
+        number: u64,
+        subscription: ConsumerSpec,
+    ) {
         // Only consumers of paired queues resubscribe without a new request from the client.
         if self.is_paired
-            && let Some(classic) = self.classic_queues.get(&sink.queue)
-            && !self.cx.cluster.may_consume(&subscription.user, &classic.spec)
+            && let Some(classic) = self.queues.get(&sink.queue)
+            && !cx.cluster.may_consume(&subscription.user, &classic.spec)
         {
             let reply = Reply::Consumed(ConsumeResult::NoQueue);
             return sink.send(0, vec![QueueEvent::Reply { number, reply }]);
         }
         let connection = ConnectionHandle {
             id: subscription.connection,
-            sink: EventSink::Remote(sink.clone()),
-            totals: Arc::clone(&self.totals),
+            sink: EventSink::Remote(sink.queue, Arc::new(sink.clone())),
+            totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
         };
         let consume = Consume {
@@ -358,20 +381,20 @@ impl Shard {
             user: subscription.user.into(),
             reply_tx: remote_reply_sender(sink, number, Reply::Consumed),
         };
-        self.handle_command(Command::Consume(Box::new(consume)));
+        self.handle(cx, sink.queue, QueueOp::Consume(Box::new(consume)));
     }
 
     /// Removes a node's consumers from a queue and requeues the messages held by its connections.
-    fn detach_node(&mut self, node: NodeId, queue: QueueId) {
-        if let Some(prefix) = self.remote_clients.connection_prefixes.remove(&(queue, node)) {
-            self.with_classic(queue, |classic, cx| {
-                classic.detach_connections(cx, |id| id.node() == prefix, false);
-            });
+    fn detach_node(&mut self, cx: &mut ShardContext, node: NodeId, queue: QueueId) {
+        if let Some(prefix) = self.remote_clients.connection_prefixes.remove(&(queue, node))
+            && let Some(classic) = self.mark_dirty(cx, queue)
+        {
+            classic.detach_connections(cx, |id| id.node() == prefix, false);
         }
     }
 
     /// Detaches a disconnected node from all classic queues.
-    pub(crate) fn on_remote_node_lost(&mut self, node: NodeId) {
+    pub(super) fn on_remote_node_lost(&mut self, cx: &mut ShardContext, node: NodeId) {
         let queues: Vec<QueueId> = self
             .remote_clients
             .connection_prefixes
@@ -380,7 +403,7 @@ impl Shard {
             .map(|(queue, _)| *queue)
             .collect();
         for queue in queues {
-            self.detach_node(node, queue);
+            self.detach_node(cx, node, queue);
         }
         self.remote_clients.last_applied.retain(|(_, peer), _| *peer != node);
     }
@@ -406,20 +429,18 @@ fn remote_reply_sender<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use journal::op::Lsn;
-    use model::id::StreamId;
-    use model::time::Millis;
-    use parking_lot::Mutex;
-    use raft::api::StateMachine;
-    use raft::group::GroupId;
 
     use super::*;
-    use crate::queue_classic::tests::{test_context, test_spec};
-    use crate::queue_rpc::client::Leader;
-    use crate::queue_rpc::cluster_handle::ReplicaSpec;
+    use crate::queue_classic::tests::{RecordingTransport, test_context, test_spec};
     use crate::queue_shard::command::DeleteConditions;
     use crate::queue_shard::confirms::ConfirmQueue;
 
-    fn send(shard: &mut Shard, first: u64, commands: &[QueueCommand]) {
+    fn send(
+        queues: &mut ClassicQueues,
+        cx: &mut ShardContext,
+        first: u64,
+        commands: &[QueueCommand],
+    ) {
         let mut batch = bytes::BytesMut::new();
         command::write_batch(
             &mut batch,
@@ -427,17 +448,20 @@ mod tests {
             first,
             commands.iter(),
         );
-        shard.on_remote_commands(test_spec("").id, batch.freeze());
+        queues.on_remote_commands(cx, test_spec("").id, batch.freeze());
     }
 
     #[tokio::test]
     async fn closed_connections_and_deleted_queues_leave_no_state() {
-        let mut shard = Shard::new(test_context().0, Arc::default(), Vec::new());
-        shard.handle_command(Command::Create(Box::new(test_spec(""))));
+        let (mut cx, _) = test_context();
+        let mut queues =
+            ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+        queues.open(&mut cx, test_spec(""));
         for number in 1..=100 {
             let connection = ConnectionId::new(2, 1, number);
             send(
-                &mut shard,
+                &mut queues,
+                &mut cx,
                 number,
                 &[QueueCommand::Get {
                     connection,
@@ -448,23 +472,23 @@ mod tests {
         }
         assert_eq!(
             (
-                shard.remote_clients.connection_prefixes.len(),
-                shard.remote_clients.last_applied.len()
+                queues.remote_clients.connection_prefixes.len(),
+                queues.remote_clients.last_applied.len()
             ),
             (1, 1)
         );
         let (reply_tx, _deleted) = oneshot::channel();
-        shard.handle_command(Command::Delete {
-            queue: test_spec("").id,
-            conditions: DeleteConditions::default(),
-            reply_tx,
-        });
-        assert!(
-            shard.remote_clients.connection_prefixes.is_empty()
-                && shard.remote_clients.last_applied.is_empty()
+        queues.handle(
+            &mut cx,
+            test_spec("").id,
+            QueueOp::Delete { conditions: DeleteConditions::default(), reply_tx },
         );
-        send(&mut shard, 101, &[QueueCommand::Touch]);
-        assert!(shard.remote_clients.last_applied.is_empty());
+        assert!(
+            queues.remote_clients.connection_prefixes.is_empty()
+                && queues.remote_clients.last_applied.is_empty()
+        );
+        send(&mut queues, &mut cx, 101, &[QueueCommand::Touch]);
+        assert!(queues.remote_clients.last_applied.is_empty());
     }
 
     #[tokio::test]
@@ -478,68 +502,27 @@ mod tests {
                 message,
             })
         };
-        let mut shard = Shard::new(test_context().0, Arc::default(), Vec::new());
-        send(&mut shard, 1, &[QueueCommand::Hello, publish()]);
-        shard.handle_command(Command::Create(Box::new(test_spec(""))));
-        send(&mut shard, 3, &[publish()]);
-        assert!(shard.batch_confirms.is_empty());
-        send(&mut shard, 1, &[QueueCommand::Hello, publish(), publish()]);
-        assert_eq!(
-            (shard.batch_confirms.len(), shard.classic_queues[&test_spec("").id].ready()),
-            (1, 2)
-        );
-    }
-
-    /// Records the last acknowledged command number of each response.
-    #[derive(Debug, Default)]
-    struct RecordingCluster(Mutex<Vec<u64>>);
-
-    impl ClusterHandle for RecordingCluster {
-        fn local_boot(&self) -> NodeBoot {
-            NodeBoot { node: NodeId(1), boot: 1 }
-        }
-
-        fn boot_of(&self, _: NodeId) -> Option<NodeBoot> {
-            None
-        }
-
-        fn max_machine_version(&self, _: NodeId) -> Option<u8> {
-            None
-        }
-
-        fn node_loss_timeout(&self) -> Millis {
-            Millis(0)
-        }
-
-        fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
-
-        fn send_response(&self, _: NodeId, response: &QueueResponse) {
-            self.0.lock().push(response.up_to);
-        }
-
-        fn propose(&self, _: QueueId, _: Bytes) -> bool {
-            false
-        }
-
-        fn announce_leader(&self, _: QueueId, _: Leader) {}
-
-        fn start_replica(&self, _: QueueId, _: Arc<dyn StateMachine>, _: ReplicaSpec) {}
-
-        fn change_group(&self, _: QueueId, _: GroupId, _: bool) {}
-
-        fn delete_replica(&self, _: QueueId, _: StreamId) {}
+        let (mut cx, _) = test_context();
+        let mut queues =
+            ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+        send(&mut queues, &mut cx, 1, &[QueueCommand::Hello, publish()]);
+        queues.open(&mut cx, test_spec(""));
+        send(&mut queues, &mut cx, 3, &[publish()]);
+        assert!(cx.batch_confirms.is_empty());
+        send(&mut queues, &mut cx, 1, &[QueueCommand::Hello, publish(), publish()]);
+        assert_eq!((cx.batch_confirms.len(), queues.queues[&test_spec("").id].ready()), (1, 2));
     }
 
     /// Responses are cumulative, so the response to a command that needs no sync (such as an ack)
     /// must not confirm an earlier unsynced publish.
     #[test]
     fn response_waits_for_earlier_unsynced_commands() {
-        let recorder = Arc::<RecordingCluster>::default();
+        let recorder = Arc::<RecordingTransport>::default();
         let pending_up_to = |up_to| {
             let to = NodeBoot { node: NodeId(2), boot: 1 };
-            let sink = RemoteSink { cluster: Arc::clone(&recorder) as _, queue: QueueId(16), to };
+            let sink = RemoteSink { transport: Arc::clone(&recorder) as _, queue: QueueId(16), to };
             PendingConfirms {
-                response: Some(PendingResponse { sink, up_to, items: Vec::new() }),
+                response: Some(Box::new(PendingResponse { sink, up_to, items: Vec::new() })),
                 ..PendingConfirms::default()
             }
         };

@@ -6,34 +6,34 @@ use std::sync::Arc;
 use amq_protocol_types::FieldTable;
 use bytes::Bytes;
 use journal::error::ReadError;
+use journal::handle::JournalHandle;
 use journal::op::{Lsn, Op};
+use journal_activation::file::JournalUid;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::state::State;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::sequencing::NodeBoot;
+use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::settings::{QueueType, Settings};
 use raft::api::StateMachine;
-use raft::group::GroupId;
-use raft::log::RaftJournal;
 
 use super::ClassicQueue;
-use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
+use crate::queue_classic::local_queues::ClassicQueues;
 use crate::queue_rpc::response::QueueResponse;
+use crate::queue_rpc::transport::QueueTransport;
+use crate::queue_shard::Shard;
 use crate::queue_shard::body_cache::MemoryUsage;
-use crate::queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
-use crate::queue_shard::context::ShardContext;
+use crate::queue_shard::cluster_status::ClusterStatus;
+use crate::queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
+use crate::queue_shard::context::{ShardConfig, ShardContext};
 use crate::queue_shard::inbox::Inbox;
-use crate::queue_shard::memory::ShardMemory;
-use crate::queue_shard::outboxes::Outboxes;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::{DeadLetterTarget, QueueSpec};
+use crate::queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
 use crate::queue_shard::storage::ShardStorage;
-use crate::queue_shard::totals::Counters;
 
 /// The length limit of the test queue.
 const MAX_LENGTH: u64 = 2;
@@ -41,7 +41,7 @@ const MAX_LENGTH: u64 = 2;
 #[derive(Debug)]
 struct NoopBackend;
 
-impl RaftJournal for NoopBackend {
+impl JournalHandle for NoopBackend {
     fn submit(&self, _: Vec<Op>) -> Lsn {
         Lsn(0)
     }
@@ -55,9 +55,27 @@ impl ShardStorage for NoopBackend {
     fn durable(&self) -> Lsn {
         Lsn(0)
     }
+
+    fn now(&self) -> Timestamp {
+        Timestamp(1000)
+    }
 }
 
-impl ClusterHandle for NoopBackend {
+/// Records the last acknowledged command number of each response.
+#[derive(Debug, Default)]
+pub(super) struct RecordingTransport(pub(super) parking_lot::Mutex<Vec<u64>>);
+
+impl ClusterStatus for RecordingTransport {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for RecordingTransport {
     fn local_boot(&self) -> NodeBoot {
         NodeBoot { node: NodeId(1), boot: 1 }
     }
@@ -66,34 +84,22 @@ impl ClusterHandle for NoopBackend {
         None
     }
 
-    fn max_machine_version(&self, _: NodeId) -> Option<u8> {
-        None
-    }
-
-    fn node_loss_timeout(&self) -> Millis {
-        Millis(0)
+    fn is_disk_full(&self, _: NodeId) -> bool {
+        false
     }
 
     fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
 
-    fn send_response(&self, _: NodeId, _: &QueueResponse) {}
+    fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
 
-    fn propose(&self, _: QueueId, _: Bytes) -> bool {
-        false
+    fn send_response(&self, _: NodeId, response: &QueueResponse) {
+        self.0.lock().push(response.up_to);
     }
-
-    fn announce_leader(&self, _: QueueId, _: Leader) {}
-
-    fn start_replica(&self, _: QueueId, _: Arc<dyn StateMachine>, _: ReplicaSpec) {}
-
-    fn change_group(&self, _: QueueId, _: GroupId, _: bool) {}
-
-    fn delete_replica(&self, _: QueueId, _: StreamId) {}
 }
 
 /// Creates the context of a single-shard node with one queue, `dlq`. All posted commands arrive in
 /// the returned inbox.
-pub(crate) fn test_context() -> (ShardContext, Arc<Inbox>) {
+pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
     let mut state = State::new();
     let user = DefaultUser {
         name: "guest".into(),
@@ -119,38 +125,29 @@ pub(crate) fn test_context() -> (ShardContext, Arc<Inbox>) {
     }
     let shards = Arc::new(Shards::new(1));
     let inbox = Arc::clone(shards.inbox(0));
-    let cx = ShardContext {
-        now: Timestamp(1000),
-        discards: Arc::default(),
-        outboxes: Outboxes::default(),
-        ops: Vec::new(),
-        effects: Vec::new(),
-        pending_counters: Counters::default(),
-        usage: MemoryUsage::default(),
+    let cx = ShardContext::new(ShardConfig {
+        totals: Arc::default(),
         budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
-        pinned_buffers: VecDeque::new(),
         consumer_window: 0,
-        memory: ShardMemory::default(),
+        memory: memory_budget::MemoryBudget::default(),
         journal: Arc::new(NoopBackend),
         inbox: Arc::clone(&inbox),
         shards,
         router: Arc::new(Router::new(state)),
-        cluster: Arc::new(NoopBackend),
+        cluster: Arc::<RecordingTransport>::default(),
         publish_timeout: Millis(1),
         delete_requests: tokio::sync::mpsc::unbounded_channel().0,
-    };
+    });
     (cx, inbox)
 }
 
 /// A queue that dead-letters its overflow to `exchange`.
-pub(crate) fn test_spec(exchange: &str) -> QueueSpec {
+pub(super) fn test_spec(exchange: &str) -> QueueSpec {
     QueueSpec {
         id: QueueId(100),
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
-        home: NodeId(1),
-        journal: None,
         settings: Settings {
             max_length: Some(MAX_LENGTH),
             dead_letter: true,
@@ -160,8 +157,7 @@ pub(crate) fn test_spec(exchange: &str) -> QueueSpec {
             exchange: exchange.into(),
             routing_key: Some("dlq".into()),
         }),
-        quorum: None,
-        initial_leader: None,
+        placement: Placement::Home(NodeId(1)),
     }
 }
 
@@ -211,7 +207,7 @@ fn scan_includes_pending_dead_letters() {
     };
     receipt.complete(true);
     inbox.drain_into(&mut batches);
-    let Command::DeadLettered { result, .. } = batches[1].commands[0] else {
+    let Command::Queue(_, QueueOp::DeadLettered { result }) = batches[1].commands[0] else {
         panic!("expected `DeadLettered`")
     };
     queue.on_dead_lettered(&cx, result);
@@ -240,6 +236,30 @@ fn large_backlog_of_unroutable_dead_letters_is_released() {
     queue.flush(&mut ops);
     let released = |op: &Op| matches!(op, Op::Release { first: Seq(1), last, .. } if last.0 == MESSAGE_COUNT - MAX_LENGTH);
     assert!(ops.len() == 1 && ops.iter().all(released), "{}", ops.len());
+}
+
+#[test]
+fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
+    let (mut cx, inbox) = test_context();
+    publish(&mut ClassicQueue::new(test_spec(""), cx.now), &mut cx, MAX_LENGTH + 1);
+    let mut batches = VecDeque::new();
+    inbox.drain_into(&mut batches);
+    let Command::Publish(dead_letter) = batches[0].commands.remove(0) else {
+        panic!("expected a dead letter")
+    };
+    let mut target = QueueSpec { id: dead_letter.queue, ..test_spec("") };
+    target.settings.max_length = Some(0);
+    target.settings.overflow = Overflow::RejectPublishDlx;
+    let queues = ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+    let mut shard = Shard::new(cx, queues);
+    shard.apply_commands(Batch::single(Command::Open(Box::new(target))));
+    shard.apply_commands(Batch::single(Command::Publish(Enqueue {
+        persistent: true,
+        ..dead_letter
+    })));
+    assert!(
+        matches!(&shard.cx.batch_confirms[..], [(pending, true)] if pending.dead_letters.len() == 1)
+    );
 }
 
 fn no_limit() -> Settings {

@@ -1,4 +1,4 @@
-//! Implements `ClusterHandle` for the shards and dispatches incoming queue traffic to them.
+//! Implements `ReplicaHost` for the shards and dispatches incoming queue traffic to them.
 //!
 //! ```text
 //!  commands      = queue u64 · batch
@@ -24,11 +24,14 @@ use crate::cluster::admission::HandshakeInfo;
 use crate::cluster::channel::{self, ChannelHandler};
 use crate::queue_quorum::body_fetch::{BodyFetch, FetchedBody};
 use crate::queue_quorum::local_replicas::LocalReplicas;
-use crate::queue_quorum::version;
+use crate::queue_quorum::queue::QuorumEvent;
+use crate::queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
 use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
 use crate::queue_rpc::response::QueueResponse;
-use crate::queue_shard::command::{Batch, Command};
+use crate::queue_rpc::transport::QueueTransport;
+use crate::queue_rpc::version;
+use crate::queue_shard::cluster_status::ClusterStatus;
+use crate::queue_shard::command::{Batch, Command, QueueOp};
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::QueueSpec;
 
@@ -69,27 +72,26 @@ impl fmt::Debug for NodeClusterHandle {
     }
 }
 
-impl ClusterHandle for NodeClusterHandle {
+impl ClusterStatus for NodeClusterHandle {
+    fn has_alarm(&self) -> bool {
+        self.cluster.alarms.is_blocked()
+    }
+
+    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
+        self.cluster.metadata_group.as_ref().is_none_or(|group| {
+            let access = group.replica.metadata.state().access(user, &queue.vhost);
+            access.is_ok_and(|access| access.check_queue(Right::Read, &queue.name).is_ok())
+        })
+    }
+}
+
+impl QueueTransport for NodeClusterHandle {
     fn local_boot(&self) -> NodeBoot {
         self.cluster.local
     }
 
     fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
         self.cluster.boot_of(node)
-    }
-
-    fn is_presumed_down(&self, node: NodeId) -> bool {
-        self.cluster.is_presumed_down(node)
-    }
-
-    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        if node == self.cluster.local.node {
-            return Some(version::LATEST);
-        }
-        Some(
-            HandshakeInfo::decode(&self.cluster.peers.lock().get(&node)?.handshake_info)?
-                .machine_version,
-        )
     }
 
     fn is_disk_full(&self, node: NodeId) -> bool {
@@ -102,33 +104,12 @@ impl ClusterHandle for NodeClusterHandle {
         alarms.disk
     }
 
-    fn has_alarm(&self) -> bool {
-        self.cluster.alarms.is_blocked()
-    }
-
-    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
-        self.cluster.metadata_group.as_ref().is_none_or(|group| {
-            let access = group.replica.metadata.state().access(user, &queue.vhost);
-            access.is_ok_and(|access| access.check_queue(Right::Read, &queue.name).is_ok())
-        })
-    }
-
-    fn halt_replica(&self, queue: QueueId) {
-        self.led_queues.lock().remove(&queue);
-        self.observer.on_leadership_lost(queue);
-        let host = self.cluster.host.clone();
-        tokio::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
-    }
-
-    fn node_loss_timeout(&self) -> Millis {
-        Millis(u64::try_from(self.cluster.node_grace_period.as_millis()).unwrap_or(u64::MAX))
-    }
-
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         if to == self.cluster.local.node {
-            return self
-                .shards
-                .post(queue, Batch::single(Command::RemoteCommands { queue, batch }));
+            return self.shards.post(
+                queue,
+                Batch::single(Command::Queue(queue, QueueOp::RemoteCommands { batch })),
+            );
         }
         let mut out = BytesMut::with_capacity(8 + batch.len());
         out.put_u64_le(queue.0);
@@ -151,6 +132,33 @@ impl ClusterHandle for NodeClusterHandle {
         for part in response.split(MAX_RESPONSE_BYTES) {
             self.cluster.send_queues.send(to, channel::QUEUE_RESPONSES, part.encode());
         }
+    }
+}
+
+impl ReplicaHost for NodeClusterHandle {
+    fn is_presumed_down(&self, node: NodeId) -> bool {
+        self.cluster.is_presumed_down(node)
+    }
+
+    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
+        if node == self.cluster.local.node {
+            return Some(version::LATEST);
+        }
+        Some(
+            HandshakeInfo::decode(&self.cluster.peers.lock().get(&node)?.handshake_info)?
+                .machine_version,
+        )
+    }
+
+    fn halt_replica(&self, queue: QueueId) {
+        self.led_queues.lock().remove(&queue);
+        self.observer.on_leadership_lost(queue);
+        let host = self.cluster.host.clone();
+        tokio::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
+    }
+
+    fn node_loss_timeout(&self) -> Millis {
+        Millis(u64::try_from(self.cluster.node_grace_period.as_millis()).unwrap_or(u64::MAX))
     }
 
     fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
@@ -198,11 +206,11 @@ impl ClusterHandle for NodeClusterHandle {
         spec: ReplicaSpec,
     ) {
         let bootstrap = spec.bootstrap(|node| self.boot_of(node));
-        self.replicas.start(queue, state_machine, &spec, bootstrap);
+        self.replicas.start(queue, state_machine, spec, bootstrap);
     }
 
-    fn change_group(&self, queue: QueueId, group: GroupId, shrink: bool) {
-        self.replicas.set_address(queue, group, shrink);
+    fn change_group(&self, queue: QueueId, spec: ReplicaSpec) {
+        self.replicas.set_address(queue, spec);
     }
 
     fn delete_replica(&self, queue: QueueId, stream: StreamId) {
@@ -264,14 +272,17 @@ impl NodeClusterHandle {
         let Ok(queue) = message.try_get_u64_le().map(QueueId) else {
             return tracing::warn!(%from, "dropping queue commands with a truncated header");
         };
-        self.shards.post(queue, Batch::single(Command::RemoteCommands { queue, batch: message }));
+        self.shards.post(
+            queue,
+            Batch::single(Command::Queue(queue, QueueOp::RemoteCommands { batch: message })),
+        );
     }
 
     fn on_queue_response(&self, from: NodeId, message: Bytes) {
         match QueueResponse::decode(message) {
             Ok(response) => {
                 let queue = response.queue;
-                self.shards.post(queue, Batch::single(Command::Response(Box::new(response))));
+                self.shards.post(queue, Batch::single(Command::internal(response.queue, response)));
             }
             Err(error) => tracing::warn!(%from, %error, "failed to decode queue response"),
         }
@@ -280,15 +291,17 @@ impl NodeClusterHandle {
     /// Forwards a body fetch request or response to the queue's shard.
     fn on_body_fetch(&self, from: NodeId, message: Bytes) {
         let command = match BodyFetch::decode(message) {
-            Ok(BodyFetch::Request(queue, seqs)) => Command::ServeBodies { queue, to: from, seqs },
+            Ok(BodyFetch::Request(queue, seqs)) => {
+                Command::internal(queue, QuorumEvent::ServeBodies { to: from, seqs })
+            }
             Ok(BodyFetch::Response(queue, bodies)) => {
-                Command::BodiesFetched { queue, from, bodies }
+                Command::internal(queue, QuorumEvent::BodiesFetched { from, bodies })
             }
             Err(error) => {
                 return tracing::warn!(%from, %error, "failed to decode body fetch message");
             }
         };
-        if let Some(queue) = command.queue() {
+        if let Command::Queue(queue, _) = command {
             self.shards.post(queue, Batch::single(command));
         }
     }
@@ -309,7 +322,10 @@ impl NodeClusterHandle {
             }
             drop(led_queues);
             self.record_remote_leader(queue, leader);
-            self.shards.post(queue, Batch::single(Command::LeaderAnnounced { queue, leader }));
+            self.shards.post(
+                queue,
+                Batch::single(Command::internal(queue, QuorumEvent::LeaderAnnounced { leader })),
+            );
         }
     }
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use journal::handle::JournalHandle;
 use journal::op::Op;
 use metadata::objects::member::MemberStage;
 use metadata::state::State;
@@ -18,12 +19,10 @@ use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
 use raft::host::{FailureDetection, Host, StartError};
-use raft::log::RaftJournal;
 use raft::recovered::RecoveredLog;
 use tokio::task::JoinHandle;
 
-use crate::queue_rpc::cluster_handle::ReplicaSpec;
-use crate::queue_shard::router::Router;
+use crate::queue_quorum::replica_host::ReplicaSpec;
 
 /// Shared handle to the quorum queue replicas on this node.
 #[derive(Clone)]
@@ -31,9 +30,7 @@ pub(crate) struct LocalReplicas(Arc<Inner>);
 
 struct Inner {
     host: Host,
-    journal: Arc<dyn RaftJournal>,
-    /// Resolves queue names for log messages.
-    router: Arc<Router>,
+    journal: Arc<dyn JournalHandle>,
     /// Raft state read from the journal for replicas that have not started yet.
     recovered: Mutex<BTreeMap<StreamId, RecoveredLog>>,
     /// Journal streams that belonged to no known queue at startup.
@@ -60,9 +57,9 @@ impl fmt::Debug for LocalReplicas {
 }
 
 impl LocalReplicas {
-    pub(crate) fn new(host: Host, journal: Arc<dyn RaftJournal>, router: Arc<Router>) -> Self {
+    pub(crate) fn new(host: Host, journal: Arc<dyn JournalHandle>) -> Self {
         let (recovered, orphaned, tasks, lost) = Default::default();
-        Self(Arc::new(Inner { host, journal, router, recovered, orphaned, tasks, lost }))
+        Self(Arc::new(Inner { host, journal, recovered, orphaned, tasks, lost }))
     }
 
     /// Keeps Raft state read from the journal until the replicas start.
@@ -110,10 +107,10 @@ impl LocalReplicas {
         &self,
         queue: QueueId,
         state_machine: Arc<dyn StateMachine>,
-        spec: &ReplicaSpec,
+        spec: ReplicaSpec,
         bootstrap: Bootstrap,
     ) {
-        let ReplicaSpec { stream, stage, group: address, .. } = *spec;
+        let ReplicaSpec { stream, stage, group: address, .. } = spec;
         let this = self.clone();
         self.spawn_ordered(queue, async move {
             let recovered = this
@@ -124,11 +121,12 @@ impl LocalReplicas {
             if matches!(stage, MemberStage::Started | MemberStage::SoleSurvivor)
                 && recovered.is_empty()
             {
-                return this.mark_lost(queue, "replica data is missing".into());
+                return this.mark_lost(queue, &spec, "replica data is missing".into());
             }
             if stage == MemberStage::Lost {
                 return this.mark_lost(
                     queue,
+                    &spec,
                     "recorded as lost; the leader replaces it automatically".into(),
                 );
             }
@@ -140,40 +138,40 @@ impl LocalReplicas {
                 .await
             {
                 Ok(()) => {
-                    if stage == MemberStage::SoleSurvivor {
-                        this.force_shrink(queue, address).await;
+                    if spec.is_sole_survivor() {
+                        this.force_shrink(queue, &spec).await;
                     }
                 }
                 Err(error @ StartError::ShuttingDown(_)) => tracing::debug!(%queue, %error),
-                Err(error) => this.mark_lost(queue, error.to_string()),
+                Err(error) => this.mark_lost(queue, &spec, error.to_string()),
             }
         });
     }
 
-    /// Changes the group ID that the replicas of `queue` use on the wire. If `shrink` is set, the
-    /// local replica also becomes the only member.
-    pub(crate) fn set_address(&self, queue: QueueId, address: GroupId, shrink: bool) {
+    /// Changes the group ID that the replicas of `queue` use on the wire. A sole survivor also
+    /// becomes the only member.
+    pub(crate) fn set_address(&self, queue: QueueId, spec: ReplicaSpec) {
         let this = self.clone();
         self.spawn_ordered(queue, async move {
-            if shrink {
-                this.force_shrink(queue, address).await;
-            } else if let Err(error) = this.0.host.set_address(GroupId::from(queue), address) {
-let (vhost, name) = this.0.router.state().queue_label(queue);
-                tracing::info!(%vhost, queue = %name, %error, "failed to change the Raft group address");
+            if spec.is_sole_survivor() {
+                this.force_shrink(queue, &spec).await;
+            } else if let Err(error) = this.0.host.set_address(GroupId::from(queue), spec.group) {
+                tracing::info!(queue = %spec.name, vhost = %spec.vhost, %error,
+                    "failed to change the Raft group address");
             }
         });
     }
 
-    async fn force_shrink(&self, queue: QueueId, address: GroupId) {
-        let (vhost, name) = self.0.router.state().queue_label(queue);
-        match self.0.host.force_shrink(GroupId::from(queue), address).await {
+    async fn force_shrink(&self, queue: QueueId, spec: &ReplicaSpec) {
+        match self.0.host.force_shrink(GroupId::from(queue), spec.group).await {
             Ok(()) => tracing::warn!(
-                %vhost, queue = %name,
+                queue = %spec.name, vhost = %spec.vhost,
                 "force-shrank quorum queue to the local member; messages stored only on other \
                  members are lost"
             ),
             Err(error) => {
-                tracing::error!(%vhost, queue = %name, %error, "failed to force-shrink quorum queue to the local member");
+                tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
+                    "failed to force-shrink quorum queue to the local member");
             }
         }
     }
@@ -203,10 +201,9 @@ let (vhost, name) = this.0.router.state().queue_label(queue);
         self.0.lost.lock().keys().copied().collect()
     }
 
-    fn mark_lost(&self, queue: QueueId, reason: String) {
-        let (vhost, name) = self.0.router.state().queue_label(queue);
+    fn mark_lost(&self, queue: QueueId, spec: &ReplicaSpec, reason: String) {
         tracing::error!(
-            %vhost, queue = %name, reason,
+            queue = %spec.name, vhost = %spec.vhost, reason,
             "local quorum queue member is lost and must be replaced; it neither votes nor \
              serves. Run `leveretctl add_member` to replace it, or delete the queue if it has no \
              other members"

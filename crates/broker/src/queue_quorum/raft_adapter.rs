@@ -10,7 +10,7 @@ use raft::records::GroupRecords;
 use tokio::sync::oneshot;
 
 use crate::queue_quorum::body_index::BodyIndex;
-use crate::queue_quorum::queue::RaftEvent;
+use crate::queue_quorum::queue::{QuorumEvent, RaftEvent};
 use crate::queue_quorum::replica::encode_body_key;
 use crate::queue_quorum::replica::snapshot::referenced_containers;
 use crate::queue_shard::command::{Batch, Command};
@@ -39,7 +39,10 @@ impl RaftAdapter {
 
     fn post(&self, input: RaftEvent) {
         let (queue, stream) = (self.queue, self.stream);
-        self.shards.post(queue, Batch::single(Command::Raft { queue, stream, input }));
+        self.shards.post(
+            queue,
+            Batch::single(Command::internal(queue, QuorumEvent::Raft { stream, input })),
+        );
     }
 }
 

@@ -36,12 +36,13 @@ use queue_core::effect::Effect;
 use raft::api::CommittedEntry;
 
 use crate::queue_quorum::body_index::{BodyIndex, BodyLocation};
+use crate::queue_quorum::replica_host::ReplicaHost;
 use crate::queue_quorum::state_machine::{GetDelivery, Output, QueueStateMachine};
-use crate::queue_quorum::version::{self, DecodeError};
 use crate::queue_rpc::command::{
     self, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
 };
 use crate::queue_rpc::response::{QueueEvent, QueueResponse, Reply};
+use crate::queue_rpc::version::{self, DecodeError};
 use crate::queue_shard::body_cache::{BodyCache, CachedBody, MemoryUsage};
 use crate::queue_shard::cc_bcc;
 use crate::queue_shard::command::{DeleteConditions, Settlement};
@@ -836,13 +837,14 @@ impl Replica {
         let Some(memory) = cx.reserve(PoolKind::Reads, spec.id, bytes) else { return };
         self.pending_read = Some(locations.clone());
         self.counters.disk_reads += locations.len() as u64;
-        cx.read_replica_bodies(spec.id, self.stream, locations, false, memory);
+        self.start_read(cx, spec.id, locations, false, memory);
     }
 
     /// Handles a completed journal read. `None` marks a body that could not be read.
     pub(crate) fn on_read(
         &mut self,
         cx: &mut ShardContext,
+        host: &dyn ReplicaHost,
         spec: &QueueSpec,
         bodies: Vec<(Seq, Option<Message>)>,
     ) {
@@ -873,7 +875,7 @@ impl Replica {
             self.read_retry_at = Some(Timestamp(cx.now.0 + READ_RETRY_DELAY_MS));
             return;
         }
-        self.fetch_unreadable(cx, spec, unreadable);
+        self.fetch_unreadable(cx, host, spec, unreadable);
         self.resume(cx, spec);
     }
 

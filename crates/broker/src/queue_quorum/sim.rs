@@ -32,7 +32,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use world::World;
 
-use crate::queue_quorum::queue::RaftEvent;
+use crate::queue_quorum::queue::{QuorumEvent, RaftEvent};
 use crate::queue_shard::command::Command;
 
 /// Time allowed for the queues to become available after the last fault.
@@ -221,7 +221,7 @@ async fn check_replicas(world: &Arc<World>) {
             let Some(index) = world.oracle.lock().applied(queue, local.node) else { continue };
             let (reply, state) = oneshot::channel();
             let input = RaftEvent::Snapshot(reply);
-            node.post(Command::Raft { queue, stream: queue.into(), input });
+            node.post(Command::internal(queue, QuorumEvent::Raft { stream: queue.into(), input }));
             let mut dead = node.dead.subscribe();
             drop(node);
             let state = tokio::select! {

@@ -32,11 +32,11 @@ use crate::queue_quorum::refusals::RefusedCommands;
 #[cfg(test)]
 use crate::queue_quorum::sim::rules::{self, Rule};
 use crate::queue_quorum::state_machine::stats::Stats;
-use crate::queue_quorum::version::{self, DecodeError};
 use crate::queue_rpc::command::{
     self, AckMode, ConsumerSpec, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
 };
 use crate::queue_rpc::response::Reply;
+use crate::queue_rpc::version::{self, DecodeError};
 use crate::queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, QueueCounts, Settlement,
 };

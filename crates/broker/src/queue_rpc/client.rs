@@ -32,7 +32,7 @@ use crate::queue_rpc::response::{QueueEvent, QueueResponse, Reply};
 use crate::queue_shard::command::{
     ConfirmTarget, ConsumeResult, DeleteResult, GetResult, Settlement, send_reply,
 };
-use crate::queue_shard::confirms::{ConfirmQueue, PendingConfirms};
+use crate::queue_shard::confirms::PendingConfirms;
 use crate::queue_shard::connection_handle::ConnectionHandle;
 use crate::queue_shard::credit::StandingCredit;
 use crate::queue_shard::discards::DiscardReason;
@@ -387,22 +387,21 @@ impl QueueClient {
         Some((leader, out.freeze()))
     }
 
-    /// Handles a response from the leader. Returns the number of publishes confirmed.
+    /// Handles a response from the leader.
     pub(crate) fn on_response(
         &mut self,
         now: Timestamp,
         outboxes: &mut Outboxes,
         response: QueueResponse,
-    ) -> u64 {
+    ) {
         let is_current = self.leader.is_some_and(|leader| leader.term == response.term);
         if !is_current || response.boot != self.local_boot.boot {
-            return 0;
+            return;
         }
         (self.last_progress, self.is_leader_unconfirmed) = (now, false);
         let QueueResponse { first, up_to, expected, events, .. } = response;
-        let mut confirmed = 0;
         if up_to > 0 && first <= self.resend_buffer.first_number() {
-            confirmed = self.on_applied(up_to, &events);
+            self.on_applied(up_to, &events);
         } else if up_to > 0 {
             // Responses to earlier commands were lost, and may have contained refusals.
             self.resend_buffer.rewind();
@@ -414,7 +413,6 @@ impl QueueClient {
             self.on_event(now, outboxes, event);
         }
         self.send_auto_acks(now);
-        confirmed
     }
 
     /// Acknowledges the deliveries received for `no_ack` consumers.
@@ -426,7 +424,7 @@ impl QueueClient {
         }
     }
 
-    fn on_applied(&mut self, up_to: u64, events: &[QueueEvent]) -> u64 {
+    fn on_applied(&mut self, up_to: u64, events: &[QueueEvent]) {
         let (mut refused, mut deleted) = (BTreeSet::new(), BTreeSet::new());
         for event in events {
             match event {
@@ -435,7 +433,6 @@ impl QueueClient {
                 _ => false,
             };
         }
-        let mut confirmed = 0;
         let mut confirms = PendingConfirms::default();
         for (number, pending) in self.resend_buffer.acknowledge(up_to) {
             match pending.waiter {
@@ -451,7 +448,7 @@ impl QueueClient {
                         _ => false,
                     };
                     if !same_connection {
-                        confirmed += ConfirmQueue::send_now(std::mem::take(&mut confirms));
+                        std::mem::take(&mut confirms).send();
                         confirms.connection = origin;
                     }
                     confirms.bytes += bytes;
@@ -474,7 +471,7 @@ impl QueueClient {
                 }
             }
         }
-        confirmed + ConfirmQueue::send_now(confirms)
+        confirms.send();
     }
 
     fn on_event(&mut self, now: Timestamp, outboxes: &mut Outboxes, event: QueueEvent) {
@@ -892,10 +889,8 @@ impl QueueClient {
     }
 
     /// Handles the deletion of the queue: confirms publishes as if they had been enqueued just
-    /// before, answers requests with "no queue" and cancels consumers. Returns the number of
-    /// publishes confirmed.
-    pub(crate) fn close(mut self, outboxes: &mut Outboxes) -> u64 {
-        let mut confirmed = 0;
+    /// before, answers requests with "no queue" and cancels consumers.
+    pub(crate) fn close(mut self, outboxes: &mut Outboxes) {
         for pending in std::mem::take(&mut self.after_deletion)
             .into_iter()
             .chain(self.resend_buffer.take_all())
@@ -916,7 +911,7 @@ impl QueueClient {
                         // The source queue routes the dead letter again.
                         ConfirmTarget::DeadLetter(_) => {}
                     }
-                    confirmed += ConfirmQueue::send_now(confirms);
+                    confirms.send();
                 }
                 waiter => self.reply_no_queue(outboxes, waiter),
             }
@@ -929,7 +924,6 @@ impl QueueClient {
             self.reply_no_queue(outboxes, waiter);
         }
         self.cancel_all(outboxes);
-        confirmed
     }
 }
 

@@ -18,7 +18,7 @@ use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::Detach;
 
-use crate::queue_quorum::version::{self, DecodeError};
+use crate::queue_rpc::version::{self, DecodeError};
 use crate::queue_shard::command::{DeleteConditions, Settlement};
 
 /// Bytes before the first batch of an entry.

@@ -12,7 +12,7 @@ use model::message::Message;
 use crate::queue_rpc::command::{
     Malformed, put_bytes, take_bytes, take_string, take_u8, take_u16, take_u32, take_u64,
 };
-use crate::queue_shard::command::{ConsumeResult, DeleteResult, QueueCounts};
+use crate::queue_shard::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCounts};
 
 /// A message from a queue's leader to the client on one node.
 #[derive(Debug, Clone)]
@@ -101,6 +101,8 @@ mod kind {
     pub(super) const LOST: u8 = 24;
     pub(super) const TOO_LARGE: u8 = 25;
 }
+
+impl InternalEvent for QueueResponse {}
 
 impl QueueResponse {
     /// Approximate encoded size of the events in bytes.

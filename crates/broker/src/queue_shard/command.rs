@@ -1,22 +1,17 @@
 //! The commands that a shard accepts, and their results.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
-use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::command::Detach;
 use tokio::sync::oneshot;
 
-use crate::journal_pair::initial_sync::MessageScan;
-use crate::queue_quorum::body_fetch::FetchedBody;
-use crate::queue_quorum::queue::RaftEvent;
-use crate::queue_quorum::replica::peek::PeekRequest;
-use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::response::QueueResponse;
 use crate::queue_shard::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::queue_shard::credit::StandingCredit;
 use crate::queue_shard::forwarder::{ForwardReceipt, ForwardResult};
@@ -45,89 +40,12 @@ impl Batch {
 pub(crate) enum Command {
     /// Enqueues a message.
     Publish(Enqueue),
-    /// Settles messages of one queue, listed in delivery order.
-    Settle { queue: QueueId, unsettled: Vec<Unsettled>, outcome: Settlement },
-    /// Deliveries to a consumer have been written to its socket.
-    Sent { queue: QueueId, consumer: ConsumerId, messages: u32, bytes: u64 },
-    /// Puts a consumer under a channel-wide prefetch limit, so that its deliveries require grants.
-    Limit { queue: QueueId, consumer: ConsumerId },
-    /// Grants a consumer `count` slots of the channel-wide prefetch limit.
-    Grant { queue: QueueId, consumer: ConsumerId, count: u32 },
-    /// A consumer's connection has reserved memory for its deliveries up to `last`.
-    Credit { queue: QueueId, consumer: ConsumerId, last: Seq },
-    /// Channels of a connection have closed: removes their consumers and requeues their messages.
-    Detach { queue: QueueId, connection: ConnectionId, detach: Box<Detach> },
-    /// A connection ended without detaching: removes its consumers and requeues its messages. Sent
-    /// to every shard.
-    ConnectionAborted { connection: ConnectionId },
-    /// `basic.consume`.
-    Consume(Box<Consume>),
-    /// `basic.cancel`. The reply is `true` if the caller must now auto-delete the queue.
-    Cancel { queue: QueueId, consumer: ConsumerId, reply_tx: oneshot::Sender<bool> },
-    /// `basic.get`.
-    Get {
-        queue: QueueId,
-        connection: ConnectionId,
-        no_ack: bool,
-        max_bytes: u64,
-        reply_tx: oneshot::Sender<GetResult>,
-    },
-    /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
-    /// exist.
-    Purge { queue: QueueId, reply_tx: oneshot::Sender<Option<u64>> },
-    /// Creates a newly declared queue.
-    Create(Box<QueueSpec>),
-    /// Opens a cluster queue that was declared before this boot.
+    /// Applies an operation to one queue.
+    Queue(QueueId, QueueOp),
+    /// Starts running a queue, unless it is running already.
     Open(Box<QueueSpec>),
-    /// Applies an updated spec, for example after a policy change.
-    Configure(Box<QueueSpec>),
-    /// Stops the queue if the conditions hold. The caller then deletes the metadata record.
-    Delete { queue: QueueId, conditions: DeleteConditions, reply_tx: oneshot::Sender<DeleteResult> },
-    /// Drops a cluster queue whose metadata record was deleted. Local classic queues use `Delete`.
-    Remove { queue: QueueId },
-    /// Resets the idle timer after a redeclaration.
-    Touch { queue: QueueId },
-    /// Requests the counts for `declare-ok`.
-    Count { queue: QueueId, reply_tx: oneshot::Sender<Option<QueueCounts>> },
-    /// A journal read for a classic queue has completed. `None` marks an unreadable body.
-    BodiesRead { queue: QueueId, bodies: Vec<(Seq, Option<Bytes>)> },
-    /// A journal read for a quorum queue has completed. With `compact`, the bodies are to be
-    /// rewritten as separate records.
-    ReplicaBodiesRead {
-        queue: QueueId,
-        stream: StreamId,
-        bodies: Vec<(Seq, Option<Message>)>,
-        compact: bool,
-    },
-    /// The leader of a quorum queue requests bodies from the local replica.
-    ServeBodies { queue: QueueId, to: NodeId, seqs: Vec<Seq> },
-    /// Another replica's response to `ServeBodies`.
-    BodiesFetched { queue: QueueId, from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
-    /// Input from the Raft host for the local replica identified by `stream`.
-    Raft { queue: QueueId, stream: StreamId, input: RaftEvent },
-    /// Encoded commands from another node for a queue that this node leads or hosts.
-    RemoteCommands { queue: QueueId, batch: Bytes },
-    /// A response from the leader or home node of a queue.
-    Response(Box<QueueResponse>),
-    /// A node has announced that it leads a quorum queue.
-    LeaderAnnounced { queue: QueueId, leader: Leader },
-    /// A node has connected. Sent to every shard.
-    NodeUp { node: NodeBoot },
-    /// A node has disconnected, so the queues that it led have no leader. Sent to every shard.
-    NodeLost { node: NodeId },
-    /// A node has been disconnected long enough for its consumers to be removed. Sent to every
-    /// shard.
-    NodeExpired { node: NodeId },
-    /// The result of forwarding a dead letter of `queue` to one target.
-    DeadLettered { queue: QueueId, result: ForwardResult },
-    /// Creates a queue in a locally active paired journal, unless the queue exists.
-    EnsurePaired(Box<QueueSpec>),
-    /// Lists a queue's stored messages starting at `from`. Runs at the end of the batch.
-    Scan { queue: QueueId, from: Seq, max_records: usize, callback: ScanCallback },
-    /// Inspects one message of a quorum queue that this node leads.
-    Peek { queue: QueueId, peek: PeekRequest },
-    /// Requests the statistics of one queue.
-    View { queue: QueueId, reply_tx: oneshot::Sender<Option<QueueView>> },
+    /// Notifies all queues.
+    Event(ShardEvent),
     /// Requests the statistics of all queues, optionally including queues led by other nodes.
     ViewAll { include_followers: bool, reply_tx: oneshot::Sender<ShardView> },
     /// Stops the shard after the current batch; submitted journal writes are unaffected. Replies
@@ -135,58 +53,92 @@ pub(crate) enum Command {
     Stop { reply_tx: oneshot::Sender<Vec<(QueueId, Seq)>> },
 }
 
-/// Receives the result of [`Command::Scan`]. Runs on the shard task, before the next batch.
-pub(crate) struct ScanCallback(pub(crate) Box<dyn FnOnce(MessageScan) + Send>);
+impl Command {
+    /// Adds a consumer to its queue.
+    pub(crate) fn consume(consume: Consume) -> Self {
+        Self::Queue(consume.queue, QueueOp::Consume(Box::new(consume)))
+    }
 
-impl std::fmt::Debug for ScanCallback {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ScanCallback")
+    /// Applies an updated spec to its queue.
+    pub(crate) fn configure(spec: Box<QueueSpec>) -> Self {
+        Self::Queue(spec.id, QueueOp::Configure(spec))
+    }
+
+    /// Sends a queue an event that its type defines.
+    pub(crate) fn internal(queue: QueueId, event: impl InternalEvent) -> Self {
+        Self::Queue(queue, QueueOp::Internal(Box::new(event)))
     }
 }
 
-impl Command {
-    /// The target queue, or `None` for a shard-wide command.
-    pub(crate) fn queue(&self) -> Option<QueueId> {
-        match self {
-            Self::Publish(enqueue) => Some(enqueue.queue),
-            Self::Consume(consume) => Some(consume.queue),
-            Self::Create(spec)
-            | Self::Open(spec)
-            | Self::EnsurePaired(spec)
-            | Self::Configure(spec) => Some(spec.id),
-            Self::Response(response) => Some(response.queue),
-            Self::Settle { queue, .. }
-            | Self::Sent { queue, .. }
-            | Self::Limit { queue, .. }
-            | Self::Grant { queue, .. }
-            | Self::Credit { queue, .. }
-            | Self::Detach { queue, .. }
-            | Self::Cancel { queue, .. }
-            | Self::Get { queue, .. }
-            | Self::Purge { queue, .. }
-            | Self::Delete { queue, .. }
-            | Self::Remove { queue }
-            | Self::Touch { queue }
-            | Self::Count { queue, .. }
-            | Self::BodiesRead { queue, .. }
-            | Self::ReplicaBodiesRead { queue, .. }
-            | Self::ServeBodies { queue, .. }
-            | Self::BodiesFetched { queue, .. }
-            | Self::Raft { queue, .. }
-            | Self::RemoteCommands { queue, .. }
-            | Self::LeaderAnnounced { queue, .. }
-            | Self::Scan { queue, .. }
-            | Self::DeadLettered { queue, .. }
-            | Self::Peek { queue, .. }
-            | Self::View { queue, .. } => Some(*queue),
-            Self::ConnectionAborted { .. }
-            | Self::NodeUp { .. }
-            | Self::NodeLost { .. }
-            | Self::NodeExpired { .. }
-            | Self::ViewAll { .. }
-            | Self::Stop { .. } => None,
-        }
-    }
+/// Marks the types that a queue type expects in [`QueueOp::Internal`].
+pub(crate) trait InternalEvent: Any + Send {}
+
+/// An operation on one queue.
+#[derive(Debug)]
+pub(crate) enum QueueOp {
+    /// Settles messages of one queue, listed in delivery order.
+    Settle { unsettled: Vec<Unsettled>, outcome: Settlement },
+    /// Deliveries to a consumer have been written to its socket.
+    Sent { consumer: ConsumerId, messages: u32, bytes: u64 },
+    /// Puts a consumer under a channel-wide prefetch limit, so that its deliveries require grants.
+    Limit { consumer: ConsumerId },
+    /// Grants a consumer `count` slots of the channel-wide prefetch limit.
+    Grant { consumer: ConsumerId, count: u32 },
+    /// A consumer's connection has reserved memory for its deliveries up to `last`.
+    Credit { consumer: ConsumerId, last: Seq },
+    /// Channels of a connection have closed: removes their consumers and requeues their messages.
+    Detach { connection: ConnectionId, detach: Box<Detach> },
+    /// `basic.consume`.
+    Consume(Box<Consume>),
+    /// `basic.cancel`. The reply is `true` if the caller must now auto-delete the queue.
+    Cancel { consumer: ConsumerId, reply_tx: oneshot::Sender<bool> },
+    /// `basic.get`.
+    Get {
+        connection: ConnectionId,
+        no_ack: bool,
+        max_bytes: u64,
+        reply_tx: oneshot::Sender<GetResult>,
+    },
+    /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
+    /// exist.
+    Purge { reply_tx: oneshot::Sender<Option<u64>> },
+    /// Applies an updated spec, for example after a policy change.
+    Configure(Box<QueueSpec>),
+    /// Stops the queue if the conditions hold. The caller then deletes the metadata record.
+    Delete { conditions: DeleteConditions, reply_tx: oneshot::Sender<DeleteResult> },
+    /// Drops a queue whose metadata record was deleted. Local classic queues use `Delete`.
+    Remove,
+    /// Resets the idle timer after a redeclaration.
+    Touch,
+    /// Requests the counts for `declare-ok`.
+    Count { reply_tx: oneshot::Sender<Option<QueueCounts>> },
+    /// Requests the statistics of one queue.
+    View { reply_tx: oneshot::Sender<Option<QueueView>> },
+    /// Encoded commands from another node for a queue that this node leads or hosts.
+    RemoteCommands { batch: Bytes },
+    /// The result of forwarding a dead letter to one target.
+    DeadLettered { result: ForwardResult },
+    /// The queue's deadline has passed. Sent by the shard.
+    Tick,
+    /// A memory pool that the queue waits for has capacity. Sent by the shard.
+    Resume,
+    /// The queue must copy its oldest pinned bodies out of their read buffer. Sent by the shard.
+    Unpin,
+    /// An [`InternalEvent`]. Dropped if the queue's type does not recognise it.
+    Internal(Box<dyn Any + Send>),
+}
+
+/// An event that is sent to every shard, because it may affect any queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShardEvent {
+    /// A connection ended without detaching: removes its consumers and requeues its messages.
+    ConnectionAborted(ConnectionId),
+    /// A node has connected.
+    NodeUp(NodeBoot),
+    /// A node has disconnected, so the queues that it led have no leader.
+    NodeLost(NodeId),
+    /// A node has been disconnected long enough for its consumers to be removed.
+    NodeExpired(NodeId),
 }
 
 /// Sends a reply, ignoring a dropped receiver.
@@ -337,7 +289,7 @@ impl DeleteConditions {
     pub(crate) const EXPIRED: Self = Self { unused: true, empty: false, expired: true };
 }
 
-/// The result of [`Command::Delete`].
+/// The result of [`QueueOp::Delete`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeleteResult {
     /// The queue has stopped. Contains the number of ready messages dropped.

@@ -6,9 +6,14 @@ use std::sync::Arc;
 use client_api::request::{ChannelId, Event};
 use journal::op::Lsn;
 
-use crate::queue_classic::remote_clients::PendingResponse;
 use crate::queue_shard::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::queue_shard::forwarder::ForwardReceipt;
+
+/// A cumulative response to the commands of another node.
+pub(crate) trait RemoteResponse: std::fmt::Debug + Send {
+    /// Called once the messages of these and all earlier commands are durable.
+    fn send(self: Box<Self>);
+}
 
 /// The confirms and responses due for one batch of commands from one sender.
 #[derive(Debug, Default)]
@@ -20,13 +25,12 @@ pub(crate) struct PendingConfirms {
     pub(crate) fanouts: Vec<Arc<FanoutConfirm>>,
     pub(crate) dead_letters: Vec<ForwardReceipt>,
     /// The response to send if the commands came from another node.
-    pub(crate) response: Option<PendingResponse>,
+    pub(crate) response: Option<Box<dyn RemoteResponse>>,
 }
 
 impl PendingConfirms {
-    /// Reports success to all recipients and releases the in-flight bytes. Returns the number of
-    /// confirms sent directly to the connection.
-    fn send_confirms(self) -> u64 {
+    /// Reports success to all recipients and releases the in-flight bytes.
+    pub(crate) fn send(self) {
         for fanout in &self.fanouts {
             fanout.complete_one(true);
         }
@@ -36,7 +40,6 @@ impl PendingConfirms {
         if let Some(response) = self.response {
             response.send();
         }
-        let count = self.confirms.len() as u64;
         if let Some(connection) = &self.connection {
             if !self.confirms.is_empty() {
                 tracing::trace!(target: "walk", "confirm");
@@ -51,7 +54,6 @@ impl PendingConfirms {
                 connection.in_flight.release(self.bytes);
             }
         }
-        count
     }
 }
 
@@ -67,34 +69,26 @@ impl ConfirmQueue {
         self.waiting.push_back((lsn, pending));
     }
 
-    /// Sends the confirms up to `durable_lsn` and returns their number.
-    pub(crate) fn on_durable(&mut self, durable_lsn: Lsn) -> u64 {
-        let mut count = 0;
+    /// Sends the confirms up to `durable_lsn`.
+    pub(crate) fn on_durable(&mut self, durable_lsn: Lsn) {
         while self.waiting.front().is_some_and(|(lsn, _)| *lsn <= durable_lsn) {
             if let Some((_, pending)) = self.waiting.pop_front() {
-                count += pending.send_confirms();
+                pending.send();
             }
         }
-        count
     }
 
-    /// Handles confirms that need no sync, and returns the number sent.
+    /// Handles confirms that need no sync.
     ///
     /// Local confirms are sent at once. A response to another node is cumulative, so it must wait
     /// behind all earlier entries.
-    pub(crate) fn send_or_defer(&mut self, pending: PendingConfirms) -> u64 {
+    pub(crate) fn send_or_defer(&mut self, pending: PendingConfirms) {
         match self.waiting.back() {
             Some((lsn, _)) if pending.response.is_some() => {
                 let lsn = *lsn;
                 self.waiting.push_back((lsn, pending));
-                0
             }
-            _ => pending.send_confirms(),
+            _ => pending.send(),
         }
-    }
-
-    /// Sends confirms immediately and returns their number.
-    pub(crate) fn send_now(pending: PendingConfirms) -> u64 {
-        pending.send_confirms()
     }
 }

@@ -8,14 +8,14 @@ use model::id::ConnectionId;
 use tokio::sync::{Notify, oneshot};
 
 use crate::queue_shard::event_sink::EventSink;
-use crate::queue_shard::totals::{Counters, Totals};
+use crate::queue_shard::totals::Totals;
 
 /// The part of a connection that is shared with the shards.
 #[derive(Debug)]
 pub(crate) struct ConnectionHandle {
     pub(crate) id: ConnectionId,
     pub(crate) sink: EventSink,
-    /// The node's counters, for counting confirms.
+    /// The node's counters, for counting discarded publishes.
     pub(crate) totals: Arc<Totals>,
     pub(crate) in_flight: InFlightBytes,
 }
@@ -108,8 +108,6 @@ impl FanoutConfirm {
         let on_complete = self.on_complete.lock().expect("fan-out confirm lock poisoned").take();
         match on_complete {
             Some(OnComplete::Confirm { connection, channel, number }) => {
-                let mut counters = Counters { confirmed: accepted.into(), ..Counters::default() };
-                connection.totals.add(&mut counters);
                 connection.sink.post_one(Event::Confirmed { channel, number, accepted });
             }
             // The send fails only if the connection has closed.

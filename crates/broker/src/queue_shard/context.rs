@@ -1,25 +1,20 @@
 //! State shared by the queues of a shard: outgoing events, the next journal write, memory
 //! accounting and handles to other components.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use journal::error::ReadError;
-use journal::op::Op;
-use memory_budget::Reservation;
-use model::id::{NodeId, QueueId, Seq, StreamId};
-use model::message::Message;
-use model::time::Timestamp;
+use journal::op::{Lsn, Op};
+use memory_budget::MemoryBudget;
+use model::id::QueueId;
+use model::time::{Millis, Timestamp};
 use queue_core::effect::Effect;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::queue_quorum::body_fetch;
-use crate::queue_quorum::body_index::BodyLocation;
-use crate::queue_rpc::cluster_handle::ClusterHandle;
-use crate::queue_rpc::command;
 use crate::queue_shard::body_cache::{self, MemoryUsage};
-use crate::queue_shard::command::{Batch, Command, DeleteConditions};
+use crate::queue_shard::cluster_status::ClusterStatus;
+use crate::queue_shard::command::DeleteConditions;
+use crate::queue_shard::confirms::PendingConfirms;
 use crate::queue_shard::discards::Discards;
 use crate::queue_shard::inbox::Inbox;
 use crate::queue_shard::memory::ShardMemory;
@@ -27,7 +22,7 @@ use crate::queue_shard::outboxes::Outboxes;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::storage::ShardStorage;
-use crate::queue_shard::totals::Counters;
+use crate::queue_shard::totals::{Counters, Totals};
 
 /// Number of read buffers that may stay pinned regardless of the cache budget, so that short-lived
 /// messages are not copied.
@@ -66,13 +61,99 @@ pub(crate) struct ShardContext {
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) router: Arc<Router>,
-    pub(crate) cluster: Arc<dyn ClusterHandle>,
+    pub(crate) cluster: Arc<dyn ClusterStatus>,
     /// How long a publish may wait for the leader of a quorum queue.
-    pub(crate) publish_timeout: model::time::Millis,
+    pub(crate) publish_timeout: Millis,
+    pub(crate) delete_requests: UnboundedSender<DeleteRequest>,
+    pub(crate) totals: Arc<Totals>,
+    /// The confirms of the current batch, each with whether it must wait for a journal sync.
+    pub(crate) batch_confirms: Vec<(PendingConfirms, bool)>,
+    /// The durable watermark up to which confirms have been sent.
+    pub(crate) durable_lsn: Lsn,
+    /// Whether bodies were read from the journal, which may have overfilled the cache.
+    pub(crate) bodies_loaded: bool,
+    /// The queues to flush at the end of the batch.
+    pub(super) dirty: Vec<QueueId>,
+    pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
+}
+
+/// The limits and services of a shard. See [`ShardContext`] for the fields.
+#[derive(Debug)]
+pub(crate) struct ShardConfig {
+    pub(crate) totals: Arc<Totals>,
+    pub(crate) budget: MemoryUsage,
+    pub(crate) consumer_window: u32,
+    pub(crate) memory: MemoryBudget,
+    pub(crate) journal: Arc<dyn ShardStorage>,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) shards: Arc<Shards>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) cluster: Arc<dyn ClusterStatus>,
+    pub(crate) publish_timeout: Millis,
     pub(crate) delete_requests: UnboundedSender<DeleteRequest>,
 }
 
 impl ShardContext {
+    /// Creates the context of an empty shard.
+    pub(crate) fn new(config: ShardConfig) -> Self {
+        Self {
+            now: config.journal.now(),
+            discards: Arc::clone(&config.totals.discards),
+            outboxes: Outboxes::default(),
+            ops: Vec::new(),
+            effects: Vec::new(),
+            pending_counters: Counters::default(),
+            usage: MemoryUsage::default(),
+            pinned_buffers: VecDeque::new(),
+            memory: ShardMemory::new(config.memory),
+            budget: config.budget,
+            consumer_window: config.consumer_window,
+            journal: config.journal,
+            inbox: config.inbox,
+            shards: config.shards,
+            router: config.router,
+            cluster: config.cluster,
+            publish_timeout: config.publish_timeout,
+            delete_requests: config.delete_requests,
+            totals: config.totals,
+            batch_confirms: Vec::new(),
+            durable_lsn: Lsn::default(),
+            bodies_loaded: false,
+            dirty: Vec::new(),
+            deadlines: BTreeSet::new(),
+        }
+    }
+
+    /// Schedules a queue for flushing, unless `is_dirty` is set. The queue clears the flag when it
+    /// is flushed.
+    #[inline]
+    pub(crate) fn mark_dirty(&mut self, queue: QueueId, is_dirty: &mut bool) {
+        if !std::mem::replace(is_dirty, true) {
+            self.dirty.push(queue);
+        }
+    }
+
+    /// Replaces a queue's `current` deadline. The queue clears `current` when the deadline fires.
+    pub(crate) fn set_deadline(
+        &mut self,
+        queue: QueueId,
+        current: &mut Option<Timestamp>,
+        next: Option<Timestamp>,
+    ) {
+        if *current != next {
+            if let Some(old) = std::mem::replace(current, next) {
+                self.deadlines.remove(&(old, queue));
+            }
+            self.deadlines.extend(next.map(|next| (next, queue)));
+        }
+    }
+
+    /// Cancels the deadline and the pending flush of a removed queue.
+    pub(crate) fn unschedule(&mut self, queue: QueueId, mut deadline: Option<Timestamp>) {
+        self.set_deadline(queue, &mut deadline, None);
+        self.dirty.retain(|dirty| *dirty != queue);
+    }
+
     /// Whether memory-only bodies exceed their budget, so that new transient messages must be
     /// spilled to the journal.
     pub(crate) fn should_spill(&self) -> bool {
@@ -103,143 +184,5 @@ impl ShardContext {
     pub(crate) fn request_delete(&self, request: DeleteRequest) {
         // The send fails only during shutdown.
         drop(self.delete_requests.send(request));
-    }
-
-    /// Reads bodies of a classic queue on a blocking thread and posts them to the shard's inbox.
-    pub(crate) fn read_bodies(&self, queue: QueueId, seqs: Vec<Seq>, memory: Reservation) {
-        let inbox = Arc::clone(&self.inbox);
-        let requested = seqs.clone();
-        let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
-            let bodies = requested
-                .into_iter()
-                .zip(results)
-                .map(|(seq, result)| match result {
-                    Ok(bytes) => (seq, Some(bytes)),
-                    Err(error) => {
-                        tracing::debug!(%queue, %seq, %error, "failed to read message from the journal");
-                        (seq, None)
-                    }
-                })
-                .collect();
-            inbox.post(Batch::single(Command::BodiesRead { queue, bodies }));
-            drop(memory);
-        });
-        Arc::clone(&self.journal).read_in_background(queue.into(), seqs, callback);
-    }
-
-    /// Reads bodies from a quorum queue replica's log on a blocking thread and posts them to the
-    /// shard's inbox. `locations` must be sorted by location.
-    pub(crate) fn read_replica_bodies(
-        &self,
-        queue: QueueId,
-        stream: StreamId,
-        locations: Vec<(Seq, BodyLocation)>,
-        compact: bool,
-        memory: Reservation,
-    ) {
-        let inbox = Arc::clone(&self.inbox);
-        let mut positions: Vec<Seq> =
-            locations.iter().map(|(_, location)| location.position).collect();
-        positions.dedup();
-        let requested = positions.clone();
-        let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
-            let bodies = extract_bodies(&positions, results, &locations, queue);
-            inbox.post(Batch::single(Command::ReplicaBodiesRead {
-                queue,
-                stream,
-                bodies,
-                compact,
-            }));
-            drop(memory);
-        });
-        Arc::clone(&self.journal).read_in_background(stream, requested, callback);
-    }
-
-    /// Reads one body on a blocking thread and passes it to `callback`.
-    pub(crate) fn read_replica_body(
-        &self,
-        queue: QueueId,
-        stream: StreamId,
-        location: (Seq, BodyLocation),
-        callback: impl FnOnce(Option<Message>) + Send + 'static,
-    ) {
-        let positions = vec![location.1.position];
-        let requested = positions.clone();
-        let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
-            let mut bodies = extract_bodies(&positions, results, &[location], queue);
-            callback(bodies.pop().and_then(|(_, body)| body));
-        });
-        Arc::clone(&self.journal).read_in_background(stream, requested, callback);
-    }
-
-    /// Reads the bodies at `locations` on a blocking thread and sends them, together with
-    /// `available`, to the replica on node `to`. See [`body_fetch::build_response`] for the size
-    /// limit.
-    pub(crate) fn serve_bodies(
-        &self,
-        queue: QueueId,
-        stream: StreamId,
-        to: NodeId,
-        mut available: Vec<(Seq, Option<Message>)>,
-        locations: Vec<(Seq, BodyLocation)>,
-        missing_is_final: bool,
-    ) {
-        let cluster = Arc::clone(&self.cluster);
-        let respond = move |bodies| {
-            cluster.send_bodies(to, queue, body_fetch::build_response(bodies, missing_is_final))
-        };
-        if locations.is_empty() {
-            return respond(available);
-        }
-        let mut positions: Vec<Seq> =
-            locations.iter().map(|(_, location)| location.position).collect();
-        positions.dedup();
-        let requested = positions.clone();
-        let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
-            available.extend(extract_bodies(&positions, results, &locations, queue));
-            respond(available);
-        });
-        Arc::clone(&self.journal).read_in_background(stream, requested, callback);
-    }
-}
-
-/// Extracts the bodies at the sorted `locations` from the records read at `positions`. An
-/// unreadable record yields `None` for each of its bodies.
-fn extract_bodies(
-    positions: &[Seq],
-    results: Vec<Result<Bytes, ReadError>>,
-    locations: &[(Seq, BodyLocation)],
-    queue: QueueId,
-) -> Vec<(Seq, Option<Message>)> {
-    let mut bodies = Vec::with_capacity(locations.len());
-    let mut rest = locations;
-    for (position, record) in positions.iter().zip(results) {
-        let count = rest.iter().take_while(|(_, location)| location.position == *position).count();
-        let (in_record, tail) = rest.split_at(count);
-        rest = tail;
-        let messages = record.ok().and_then(|bytes| decode_messages(bytes, in_record));
-        if messages.is_none() {
-            tracing::debug!(%queue, %position, "failed to read message bodies from a journal record");
-        }
-        let mut messages = messages.into_iter().flatten();
-        bodies.extend(in_record.iter().map(|(seq, _)| (*seq, messages.next())));
-    }
-    bodies
-}
-
-/// Decodes the messages at `locations`, which must all be in `record`.
-fn decode_messages(record: Bytes, locations: &[(Seq, BodyLocation)]) -> Option<Vec<Message>> {
-    let ordinals: Option<Vec<u32>> =
-        locations.iter().map(|(_, location)| location.ordinal).collect();
-    match ordinals {
-        Some(ordinals) => {
-            let record_len = record.len();
-            let messages = command::messages_at(record, &ordinals).ok()?;
-            // The cache counts only the messages, so a few must not keep a large record alive.
-            let is_sparse =
-                messages.iter().map(Message::encoded_len).sum::<usize>() < record_len / 2;
-            Some(if is_sparse { messages.iter().map(Message::detach).collect() } else { messages })
-        }
-        None => Message::decode(record).ok().map(|message| vec![message]),
     }
 }

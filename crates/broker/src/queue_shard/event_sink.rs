@@ -1,9 +1,16 @@
 //! Delivers events to a local or remote connection.
 
+use std::sync::Arc;
+
 use client_api::mailbox::Mailbox;
 use client_api::request::Event;
+use model::id::QueueId;
 
-use crate::queue_classic::remote_clients::RemoteSink;
+/// Forwards the events of one queue to a connection on another node.
+pub(crate) trait RemoteEventSink: std::fmt::Debug + Send + Sync {
+    /// Forwards the events, leaving the list empty.
+    fn post(&self, events: &mut Vec<Event>);
+}
 
 /// The destination of a connection's events. Posting never blocks; consumer windows and the
 /// in-flight publish limit bound the backlog.
@@ -12,7 +19,7 @@ pub(crate) enum EventSink {
     /// A connection on this node.
     Mailbox(Mailbox),
     /// A connection on another node. The sink serves a single queue.
-    Remote(RemoteSink),
+    Remote(QueueId, Arc<dyn RemoteEventSink>),
 }
 
 impl EventSink {
@@ -24,14 +31,14 @@ impl EventSink {
     pub(crate) fn post(&self, events: &mut Vec<Event>) {
         match self {
             Self::Mailbox(mailbox) => mailbox.post(events),
-            Self::Remote(sink) => sink.post(events),
+            Self::Remote(_, sink) => sink.post(events),
         }
     }
 
     pub(crate) fn post_one(&self, event: Event) {
         match self {
             Self::Mailbox(mailbox) => mailbox.post_one(event),
-            Self::Remote(sink) => sink.post(&mut vec![event]),
+            Self::Remote(_, sink) => sink.post(&mut vec![event]),
         }
     }
 
@@ -39,7 +46,7 @@ impl EventSink {
     pub(crate) fn mailbox(&self) -> Option<&Mailbox> {
         match self {
             Self::Mailbox(mailbox) => Some(mailbox),
-            Self::Remote(_) => None,
+            Self::Remote(..) => None,
         }
     }
 }

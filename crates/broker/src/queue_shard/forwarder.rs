@@ -30,7 +30,7 @@ use queue_core::queue::Queue;
 use self::lane::Lane;
 use self::route::{RoutedLetter, RoutingVersion};
 use crate::queue_shard::body_cache::BodyCache;
-use crate::queue_shard::command::{Batch, Command, ConfirmTarget, Enqueue};
+use crate::queue_shard::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp};
 use crate::queue_shard::context::ShardContext;
 use crate::queue_shard::discards::DiscardReason;
 use crate::queue_shard::inbox::Inbox;
@@ -93,7 +93,7 @@ impl ForwardReceipt {
 
 impl Drop for ForwardReceipt {
     fn drop(&mut self) {
-        let command = Command::DeadLettered { queue: self.source, result: self.result };
+        let command = Command::Queue(self.source, QueueOp::DeadLettered { result: self.result });
         self.inbox.post(Batch::single(command));
     }
 }

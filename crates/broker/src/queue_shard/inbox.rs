@@ -1,7 +1,7 @@
 //! A shard's inbox: commands from connections, other shards and background tasks.
 //!
 //! Posting never blocks. The inbox is bounded because each sender limits itself: a connection by
-//! its in-flight bytes ([`crate::origin::InFlightBytes`]), a consumer by its window, and a caller
+//! its in-flight bytes (`InFlightBytes`), a consumer by its window, and a caller
 //! by waiting for the reply.
 
 use std::collections::VecDeque;

@@ -10,7 +10,6 @@ use memory_budget::{MemoryBudget, Pool, Reservation, Reserve};
 use model::id::QueueId;
 
 use super::context::ShardContext;
-use super::{Shard, mark_cluster_dirty};
 use crate::queue_shard::inbox::Inbox;
 
 /// The pools that queues wait for.
@@ -63,7 +62,7 @@ impl std::task::Wake for Inbox {
 }
 
 impl ShardContext {
-    /// Reserves `bytes` for `queue`. If this returns `None`, the queue's `resume` method is called
+    /// Reserves `bytes` for `queue`. If this returns `None`, the queue receives `QueueOp::Resume`
     /// once the pool has capacity.
     pub(crate) fn reserve(
         &mut self,
@@ -84,7 +83,7 @@ impl ShardContext {
 
     /// Pops the next waiting queue if the pool has capacity; otherwise the pool will wake the
     /// shard.
-    fn next_to_resume(&mut self, kind: PoolKind) -> Option<QueueId> {
+    pub(super) fn next_to_resume(&mut self, kind: PoolKind) -> Option<QueueId> {
         let (pool, list) = self.memory.pool_and_wait_list(kind);
         list.resumed = None;
         let queue = *list.order.front()?;
@@ -97,19 +96,5 @@ impl ShardContext {
         list.members.remove(&queue);
         list.resumed = list.order.pop_front();
         list.resumed
-    }
-}
-
-impl Shard {
-    /// Resumes queues that wait for memory, while their pool has capacity.
-    pub(super) fn resume_waiting(&mut self) {
-        for kind in [PoolKind::Reads, PoolKind::DeadLetters] {
-            while let Some(id) = self.cx.next_to_resume(kind) {
-                match mark_cluster_dirty(&mut self.cluster_queues, &mut self.dirty_cluster, id) {
-                    Some(queue) => queue.resume(&mut self.cx),
-                    None => self.with_live_or_deleted(id, super::ClassicQueue::resume),
-                }
-            }
-        }
     }
 }

@@ -90,7 +90,7 @@ impl Outboxes {
 fn outbox_key(connection: &ConnectionHandle) -> (ConnectionId, Option<QueueId>) {
     let queue = match &connection.sink {
         EventSink::Mailbox(_) => None,
-        EventSink::Remote(sink) => Some(sink.queue),
+        EventSink::Remote(queue, _) => Some(*queue),
     };
     (connection.id, queue)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use journal_activation::file::JournalUid;
 use metadata::objects::Name;
-use metadata::objects::member::{self, Member};
+use metadata::objects::member::Member;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
@@ -22,15 +22,7 @@ pub(crate) struct QueueSpec {
     pub(crate) durable: bool,
     pub(crate) settings: Settings,
     pub(crate) dead_letter: Option<DeadLetterTarget>,
-    /// The home node of a classic queue; 0 on a standalone node.
-    pub(crate) home: NodeId,
-    /// The paired journal that stores the queue; `None` for the home node's own journal.
-    pub(crate) journal: Option<JournalOwner>,
-    /// The members of a quorum queue; `None` for a classic queue.
-    pub(crate) quorum: Option<Vec<Member>>,
-    /// For a newly declared quorum queue, the node boot that leads it from the start, if that boot
-    /// is still running.
-    pub(crate) initial_leader: Option<NodeBoot>,
+    pub(crate) placement: Placement,
 }
 
 impl QueueSpec {
@@ -50,10 +42,13 @@ impl QueueSpec {
             vhost: Arc::clone(&queue.vhost),
             name: Arc::clone(&queue.name),
             durable: queue.durable,
-            home: queue.home,
-            journal: journal_owner(state, queue),
-            quorum: queue.kind.capabilities().raft_group.then(|| queue.members.clone()),
-            initial_leader: None,
+            placement: match queue.kind {
+                QueueKind::Classic => journal_owner(state, queue)
+                    .map_or(Placement::Home(queue.home), Placement::Paired),
+                QueueKind::Quorum => {
+                    Placement::Quorum { members: queue.members.clone(), initial_leader: None }
+                }
+            },
             settings: Settings {
                 max_length: effective.max_length,
                 max_length_bytes: effective.max_bytes,
@@ -78,23 +73,38 @@ impl QueueSpec {
             dead_letter,
         }
     }
+}
 
-    /// Whether the local node accesses the queue through queue RPC. True for quorum, paired and
-    /// remote classic queues.
-    pub(crate) fn is_cluster_queue(&self, local_id: NodeId) -> bool {
-        self.quorum.is_some()
-            || self.journal.is_some()
-            || (self.home != NodeId(0) && self.home != local_id)
+/// Where a queue's messages are stored.
+#[derive(Debug, Clone)]
+pub(crate) enum Placement {
+    /// In the journal of the home node, which is 0 on a standalone node.
+    Home(NodeId),
+    /// In a journal pair.
+    Paired(JournalOwner),
+    /// In the log of a Raft group.
+    Quorum {
+        members: Vec<Member>,
+        /// For a newly declared queue, the node boot that leads it from the start, if that boot is
+        /// still running.
+        initial_leader: Option<NodeBoot>,
+    },
+}
+
+impl Placement {
+    /// Whether the queue is stored only in the journal of node `local_id`.
+    pub(crate) fn is_local(&self, local_id: NodeId) -> bool {
+        matches!(*self, Self::Home(home) if home == NodeId(0) || home == local_id)
     }
 
-    /// This node's member of a quorum queue, if it has one.
-    pub(crate) fn member(&self, local_id: NodeId) -> Option<Member> {
-        self.quorum.iter().flatten().find(|member| member.node == local_id).copied()
+    /// The journal pair that stores the queue, if any.
+    pub(crate) fn journal(&self) -> Option<JournalOwner> {
+        if let Self::Paired(owner) = self { Some(*owner) } else { None }
     }
 
-    /// The nodes that may bootstrap the queue's Raft group.
-    pub(crate) fn initial_members(&self) -> Vec<NodeId> {
-        member::initial_members(self.quorum.as_deref().unwrap_or_default())
+    /// The members of a quorum queue; empty for other queues.
+    pub(crate) fn members(&self) -> &[Member] {
+        if let Self::Quorum { members, .. } = self { members } else { &[] }
     }
 }
 

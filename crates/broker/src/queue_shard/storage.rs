@@ -2,13 +2,13 @@
 
 use std::fmt;
 
+use journal::handle::JournalHandle;
 use journal::journal::Journal;
 use journal::op::Lsn;
 use model::time::Timestamp;
-use raft::log::RaftJournal;
 
 /// The log that a shard writes to: the node's journal, a paired journal or a simulated disk.
-pub(crate) trait ShardStorage: RaftJournal + fmt::Debug {
+pub(crate) trait ShardStorage: JournalHandle + fmt::Debug {
     /// Returns the durable watermark.
     fn durable(&self) -> Lsn;
 

@@ -52,8 +52,6 @@ counters! {
     published_confirm,
     /// Messages routed to at least one queue.
     routed,
-    /// Confirms sent.
-    confirmed,
     /// Messages accepted by a queue, counted once per queue.
     enqueued,
     /// Publishes that a queue refused.

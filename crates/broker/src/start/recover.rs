@@ -18,13 +18,13 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use journal::handle::JournalHandle;
 use metadata::command::{Command, MemberRef, PutNode, SerdeQueueId};
 use metadata::coordination::CoordinationCommand;
 use metadata::objects::node::Node;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::id::{NodeId, QueueId, Seq, StreamId};
-use raft::log::RaftJournal;
 use raft::offline::{OfflineError, OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 
@@ -191,7 +191,7 @@ impl OfflineMetadata {
             OfflineLog::new(METADATA_GROUP.stream(), clustered::recover_metadata_log(&opened)?)
                 .map_err(load_error)?;
         let (metadata_store, router) = opened.metadata_store(State::new(), 0, None);
-        let log: &dyn RaftJournal = &*opened.journal;
+        let log: &dyn JournalHandle = &*opened.journal;
         offline_log
             .replay(log, |part| match part {
                 ReplayItem::Snapshot(index, state) => {

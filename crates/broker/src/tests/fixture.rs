@@ -174,7 +174,7 @@ impl Client {
             user: "guest".into(),
             reply_tx: reply,
         };
-        (consumer, Command::Consume(Box::new(consume)), reply_rx)
+        (consumer, Command::consume(consume), reply_rx)
     }
 
     pub(super) async fn get(&mut self, queue: &str) -> Option<Delivery> {

@@ -10,9 +10,9 @@ use crate::cluster::metadata_store::LocalNode;
 use crate::cluster::observer::MetadataObserver;
 use crate::gateway::exchange_counts::ExchangeCounts;
 use crate::journal_pair::registry::PairRegistry;
-use crate::queue_shard::command::{Batch, Command, DeleteConditions};
+use crate::queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
 use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::{QueueSpec, journal_owner, uses_queue_rpc};
+use crate::queue_shard::spec::{Placement, QueueSpec, journal_owner, uses_queue_rpc};
 use crate::queue_shard::totals::{Counters, Totals};
 
 /// The [`MetadataObserver`] of a node.
@@ -39,31 +39,31 @@ impl MetadataObserver for MetadataFanout {
         for queue in &outcome.queues_created {
             counters.queues_created += u64::from(is_leader);
             let mut spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
-            spec.initial_leader = spec
-                .initial_members()
-                .first()
-                .filter(|_| is_live)
-                .and_then(|first| node.recorded_boot(state, *first));
-            if let Some(owner) = &spec.journal {
-                self.pairs.post(owner.journal, || Command::EnsurePaired(spec.clone()));
+            if let Placement::Quorum { members, initial_leader } = &mut spec.placement {
+                *initial_leader = metadata::objects::member::initial_members(members)
+                    .first()
+                    .filter(|_| is_live)
+                    .and_then(|first| node.recorded_boot(state, *first));
             }
-            self.post(queue.id, Command::Create(spec));
+            if let Some(owner) = spec.placement.journal() {
+                self.pairs.post(owner.journal, || Command::Open(spec.clone()));
+            }
+            self.post(queue.id, Command::Open(spec));
         }
         for queue in &outcome.queues_deleted {
             counters.queues_deleted += u64::from(is_leader);
             let delete = || {
                 let (reply, _) = tokio::sync::oneshot::channel();
-                Command::Delete {
-                    queue: queue.id,
-                    conditions: DeleteConditions::default(),
-                    reply_tx: reply,
-                }
+                Command::Queue(
+                    queue.id,
+                    QueueOp::Delete { conditions: DeleteConditions::default(), reply_tx: reply },
+                )
             };
             if let Some(owner) = journal_owner(state, queue) {
                 self.pairs.post(owner.journal, delete);
             }
             if uses_queue_rpc(queue, node.local.node) {
-                self.post(queue.id, Command::Remove { queue: queue.id });
+                self.post(queue.id, Command::Queue(queue.id, QueueOp::Remove));
                 continue;
             }
             self.post(queue.id, delete());
@@ -71,10 +71,10 @@ impl MetadataObserver for MetadataFanout {
         for id in &outcome.queues_changed {
             if let Some(queue) = state.queue_by_id(*id) {
                 let spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
-                if let Some(owner) = &spec.journal {
-                    self.pairs.post(owner.journal, || Command::Configure(spec.clone()));
+                if let Some(owner) = spec.placement.journal() {
+                    self.pairs.post(owner.journal, || Command::configure(spec.clone()));
                 }
-                self.post(*id, Command::Configure(spec));
+                self.post(*id, Command::configure(spec));
             }
         }
         self.totals.add(&mut counters);

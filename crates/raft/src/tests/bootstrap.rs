@@ -4,13 +4,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use journal::handle::JournalHandle;
 use model::id::NodeId;
 
 use crate::api::{BoxedFuture, NotConnected, RequestError, Role, StateMachine, Transport};
 use crate::bootstrap::Bootstrap;
 use crate::change::MembershipChange;
 use crate::host::{FailureDetection, Host, Options};
-use crate::log::RaftJournal;
 use crate::rpc::Message;
 use crate::supervisor::plan::LeaderProbeReply;
 use crate::tests::support::{Cluster, GROUP, MemoryJournal, Recorder, TEST_TIMEOUT, node};
@@ -220,7 +220,7 @@ impl Transport for InstantAckTransport {
 #[tokio::test(start_paused = true)]
 async fn leader_receives_responses_sent_during_start() {
     let (net, log) = (Arc::new(InstantAckTransport::default()), MemoryJournal::new());
-    let shared: Arc<dyn RaftJournal> = Arc::clone(&log) as _;
+    let shared: Arc<dyn JournalHandle> = Arc::clone(&log) as _;
     let host = Host::new(Options::new(node(1)), shared, log.watermark(), Arc::clone(&net) as _);
     net.0.set(host.clone()).unwrap();
     let members: Vec<NodeId> = (1..=3).map(node).collect();

@@ -52,7 +52,7 @@ async fn check_force_shrink(snapshot_entries: u64, rounds: usize) {
         assert_eq!(next, Some(offline_log.end().index + 1));
         assert_eq!(snapshots > 0, snapshot_entries < 50);
         markers.push(Bytes::from(format!("marker {round}")));
-        crate::log::RaftJournal::submit(
+        journal::handle::JournalHandle::submit(
             &*log,
             offline_log.force_shrink(node(3), markers.last().cloned()),
         );

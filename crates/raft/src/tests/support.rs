@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal::error::ReadError;
+use journal::handle::{JournalHandle, ReadCallback};
 use journal::op::{Lsn, Op, Payload, PutClass};
 use model::id::{NodeId, Seq, StreamId};
 use parking_lot::Mutex;
@@ -23,7 +24,6 @@ use crate::group::GroupId;
 use crate::group_log::LogLimits;
 use crate::hibernation::policy::HibernationPolicy;
 use crate::host::{FailureDetection, Host, Options};
-use crate::log::{RaftJournal, ReadCallback};
 use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
 use crate::watermark::Watermark;
@@ -187,7 +187,7 @@ impl JournalState {
     }
 }
 
-impl RaftJournal for MemoryJournal {
+impl JournalHandle for MemoryJournal {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         let mut state = self.state.lock();
         state.last_lsn += 1;
@@ -666,7 +666,7 @@ impl Cluster {
 
     fn boot(&mut self, id: NodeId, log: Arc<MemoryJournal>) {
         let port = MemoryTransport { local_id: id, net: Arc::downgrade(&self.net) };
-        let shared: Arc<dyn RaftJournal> = Arc::clone(&log) as _;
+        let shared: Arc<dyn JournalHandle> = Arc::clone(&log) as _;
         let options = Options {
             snapshot_entries: self.snapshot_entries,
             retain_entries: self.retain_entries,

@@ -17,7 +17,8 @@ use super::oracle::{self, MessageId};
 use super::world::World;
 use crate::queue_quorum::sim::rng::Rng;
 use crate::queue_shard::command::{
-    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, Settlement,
+    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, QueueOp, Settlement,
+    ShardEvent,
 };
 use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use crate::queue_shard::event_sink::EventSink;
@@ -124,7 +125,7 @@ impl Connection {
             user: "guest".into(),
             reply_tx: reply,
         };
-        self.post(0, vec![Command::Consume(Box::new(consume))]);
+        self.post(0, vec![Command::consume(consume)]);
         tokio::select! {
             biased;
             _ = self.dead.wait_for(|dead| *dead) => None,
@@ -156,7 +157,7 @@ impl Connection {
                 }
                 Event::CreditRequest(request) => {
                     let (consumer, last) = (request.consumer, request.last);
-                    self.post(0, vec![Command::Credit { queue, consumer, last }]);
+                    self.post(0, vec![Command::Queue(queue, QueueOp::Credit { consumer, last })]);
                 }
                 Event::ConsumerCancelled { .. } => return Err(()),
                 other => world.fail(format!("unexpected consumer event {other:?}")),
@@ -164,20 +165,20 @@ impl Connection {
         }
         if !deliveries.is_empty() {
             let messages = u32::try_from(deliveries.len()).expect("delivery count fits in u32");
-            self.post(0, vec![Command::Sent { queue, consumer, messages, bytes }]);
+            self.post(0, vec![Command::Queue(queue, QueueOp::Sent { consumer, messages, bytes })]);
         }
         Ok(deliveries)
     }
 
     pub(super) fn settle(&self, queue: QueueId, unsettled: Vec<Unsettled>, outcome: Outcome) {
         let outcome = Settlement::Client(outcome);
-        self.post(0, vec![Command::Settle { queue, unsettled, outcome }]);
+        self.post(0, vec![Command::Queue(queue, QueueOp::Settle { unsettled, outcome })]);
     }
 
     /// Drops the connection without cancelling consumers or settling deliveries.
     pub(super) fn disconnect(self) {
         if !self.is_dead() {
-            self.post(0, vec![Command::ConnectionAborted { connection: self.handle.id }]);
+            self.post(0, vec![Command::Event(ShardEvent::ConnectionAborted(self.handle.id))]);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A simulated node that runs the production metadata store, pair drivers and one shard through
 //! which clients reach the journal's queues.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use journal::error::ReadError;
+use journal::handle::JournalHandle;
 use journal::journal::Journal;
 use journal::listener::NoopListener;
 use journal::op::{Lsn, Op};
@@ -22,9 +23,6 @@ use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
-use raft::api::StateMachine;
-use raft::group::GroupId;
-use raft::log::RaftJournal;
 use raft::sim::watch as dead;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -41,20 +39,20 @@ use crate::journal_pair::registry::PairRegistry;
 use crate::journal_pair::storage::JournalDirs;
 use crate::journal_pair::supervisor;
 use crate::journal_pair::transport::PairTransport;
-use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
+use crate::queue_classic::local_queues::ClassicQueues;
+use crate::queue_classic::remote_queue::RemoteQueue;
+use crate::queue_rpc::queues::RpcQueues;
 use crate::queue_rpc::response::QueueResponse;
+use crate::queue_rpc::transport::QueueTransport;
 use crate::queue_shard::Shard;
 use crate::queue_shard::body_cache::MemoryUsage;
-use crate::queue_shard::command::{Batch, Command};
-use crate::queue_shard::context::ShardContext;
-use crate::queue_shard::memory::ShardMemory;
-use crate::queue_shard::outboxes::Outboxes;
+use crate::queue_shard::cluster_status::ClusterStatus;
+use crate::queue_shard::command::{Batch, Command, QueueOp, ShardEvent};
+use crate::queue_shard::context::{ShardConfig, ShardContext};
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::QueueSpec;
 use crate::queue_shard::storage::ShardStorage;
-use crate::queue_shard::totals::{Counters, Totals};
 use crate::wiring::metadata_fanout::MetadataFanout;
 
 /// How long the consumers of an unreachable node keep their unacked messages.
@@ -223,30 +221,23 @@ impl Node {
         let (delete_requests, _) = mpsc::unbounded_channel();
         let cluster = Arc::new(SimCluster(Arc::downgrade(self), self.local));
         let body_budget = MemoryUsage { cached: plan.cache_bytes, memory_only: 1 << 20 };
-        let shard_cx = ShardContext {
-            now: crate::queue_shard::now(),
-            discards: Arc::default(),
-            outboxes: Outboxes::default(),
-            ops: Vec::new(),
-            effects: Vec::new(),
-            pending_counters: Counters::default(),
-            usage: MemoryUsage::default(),
+        let mut shard_cx = ShardContext::new(ShardConfig {
+            totals: Arc::default(),
             budget: body_budget,
-            pinned_buffers: VecDeque::new(),
             consumer_window: plan.consumer_window,
-            memory: ShardMemory::default(),
+            memory: memory_budget::MemoryBudget::default(),
             journal: Arc::new(NoopStorage),
             inbox: Arc::clone(self.shards.inbox(0)),
             shards: Arc::clone(&self.shards),
             router: Arc::clone(&router),
-            cluster: Arc::clone(&cluster) as Arc<dyn ClusterHandle>,
+            cluster: Arc::clone(&cluster) as _,
             publish_timeout: PUBLISH_TIMEOUT,
             delete_requests: delete_requests.clone(),
-        };
+        });
         let pair_cx = PairContext {
             local: self.local,
             transport: Arc::clone(&cluster) as Arc<dyn PairTransport>,
-            cluster: cluster as Arc<dyn ClusterHandle>,
+            cluster: Arc::clone(&cluster) as _,
             dirs: Arc::new(SimJournalDirs { drive, world: Weak::clone(&self.world) }),
             metadata: Arc::clone(&self.metadata),
             router,
@@ -262,7 +253,8 @@ impl Node {
             publish_timeout: PUBLISH_TIMEOUT,
             settings: plan.settings,
         };
-        let shard = Shard::new(shard_cx, Arc::new(Totals::default()), Vec::new());
+        let classic = ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, Vec::new());
+        let shard = Shard::new(shard_cx, classic).with_type(RpcQueues::<RemoteQueue>::new(cluster));
         self.process.spawn(shard.run());
         let transport = Arc::new(SimProposalTransport(Arc::downgrade(self)));
         self.process.spawn(Arc::clone(&self.proposer).run(transport));
@@ -382,7 +374,7 @@ impl Node {
     pub(super) fn on_up(&self, peer: NodeBoot) {
         self.peers.lock().insert(peer.node, peer);
         self.lost_since.lock().remove(&peer.node);
-        self.broadcast(|| Command::NodeUp { node: peer });
+        self.broadcast(|| Command::Event(ShardEvent::NodeUp(peer)));
         self.pairs.on_node_status(peer.node, true);
         self.proposer.on_up(peer.node);
     }
@@ -390,11 +382,11 @@ impl Node {
     /// Handles the end of a session. A crashed peer is given up without waiting for the timeout.
     pub(super) fn on_down(self: &Arc<Self>, node: NodeId, peer_crashed: bool) {
         self.peers.lock().remove(&node);
-        self.broadcast(|| Command::NodeLost { node });
+        self.broadcast(|| Command::Event(ShardEvent::NodeLost(node)));
         self.pairs.on_node_status(node, false);
         self.proposer.on_down(node);
         if peer_crashed {
-            return self.broadcast(|| Command::NodeExpired { node });
+            return self.broadcast(|| Command::Event(ShardEvent::NodeExpired(node)));
         }
         let since = Instant::now();
         self.lost_since.lock().insert(node, since);
@@ -405,17 +397,17 @@ impl Node {
             let lost = this.lost_since.lock().get(&node) == Some(&since);
             if lost {
                 this.lost_since.lock().remove(&node);
-                this.broadcast(|| Command::NodeExpired { node });
+                this.broadcast(|| Command::Event(ShardEvent::NodeExpired(node)));
             }
         });
     }
 
     pub(super) fn on_queue_commands(&self, queue: QueueId, batch: Bytes) {
-        self.post(Command::RemoteCommands { queue, batch });
+        self.post(Command::Queue(queue, QueueOp::RemoteCommands { batch }));
     }
 
     pub(super) fn on_queue_response(&self, response: QueueResponse) {
-        self.post(Command::Response(Box::new(response)));
+        self.post(Command::internal(response.queue, response));
     }
 }
 
@@ -461,7 +453,17 @@ impl PairTransport for SimCluster {
     }
 }
 
-impl ClusterHandle for SimCluster {
+impl ClusterStatus for SimCluster {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for SimCluster {
     fn local_boot(&self) -> NodeBoot {
         self.1
     }
@@ -473,19 +475,11 @@ impl ClusterHandle for SimCluster {
         self.0.upgrade()?.peers.lock().get(&node).copied()
     }
 
-    fn max_machine_version(&self, _: NodeId) -> Option<u8> {
-        None
-    }
-
     /// Disk alarms propagate instantly in the simulation.
     fn is_disk_full(&self, node: NodeId) -> bool {
         let world = self.0.upgrade().and_then(|this| this.world.upgrade());
         let node = world.and_then(|world| world.node(node));
         node.is_some_and(|node| node.alarms.local_alarms().disk)
-    }
-
-    fn node_loss_timeout(&self) -> Millis {
-        Millis(NODE_LOSS_TIMEOUT.as_millis() as u64)
     }
 
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
@@ -512,27 +506,13 @@ impl ClusterHandle for SimCluster {
     fn send_response(&self, to: NodeId, response: &QueueResponse) {
         self.send(to, Packet::QueueResponse(response.encode()));
     }
-
-    fn propose(&self, _: QueueId, _: Bytes) -> bool {
-        unreachable!("the pair simulation has no quorum queues")
-    }
-
-    fn announce_leader(&self, _: QueueId, _: Leader) {}
-
-    fn start_replica(&self, _: QueueId, _: Arc<dyn StateMachine>, _: ReplicaSpec) {
-        unreachable!("the pair simulation has no quorum queues")
-    }
-
-    fn change_group(&self, _: QueueId, _: GroupId, _: bool) {}
-
-    fn delete_replica(&self, _: QueueId, _: StreamId) {}
 }
 
 /// Storage for the node's own shard, which hosts no queues.
 #[derive(Debug)]
 struct NoopStorage;
 
-impl RaftJournal for NoopStorage {
+impl JournalHandle for NoopStorage {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         assert!(ops.is_empty(), "unexpected write outside the journal pair: {ops:?}");
         Lsn(0)

@@ -19,6 +19,7 @@ use super::{LeaderState, Replica, encode_body_key};
 use crate::queue_quorum::body_index::BodyLocation;
 use crate::queue_shard::context::ShardContext;
 use crate::queue_shard::memory::PoolKind;
+use crate::queue_shard::spec::QueueSpec;
 
 /// Messages being relocated from a container to single-message records.
 #[derive(Debug)]
@@ -45,7 +46,7 @@ impl Replica {
         drop(body_index);
         let Some(memory) = cx.reserve(PoolKind::Reads, queue, MAX_READ_BYTES) else { return };
         self.compacting = Some(first);
-        cx.read_replica_bodies(queue, self.stream, locations, true, memory);
+        self.start_read(cx, queue, locations, true, memory);
     }
 
     fn live_messages(&self, first: Seq, count: u32) -> impl Iterator<Item = Seq> + '_ {
@@ -62,6 +63,7 @@ impl Replica {
     /// [`Replica::on_compaction_stored`] and the keyed payloads to store.
     pub(crate) fn on_compaction_read(
         &mut self,
+        spec: &QueueSpec,
         bodies: Vec<(Seq, Option<Message>)>,
     ) -> Option<(Compaction, Vec<(u64, Payload)>)> {
         let first = self.compacting?;
@@ -73,7 +75,8 @@ impl Replica {
             None => true,
         };
         if !is_complete {
-            tracing::error!(stream = self.stream.0, %first, "failed to read a quorum queue record; skipping its compaction");
+            tracing::error!(queue = %spec.name, vhost = %spec.vhost, %first,
+                "failed to read a quorum queue record; skipping its compaction");
             self.body_index.lock().mark_unreadable(first);
             self.compacting = None;
             return None;

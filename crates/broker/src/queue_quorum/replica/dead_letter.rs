@@ -6,6 +6,7 @@
 use model::time::Timestamp;
 
 use super::{LeaderState, Replica};
+use crate::queue_quorum::replica_host::ReplicaHost;
 use crate::queue_rpc::command::QueueCommand;
 use crate::queue_shard::context::ShardContext;
 use crate::queue_shard::discards::DiscardReason;
@@ -29,8 +30,8 @@ impl Replica {
     }
 
     /// Advances body fetches, deliveries and dead-lettering.
-    pub(crate) fn poll(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
-        self.poll_fetch(cx, spec);
+    pub(crate) fn poll(&mut self, cx: &mut ShardContext, host: &dyn ReplicaHost, spec: &QueueSpec) {
+        self.poll_fetch(cx, host, spec);
         self.drain_outgoing(cx, spec);
         self.forward_dead_letters(cx, spec);
     }

@@ -10,6 +10,7 @@
 //! unreachable, the message and the deliveries behind it wait.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use model::id::{NodeId, Seq};
 use model::message::Message;
@@ -17,7 +18,8 @@ use model::time::Timestamp;
 
 use super::read::{MAX_READ_BYTES, ReadBatch};
 use super::{CachedBody, MAX_READ_MESSAGES, Outgoing, Replica};
-use crate::queue_quorum::body_fetch::FetchedBody;
+use crate::queue_quorum::body_fetch::{FetchedBody, build_response};
+use crate::queue_quorum::replica_host::ReplicaHost;
 use crate::queue_rpc::command::{QueueCommand, SeqRange};
 use crate::queue_shard::command::Settlement;
 use crate::queue_shard::context::ShardContext;
@@ -56,6 +58,7 @@ impl Replica {
     pub(super) fn fetch_unreadable(
         &mut self,
         cx: &mut ShardContext,
+        host: &dyn ReplicaHost,
         spec: &QueueSpec,
         unreadable: BTreeSet<Seq>,
     ) {
@@ -70,7 +73,7 @@ impl Replica {
         for seq in unreadable {
             self.fetch.bodies.entry(seq).or_default();
         }
-        self.poll_fetch(cx, spec);
+        self.poll_fetch(cx, host, spec);
     }
 
     /// Allows a new request once the deadline has passed.
@@ -82,7 +85,12 @@ impl Replica {
     }
 
     /// Discards the messages that no replica has, and sends the next request if one is due.
-    pub(super) fn poll_fetch(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+    pub(super) fn poll_fetch(
+        &mut self,
+        cx: &mut ShardContext,
+        host: &dyn ReplicaHost,
+        spec: &QueueSpec,
+    ) {
         let Some(leader) = &self.leader else { return };
         if self.fetch.bodies.is_empty() {
             return;
@@ -92,8 +100,8 @@ impl Replica {
         fetch.bodies.retain(|seq, _| {
             machine.queue().message_meta(*seq).is_some() || leader.deferred_releases.contains(seq)
         });
-        let local = cx.cluster.local_boot().node;
-        let members = spec.quorum.iter().flatten().map(|member| member.node);
+        let local = host.local_boot().node;
+        let members = spec.placement.members().iter().map(|member| member.node);
         let others: BTreeSet<NodeId> = members.filter(|node| *node != local).collect();
         let lost: BTreeSet<Seq> = fetch
             .bodies
@@ -114,7 +122,7 @@ impl Replica {
                 fetch.bodies.iter().filter(move |(_, missing_on)| !missing_on.contains(&node));
             untried.map(|(seq, _)| *seq).take(MAX_READ_MESSAGES).collect::<Vec<Seq>>()
         };
-        let connected = others.into_iter().filter(|node| cx.cluster.boot_of(*node).is_some());
+        let connected = others.into_iter().filter(|node| host.boot_of(*node).is_some());
         let candidates =
             connected.map(|node| (node, untried(node))).filter(|(_, seqs)| !seqs.is_empty());
         // Round-robin, starting after the last peer.
@@ -123,7 +131,7 @@ impl Replica {
             Some((node, seqs)) => {
                 (fetch.in_flight, fetch.last_peer) = (Some(node), Some(node));
                 fetch.deadline = Some(Timestamp(cx.now.0 + FETCH_TIMEOUT_MS));
-                cx.cluster.fetch_bodies(node, spec.id, seqs);
+                host.fetch_bodies(node, spec.id, seqs);
             }
             None => fetch.deadline = Some(Timestamp(cx.now.0 + FETCH_RETRY_DELAY_MS)),
         }
@@ -133,6 +141,7 @@ impl Replica {
     pub(crate) fn on_bodies_fetched(
         &mut self,
         cx: &mut ShardContext,
+        host: &dyn ReplicaHost,
         spec: &QueueSpec,
         from: NodeId,
         bodies: Vec<(Seq, FetchedBody)>,
@@ -161,13 +170,14 @@ impl Replica {
                 FetchedBody::Retry => {}
             }
         }
-        self.poll(cx, spec);
+        self.poll(cx, host, spec);
     }
 
     /// Serves a body fetch from the leader.
     pub(crate) fn serve_bodies(
         &mut self,
         cx: &ShardContext,
+        host: Arc<dyn ReplicaHost>,
         spec: &QueueSpec,
         to: NodeId,
         seqs: Vec<Seq>,
@@ -195,7 +205,16 @@ impl Replica {
         }
         drop(body_index);
         let (locations, _) = batch.finish();
-        cx.serve_bodies(spec.id, self.stream, to, resolved, locations, !is_behind);
+        let queue = spec.id;
+        let respond = move |read: Vec<_>| {
+            resolved.extend(read);
+            host.send_bodies(to, queue, build_response(resolved, !is_behind));
+        };
+        if locations.is_empty() {
+            respond(Vec::new());
+        } else {
+            self.read_in_background(cx, queue, locations, respond);
+        }
     }
 
     /// Discards messages that no replica can read.

@@ -8,6 +8,7 @@ use queue_core::meta::MessageMeta;
 use tokio::sync::oneshot;
 
 use crate::queue_quorum::body_index::BodyLocation;
+use crate::queue_quorum::queue::QuorumEvent;
 use crate::queue_quorum::replica::Replica;
 use crate::queue_shard::command::{self, Batch, Command};
 use crate::queue_shard::context::ShardContext;
@@ -72,12 +73,12 @@ impl Replica {
             return peek.reply(Err(PeekError::Unreadable));
         };
         let inbox = Arc::clone(&cx.inbox);
-        cx.read_replica_body(queue, self.stream, (seq, location), move |message| {
-            if let Some(message) = message {
+        self.read_in_background(cx, queue, vec![(seq, location)], move |mut bodies| {
+            if let Some((_, Some(message))) = bodies.pop() {
                 return peek.reply(Ok(PeekedMessage { message, header }));
             }
             let peek = PeekRequest { failed_location: Some(location), ..peek };
-            inbox.post(Batch::single(Command::Peek { queue, peek }));
+            inbox.post(Batch::single(Command::internal(queue, QuorumEvent::Peek { peek })));
         });
     }
 }

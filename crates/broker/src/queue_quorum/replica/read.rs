@@ -1,11 +1,20 @@
-//! Selection of the bodies that a quorum queue reads from the journal in one batch.
+//! Reads the bodies of a quorum queue from the journal in bounded batches.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use model::id::Seq;
+use bytes::Bytes;
+use journal::error::ReadError;
+use memory_budget::Reservation;
+use model::id::{QueueId, Seq};
+use model::message::Message;
 
-use super::{MAX_READ_MESSAGES, TARGET_ENTRY_BYTES};
+use super::{MAX_READ_MESSAGES, Replica, TARGET_ENTRY_BYTES};
 use crate::queue_quorum::body_index::{BodyIndex, BodyLocation};
+use crate::queue_quorum::queue::QuorumEvent;
+use crate::queue_rpc::command;
+use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::context::ShardContext;
 
 /// Bytes of messages in one batch, unless a single message is larger.
 pub(super) const MAX_READ_BYTES: u64 = TARGET_ENTRY_BYTES as u64;
@@ -56,6 +65,84 @@ impl ReadBatch {
         self.locations.sort_unstable_by_key(|(_, location)| *location);
         self.locations.dedup();
         (self.locations, self.bytes + self.partial.len() as u64 * MAX_READ_BYTES)
+    }
+}
+
+impl Replica {
+    /// Reads bodies in the background and posts them to the shard's inbox.
+    pub(super) fn start_read(
+        &self,
+        cx: &ShardContext,
+        queue: QueueId,
+        locations: Vec<(Seq, BodyLocation)>,
+        compact: bool,
+        memory: Reservation,
+    ) {
+        let (inbox, stream) = (Arc::clone(&cx.inbox), self.stream);
+        self.read_in_background(cx, queue, locations, move |bodies| {
+            let event = QuorumEvent::BodiesRead { stream, bodies, compact };
+            inbox.post(Batch::single(Command::internal(queue, event)));
+            drop(memory);
+        });
+    }
+
+    /// Reads bodies on a blocking thread and passes them to `callback`. `locations` must be sorted
+    /// by location.
+    pub(super) fn read_in_background(
+        &self,
+        cx: &ShardContext,
+        queue: QueueId,
+        locations: Vec<(Seq, BodyLocation)>,
+        callback: impl FnOnce(Vec<(Seq, Option<Message>)>) + Send + 'static,
+    ) {
+        let mut positions: Vec<Seq> =
+            locations.iter().map(|(_, location)| location.position).collect();
+        positions.dedup();
+        let requested = positions.clone();
+        let on_read =
+            move |results| callback(extract_bodies(&positions, results, &locations, queue));
+        Arc::clone(&cx.journal).read_in_background(self.stream, requested, Box::new(on_read));
+    }
+}
+
+/// Extracts the bodies at the sorted `locations` from the records read at `positions`. An
+/// unreadable record yields `None` for each of its bodies.
+fn extract_bodies(
+    positions: &[Seq],
+    results: Vec<Result<Bytes, ReadError>>,
+    locations: &[(Seq, BodyLocation)],
+    queue: QueueId,
+) -> Vec<(Seq, Option<Message>)> {
+    let mut bodies = Vec::with_capacity(locations.len());
+    let mut rest = locations;
+    for (position, record) in positions.iter().zip(results) {
+        let count = rest.iter().take_while(|(_, location)| location.position == *position).count();
+        let (in_record, tail) = rest.split_at(count);
+        rest = tail;
+        let messages = record.ok().and_then(|bytes| decode_messages(bytes, in_record));
+        if messages.is_none() {
+            tracing::debug!(%queue, %position, "failed to read message bodies from a journal record");
+        }
+        let mut messages = messages.into_iter().flatten();
+        bodies.extend(in_record.iter().map(|(seq, _)| (*seq, messages.next())));
+    }
+    bodies
+}
+
+/// Decodes the messages at `locations`, which must all be in `record`.
+fn decode_messages(record: Bytes, locations: &[(Seq, BodyLocation)]) -> Option<Vec<Message>> {
+    let ordinals: Option<Vec<u32>> =
+        locations.iter().map(|(_, location)| location.ordinal).collect();
+    match ordinals {
+        Some(ordinals) => {
+            let record_len = record.len();
+            let messages = command::messages_at(record, &ordinals).ok()?;
+            // The cache counts only the messages, so a few must not keep a large record alive.
+            let is_sparse =
+                messages.iter().map(Message::encoded_len).sum::<usize>() < record_len / 2;
+            Some(if is_sparse { messages.iter().map(Message::detach).collect() } else { messages })
+        }
+        None => Message::decode(record).ok().map(|message| vec![message]),
     }
 }
 

@@ -9,8 +9,8 @@ use raft::api::BodyRecord;
 use super::{Replica, decode_body_key};
 use crate::queue_quorum::body_index::ContainerRecord;
 use crate::queue_quorum::state_machine::QueueStateMachine;
-use crate::queue_quorum::version::{self, DecodeError};
 use crate::queue_rpc::command::{self, Malformed};
+use crate::queue_rpc::version::{self, DecodeError};
 use crate::queue_shard::body_cache::BodyCache;
 use crate::queue_shard::context::ShardContext;
 

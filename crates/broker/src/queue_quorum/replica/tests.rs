@@ -4,8 +4,9 @@ use model::time::Millis;
 use queue_core::settings::{QueueType, Settings};
 
 use super::*;
-use crate::queue_quorum::version::LATEST;
 use crate::queue_rpc::command::{AckMode, ConsumerSpec};
+use crate::queue_rpc::version::LATEST;
+use crate::queue_shard::spec::Placement;
 
 const LOST_BOOT: NodeBoot = NodeBoot { node: NodeId(7), boot: 3 };
 
@@ -106,12 +107,12 @@ fn new_leader_restarts_queue_expiry() {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
-        home: NodeId(0),
-        journal: None,
         settings: Settings { expires, ..Settings::new(QueueType::Quorum) },
         dead_letter: None,
-        quorum: Some(vec![metadata::objects::member::Member::initial(QueueId(1), NodeId(1))]),
-        initial_leader: None,
+        placement: Placement::Quorum {
+            members: vec![metadata::objects::member::Member::initial(QueueId(1), NodeId(1))],
+            initial_leader: None,
+        },
     };
     let mut machine = QueueStateMachine::new(LATEST);
     let mut expired = |term: u64, now: u64| {
@@ -136,8 +137,6 @@ fn at_least_once_spec() -> QueueSpec {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
-        home: NodeId(0),
-        journal: None,
         settings: Settings {
             dead_letter: true,
             at_least_once: true,
@@ -145,8 +144,10 @@ fn at_least_once_spec() -> QueueSpec {
             ..Settings::new(QueueType::Quorum)
         },
         dead_letter: None,
-        quorum: Some(vec![metadata::objects::member::Member::initial(QueueId(9), NodeId(1))]),
-        initial_leader: None,
+        placement: Placement::Quorum {
+            members: vec![metadata::objects::member::Member::initial(QueueId(9), NodeId(1))],
+            initial_leader: None,
+        },
     }
 }
 

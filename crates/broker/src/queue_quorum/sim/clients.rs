@@ -17,7 +17,8 @@ use super::oracle::{self, MessageId};
 use super::rng::Rng;
 use super::world::World;
 use crate::queue_shard::command::{
-    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult, Settlement,
+    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult, QueueOp,
+    Settlement, ShardEvent,
 };
 use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use crate::queue_shard::event_sink::EventSink;
@@ -97,7 +98,7 @@ impl Connection {
         events.retain(|event| {
             let Event::CreditRequest(request) = event else { return true };
             let (queue, consumer, last) = (request.queue, request.consumer, request.last);
-            self.post(0, vec![Command::Credit { queue, consumer, last }]);
+            self.post(0, vec![Command::Queue(queue, QueueOp::Credit { consumer, last })]);
             false
         });
         WaitResult::Events(events)
@@ -126,7 +127,7 @@ impl Connection {
     ) -> Option<ConsumeResult> {
         let handle = Arc::clone(&self.handle);
         self.request(|reply| {
-            Command::Consume(Box::new(Consume {
+            Command::consume(Consume {
                 queue,
                 consumer,
                 connection: handle,
@@ -143,14 +144,14 @@ impl Connection {
                 arguments: amq_protocol_types::FieldTable::default(),
                 user: "guest".into(),
                 reply_tx: reply,
-            }))
+            })
         })
         .await
     }
 
     pub(super) fn settle(&self, queue: QueueId, unsettled: Vec<Unsettled>, outcome: Outcome) {
         let outcome = Settlement::Client(outcome);
-        self.post(0, vec![Command::Settle { queue, unsettled, outcome }]);
+        self.post(0, vec![Command::Queue(queue, QueueOp::Settle { unsettled, outcome })]);
     }
 
     pub(super) fn report_sent(
@@ -160,12 +161,12 @@ impl Connection {
         messages: u32,
         bytes: u64,
     ) {
-        self.post(0, vec![Command::Sent { queue, consumer, messages, bytes }]);
+        self.post(0, vec![Command::Queue(queue, QueueOp::Sent { consumer, messages, bytes })]);
     }
 
     /// Drops the connection without cancelling consumers or settling deliveries.
     pub(super) fn disconnect(self) {
-        self.post(0, vec![Command::ConnectionAborted { connection: self.handle.id }]);
+        self.post(0, vec![Command::Event(ShardEvent::ConnectionAborted(self.handle.id))]);
     }
 }
 
@@ -398,7 +399,8 @@ pub(super) async fn run_consumer(
         }
         if rng.chance(30) {
             let consumer = state.consumer;
-            let cancel = |reply| Command::Cancel { queue, consumer, reply_tx: reply };
+            let cancel =
+                |reply| Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply });
             if connection.request(cancel).await.is_some() {
                 while let WaitResult::Events(events) = connection.wait(Duration::ZERO).await {
                     for event in events {
@@ -453,7 +455,7 @@ pub(super) async fn run_no_ack_consumer(
             state.report_written(&connection, queue);
         }
         let consumer = state.consumer;
-        let cancel = |reply| Command::Cancel { queue, consumer, reply_tx: reply };
+        let cancel = |reply| Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply });
         let mut received_all = connection.request(cancel).await.is_some();
         while received_all {
             match connection.wait(Duration::ZERO).await {
@@ -491,7 +493,9 @@ pub(super) async fn run_getter(world: Arc<World>, queue: QueueId, mut rng: Rng, 
             if world.plan.purges && rng.chance(5) {
                 // An unanswered purge may take effect at any later time.
                 world.oracle.lock().on_purge(queue, u64::MAX);
-                connection.request(|reply| Command::Purge { queue, reply_tx: reply }).await;
+                connection
+                    .request(|reply| Command::Queue(queue, QueueOp::Purge { reply_tx: reply }))
+                    .await;
                 continue;
             }
             let connection_id = connection.handle.id;
@@ -499,12 +503,16 @@ pub(super) async fn run_getter(world: Arc<World>, queue: QueueId, mut rng: Rng, 
             if no_ack {
                 world.oracle.lock().register_no_ack_client(connection_id.0);
             }
-            let get = |reply| Command::Get {
-                queue,
-                connection: connection_id,
-                no_ack,
-                max_bytes: u64::MAX,
-                reply_tx: reply,
+            let get = |reply| {
+                Command::Queue(
+                    queue,
+                    QueueOp::Get {
+                        connection: connection_id,
+                        no_ack,
+                        max_bytes: u64::MAX,
+                        reply_tx: reply,
+                    },
+                )
             };
             match connection.request(get).await {
                 None if no_ack => world.oracle.lock().allow_loss(connection_id.0),

@@ -15,12 +15,12 @@ use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
+use journal::handle::{JournalHandle, ReadCallback};
 use journal::op::{Lsn, Op, Payload, PutClass};
 use model::id::{Seq, StreamId};
 use model::time::Timestamp;
 use parking_lot::Mutex;
 use raft::group::GroupId;
-use raft::log::{RaftJournal, ReadCallback};
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use tokio::sync::Notify;
@@ -296,7 +296,7 @@ fn payload_bytes(payload: Payload) -> Bytes {
     out.freeze()
 }
 
-impl RaftJournal for Disk {
+impl JournalHandle for Disk {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         let mut state = self.state.lock();
         let urgent = ops.iter().any(is_urgent);

@@ -26,9 +26,10 @@ use tokio::time::Instant;
 use super::node::DisconnectReason;
 use super::rng::Rng;
 use super::world::World;
+use crate::queue_quorum::queue::QuorumEvent;
 use crate::queue_rpc::client::Leader;
 use crate::queue_rpc::response::QueueResponse;
-use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::command::{Batch, Command, QueueOp};
 
 /// A session ends once either direction has been cut for this long.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -379,7 +380,7 @@ impl World {
         let (kind, bytes) = packet.kind_and_size();
         self.trace(12, &[from.node.0, to.node.0, kind, bytes]);
         let post = |command: Command| {
-            let queue = command.queue().expect("command targets a queue");
+            let Command::Queue(queue, _) = command else { panic!("expected a queue command") };
             node.shards.post(queue, Batch::single(command));
         };
         match packet {
@@ -401,15 +402,15 @@ impl World {
                 }
             }
             Packet::QueueCommands { queue, batch } => {
-                post(Command::RemoteCommands { queue, batch })
+                post(Command::Queue(queue, QueueOp::RemoteCommands { batch }))
             }
             Packet::QueueResponse(bytes) => {
                 let response = QueueResponse::decode(bytes).expect("encoded response is valid");
-                post(Command::Response(Box::new(response)));
+                post(Command::internal(response.queue, response));
             }
             Packet::LeaderAnnouncement { queue, leader } => {
                 node.on_announcement(queue, leader);
-                post(Command::LeaderAnnounced { queue, leader });
+                post(Command::internal(queue, QuorumEvent::LeaderAnnounced { leader }));
             }
         }
     }

@@ -8,7 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::id::{ConsumerId, NodeId, QueueId, StreamId};
+use journal_activation::file::JournalUid;
+use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
@@ -28,21 +29,24 @@ use tokio::time::Instant;
 use super::disk::{Disk, DurableState};
 use super::net::{Packet, SimTransport};
 use super::world::World;
-use crate::queue_quorum::version;
+use crate::queue_classic::local_queues::ClassicQueues;
+use crate::queue_quorum::body_fetch::FetchedBody;
+use crate::queue_quorum::queue::QuorumQueue;
+use crate::queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
 use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
+use crate::queue_rpc::queues::RpcQueues;
 use crate::queue_rpc::response::QueueResponse;
+use crate::queue_rpc::transport::QueueTransport;
+use crate::queue_rpc::version;
 use crate::queue_shard::Shard;
 use crate::queue_shard::body_cache::MemoryUsage;
-use crate::queue_shard::command::{Batch, Command};
-use crate::queue_shard::context::ShardContext;
-use crate::queue_shard::memory::ShardMemory;
-use crate::queue_shard::outboxes::Outboxes;
+use crate::queue_shard::cluster_status::ClusterStatus;
+use crate::queue_shard::command::{Batch, Command, ShardEvent};
+use crate::queue_shard::context::{ShardConfig, ShardContext};
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::{DeadLetterTarget, QueueSpec};
+use crate::queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
 use crate::queue_shard::storage::ShardStorage;
-use crate::queue_shard::totals::{Counters, Totals};
 
 /// How long the consumers of an unreachable node keep their unacked messages.
 const NODE_LOSS_TIMEOUT: Duration = Duration::from_secs(6);
@@ -109,7 +113,7 @@ impl Node {
             },
             ..Options::new(local.node)
         };
-        let log = Arc::clone(&disk) as Arc<dyn raft::log::RaftJournal>;
+        let log = Arc::clone(&disk) as Arc<dyn journal::handle::JournalHandle>;
         let host = Host::new(options, log, disk.watermark(), Arc::new(transport));
         let node = Arc::new(Self {
             local,
@@ -127,27 +131,22 @@ impl Node {
         });
         let storage = disk as Arc<dyn ShardStorage>;
         let (delete_requests, _) = mpsc::unbounded_channel();
-        let cx = ShardContext {
-            now: storage.now(),
-            discards: Arc::default(),
-            outboxes: Outboxes::default(),
-            ops: Vec::new(),
-            effects: Vec::new(),
-            pending_counters: Counters::default(),
-            usage: MemoryUsage::default(),
+        let cluster = Arc::new(SimCluster(Arc::clone(&node)));
+        let mut cx = ShardContext::new(ShardConfig {
+            totals: Arc::default(),
             budget: MemoryUsage { cached: plan.cache_bytes, memory_only: 1 << 20 },
-            pinned_buffers: std::collections::VecDeque::new(),
             consumer_window: plan.consumer_window,
-            memory: ShardMemory::default(),
+            memory: memory_budget::MemoryBudget::default(),
             journal: storage,
             inbox: Arc::clone(shards.inbox(0)),
             shards,
             router: Arc::new(Router::new(world.metadata.clone())),
-            cluster: Arc::new(SimCluster(Arc::clone(&node))),
+            cluster: Arc::clone(&cluster) as _,
             publish_timeout: Millis(plan.publish_timeout),
             delete_requests,
-        };
-        let shard = Shard::new(cx, Arc::new(Totals::default()), Vec::new());
+        });
+        let classic = ClassicQueues::new(&mut cx, Arc::clone(&cluster) as _, Vec::new());
+        let shard = Shard::new(cx, classic).with_type(RpcQueues::<QuorumQueue>::new(cluster));
         *node.shard.lock() = Some(tokio::spawn(with_stalls(shard.run())));
         node
     }
@@ -208,23 +207,21 @@ impl Node {
             vhost: "/".into(),
             name: World::queue_name(queue).into(),
             durable: true,
-            home: NodeId(0),
-            journal: None,
             settings,
             dead_letter: target.map(|target| DeadLetterTarget {
                 exchange: "".into(),
                 routing_key: Some(World::queue_name(target).into()),
             }),
-            quorum: Some(
-                world
+            placement: Placement::Quorum {
+                members: world
                     .members(queue)
                     .iter()
                     .map(|node| metadata::objects::member::Member::initial(queue, *node))
                     .collect(),
-            ),
-            initial_leader: plan
-                .bootstrap_with_leader
-                .then(|| NodeBoot { node: world.members(queue)[0], boot: 1 }),
+                initial_leader: plan
+                    .bootstrap_with_leader
+                    .then(|| NodeBoot { node: world.members(queue)[0], boot: 1 }),
+            },
         })
     }
 
@@ -232,7 +229,7 @@ impl Node {
         self.peers.lock().insert(peer.node, peer);
         self.lost_since.lock().remove(&peer.node);
         self.host.on_up(peer.node);
-        self.post(Command::NodeUp { node: peer });
+        self.post(Command::Event(ShardEvent::NodeUp(peer)));
         let Some(world) = self.world.upgrade() else { return };
         let led_queues = self.led_queues.lock().clone();
         for (queue, leader) in led_queues {
@@ -243,9 +240,9 @@ impl Node {
     pub(super) fn on_down(&self, node: NodeId, reason: DisconnectReason) {
         self.peers.lock().remove(&node);
         self.host.on_down(node);
-        self.post(Command::NodeLost { node });
+        self.post(Command::Event(ShardEvent::NodeLost(node)));
         match reason {
-            DisconnectReason::Refused => self.post(Command::NodeExpired { node }),
+            DisconnectReason::Refused => self.post(Command::Event(ShardEvent::NodeExpired(node))),
             DisconnectReason::Reset => {}
             DisconnectReason::TimedOut => {
                 let since = Instant::now();
@@ -261,7 +258,7 @@ impl Node {
                     if this.local == local && lost_since.get(&node) == Some(&since) {
                         lost_since.remove(&node);
                         drop(lost_since);
-                        this.post(Command::NodeExpired { node });
+                        this.post(Command::Event(ShardEvent::NodeExpired(node)));
                     }
                 });
             }
@@ -281,7 +278,17 @@ impl Node {
 #[derive(Debug)]
 struct SimCluster(Arc<Node>);
 
-impl ClusterHandle for SimCluster {
+impl ClusterStatus for SimCluster {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for SimCluster {
     fn local_boot(&self) -> NodeBoot {
         self.0.local
     }
@@ -294,12 +301,8 @@ impl ClusterHandle for SimCluster {
         }
     }
 
-    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        self.boot_of(node).map(|_| version::LATEST)
-    }
-
-    fn node_loss_timeout(&self) -> Millis {
-        Millis(NODE_LOSS_TIMEOUT.as_millis() as u64)
+    fn is_disk_full(&self, _: NodeId) -> bool {
+        false
     }
 
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
@@ -308,18 +311,40 @@ impl ClusterHandle for SimCluster {
         }
     }
 
+    fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
+
     fn send_response(&self, to: NodeId, response: &QueueResponse) {
         if let Some(world) = self.0.world.upgrade() {
             world.send(self.0.local, to, Packet::QueueResponse(response.encode()));
         }
     }
+}
 
-    fn request_leader(&self, queue: QueueId) {
-        self.0.host.prioritize_election(GroupId::from(queue));
+impl ReplicaHost for SimCluster {
+    fn is_presumed_down(&self, _: NodeId) -> bool {
+        false
     }
+
+    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
+        self.boot_of(node).map(|_| version::LATEST)
+    }
+
+    fn halt_replica(&self, _: QueueId) {}
+
+    fn node_loss_timeout(&self) -> Millis {
+        Millis(NODE_LOSS_TIMEOUT.as_millis() as u64)
+    }
+
+    fn fetch_bodies(&self, _: NodeId, _: QueueId, _: Vec<Seq>) {}
+
+    fn send_bodies(&self, _: NodeId, _: QueueId, _: Vec<(Seq, FetchedBody)>) {}
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
         self.0.host.propose(GroupId::from(queue), entry).is_ok()
+    }
+
+    fn request_leader(&self, queue: QueueId) {
+        self.0.host.prioritize_election(GroupId::from(queue));
     }
 
     fn announce_leader(&self, queue: QueueId, leader: Leader) {
@@ -329,6 +354,10 @@ impl ClusterHandle for SimCluster {
         for peer in peers {
             world.send(self.0.local, peer, Packet::LeaderAnnouncement { queue, leader });
         }
+    }
+
+    fn leader_of(&self, _: QueueId) -> Option<Leader> {
+        None
     }
 
     fn start_replica(
@@ -355,7 +384,8 @@ impl ClusterHandle for SimCluster {
         }));
     }
 
-    fn change_group(&self, queue: QueueId, group: GroupId, force_shrink: bool) {
+    fn change_group(&self, queue: QueueId, spec: ReplicaSpec) {
+        let (group, force_shrink) = (spec.group, spec.is_sole_survivor());
         let host = self.0.host.clone();
         tokio::spawn(async move {
             if force_shrink {
@@ -370,6 +400,8 @@ impl ClusterHandle for SimCluster {
         let host = self.0.host.clone();
         tokio::spawn(async move { host.delete(queue.into()).await });
     }
+
+    fn forget_queue(&self, _: QueueId) {}
 }
 
 /// Wraps a state machine and reports its callbacks to the oracle.

@@ -19,8 +19,8 @@ use super::plan::Plan;
 use super::rng::digest;
 use super::world::World;
 use crate::queue_quorum::state_machine::{Output, QueueStateMachine};
-use crate::queue_quorum::version::LATEST;
 use crate::queue_rpc::command;
+use crate::queue_rpc::version::LATEST;
 
 /// Publisher ID and per-publisher message number.
 pub(super) type MessageId = (u64, u64);

@@ -193,7 +193,7 @@ impl World {
     pub(super) fn declare_queues(&self) {
         for node in self.live_nodes() {
             for queue in self.queues() {
-                node.post(Command::Create(Node::queue_spec(queue, self)));
+                node.post(Command::Open(Node::queue_spec(queue, self)));
             }
         }
     }

@@ -8,8 +8,8 @@ use queue_core::queue::Queue;
 
 use super::{GetDelivery, QueueStateMachine};
 use crate::queue_quorum::refusals::RefusedCommands;
-use crate::queue_quorum::version::{self, DecodeError};
 use crate::queue_rpc::command::{self, ConsumerSpec, Malformed, put_sender, take_sender};
+use crate::queue_rpc::version::{self, DecodeError};
 
 impl QueueStateMachine {
     /// Encodes the state. Replicas that applied the same entries produce the same bytes.

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use model::message::Message;
 
 use super::*;
-use crate::queue_quorum::version::{INITIAL, LATEST};
+use crate::queue_rpc::version::{INITIAL, LATEST};
 
 const A: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const B: NodeBoot = NodeBoot { node: NodeId(2), boot: 1 };

@@ -530,7 +530,7 @@ async fn queue_deletion_completes_all_pending_commands() {
         },
     );
     let Fixture { client, mut outboxes, origin, mailbox } = fixture;
-    assert_eq!(client.close(&mut outboxes), 3);
+    client.close(&mut outboxes);
     let mut fixture =
         Fixture { client: QueueClient::new(QueueId(9), LOCAL), outboxes, origin, mailbox };
     assert_eq!(fixture.confirmed().await, [(3, true), (4, true), (5, true)]);

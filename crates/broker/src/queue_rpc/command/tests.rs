@@ -4,7 +4,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use proptest::prelude::*;
 
 use super::*;
-use crate::queue_quorum::version::LATEST;
+use crate::queue_rpc::version::LATEST;
 
 fn table() -> FieldTable {
     let mut table = FieldTable::default();

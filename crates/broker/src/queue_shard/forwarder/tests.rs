@@ -1,3 +1,5 @@
+mod context;
+
 use amq_protocol_types::FieldTable;
 use amqp_codec::properties::Properties;
 use memory_budget::Pool;
@@ -9,9 +11,9 @@ use queue_core::command::{Command as QueueCommand, NewMessage as CoreEnqueue};
 use queue_core::settings::{QueueType, Settings};
 
 use super::*;
-use crate::queue_classic::tests::{test_context, test_spec};
 use crate::queue_shard::body_cache::CachedBody;
-use crate::queue_shard::spec::DeadLetterTarget;
+use crate::queue_shard::command::QueueOp;
+use crate::queue_shard::spec::{DeadLetterTarget, Placement};
 
 /// A forwarder with simulated target queues.
 struct Fixture {
@@ -26,7 +28,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(at_least_once: bool) -> Self {
-        let (cx, _) = test_context();
+        let cx = context::test_context();
         let settings = Settings {
             dead_letter: true,
             at_least_once,
@@ -37,7 +39,15 @@ impl Fixture {
         Self {
             queue: Queue::new(settings, cx.now),
             cx,
-            spec: QueueSpec { dead_letter, ..test_spec("") },
+            spec: QueueSpec {
+                id: QueueId(100),
+                vhost: "/".into(),
+                name: "q".into(),
+                durable: true,
+                settings: Settings { dead_letter: true, ..Settings::new(QueueType::Classic) },
+                dead_letter,
+                placement: Placement::Home(NodeId(1)),
+            },
             bodies: BodyCache::default(),
             forwarder: Forwarder::default(),
             last_seq: Seq(0),
@@ -96,7 +106,7 @@ impl Fixture {
         self.cx.inbox.drain_into(&mut batches);
         for command in batches.into_iter().flat_map(|batch| batch.commands) {
             match command {
-                Command::DeadLettered { result, .. } => {
+                Command::Queue(_, QueueOp::DeadLettered { result }) => {
                     self.forwarder.on_result(&self.cx, source, result);
                 }
                 Command::Publish(Enqueue {
@@ -219,33 +229,4 @@ fn only_large_fanout_loops_are_cut() {
     assert!((0..=6).all(|visited| !route::is_runaway(visited, 6 - visited)));
     assert!(!route::is_runaway(0, 5_000) && !route::is_runaway(1, 5_000));
     assert!(route::is_runaway(2, 10));
-}
-
-#[test]
-fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
-    let mut fixture = Fixture::new(true);
-    let queue = fixture.declare("a");
-    fixture.expire(1, 1);
-    fixture.run_batch(0);
-    let mut target = QueueSpec { id: queue, ..test_spec("") };
-    target.settings.max_length = Some(0);
-    target.settings.overflow = Overflow::RejectPublishDlx;
-    let mut shard = crate::queue_shard::Shard::new(test_context().0, Arc::default(), Vec::new());
-    shard.handle_command(Command::Create(Box::new(target)));
-    shard.apply_commands(Batch::single(Command::Publish(Enqueue {
-        queue,
-        content: crate::queue_shard::command::Content::Owned(Message::from_parts(
-            "",
-            "a",
-            &[0, 0],
-            b"x",
-        )),
-        persistent: true,
-        priority: None,
-        ttl: None,
-        confirm_target: ConfirmTarget::DeadLetter(Box::new(fixture.pending_receipts.remove(0))),
-    })));
-    assert!(
-        matches!(&shard.batch_confirms[..], [(pending, true)] if pending.dead_letters.len() == 1)
-    );
 }

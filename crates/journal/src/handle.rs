@@ -1,19 +1,20 @@
-//! The journal interface used by Raft groups.
+//! The journal interface used by Raft groups and queue shards.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use journal::error::ReadError;
-use journal::journal::Journal;
-use journal::op::{Lsn, Op};
 use model::id::{Seq, StreamId};
+
+use crate::error::ReadError;
+use crate::journal::Journal;
+use crate::op::{Lsn, Op};
 
 /// Receives the result of a background read, on any thread.
 pub type ReadCallback = Box<dyn FnOnce(Vec<Result<Bytes, ReadError>>) + Send>;
 
-/// The subset of the journal API that groups use. The journal's listener must report durability to
-/// a [`Watermark`](crate::watermark::Watermark).
-pub trait RaftJournal: Send + Sync + 'static {
+/// Writes and reads records. Durability is reported separately, to the journal's
+/// [`Listener`](crate::listener::Listener).
+pub trait JournalHandle: Send + Sync + 'static {
     /// Submits operations in order; see [`Journal::submit`]. Never blocks.
     fn submit(&self, ops: Vec<Op>) -> Lsn;
 
@@ -35,7 +36,7 @@ pub trait RaftJournal: Send + Sync + 'static {
     }
 }
 
-impl RaftJournal for Journal {
+impl JournalHandle for Journal {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         Journal::submit(self, ops)
     }

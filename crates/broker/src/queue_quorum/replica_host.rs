@@ -1,10 +1,9 @@
-//! The interface from shards to the cluster: links to other nodes and the local Raft groups.
+//! The interface from quorum queues to the local Raft groups.
 
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use journal_activation::file::JournalUid;
+use metadata::objects::Name;
 use metadata::objects::member::MemberStage;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
@@ -15,70 +14,34 @@ use raft::group::GroupId;
 
 use crate::queue_quorum::body_fetch::FetchedBody;
 use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::response::QueueResponse;
-use crate::queue_shard::spec::QueueSpec;
+use crate::queue_rpc::transport::QueueTransport;
 
-/// Cluster operations available to a shard. No method blocks.
-pub(crate) trait ClusterHandle: fmt::Debug + Send + Sync + 'static {
-    fn local_boot(&self) -> NodeBoot;
-
-    /// The boot of `node` if it is connected or is the local node.
-    fn boot_of(&self, node: NodeId) -> Option<NodeBoot>;
-
+/// Runs this node's replicas and connects them to the other members. No method blocks.
+pub(crate) trait ReplicaHost: QueueTransport {
     /// Whether a disconnected node is known to have stopped, or has been unreachable for too long.
-    fn is_presumed_down(&self, _node: NodeId) -> bool {
-        false
-    }
+    fn is_presumed_down(&self, node: NodeId) -> bool;
 
     /// The newest queue state machine version that a connected node supports.
     fn max_machine_version(&self, node: NodeId) -> Option<u8>;
 
-    /// Whether `node` reports that its disk is full.
-    fn is_disk_full(&self, _node: NodeId) -> bool {
-        false
-    }
-
-    /// Whether any node of the cluster has a memory or disk alarm.
-    fn has_alarm(&self) -> bool {
-        false
-    }
-
-    /// Whether `user` may consume from `queue`, according to this node's metadata.
-    ///
-    /// Checked when a consumer resumes, because its own node may have missed a revocation while it
-    /// was disconnected.
-    fn may_consume(&self, _user: &str, _queue: &QueueSpec) -> bool {
-        true
-    }
-
     /// Stops the local replica of a queue after a fatal error, until the node restarts.
-    fn halt_replica(&self, _queue: QueueId) {}
+    fn halt_replica(&self, queue: QueueId);
 
     /// How long the consumers of an unreachable node keep their unsettled messages.
     fn node_loss_timeout(&self) -> Millis;
 
-    /// Sends a command batch to a queue's leader. If the node is unreachable, the batch is dropped
-    /// and the shards are notified that the node is lost.
-    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes);
-
-    /// Passes a command batch to a queue in a journal pair, if the journal is active on this node.
-    fn send_to_journal(&self, _journal: JournalUid, _queue: QueueId, _batch: Bytes) {}
-
     /// Requests bodies from the replica on another node. A response is not guaranteed.
-    fn fetch_bodies(&self, _from: NodeId, _queue: QueueId, _seqs: Vec<Seq>) {}
+    fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>);
 
     /// Responds to [`Self::fetch_bodies`].
-    fn send_bodies(&self, _to: NodeId, _queue: QueueId, _bodies: Vec<(Seq, FetchedBody)>) {}
-
-    /// Sends a leader's response to the client on another node.
-    fn send_response(&self, to: NodeId, response: &QueueResponse);
+    fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>);
 
     /// Proposes a log entry. Returns `false` if it was not accepted, for example because this node
     /// is not the leader.
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool;
 
     /// Signals that local commands are waiting for the queue to have a leader.
-    fn request_leader(&self, _queue: QueueId) {}
+    fn request_leader(&self, queue: QueueId);
 
     /// Announces this node as a queue's leader to all other nodes, including those that connect
     /// later.
@@ -86,9 +49,7 @@ pub(crate) trait ClusterHandle: fmt::Debug + Send + Sync + 'static {
 
     /// The last announced leader of a queue. The announcement may predate the queue's creation on
     /// this node.
-    fn leader_of(&self, _queue: QueueId) -> Option<Leader> {
-        None
-    }
+    fn leader_of(&self, queue: QueueId) -> Option<Leader>;
 
     /// Starts the local replica of a queue, once earlier operations on that queue have completed.
     fn start_replica(
@@ -98,20 +59,24 @@ pub(crate) trait ClusterHandle: fmt::Debug + Send + Sync + 'static {
         replica_spec: ReplicaSpec,
     );
 
-    /// Changes the Raft group ID of a queue. With `force_shrink`, the local replica becomes the
-    /// only member.
-    fn change_group(&self, queue: QueueId, group: GroupId, force_shrink: bool);
+    /// Changes the Raft group ID of a queue. A sole survivor also becomes the only member.
+    fn change_group(&self, queue: QueueId, spec: ReplicaSpec);
 
     /// Drops the state kept for a deleted queue.
-    fn forget_queue(&self, _queue: QueueId) {}
+    fn forget_queue(&self, queue: QueueId);
 
     /// Stops the local replica permanently and drops its journal stream.
     fn delete_replica(&self, queue: QueueId, stream: StreamId);
 }
 
 impl ReplicaSpec {
+    /// Whether the group must be force-shrunk to this replica.
+    pub(crate) fn is_sole_survivor(&self) -> bool {
+        self.stage == MemberStage::SoleSurvivor
+    }
+
     /// The bootstrap configuration, used if the journal has no data for the group. `boot_of`
-    /// behaves like [`ClusterHandle::boot_of`].
+    /// behaves like [`QueueTransport::boot_of`].
     pub(crate) fn bootstrap(&self, boot_of: impl Fn(NodeId) -> Option<NodeBoot>) -> Bootstrap {
         let first = self.initial_members.first();
         let is_valid_leader =
@@ -126,6 +91,8 @@ impl ReplicaSpec {
 /// Parameters for starting a local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplicaSpec {
+    pub(crate) vhost: Name,
+    pub(crate) name: Name,
     /// The journal stream that holds the replica's records.
     pub(crate) stream: StreamId,
     /// Lifecycle stage of the member. A replica that has run before must not start without its
@@ -148,7 +115,15 @@ mod tests {
     fn has_initial_leader(initial_leader: Option<NodeBoot>, connected: Option<NodeBoot>) -> bool {
         let (stream, group, stage) = (StreamId(9), GroupId(9), MemberStage::Initial);
         let initial_members = vec![NodeId(1), NodeId(2)];
-        let replica_spec = ReplicaSpec { stream, stage, group, initial_members, initial_leader };
+        let replica_spec = ReplicaSpec {
+            vhost: "/".into(),
+            name: "q".into(),
+            stream,
+            stage,
+            group,
+            initial_members,
+            initial_leader,
+        };
         let bootstrap = replica_spec.bootstrap(|node| connected.filter(|boot| boot.node == node));
         assert_eq!(bootstrap.members, [NodeId(1), NodeId(2)]);
         bootstrap.has_leader

@@ -13,8 +13,8 @@ use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use raft::change::MembershipChange;
 use raft::group::GroupId;
 
-use crate::queue_quorum::version::LATEST;
 use crate::queue_rpc::command::{self, LEADER_SENDER, QueueCommand};
+use crate::queue_rpc::version::LATEST;
 use crate::queue_shard::command::{ConsumeResult, DeleteResult, GetResult, Settlement};
 
 const QUEUE: QueueId = QueueId(100);

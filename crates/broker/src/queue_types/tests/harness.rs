@@ -13,6 +13,7 @@ use journal::disk::real::RealDisk;
 use journal::journal::Journal;
 use journal::listener::Listener;
 use journal::op::Lsn;
+use journal_activation::file::JournalUid;
 use metadata::objects::member::Member as MemberRecord;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
@@ -29,26 +30,26 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::queue_quorum::body_fetch::{BodyFetch, FetchedBody};
 use crate::queue_quorum::local_replicas::LocalReplicas;
-use crate::queue_quorum::version::LATEST;
+use crate::queue_quorum::queue::QuorumEvent;
+use crate::queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
 use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
 use crate::queue_rpc::response::QueueResponse;
-use crate::queue_shard::Shard;
+use crate::queue_rpc::transport::QueueTransport;
+use crate::queue_rpc::version::LATEST;
 use crate::queue_shard::body_cache::MemoryUsage;
+use crate::queue_shard::cluster_status::ClusterStatus;
 use crate::queue_shard::command::{
     Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, DeleteConditions, DeleteResult,
-    Enqueue, GetResult, Settlement,
+    Enqueue, GetResult, QueueOp, Settlement, ShardEvent,
 };
 use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
-use crate::queue_shard::context::ShardContext;
+use crate::queue_shard::context::{ShardConfig, ShardContext};
 use crate::queue_shard::event_sink::EventSink;
-use crate::queue_shard::memory::ShardMemory;
-use crate::queue_shard::outboxes::Outboxes;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::QueueSpec;
+use crate::queue_shard::spec::{Placement, QueueSpec};
 use crate::queue_shard::storage::ShardStorage;
-use crate::queue_shard::totals::{Counters, Totals};
+use crate::queue_types::new_shard;
 
 /// Polls until `condition` holds. Panics after [`TIMEOUT`].
 pub(super) async fn wait_until(condition: impl Fn() -> bool) {
@@ -92,8 +93,7 @@ impl Network {
                     match packet {
                         Packet::Raft(bytes) => host.on_messages(from, &mut vec![bytes]),
                         Packet::Command(command) => {
-                            let index = command.queue().map_or(0, |queue| shards.index_of(queue));
-                            shards.inbox(index).post(Batch::single(command));
+                            shards.inbox(0).post(Batch::single(command));
                         }
                     }
                 }
@@ -157,7 +157,17 @@ impl std::fmt::Debug for TestClusterHandle {
     }
 }
 
-impl ClusterHandle for TestClusterHandle {
+impl ClusterStatus for TestClusterHandle {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for TestClusterHandle {
     fn local_boot(&self) -> NodeBoot {
         self.local
     }
@@ -165,6 +175,32 @@ impl ClusterHandle for TestClusterHandle {
     fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
         let is_up = self.network.hosts.lock().contains_key(&node);
         is_up.then_some(NodeBoot { node, boot: 1 })
+    }
+
+    fn is_disk_full(&self, _: NodeId) -> bool {
+        false
+    }
+
+    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
+        let command = Command::Queue(queue, QueueOp::RemoteCommands { batch });
+        self.network.send(self.local.node, to, Packet::Command(command));
+    }
+
+    fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
+
+    fn send_response(&self, to: NodeId, response: &QueueResponse) {
+        let response = QueueResponse::decode(response.encode()).expect("valid encoding");
+        self.network.send(
+            self.local.node,
+            to,
+            Packet::Command(Command::internal(response.queue, response)),
+        );
+    }
+}
+
+impl ReplicaHost for TestClusterHandle {
+    fn is_presumed_down(&self, _: NodeId) -> bool {
+        false
     }
 
     fn max_machine_version(&self, node: NodeId) -> Option<u8> {
@@ -180,22 +216,9 @@ impl ClusterHandle for TestClusterHandle {
         Millis(60_000)
     }
 
-    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
-        let command = Command::RemoteCommands { queue, batch };
-        self.network.send(self.local.node, to, Packet::Command(command));
-    }
-
-    fn send_response(&self, to: NodeId, response: &QueueResponse) {
-        let response = QueueResponse::decode(response.encode()).expect("valid encoding");
-        self.network.send(
-            self.local.node,
-            to,
-            Packet::Command(Command::Response(Box::new(response))),
-        );
-    }
-
     fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
-        let command = Command::ServeBodies { queue, to: self.local.node, seqs };
+        let command =
+            Command::internal(queue, QuorumEvent::ServeBodies { to: self.local.node, seqs });
         self.network.send(self.local.node, from, Packet::Command(command));
     }
 
@@ -204,7 +227,8 @@ impl ClusterHandle for TestClusterHandle {
         let Ok(BodyFetch::Response(queue, bodies)) = decoded else {
             panic!("expected a body fetch response")
         };
-        let command = Command::BodiesFetched { queue, from: self.local.node, bodies };
+        let command =
+            Command::internal(queue, QuorumEvent::BodiesFetched { from: self.local.node, bodies });
         self.network.send(self.local.node, to, Packet::Command(command));
     }
 
@@ -212,12 +236,18 @@ impl ClusterHandle for TestClusterHandle {
         self.host.propose(queue.into(), entry).is_ok()
     }
 
+    fn request_leader(&self, _: QueueId) {}
+
     fn announce_leader(&self, queue: QueueId, leader: Leader) {
         let others: Vec<NodeId> = self.network.hosts.lock().keys().copied().collect();
         for to in others.into_iter().filter(|to| *to != self.local.node) {
-            let command = Command::LeaderAnnounced { queue, leader };
+            let command = Command::internal(queue, QuorumEvent::LeaderAnnounced { leader });
             self.network.send(self.local.node, to, Packet::Command(command));
         }
+    }
+
+    fn leader_of(&self, _: QueueId) -> Option<Leader> {
+        None
     }
 
     fn start_replica(
@@ -227,16 +257,18 @@ impl ClusterHandle for TestClusterHandle {
         replica_spec: ReplicaSpec,
     ) {
         let bootstrap = replica_spec.bootstrap(|node| self.boot_of(node));
-        self.replicas.start(queue, member, &replica_spec, bootstrap);
+        self.replicas.start(queue, member, replica_spec, bootstrap);
     }
 
-    fn change_group(&self, queue: QueueId, group: raft::group::GroupId, force_shrink: bool) {
-        self.replicas.set_address(queue, group, force_shrink);
+    fn change_group(&self, queue: QueueId, spec: ReplicaSpec) {
+        self.replicas.set_address(queue, spec);
     }
 
     fn delete_replica(&self, queue: QueueId, stream: StreamId) {
         self.replicas.delete(queue, stream);
     }
+
+    fn forget_queue(&self, _: QueueId) {}
 }
 
 #[derive(Debug)]
@@ -336,8 +368,10 @@ impl TestCluster {
         self.queues.lock().insert(queue, members.clone());
         for node in &self.nodes {
             let mut spec = TestNode::spec(queue, members.clone());
-            spec.initial_leader = self.nodes.first().map(|first| first.local);
-            node.post(Command::Create(spec));
+            if let Placement::Quorum { initial_leader, .. } = &mut spec.placement {
+                *initial_leader = self.nodes.first().map(|first| first.local);
+            }
+            node.post(Command::Open(spec));
         }
         self.leader(queue).await;
     }
@@ -346,7 +380,7 @@ impl TestCluster {
     pub(super) fn set_members(&self, queue: QueueId, members: &[MemberRecord]) {
         self.queues.lock().insert(queue, members.to_vec());
         for node in self.nodes.iter().filter(|node| !node.dead.load(Ordering::Relaxed)) {
-            node.post(Command::Configure(TestNode::spec(queue, members.to_vec())));
+            node.post(Command::configure(TestNode::spec(queue, members.to_vec())));
         }
     }
 
@@ -389,11 +423,9 @@ impl TestCluster {
     /// Declares a durable classic queue whose home is the first node.
     pub(super) async fn declare_classic(&self, queue: QueueId) {
         for node in &self.nodes {
-            node.post(Command::Create(Box::new(QueueSpec {
-                home: NodeId(1),
-                journal: None,
-                quorum: None,
+            node.post(Command::Open(Box::new(QueueSpec {
                 settings: Settings::new(QueueType::Classic),
+                placement: Placement::Home(NodeId(1)),
                 ..*TestNode::spec(queue, Vec::new())
             })));
         }
@@ -430,7 +462,7 @@ impl TestCluster {
         }
         for other in self.nodes.iter().filter(|other| !other.dead.load(Ordering::Relaxed)) {
             other.host.on_down(node);
-            other.shards.inbox(0).post(Batch::single(Command::NodeLost { node }));
+            other.shards.inbox(0).post(Batch::single(Command::Event(ShardEvent::NodeLost(node))));
         }
     }
 
@@ -510,42 +542,33 @@ impl TestNode {
             })
             .expect("replay the journal");
         let transport = SimTransport { local: local.node, network: Arc::clone(network) };
-        let log = Arc::clone(&journal) as Arc<dyn raft::log::RaftJournal>;
+        let log = Arc::clone(&journal) as Arc<dyn journal::handle::JournalHandle>;
         let host =
             Host::new(Options::new(local.node), Arc::clone(&log), watermark, Arc::new(transport));
-        let router = Arc::new(Router::new(metadata::state::State::new()));
-        let replicas = LocalReplicas::new(host.clone(), log, Arc::clone(&router));
+        let replicas = LocalReplicas::new(host.clone(), log);
         replicas.add_recovered(recovered);
         network.hosts.lock().insert(local.node, (host.clone(), Arc::clone(&shards)));
-        let cluster = TestClusterHandle {
+        let cluster = Arc::new(TestClusterHandle {
             local,
             host: host.clone(),
             network: Arc::clone(network),
             replicas: replicas.clone(),
-        };
+        });
         let (delete_requests, _) = mpsc::unbounded_channel();
-        let totals = Arc::new(Totals::default());
-        let cx = ShardContext {
-            now: crate::queue_shard::now(),
-            discards: Arc::default(),
-            outboxes: Outboxes::default(),
-            ops: Vec::new(),
-            effects: Vec::new(),
-            pending_counters: Counters::default(),
-            usage: MemoryUsage::default(),
+        let cx = ShardContext::new(ShardConfig {
+            totals: Arc::default(),
             budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
-            pinned_buffers: std::collections::VecDeque::new(),
             consumer_window: 1 << 20,
-            memory: ShardMemory::default(),
+            memory: memory_budget::MemoryBudget::default(),
             journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
             inbox: Arc::clone(shards.inbox(0)),
             shards: Arc::clone(&shards),
-            router,
-            cluster: Arc::new(cluster),
+            router: Arc::new(Router::new(metadata::state::State::new())),
+            cluster: Arc::clone(&cluster) as _,
             publish_timeout: Millis(8000),
             delete_requests,
-        };
-        let shard = tokio::spawn(Shard::new(cx, totals, Vec::new()).run());
+        });
+        let shard = tokio::spawn(new_shard(cx, cluster, Vec::new()).run());
         let dead = AtomicBool::new(false);
         let last_connection = AtomicU16::new(0);
         Self { local, shards, host, replicas, journal, shard, dead, last_connection }
@@ -557,12 +580,9 @@ impl TestNode {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            home: NodeId(0),
-            journal: None,
             settings: Settings::new(QueueType::Quorum),
             dead_letter: None,
-            quorum: Some(members),
-            initial_leader: None,
+            placement: Placement::Quorum { members, initial_leader: None },
         })
     }
 
@@ -591,7 +611,7 @@ impl TestNode {
                 let leader = Leader { node: self.local.node, term };
                 let others: Vec<NodeId> = network.hosts.lock().keys().copied().collect();
                 for to in others.into_iter().filter(|to| *to != self.local.node) {
-                    let command = Command::LeaderAnnounced { queue, leader };
+                    let command = Command::internal(queue, QuorumEvent::LeaderAnnounced { leader });
                     network.send(self.local.node, to, Packet::Command(command));
                 }
             }
@@ -721,7 +741,7 @@ impl TestClient {
     ) -> ConsumeResult {
         let connection = Arc::clone(&self.origin);
         self.request(|reply_to| {
-            Command::Consume(Box::new(Consume {
+            Command::consume(Consume {
                 credit: crate::queue_shard::credit::StandingCredit::default(),
                 queue,
                 consumer,
@@ -736,17 +756,20 @@ impl TestClient {
                 arguments: amq_protocol_types::FieldTable::default(),
                 user: "guest".into(),
                 reply_tx: reply_to,
-            }))
+            })
         })
         .await
     }
 
     pub(super) async fn cancel(&self, queue: QueueId, consumer: ConsumerId) {
-        self.request(|reply_to| Command::Cancel { queue, consumer, reply_tx: reply_to }).await;
+        self.request(|reply_to| {
+            Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply_to })
+        })
+        .await;
     }
 
     pub(super) fn settle(&self, queue: QueueId, unsettled: Vec<Unsettled>, outcome: Settlement) {
-        self.post(0, Command::Settle { queue, unsettled, outcome });
+        self.post(0, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
     }
 
     /// Settles messages and cancels the consumer in one batch.
@@ -759,8 +782,9 @@ impl TestClient {
     ) {
         let (reply_to, reply) = oneshot::channel();
         let connection = Some(Arc::clone(&self.origin));
-        let settle = Command::Settle { queue, unsettled, outcome };
-        let commands = vec![settle, Command::Cancel { queue, consumer, reply_tx: reply_to }];
+        let settle = Command::Queue(queue, QueueOp::Settle { unsettled, outcome });
+        let commands =
+            vec![settle, Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply_to })];
         self.shards.inbox(0).post(Batch { connection, bytes: 0, commands });
         tokio::time::timeout(TIMEOUT, reply).await.expect("no timeout").expect("the shard replies");
     }
@@ -775,18 +799,17 @@ impl TestClient {
 
     pub(super) async fn get(&self, queue: QueueId) -> GetResult {
         let connection = self.origin.id;
-        self.request(|reply_to| Command::Get {
-            queue,
-            connection,
-            no_ack: false,
-            max_bytes: u64::MAX,
-            reply_tx: reply_to,
+        self.request(|reply_to| {
+            Command::Queue(
+                queue,
+                QueueOp::Get { connection, no_ack: false, max_bytes: u64::MAX, reply_tx: reply_to },
+            )
         })
         .await
     }
 
     pub(super) async fn purge(&self, queue: QueueId) -> Option<u64> {
-        self.request(|reply_to| Command::Purge { queue, reply_tx: reply_to }).await
+        self.request(|reply_to| Command::Queue(queue, QueueOp::Purge { reply_tx: reply_to })).await
     }
 
     pub(super) async fn delete(
@@ -796,6 +819,9 @@ impl TestClient {
         if_empty: bool,
     ) -> DeleteResult {
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        self.request(|reply_to| Command::Delete { queue, conditions, reply_tx: reply_to }).await
+        self.request(|reply_to| {
+            Command::Queue(queue, QueueOp::Delete { conditions, reply_tx: reply_to })
+        })
+        .await
     }
 }

@@ -1,0 +1,27 @@
+//! Registers the queue types that a node runs.
+
+use std::sync::Arc;
+
+use crate::queue_classic::ClassicQueue;
+use crate::queue_classic::local_queues::ClassicQueues;
+use crate::queue_classic::remote_queue::RemoteQueue;
+use crate::queue_quorum::queue::QuorumQueue;
+use crate::queue_quorum::replica_host::ReplicaHost;
+use crate::queue_rpc::queues::RpcQueues;
+use crate::queue_shard::Shard;
+use crate::queue_shard::context::ShardContext;
+
+/// Creates a shard with all queue types and the classic queues recovered from the journal.
+pub(crate) fn new_shard(
+    mut cx: ShardContext,
+    host: Arc<dyn ReplicaHost>,
+    restored: Vec<ClassicQueue>,
+) -> Shard {
+    let classic = ClassicQueues::new(&mut cx, Arc::clone(&host) as _, restored);
+    Shard::new(cx, classic)
+        .with_type(RpcQueues::<RemoteQueue>::new(Arc::clone(&host) as _))
+        .with_type(RpcQueues::<QuorumQueue>::new(host))
+}
+
+#[cfg(test)]
+mod tests;
