@@ -33,6 +33,7 @@ pub(crate) mod lease_deadline;
 pub(crate) mod listener;
 pub(crate) mod lock_client;
 pub(crate) mod loss_log;
+pub(crate) mod observer;
 pub(crate) mod ops;
 pub(crate) mod registry;
 pub(crate) mod replicated_journal;
@@ -41,6 +42,8 @@ pub(crate) mod storage;
 pub(crate) mod supervisor;
 pub(crate) mod transport;
 
+#[cfg(test)]
+mod fixture;
 #[cfg(test)]
 #[allow(
     clippy::cast_possible_truncation,

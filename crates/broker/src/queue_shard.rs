@@ -67,10 +67,6 @@ const MAX_BATCH_COMMANDS: usize = 8192;
 
 /// The current time, or the simulated time in a simulation.
 pub(crate) fn now() -> Timestamp {
-    #[cfg(test)]
-    if let Some(now) = crate::journal_pair::sim::virtual_now() {
-        return Timestamp(now.0);
-    }
     clock::now()
 }
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod clock;
 pub(crate) mod critical_task;
+pub(crate) mod env;
 pub(crate) mod lease_clock;
 pub(crate) mod task;

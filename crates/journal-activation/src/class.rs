@@ -28,7 +28,6 @@ use std::fmt;
 
 use crate::copy_state::{CopyMark, CopyState, LocalState};
 use crate::register::{Incarnation, Register, RegisterView};
-use crate::rules::{self, Rule};
 use crate::sequence::ActivationSequence;
 
 /// The status of a copy relative to the register.
@@ -93,7 +92,6 @@ pub fn classify(local: &LocalState, view: &RegisterView) -> CopyClass {
     };
     if let CopyState::Valid(sequence) = local.record.state
         && let Some(reason) = check_incarnation(sequence, local.record.incarnation, view)
-        && !rules::is_broken(Rule::CheckIncarnation)
     {
         return CopyClass::Blocked(reason);
     }
@@ -139,9 +137,7 @@ fn check_incarnation(
     }
     match view.adopted {
         Some(adopted) if adopted.incarnation == incarnation && sequence <= adopted.sequence => None,
-        Some(adopted) if adopted.incarnation == incarnation => {
-            (!rules::is_broken(Rule::AheadIsBlocked)).then_some(BlockReason::LocalAhead)
-        }
+        Some(adopted) if adopted.incarnation == incarnation => Some(BlockReason::LocalAhead),
         Some(_) | None => Some(BlockReason::QuorumDataLost),
     }
 }
@@ -155,9 +151,6 @@ fn compare(local: ActivationSequence, register: Register) -> CopyClass {
             CopyClass::MaybeInSync
         }
         Register::Claimed(sequence) if local < sequence => CopyClass::Stale,
-        Register::Committed(_) | Register::Claimed(_) if rules::is_broken(Rule::AheadIsBlocked) => {
-            CopyClass::Stale
-        }
         Register::Committed(_) | Register::Claimed(_) => {
             CopyClass::Blocked(BlockReason::LocalAhead)
         }

@@ -35,12 +35,5 @@ pub mod output;
 
 pub mod machine;
 
-#[cfg(not(feature = "sim"))]
-#[expect(unreachable_pub, reason = "public only with the `sim` feature")]
-mod rules;
-
-#[cfg(feature = "sim")]
-pub mod rules;
-
 #[cfg(test)]
 mod model_check;

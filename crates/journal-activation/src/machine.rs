@@ -315,11 +315,6 @@ impl ActivationMachine {
             },
             Phase::Incrementing { reason, .. } => match reason {
                 IncrementReason::Activation => ConfirmGate::Closed,
-                IncrementReason::ReplicaLost | IncrementReason::SyncUnacknowledged
-                    if crate::rules::is_broken(crate::rules::Rule::GateUntilCommit) =>
-                {
-                    ConfirmGate::LocalOnly
-                }
                 IncrementReason::ReplicaLost => ConfirmGate::Replicated,
                 IncrementReason::SyncUnacknowledged => ConfirmGate::Hold,
                 IncrementReason::Pairing => ConfirmGate::LocalOnly,

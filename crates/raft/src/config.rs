@@ -75,11 +75,6 @@ pub(crate) fn for_resumed_leader() -> Arc<Config> {
 }
 
 pub(crate) fn for_detection(detection: FailureDetection) -> Arc<Config> {
-    #[cfg(feature = "sim")]
-    if crate::sim::is_injected(crate::sim::InjectedBug::RestoredLeader) {
-        let config = Config { enable_leader_restore: Some(true), ..(**SUPERVISED).clone() };
-        return Arc::new(config);
-    }
     Arc::clone(match detection {
         FailureDetection::Supervised => &SUPERVISED,
         FailureDetection::Heartbeats => &HEARTBEATS,

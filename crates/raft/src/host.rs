@@ -25,7 +25,7 @@ use crate::cache_budget::EntryCacheBudget;
 use crate::group::{GroupAddress, GroupId};
 use crate::group_log::{GroupLog, LogLimits, SharedStorage};
 use crate::hibernation::policy::HibernationPolicy;
-use crate::hibernation::{self, HibernationState, MembershipSummary};
+use crate::hibernation::{self, HibernationState};
 use crate::inbox::{Inbox, SessionOrigin};
 use crate::links::Links;
 use crate::maintenance::{self, MaintenanceEvent};
@@ -254,11 +254,6 @@ impl Host {
             return Err(StartError::Corrupt(id, corruption.into()));
         }
         let local_id = shared.options.local_id;
-        #[cfg(feature = "sim")]
-        let resumed = recovered.vote.map(|(vote, _)| vote).filter(|vote| {
-            let is_local = vote.committed && vote.leader_id.voted_for == local_id.0;
-            is_local && crate::sim::is_injected(crate::sim::InjectedBug::RestoredLeader)
-        });
         let bootstrap = recovered.bootstrap.take();
         let bootstrap = bootstrap.filter(|bootstrap| recovered.can_bootstrap(bootstrap));
         let term = match &bootstrap {
@@ -280,12 +275,6 @@ impl Host {
         let applied_state = Arc::<Mutex<AppliedState>>::default();
         let may_hibernate = detection == FailureDetection::Supervised
             && shared.options.hibernation.idle_timeout.is_some();
-        #[cfg(feature = "sim")]
-        let may_hibernate = may_hibernate && resumed.is_none();
-        #[cfg(feature = "sim")]
-        let should_load = resumed.is_none();
-        #[cfg(not(feature = "sim"))]
-        let should_load = true;
         let summary = if let Some(bootstrap) = &bootstrap {
             log.bootstrap(bootstrap);
             state_machine.on_membership(&bootstrap.membership());
@@ -294,15 +283,13 @@ impl Host {
                 state_machine.become_initial_leader(bootstrap::INITIAL_TERM);
             }
             bootstrap.summary(is_leader)
-        } else if should_load {
+        } else {
             restore_state_machine(&log, &state_machine, &applied_state).await.map_err(|error| {
                 match error.kind() {
                     io::ErrorKind::Interrupted => StartError::ShuttingDown(id),
                     _ => to_error(&error),
                 }
             })?
-        } else {
-            MembershipSummary::default()
         };
         let group = Arc::new(Group {
             id,
@@ -336,10 +323,6 @@ impl Host {
         if !may_hibernate && let Err(error) = group.wake().await {
             shared.remove(&group);
             return Err(to_error(&error));
-        }
-        #[cfg(feature = "sim")]
-        if let Some(vote) = resumed {
-            group.state_machine.on_vote(vote);
         }
         for waiter in shared.start_waiters.lock().remove(&address).unwrap_or_default() {
             drop(waiter.send(Arc::clone(&group)));

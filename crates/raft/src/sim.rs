@@ -1,8 +1,7 @@
 //! Support for deterministic simulation.
 //!
 //! Provides a seeded random source and a FIFO watch channel, because the Tokio equivalents use a
-//! generator that cannot be seeded. Also injects task stalls, and deliberate bugs to verify that
-//! the simulation detects them.
+//! generator that cannot be seeded. Also injects task stalls.
 
 pub mod stall;
 pub mod watch;
@@ -15,29 +14,12 @@ use std::hash::{BuildHasher, RandomState};
 thread_local! {
     /// `None` if the feature is enabled but no simulation is running, as in a workspace build.
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
-    static INJECTED_BUG: Cell<InjectedBug> = const { Cell::new(InjectedBug::None) };
-}
-
-/// A safety rule that the groups on this thread deliberately violate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum InjectedBug {
-    #[default]
-    None,
-    /// A restarted leader resumes its previous term.
-    RestoredLeader,
-    /// Nodes campaign and vote without checking whether the leader is still reachable.
-    NoLeaderCheck,
 }
 
 /// Initializes a simulation run on this thread.
-pub fn init(seed: u64, bug: InjectedBug) {
+pub fn init(seed: u64) {
     SEED.set(Some(seed));
-    INJECTED_BUG.set(bug);
     stall::set_rate(0);
-}
-
-pub(crate) fn is_injected(bug: InjectedBug) -> bool {
-    INJECTED_BUG.get() == bug
 }
 
 /// Returns the next seed of this thread's run, or a random seed outside a simulation.

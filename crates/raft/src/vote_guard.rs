@@ -50,10 +50,6 @@ impl VoteGuard<'_> {
         request: &VoteRequest,
         link: impl Fn(NodeId) -> Option<u64>,
     ) -> Result<(), VoteRejection> {
-        #[cfg(feature = "sim")]
-        if crate::sim::is_injected(crate::sim::InjectedBug::NoLeaderCheck) {
-            return Ok(());
-        }
         // A new replica has no membership yet; only nodes configured with the group contact it.
         if !self.voters.is_empty() && !self.voters.contains(&candidate) {
             return Err(VoteRejection::NotVoter);

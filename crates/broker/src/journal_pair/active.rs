@@ -28,6 +28,7 @@ use crate::journal_pair::driver::Input;
 use crate::journal_pair::io_progress::{IoProgress, MonitoredDisk};
 use crate::journal_pair::lease_deadline::LeaseDeadline;
 use crate::journal_pair::listener::JournalListener;
+use crate::journal_pair::observer::PairObserver;
 use crate::journal_pair::registry::PairRegistry;
 use crate::journal_pair::replicated_journal::ReplicatedJournal;
 use crate::journal_pair::storage::{self, JournalDir, JournalDirs, JournalStore, OpenFailure};
@@ -59,6 +60,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(crate) struct PairContext {
     pub(crate) local: NodeBoot,
     pub(crate) transport: Arc<dyn PairTransport>,
+    pub(crate) observer: Option<Arc<dyn PairObserver>>,
     pub(crate) cluster: Arc<dyn QueueTransport>,
     pub(crate) dirs: Arc<dyn JournalDirs>,
     pub(crate) metadata: Arc<MetadataStore>,
@@ -202,6 +204,7 @@ impl ActiveJournal {
             Arc::clone(&inbox),
             transport,
             driver,
+            cx.observer.clone(),
         );
         let replicated = Arc::new(replicated);
         listener.attach(Arc::downgrade(&replicated));
@@ -232,6 +235,7 @@ impl ActiveJournal {
             shards: Arc::clone(&cx.shards),
             deadline: Arc::clone(deadline),
             term,
+            observer: cx.observer.clone(),
         });
         let mut shard_cx = ShardContext::new(ShardConfig {
             totals: Arc::clone(&cx.totals),

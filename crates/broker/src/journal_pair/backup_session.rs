@@ -132,12 +132,6 @@ impl BackupSession {
         match ops::decode(bytes) {
             Ok(ops) => {
                 let lsn = journal.submit(ops);
-                #[cfg(test)]
-                if crate::journal_pair::sim::rules::is_broken(
-                    crate::journal_pair::sim::rules::Rule::DurableAcks,
-                ) {
-                    self.durable = lsn;
-                }
                 self.unsynced.push_back((lsn, number));
                 // Sync immediately, because the active node waits for every acknowledgement.
                 journal.request_sync();

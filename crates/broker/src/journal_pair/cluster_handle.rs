@@ -8,6 +8,7 @@ use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
 
 use crate::journal_pair::lease_deadline::LeaseDeadline;
+use crate::journal_pair::observer::PairObserver;
 use crate::queue_rpc::response::QueueResponse;
 use crate::queue_rpc::transport::QueueTransport;
 use crate::queue_shard::cluster_status::ClusterStatus;
@@ -25,6 +26,7 @@ pub(crate) struct PairClusterHandle {
     pub(crate) deadline: Arc<LeaseDeadline>,
     /// Sent in responses in place of the node's boot number.
     pub(crate) term: u64,
+    pub(crate) observer: Option<Arc<dyn PairObserver>>,
 }
 
 impl ClusterStatus for PairClusterHandle {
@@ -63,8 +65,9 @@ impl QueueTransport for PairClusterHandle {
         if !self.deadline.is_valid(lease_clock::now()) {
             return;
         }
-        #[cfg(test)]
-        crate::journal_pair::sim::probe::on_client_output();
+        if let Some(observer) = &self.observer {
+            observer.on_client_output();
+        }
         if to == self.inner.local_boot().node {
             let command = Command::internal(response.queue, response.clone());
             self.shards.post(response.queue, Batch::single(command));

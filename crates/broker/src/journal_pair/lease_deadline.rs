@@ -42,12 +42,6 @@ impl LeaseDeadline {
 
     /// Returns whether confirms are allowed at `now`.
     pub(crate) fn is_valid(&self, now: Millis) -> bool {
-        #[cfg(test)]
-        if crate::journal_pair::sim::rules::is_broken(
-            crate::journal_pair::sim::rules::Rule::StopAtLeaseEnd,
-        ) {
-            return self.expires_at.load(Ordering::Acquire) != 0;
-        }
         now.0 < self.expires_at.load(Ordering::Acquire)
     }
 }

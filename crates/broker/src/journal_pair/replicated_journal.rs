@@ -33,6 +33,7 @@ use tokio::sync::watch;
 use crate::journal_pair::driver::Input;
 use crate::journal_pair::initial_sync::InitialSync;
 use crate::journal_pair::lease_deadline::LeaseDeadline;
+use crate::journal_pair::observer::PairObserver;
 use crate::journal_pair::ops;
 use crate::journal_pair::storage::JournalStore;
 use crate::journal_pair::transport::{PairSession, PairTransport};
@@ -64,6 +65,7 @@ pub(crate) struct ReplicatedJournal {
     inbox: Arc<Inbox>,
     transport: Arc<dyn PairTransport>,
     driver: UnboundedSender<Input>,
+    observer: Option<Arc<dyn PairObserver>>,
 }
 
 #[derive(Debug)]
@@ -118,6 +120,7 @@ impl ReplicatedJournal {
         inbox: Arc<Inbox>,
         transport: Arc<dyn PairTransport>,
         driver: UnboundedSender<Input>,
+        observer: Option<Arc<dyn PairObserver>>,
     ) -> Self {
         let state = ReplicationState {
             gate: ConfirmGate::Closed,
@@ -127,7 +130,7 @@ impl ReplicatedJournal {
             stream: None,
         };
         let (state, confirmed) = (Mutex::new(state), AtomicU64::new(0));
-        Self { journal, durable, state, confirmed, deadline, inbox, transport, driver }
+        Self { journal, durable, state, confirmed, deadline, inbox, transport, driver, observer }
     }
 
     pub(crate) fn into_journal(self) -> Box<dyn JournalStore> {
@@ -174,8 +177,9 @@ impl ReplicatedJournal {
             return;
         }
         if let Some(released) = state.confirms.release(self.deadline.is_valid(lease_clock::now())) {
-            #[cfg(test)]
-            crate::journal_pair::sim::probe::on_released(&released, state.gate);
+            if let Some(observer) = &self.observer {
+                observer.on_released(&released, state.gate);
+            }
             self.confirmed.store(released.through, Ordering::Release);
             self.inbox.wake();
         }
@@ -416,13 +420,8 @@ impl ReplicatedJournal {
             Some(stream) => Some(encode_ops(stream.initial_sync.filter_live(ops.clone()).iter())),
         };
         let position = state.confirms.append();
-        #[cfg(test)]
-        {
-            use crate::journal_pair::sim::{probe, rules};
-            probe::on_submitted(position, &ops);
-            if rules::is_broken(rules::Rule::AckBeforeConfirm) {
-                state.confirms.on_acked(position);
-            }
+        if let Some(observer) = &self.observer {
+            observer.on_submitted(position, &ops);
         }
         let lsn = self.journal.submit(ops);
         state.last_lsn = lsn;
@@ -711,6 +710,7 @@ mod tests {
                 shared,
                 transport,
                 driver,
+                None,
             );
             let replicated = Arc::new(replicated);
             replicated.set_gate(ConfirmGate::LocalOnly);
@@ -845,6 +845,7 @@ mod tests {
             Arc::default(),
             transport,
             driver,
+            None,
         );
         replicated.set_gate(ConfirmGate::LocalOnly);
         let lsn = replicated.submit(vec![Op::Drop { stream: StreamId(1) }]);

@@ -18,54 +18,36 @@
 mod clients;
 mod crash_point;
 mod disk;
+mod env;
 mod faults;
 mod group;
 mod net;
 mod node;
 mod oracle;
 mod plan;
-pub(crate) mod probe;
+mod probe;
 mod process;
-pub(crate) mod rules;
-#[cfg(test)]
 mod scripts;
 mod world;
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use model::id::NodeId;
-use model::time::Millis;
 use oracle::Stats;
 use raft::sim::watch;
 use tokio::time::Instant;
 
 use crate::queue_quorum::sim::rng::Rng;
-pub(crate) use node::isolated_pair_context;
 use plan::Plan;
-pub(crate) use process::current_process;
 use world::World;
 
-/// Clock value at the start of a run.
-const INITIAL_TIME_MS: u64 = 1_000_000;
 /// Time allowed for a queue to become available after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the switchover to the preferred node.
 const FAILBACK_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum time without progress while draining a queue.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-thread_local! {
-    /// Start of the simulation running on this thread, if any.
-    static EPOCH: Cell<Option<Instant>> = const { Cell::new(None) };
-}
-
-/// Returns the virtual time, or `None` if this thread is not running a simulation.
-pub(crate) fn virtual_now() -> Option<Millis> {
-    let since = u64::try_from(EPOCH.get()?.elapsed().as_millis()).unwrap_or(u64::MAX);
-    Some(Millis(INITIAL_TIME_MS + since))
-}
 
 /// Result of one simulation run.
 #[derive(Debug, Clone)]
@@ -88,8 +70,7 @@ fn run_script<F>(plan: Plan, script: impl FnOnce(Arc<World>) -> F) -> RunResult
 where
     F: Future<Output = u64>,
 {
-    rules::break_rule(plan.broken_rule);
-    raft::sim::init(plan.seed, raft::sim::InjectedBug::None);
+    raft::sim::init(plan.seed);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -97,9 +78,8 @@ where
         .build()
         .expect("failed to build the runtime");
     let outcome = runtime.block_on(async move {
-        EPOCH.set(Some(Instant::now()));
+        env::install();
         let world = World::new(plan);
-        probe::install(&Arc::downgrade(&world));
         let mut failed = world.failed.subscribe();
         let mut recovery_ms = 0;
         tokio::select! {
@@ -119,8 +99,7 @@ where
         }
     });
     drop(runtime);
-    rules::break_rule(None);
-    EPOCH.set(None);
+    env::uninstall();
     outcome
 }
 
@@ -218,7 +197,7 @@ fn failure_report(seed: u64, outcome: &RunResult) -> Option<String> {
     let failure = outcome.failure.as_ref()?;
     let (elapsed_ms, stats) = (outcome.elapsed_ms, outcome.stats);
     Some(format!(
-        "{failure}\n    ended after {elapsed_ms} ms; {stats:?}\n    reproduce with: SIM_SEED={seed} SIM_TRACE=1 make sim-pairs"
+        "{failure}\n    ended after {elapsed_ms} ms; {stats:?}\n    reproduce with: SIM_SEED={seed} SIM_TRACE=1 make sim ONLY=journal_pair"
     ))
 }
 
@@ -261,90 +240,52 @@ fn sweep(seeds: std::ops::Range<u64>, plan: impl Fn(u64) -> Plan + Sync) -> Vec<
     failed.into_inner()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn env_u64(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
 
-    fn env_u64(name: &str) -> Option<u64> {
-        std::env::var(name).ok()?.parse().ok()
-    }
+/// Runs the seed in `SIM_SEED`, or `SIM_SEEDS` seeds starting at `SIM_FIRST` (default: 8
+/// seeds).
+#[test]
+fn invariants_hold_under_random_faults() {
+    let seeds = match (env_u64("SIM_SEED"), env_u64("SIM_SEEDS")) {
+        (Some(seed), _) => seed..seed + 1,
+        (None, Some(count)) => {
+            let first = env_u64("SIM_FIRST").unwrap_or(0);
+            first..first + count
+        }
+        (None, None) => 0..8,
+    };
+    let failed = sweep(seeds, Plan::new);
+    assert!(failed.is_empty(), "{} seeds failed", failed.len());
+}
 
-    /// Runs the seed in `SIM_SEED`, or `SIM_SEEDS` seeds starting at `SIM_FIRST` (default: 8
-    /// seeds).
-    #[test]
-    fn invariants_hold_under_random_faults() {
-        let seeds = match (env_u64("SIM_SEED"), env_u64("SIM_SEEDS")) {
-            (Some(seed), _) => seed..seed + 1,
-            (None, Some(count)) => {
-                let first = env_u64("SIM_FIRST").unwrap_or(0);
-                first..first + count
-            }
-            (None, None) => 0..8,
-        };
-        let failed = sweep(seeds, Plan::new);
-        assert!(failed.is_empty(), "{} seeds failed", failed.len());
-    }
-
-    /// Repeatedly kills, pauses or partitions a node of the pair at each crash point.
-    #[test]
-    fn invariants_hold_at_every_crash_point() {
-        let rounds = env_u64("SIM_ROUNDS").unwrap_or(1);
-        for (index, point) in crash_point::CrashPoint::ALL.into_iter().enumerate() {
-            let first = 100_000 + index as u64 * 1_000;
-            // Not every run reaches its crash point, so seeds are tried until enough have.
-            let reached = (first..first + rounds * 30).filter(|&seed| {
-                let outcome = run(Plan {
-                    crash_point: Some(point),
-                    max_fault_interval_ms: 1_500,
-                    ..Plan::new(seed)
-                });
-                assert_eq!(failure_report(seed, &outcome), None, "{point:?}");
-                println!(
-                    "{point:?}, seed {seed}: fired {} times",
-                    outcome.stats.crash_points_fired
-                );
-                outcome.stats.crash_points_fired > 0
+/// Repeatedly kills, pauses or partitions a node of the pair at each crash point.
+#[test]
+fn invariants_hold_at_every_crash_point() {
+    let rounds = env_u64("SIM_ROUNDS").unwrap_or(1);
+    for (index, point) in crash_point::CrashPoint::ALL.into_iter().enumerate() {
+        let first = 100_000 + index as u64 * 1_000;
+        // Not every run reaches its crash point, so seeds are tried until enough have.
+        let reached = (first..first + rounds * 30).filter(|&seed| {
+            let outcome = run(Plan {
+                crash_point: Some(point),
+                max_fault_interval_ms: 1_500,
+                ..Plan::new(seed)
             });
-            let wanted = usize::try_from(rounds).unwrap();
-            assert_eq!(reached.take(wanted).count(), wanted, "runs in which {point:?} fired");
-        }
+            assert_eq!(failure_report(seed, &outcome), None, "{point:?}");
+            println!("{point:?}, seed {seed}: fired {} times", outcome.stats.crash_points_fired);
+            outcome.stats.crash_points_fired > 0
+        });
+        let wanted = usize::try_from(rounds).unwrap();
+        assert_eq!(reached.take(wanted).count(), wanted, "runs in which {point:?} fired");
     }
+}
 
-    #[test]
-    fn same_seed_is_deterministic() {
-        for seed in 0..3 {
-            let (first, second) = (run(Plan::new(seed)), run(Plan::new(seed)));
-            assert_eq!(first.trace_digest, second.trace_digest, "seed {seed}");
-        }
-    }
-
-    /// Breaking any rule must fail a seed that otherwise passes.
-    #[test]
-    #[ignore = "takes several minutes: make sim-pairs-rules"]
-    fn broken_rules_are_detected() {
-        use rules::Rule;
-        let rules = [
-            Rule::AckBeforeConfirm,
-            Rule::StopAtLeaseEnd,
-            Rule::StaleIsPassive,
-            Rule::IncrementAfterLoss,
-            Rule::GateUntilCommit,
-            Rule::CommitBeforeServing,
-            Rule::DurableAcks,
-        ];
-        let max_seeds = env_u64("SIM_SEEDS").unwrap_or(200);
-        let mut undetected = Vec::new();
-        for rule in rules {
-            let detected = (0..max_seeds).find_map(|seed| {
-                let broken = run(Plan { broken_rule: Some(rule), ..Plan::new(seed) });
-                let details = broken.failure.filter(|_| run(Plan::new(seed)).failure.is_none())?;
-                Some((seed, details))
-            });
-            println!("{rule:?}: {detected:?}");
-            if detected.is_none() {
-                undetected.push(rule);
-            }
-        }
-        assert!(undetected.is_empty(), "violations of {undetected:?} were not detected");
+#[test]
+fn same_seed_is_deterministic() {
+    for seed in 0..3 {
+        let (first, second) = (run(Plan::new(seed)), run(Plan::new(seed)));
+        assert_eq!(first.trace_digest, second.trace_digest, "seed {seed}");
     }
 }

@@ -207,7 +207,7 @@ mod tests {
     use model::sequencing::NodeBoot;
 
     use super::*;
-    use crate::journal_pair::sim::isolated_pair_context;
+    use crate::journal_pair::fixture::isolated_pair_context;
     use crate::journal_pair::storage::{JournalDir, JournalDirs};
 
     #[derive(Debug)]

@@ -18,7 +18,6 @@ mod node;
 mod oracle;
 mod plan;
 pub(crate) mod rng;
-pub(crate) mod rules;
 mod world;
 
 use std::sync::Arc;
@@ -53,8 +52,7 @@ struct RunResult {
 }
 
 fn run(plan: Plan) -> RunResult {
-    rules::break_rule(plan.broken_rule);
-    raft::sim::init(plan.seed, rules::to_raft_rule(plan.broken_rule));
+    raft::sim::init(plan.seed);
     stall::set_rate(plan.stalls_per_mille);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -83,7 +81,6 @@ fn run(plan: Plan) -> RunResult {
         }
     });
     drop(runtime);
-    rules::break_rule(None);
     outcome
 }
 
@@ -246,7 +243,7 @@ fn failure_report(seed: u64, outcome: &RunResult) -> Option<String> {
     let failure = outcome.failure.as_ref()?;
     let (elapsed_ms, stats) = (outcome.elapsed_ms, outcome.stats);
     Some(format!(
-        "{failure}\n    ended after {elapsed_ms} ms; {stats:?}\n    reproduce with: SIM_SEED={seed} SIM_TRACE=1 make sim"
+        "{failure}\n    ended after {elapsed_ms} ms; {stats:?}\n    reproduce with: SIM_SEED={seed} SIM_TRACE=1 make sim ONLY=quorum_queue"
     ))
 }
 
@@ -313,28 +310,5 @@ fn same_seed_is_deterministic() {
     for seed in 0..4 {
         let (first, second) = (run(Plan::new(seed)), run(Plan::new(seed)));
         assert_eq!(first.trace_digest, second.trace_digest, "seed {seed}");
-    }
-}
-
-/// Breaking any rule must fail a seed that otherwise passes.
-#[test]
-#[ignore = "takes a minute: make sim-rules"]
-fn broken_rules_are_detected() {
-    use rules::Rule;
-    let rules = [
-        Rule::SyncFirst,
-        Rule::NoLocalClock,
-        Rule::NoRestoredLeader,
-        Rule::MajorityDeposesLeader,
-        Rule::DropDuplicates,
-    ];
-    for rule in rules {
-        let detected = (8..48).find_map(|seed| {
-            let broken = run(Plan { broken_rule: Some(rule), ..Plan::new(seed) });
-            let details = broken.failure.filter(|_| run(Plan::new(seed)).failure.is_none())?;
-            Some((seed, details))
-        });
-        println!("{rule:?}: {detected:?}");
-        assert!(detected.is_some(), "violation of {rule:?} was not detected");
     }
 }

@@ -29,8 +29,6 @@ use queue_core::queue::Queue;
 use queue_core::settings::{QueueType, Settings};
 
 use crate::queue_quorum::refusals::RefusedCommands;
-#[cfg(test)]
-use crate::queue_quorum::sim::rules::{self, Rule};
 use crate::queue_quorum::state_machine::stats::Stats;
 use crate::queue_rpc::command::{
     self, AckMode, ConsumerSpec, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
@@ -243,10 +241,6 @@ impl QueueStateMachine {
             decoded.push((sender, first, commands));
         }
         self.timestamp = self.timestamp.max(timestamp);
-        #[cfg(test)]
-        if rules::is_broken(Rule::NoLocalClock) {
-            self.timestamp = rules::local_clock();
-        }
         let before = self.last_seq;
         for (sender, first, commands) in decoded {
             self.apply_batch(sender, first, commands, outputs);

@@ -16,9 +16,6 @@
 //!
 //! [`change_recovery`]: crate::reconciler::change_recovery
 
-#[cfg(test)]
-mod test_group;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

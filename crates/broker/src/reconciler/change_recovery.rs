@@ -136,21 +136,9 @@ pub(crate) async fn run(members: Arc<MembershipService>) {
     }
 }
 
-/// Scans `led_queues` once and recovers them sequentially.
-#[cfg(test)]
-pub(crate) async fn run_once<S: MembershipBackend>(
-    executor: &ChangeExecutor<S>,
-    led_queues: &[QueueId],
-    full_scan: bool,
-) {
-    for id in scan(executor, led_queues, full_scan).await {
-        recover_queue(executor, id).await;
-    }
-}
-
 /// Records started members in batches and returns the queues that need further recovery. Queues
 /// whose members are all started are skipped unless `full_scan` is set.
-async fn scan<S: MembershipBackend>(
+pub(crate) async fn scan<S: MembershipBackend>(
     executor: &ChangeExecutor<S>,
     led_queues: &[QueueId],
     full_scan: bool,
@@ -205,7 +193,7 @@ async fn drain_if_in_maintenance(members: &Arc<MembershipService>) {
 }
 
 /// Computes and executes the recovery plan of one queue.
-async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, id: QueueId) {
+pub(crate) async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, id: QueueId) {
     let to_add = {
         let Some(_guard) = executor.try_lock(id) else { return };
         let state = executor.backend.state();

@@ -14,6 +14,8 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use model::time::Timestamp;
 use parking_lot::Mutex;
 
+use crate::runtime::env;
+
 /// The clock is corrected by at most 1 ms per interval, the same rate as in the Erlang runtime.
 const SLEW_INTERVAL_MS: u64 = 100;
 
@@ -21,6 +23,9 @@ const SLEW_INTERVAL_MS: u64 = 100;
 pub(crate) fn now() -> Timestamp {
     static START: LazyLock<(Instant, Mutex<SlewingClock>)> =
         LazyLock::new(|| (Instant::now(), Mutex::new(SlewingClock::new(system_time_ms()))));
+    if let Some(env) = env::current() {
+        return Timestamp(env.now().0);
+    }
     let (start, clock) = &*START;
     let elapsed = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     Timestamp(clock.lock().advance(elapsed, system_time_ms()))

@@ -3,11 +3,12 @@
 use model::time::Millis;
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::runtime::env;
+
 /// Returns the milliseconds since system boot (`CLOCK_BOOTTIME`).
 pub(crate) fn now() -> Millis {
-    #[cfg(test)]
-    if let Some(now) = crate::journal_pair::sim::virtual_now() {
-        return now;
+    if let Some(env) = env::current() {
+        return env.now();
     }
     let now = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(now.tv_sec).unwrap_or_default();

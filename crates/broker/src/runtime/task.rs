@@ -1,36 +1,37 @@
-//! Task spawning and randomness, wrapped so that the simulation can attribute work to a node and
-//! control its timing.
+//! Task spawning and randomness that an [`Env`](env::Env) can override.
 
 use tokio::task::JoinHandle;
 
+use crate::runtime::env::{self, Task};
+
+/// Spawns a task on the current Tokio runtime.
 pub(crate) fn spawn<F>(task: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    #[cfg(test)]
-    if let Some(owner) = crate::journal_pair::sim::current_process() {
-        return owner.spawn(task);
+    match env::current() {
+        Some(env) => spawn_erased(env.wrap_task(Box::pin(async { Box::new(task.await) as _ }))),
+        None => tokio::spawn(task),
     }
-    tokio::spawn(task)
 }
 
+/// Runs `work` on a thread that may block.
 pub(crate) fn spawn_blocking<T>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T>
 where
     T: Send + 'static,
 {
-    #[cfg(test)]
-    if let Some(owner) = crate::journal_pair::sim::current_process() {
-        return owner.spawn_blocking(work);
+    match env::current() {
+        Some(env) => spawn_erased(env.wrap_blocking(Box::pin(async { Box::new(work()) as _ }))),
+        None => tokio::task::spawn_blocking(work),
     }
-    tokio::task::spawn_blocking(work)
 }
 
-/// Returns a random ID. Deterministic in the simulation.
+fn spawn_erased<T: Send + 'static>(task: Task) -> JoinHandle<T> {
+    tokio::spawn(async { *task.await.downcast().expect("the wrapper returns the task's output") })
+}
+
+/// Returns a random ID.
 pub(crate) fn random() -> u64 {
-    #[cfg(test)]
-    if let Some(owner) = crate::journal_pair::sim::current_process() {
-        return owner.random();
-    }
-    rand::random()
+    env::current().map_or_else(rand::random, env::Env::random)
 }

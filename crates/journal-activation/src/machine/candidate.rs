@@ -7,7 +7,6 @@ use crate::event::Timer;
 use crate::machine::{ActivationMachine, AfterClose, PairingStep, PassivePhase, Phase};
 use crate::output::Output;
 use crate::register::{FencingToken, Register, RegisterView, TakeoverStatus};
-use crate::rules::{Rule, is_broken};
 use crate::sequence::ActivationSequence;
 
 impl BlockReason {
@@ -58,7 +57,7 @@ impl ActivationMachine {
     /// Decides whether to request the lock. The read may be stale, so the decision must be safe for
     /// every later register value too.
     fn decide_role(&mut self, view: &RegisterView, linearizable: bool, out: &mut Vec<Output>) {
-        let class = self.classify(view);
+        let class = classify(&self.local, view);
         match class {
             CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync => {
                 if self.local.record.state == CopyState::Empty {
@@ -84,17 +83,6 @@ impl ActivationMachine {
         }
     }
 
-    fn classify(&mut self, view: &RegisterView) -> CopyClass {
-        let class = classify(&self.local, view);
-        if let (CopyClass::Stale, Some(Register::Committed(sequence))) = (class, view.register)
-            && is_broken(Rule::StaleIsPassive)
-        {
-            self.local.record.state = CopyState::Valid(sequence);
-            return CopyClass::InSync;
-        }
-        class
-    }
-
     pub(super) fn acquire(&mut self, out: &mut Vec<Output>) {
         self.phase = Phase::Acquiring;
         out.push(Output::Acquire);
@@ -104,7 +92,7 @@ impl ActivationMachine {
         match self.phase {
             Phase::Acquiring => {
                 self.phase = Phase::Revalidating(token);
-                out.push(Output::Read { linearizable: !is_broken(Rule::ReadUnderLock) });
+                out.push(Output::Read { linearizable: true });
             }
             Phase::Pairing(PairingStep::Acquiring) => self.begin_pairing(token, out),
             // The lock is no longer needed.
@@ -129,10 +117,10 @@ impl ActivationMachine {
     /// claim may not be abandoned but about to be committed by another node, and a copy that
     /// persisted its sequence would wrongly appear in sync (ADR 0030).
     fn revalidate(&mut self, view: &RegisterView, token: FencingToken, out: &mut Vec<Output>) {
-        if view.holder != Some(token) && !is_broken(Rule::ReadIsFenced) {
+        if view.holder != Some(token) {
             return self.on_lease_expired(out);
         }
-        let class = self.classify(view);
+        let class = classify(&self.local, view);
         match (class, view.register) {
             (
                 CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync,
@@ -235,9 +223,6 @@ impl ActivationMachine {
     /// Stops serving. A node never reacquires the lock and simply continues; it repeats the full
     /// activation.
     pub(super) fn on_lease_expired(&mut self, out: &mut Vec<Output>) {
-        if is_broken(Rule::StopAtLeaseExpiry) {
-            return;
-        }
         match self.phase {
             Phase::Revalidating(token) => {
                 out.push(Output::Report(Diagnostic::LeaseExpired));

@@ -21,7 +21,6 @@ use crate::machine::{
 };
 use crate::output::Output;
 use crate::register::{FencingToken, Incarnation, Register};
-use crate::rules::{Rule, is_broken};
 use crate::sequence::ActivationSequence;
 
 impl ActivationMachine {
@@ -30,9 +29,6 @@ impl ActivationMachine {
         let view = self.locked_view.take().expect("the register was read under the lock");
         let step = match classify(&self.local, &view) {
             CopyClass::SelfRepair => IncrementStep::RepairRegister,
-            CopyClass::MaybeInSync if is_broken(Rule::RepairWritesFirst) => {
-                IncrementStep::RepairRegister
-            }
             CopyClass::MaybeInSync => IncrementStep::RepairFile,
             _ => IncrementStep::Claim,
         };
@@ -62,10 +58,6 @@ impl ActivationMachine {
         let local = self.sequence();
         match step {
             IncrementStep::RepairFile | IncrementStep::WriteFile => None,
-            IncrementStep::RepairRegister if is_broken(Rule::RepairWritesFirst) => {
-                let local = local.next();
-                Some((Register::Claimed(local), Register::Committed(local)))
-            }
             IncrementStep::RepairRegister | IncrementStep::Commit => {
                 Some((Register::Claimed(local), Register::Committed(local)))
             }
@@ -81,13 +73,6 @@ impl ActivationMachine {
             return;
         }
         match step {
-            IncrementStep::RepairRegister if is_broken(Rule::RepairWritesFirst) => {
-                self.local.record.state = CopyState::Valid(to.sequence());
-                self.start_increment_step(token, IncrementStep::Claim, reason, out);
-            }
-            IncrementStep::RepairRegister if is_broken(Rule::IncrementAfterRepair) => {
-                self.finish_increment(token, reason, out);
-            }
             IncrementStep::RepairRegister => {
                 self.start_increment_step(token, IncrementStep::Claim, reason, out)
             }
@@ -111,9 +96,6 @@ impl ActivationMachine {
         match step {
             IncrementStep::RepairFile => {
                 self.start_increment_step(token, IncrementStep::RepairRegister, reason, out)
-            }
-            IncrementStep::WriteFile if is_broken(Rule::CommitFirst) => {
-                self.finish_increment(token, reason, out)
             }
             IncrementStep::WriteFile => {
                 self.start_increment_step(token, IncrementStep::Commit, reason, out)

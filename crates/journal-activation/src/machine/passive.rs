@@ -7,7 +7,6 @@ use crate::event::Timer;
 use crate::machine::{ActivationMachine, PassivePhase, Phase};
 use crate::output::Output;
 use crate::register::RegisterView;
-use crate::rules::{Rule, is_broken};
 use crate::sequence::ActivationSequence;
 
 impl ActivationMachine {
@@ -21,9 +20,6 @@ impl ActivationMachine {
     /// shows that the copy is obsolete.
     pub(super) fn on_accepted(&mut self, out: &mut Vec<Output>) {
         match self.phase {
-            Phase::Passive(PassivePhase::Discovering) if is_broken(Rule::ReadBeforeDiscard) => {
-                self.invalidate_copy(out);
-            }
             Phase::Passive(PassivePhase::Discovering) => {
                 self.phase = Phase::Passive(PassivePhase::Verifying);
                 out.push(Output::Read { linearizable: true });
@@ -53,11 +49,6 @@ impl ActivationMachine {
     }
 
     fn invalidate_copy(&mut self, out: &mut Vec<Output>) {
-        if is_broken(Rule::MarkSyncing) {
-            self.phase = Phase::Passive(PassivePhase::Copying);
-            out.push(Output::ReceiveCopy);
-            return;
-        }
         self.phase = Phase::Passive(PassivePhase::Invalidating { active_lost: false });
         self.write_state(CopyState::Syncing, out);
     }

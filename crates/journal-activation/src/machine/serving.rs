@@ -7,7 +7,6 @@ use crate::machine::{
 };
 use crate::output::Output;
 use crate::register::FencingToken;
-use crate::rules::{Rule, is_broken};
 
 impl ActivationMachine {
     /// Accepts at most one replica at a time.
@@ -51,11 +50,7 @@ impl ActivationMachine {
         let reason = match mode {
             ActiveMode::Unreplicated => return,
             ActiveMode::Syncing { .. } => None,
-            ActiveMode::MaybeInSync { .. } if is_broken(Rule::IncrementAfterUnacknowledgedSync) => {
-                None
-            }
             ActiveMode::MaybeInSync { .. } => Some(IncrementReason::SyncUnacknowledged),
-            ActiveMode::Replicated { .. } if is_broken(Rule::IncrementAfterLoss) => None,
             ActiveMode::Replicated { .. } => Some(IncrementReason::ReplicaLost),
         };
         out.push(Output::DropReplica);

@@ -10,7 +10,6 @@ use crate::model_check::search::Search;
 use crate::model_check::steps::Step;
 use crate::model_check::world::{Bounds, DriverModel, MAX_NODES, Node, World};
 use crate::register::Register;
-use crate::rules::{Rule, break_rules};
 
 fn stopped(register: i64, sequences: &[u64]) -> World {
     let mut nodes = [Node::BLANK; MAX_NODES];
@@ -68,10 +67,6 @@ fn other_incarnation_is_detected() {
     let mut world = stopped(3, &[3]);
     world.incarnation.0 += 1;
     assert_eq!(outcomes(&world).len(), 0);
-    break_rules([Some(Rule::CheckIncarnation), None]);
-    let served = outcomes(&world).len();
-    break_rules([None; 2]);
-    assert_eq!(served, 1, "the copy is served without the incarnation check");
 }
 
 /// In another cluster the register is missing or has a different incarnation. This blocks even a

@@ -1,16 +1,17 @@
-//! Mutation tests: breaking a safety rule must violate an invariant. Each test prints a shortest
-//! counterexample.
+//! Shows that each safety rule is necessary.
+//!
+//! The `detects_…` tests violate the driver contract and print a shortest counterexample. The other
+//! tests search the states in which one rule of the state machine matters; the patches in
+//! `tests/mutations` remove these rules and expect the tests to fail.
 
 use crate::model_check::exhaustive::SMALL_BOUNDS;
 use crate::model_check::fixtures::{activate, confirm_replicated, make_passive, pair, stop};
 use crate::model_check::invariants::Invariant;
 use crate::model_check::search::Search;
 use crate::model_check::world::{Bounds, DriverModel, MAX_NODES, Node, World};
-use crate::rules::{Rule, break_rules};
 
 struct Mutation {
     name: &'static str,
-    rules: [Option<Rule>; 2],
     driver: DriverModel,
     /// The driver for the control run, which must find no violation.
     baseline: DriverModel,
@@ -20,14 +21,9 @@ struct Mutation {
 }
 
 impl Mutation {
-    fn rule(name: &'static str, rule: Rule, start: World, expected: Invariant) -> Self {
-        let (rules, driver) = ([Some(rule), None], DriverModel::Correct);
-        Self { name, rules, driver, baseline: driver, bounds: SMALL_BOUNDS, start, expected }
-    }
-
     fn driver(name: &'static str, driver: DriverModel, start: World, expected: Invariant) -> Self {
         let baseline = DriverModel::Correct;
-        Self { name, rules: [None; 2], driver, baseline, bounds: SMALL_BOUNDS, start, expected }
+        Self { name, driver, baseline, bounds: SMALL_BOUNDS, start, expected }
     }
 
     fn bounds(mut self, bounds: Bounds) -> Self {
@@ -39,9 +35,7 @@ impl Mutation {
     fn check(&self) {
         let search =
             |driver| Search { driver, only: Some(self.expected), ..Search::new_id(self.bounds) };
-        break_rules(self.rules);
         let result = search(self.driver).run(&self.start, |_| {});
-        break_rules([None; 2]);
         let (invariant, trace) =
             result.violation.unwrap_or_else(|| panic!("{}: mutation was not detected", self.name));
         assert_eq!(invariant, self.expected);
@@ -78,20 +72,6 @@ fn detects_multiple_confirming_nodes() {
 #[test]
 fn detects_non_exclusive_sequence() {
     let expected = Invariant::ExclusiveSequence;
-    let rule = Rule::IncrementAfterUnacknowledgedSync;
-    Mutation::rule("no increment after unacknowledged sync", rule, syncing_pair(), expected)
-        .check();
-    Mutation::rule(
-        "no increment after repair",
-        Rule::IncrementAfterRepair,
-        stopped(-2, 2, 2),
-        expected,
-    )
-    .check();
-    let rule = Rule::ReadIsFenced;
-    Mutation::rule("read under the lock is not fenced", rule, stopped(1, 1, 1), expected)
-        .bounds(WITH_PAUSE)
-        .check();
     // Fencing is sufficient by itself, and so is the lease if all clocks are accurate.
     let unfenced = DriverModel::NoFencingNorLeaseCheck;
     let case = Mutation::driver("no fencing", unfenced, pair(), expected);
@@ -106,11 +86,6 @@ fn detects_non_exclusive_sequence() {
 #[test]
 fn detects_lost_confirmed_operations() {
     let expected = Invariant::Durability;
-    let rule = Rule::GateUntilCommit;
-    Mutation::rule("confirm before the increment commits", rule, pair(), expected).check();
-    let rule = Rule::IncrementAfterUnacknowledgedSync;
-    Mutation::rule("no increment after unacknowledged sync", rule, syncing_pair(), expected)
-        .check();
     Mutation::driver(
         "replica acknowledges before fsync",
         DriverModel::UnsyncedAcks,
@@ -126,10 +101,6 @@ fn detects_lost_confirmed_operations() {
     let wiped = "wiped node keeps its sequence";
     Mutation::driver(wiped, DriverModel::WipeKeepsState, pair(), expected)
         .bounds(Bounds { wipes: 1, ..SMALL_BOUNDS })
-        .check();
-    let rule = Rule::CheckIncarnation;
-    Mutation::rule("incarnation not checked", rule, newer_and_older_copy(), expected)
-        .bounds(Bounds { forces: 1, faults: 0, max_sequence: 4, operations: 2, ..SMALL_BOUNDS })
         .check();
     Mutation::driver("confirm before local fsync", DriverModel::UnsyncedConfirms, pair(), expected)
         .bounds(WITH_POWER_LOSS)
@@ -148,28 +119,78 @@ fn detects_register_regression() {
     .check();
 }
 
-#[test]
-fn detects_unsafe_discard() {
-    let expected = Invariant::SafeServeAndDiscard;
-    let rule = Rule::ReadBeforeDiscard;
-    Mutation::rule("discard without a linearizable read", rule, stale(), expected).check();
-    // Reachable after an operator forced too low a value.
-    Mutation::rule("copy ahead treated as stale", Rule::AheadIsBlocked, stopped(3, 3, 1), expected)
-        .bounds(Bounds { forces: 1, ..SMALL_BOUNDS })
-        .check();
-    // The linearizable read is the last of three guards: nothing is discarded before an active node
-    // accepts, and an unreplicated active node has the only copy at its sequence.
-    let both = [Some(Rule::AheadIsBlocked), Some(Rule::ReadBeforeDiscard)];
-    let case = Mutation::rule("stale read", Rule::AheadIsBlocked, pair(), expected);
-    Mutation { rules: both, ..case }.bounds(Bounds { stale_reads: true, ..SMALL_BOUNDS }).check();
+fn assert_holds(invariant: Invariant, start: &World, bounds: Bounds) {
+    let result = Search { only: Some(invariant), ..Search::new_id(bounds) }.run(start, |_| {});
+    assert!(result.violation.is_none(), "{:?}", result.violation);
 }
 
 #[test]
-fn detects_unrepairable_claim() {
-    let expected = Invariant::RepairableClaim;
-    let rule = Rule::RepairWritesFirst;
-    Mutation::rule("the register is repaired before the file", rule, stopped(-2, 1, 1), expected)
-        .check();
+fn unacknowledged_sync_keeps_sequence_exclusive() {
+    assert_holds(Invariant::ExclusiveSequence, &syncing_pair(), SMALL_BOUNDS);
+}
+
+#[test]
+fn unacknowledged_sync_keeps_confirmed_operations() {
+    assert_holds(Invariant::Durability, &syncing_pair(), SMALL_BOUNDS);
+}
+
+#[test]
+fn repair_keeps_sequence_exclusive() {
+    assert_holds(Invariant::ExclusiveSequence, &stopped(-2, 2, 2), SMALL_BOUNDS);
+}
+
+#[test]
+fn paused_candidate_keeps_sequence_exclusive() {
+    assert_holds(
+        Invariant::ExclusiveSequence,
+        &stopped(1, 1, 1),
+        Bounds { pauses: 1, ..SMALL_BOUNDS },
+    );
+}
+
+#[test]
+fn replica_loss_keeps_confirmed_operations() {
+    assert_holds(Invariant::Durability, &pair(), SMALL_BOUNDS);
+}
+
+#[test]
+fn forced_value_keeps_confirmed_operations() {
+    assert_holds(
+        Invariant::Durability,
+        &newer_and_older_copy(),
+        Bounds { forces: 1, faults: 0, max_sequence: 4, operations: 2, ..SMALL_BOUNDS },
+    );
+}
+
+#[test]
+fn stale_copy_is_discarded_safely() {
+    assert_holds(Invariant::SafeServeAndDiscard, &stale(), SMALL_BOUNDS);
+}
+
+/// A copy is ahead of the register after an operator forced too low a value.
+#[test]
+fn copy_ahead_of_register_is_not_discarded() {
+    assert_holds(
+        Invariant::SafeServeAndDiscard,
+        &stopped(3, 3, 1),
+        Bounds { forces: 1, ..SMALL_BOUNDS },
+    );
+}
+
+/// The linearizable read is the last of three guards: nothing is discarded before an active node
+/// accepts, and an unreplicated active node has the only copy at its sequence.
+#[test]
+fn stale_read_causes_no_unsafe_discard() {
+    assert_holds(
+        Invariant::SafeServeAndDiscard,
+        &pair(),
+        Bounds { stale_reads: true, ..SMALL_BOUNDS },
+    );
+}
+
+#[test]
+fn interrupted_repair_leaves_claim_repairable() {
+    assert_holds(Invariant::RepairableClaim, &stopped(-2, 1, 1), SMALL_BOUNDS);
 }
 
 /// A pair whose initial sync is about to complete.

@@ -60,10 +60,6 @@ pub(crate) struct ElectionPlanner<'a> {
 impl ElectionPlanner<'_> {
     /// Decides based on the replies of the other voters that responded.
     pub(crate) fn decide(&self, replies: &[(NodeId, LeaderProbeReply)]) -> Plan {
-        #[cfg(feature = "sim")]
-        if crate::sim::is_injected(crate::sim::InjectedBug::NoLeaderCheck) {
-            return Plan::Campaign { above_term: 0 };
-        }
         let mut above_term = self.term;
         let mut candidates =
             vec![(self.last, false, tie_breaker(self.group, self.local_id), self.local_id)];

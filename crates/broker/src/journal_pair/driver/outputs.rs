@@ -340,8 +340,9 @@ impl Driver {
             }
         }
         self.check_watchdog(lease_clock::now());
-        #[cfg(test)]
-        crate::journal_pair::sim::probe::on_step(&self.machine, &self.deadline);
+        if let Some(observer) = &self.cx.observer {
+            observer.on_step(&self.machine, &self.deadline);
+        }
         self.with_replicated(|replicated| replicated.recheck_lease());
         self.check_switchover();
         self.publish_report();

@@ -15,9 +15,9 @@ use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 
 use super::*;
+use crate::journal_pair::fixture::isolated_pair_context;
 use crate::journal_pair::io_progress::IoProgress;
 use crate::journal_pair::listener::JournalListener;
-use crate::journal_pair::sim::isolated_pair_context;
 use crate::journal_pair::storage::{JournalDirs, JournalStore, OpenFailure, OpenedJournal};
 
 const LOCAL: NodeId = NodeId(2);

@@ -11,10 +11,7 @@ use bytes::Bytes;
 use journal::error::ReadError;
 use journal::handle::JournalHandle;
 use journal::journal::Journal;
-use journal::listener::NoopListener;
 use journal::op::{Lsn, Op};
-use journal::options::Options;
-use journal::sim::SimDisk;
 use metadata::command::{Command as Change, PutNode};
 use metadata::objects::node::NodeRole;
 use metadata::state::State;
@@ -29,6 +26,7 @@ use tokio::time::Instant;
 
 use super::disk::{Drive, SimJournalDirs};
 use super::net::Packet;
+use super::probe::Probe;
 use super::process::SimProcess;
 use super::world::World;
 use crate::cluster::metadata_store::{ApplyResult, LocalNode, MetadataStore, MetadataStoreDeps};
@@ -36,7 +34,6 @@ use crate::cluster::proposer::{ProposalTransport, Proposer};
 use crate::cluster::resource_alarms::ResourceAlarms;
 use crate::journal_pair::active::PairContext;
 use crate::journal_pair::registry::PairRegistry;
-use crate::journal_pair::storage::JournalDirs;
 use crate::journal_pair::supervisor;
 use crate::journal_pair::transport::PairTransport;
 use crate::queue_classic::local_queues::ClassicQueues;
@@ -120,42 +117,6 @@ pub(super) fn new_metadata_store(
     (Arc::new(MetadataStore::new(parts, State::new(), 0, 0)), router)
 }
 
-/// Creates a context for testing a pair driver or shard without a cluster. Its proposals are never
-/// answered.
-pub(crate) fn isolated_pair_context(
-    local: NodeBoot,
-    dirs: Arc<dyn JournalDirs>,
-    transport: Arc<dyn PairTransport>,
-) -> PairContext {
-    let disk = Arc::new(SimDisk::new(0));
-    let idle_journal = Journal::open(Options::new("/idle"), disk, Arc::new(NoopListener));
-    let (idle_journal, recovery) = idle_journal.expect("journal opens on an empty disk");
-    drop(recovery);
-    let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
-    let proposer = Arc::new(Proposer::new(local));
-    let (metadata, router) =
-        new_metadata_store(&Arc::new(idle_journal), local, &shards, &pairs, &proposer);
-    PairContext {
-        local,
-        transport,
-        cluster: Arc::new(SimCluster(Weak::new(), local)),
-        dirs,
-        metadata,
-        router,
-        shards,
-        pairs,
-        totals: Arc::default(),
-        delete_requests: mpsc::unbounded_channel().0,
-        failed: watch::channel(None).0,
-        alarms: Arc::default(),
-        body_budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
-        consumer_window: 1 << 20,
-        memory: memory_budget::MemoryBudget::default(),
-        publish_timeout: PUBLISH_TIMEOUT,
-        settings: super::plan::Plan::scripted().settings,
-    }
-}
-
 impl Node {
     /// Boots a node from `drive` with the first `applied` metadata entries applied.
     pub(super) fn start(
@@ -237,6 +198,7 @@ impl Node {
         let pair_cx = PairContext {
             local: self.local,
             transport: Arc::clone(&cluster) as Arc<dyn PairTransport>,
+            observer: Some(Arc::new(Probe(Weak::clone(&self.world)))),
             cluster: Arc::clone(&cluster) as _,
             dirs: Arc::new(SimJournalDirs { drive, world: Weak::clone(&self.world) }),
             metadata: Arc::clone(&self.metadata),

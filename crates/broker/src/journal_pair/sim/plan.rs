@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::crash_point::CrashPoint;
 use super::disk::SyncLatency;
 use super::net::NetConfig;
-use super::rules::Rule;
 use crate::journal_pair::config::JournalConfig;
 use crate::queue_quorum::sim::rng::Rng;
 
@@ -39,7 +38,6 @@ pub(super) struct Plan {
     pub(super) settings: JournalConfig,
     /// The crash point to target. `None` picks points at random.
     pub(super) crash_point: Option<CrashPoint>,
-    pub(super) broken_rule: Option<Rule>,
 }
 
 impl Plan {
@@ -89,7 +87,6 @@ impl Plan {
             consumer_window: 1 << 20,
             settings,
             crash_point: None,
-            broken_rule: None,
         }
     }
 }

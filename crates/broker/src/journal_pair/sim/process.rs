@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::queue_quorum::sim::rng::Rng;
+use crate::runtime::env::Task;
 
 thread_local! {
     static CURRENT_PROCESS: RefCell<Option<Arc<SimProcess>>> = const { RefCell::new(None) };
@@ -70,24 +71,26 @@ impl SimProcess {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        tokio::spawn(ProcessTask { process: Arc::clone(self), task: Box::pin(task) })
+        tokio::spawn(self.adopt(task))
+    }
+
+    /// Makes `task` run as part of this process.
+    pub(crate) fn adopt<F: Future>(
+        self: &Arc<Self>,
+        task: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        ProcessTask { process: Arc::clone(self), task: Box::pin(task) }
     }
 
     /// Simulates a blocking operation: waits a random time, then runs `work` atomically.
-    pub(crate) fn spawn_blocking<T>(
-        self: &Arc<Self>,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> JoinHandle<T>
-    where
-        T: Send + 'static,
-    {
+    pub(crate) fn adopt_blocking(self: &Arc<Self>, work: Task) -> Task {
         let delay = {
             let mut state = self.state.lock();
             let max_blocking_ms = state.max_blocking_ms;
             state.rng.millis(0, max_blocking_ms)
         };
         let process = Arc::clone(self);
-        self.spawn(async move {
+        Box::pin(self.adopt(async move {
             if delay > Duration::ZERO {
                 tokio::time::sleep(delay).await;
             }
@@ -100,8 +103,8 @@ impl SimProcess {
                 Poll::Pending
             })
             .await;
-            work()
-        })
+            work.await
+        }))
     }
 
     /// Stalls all blocking operations, as a hung disk would.
@@ -199,11 +202,13 @@ impl<F: Future> Future for ProcessTask<F> {
 mod tests {
     use model::id::NodeId;
 
+    use super::super::env;
     use super::*;
     use crate::runtime::task;
 
     #[tokio::test(start_paused = true)]
     async fn paused_tasks_resume_and_killed_tasks_never_run() {
+        env::install();
         let local = NodeBoot { node: NodeId(1), boot: 1 };
         let process = SimProcess::new(local, Rng::new(1), 5);
         let nested = process.enter(|| {

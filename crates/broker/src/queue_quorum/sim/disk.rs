@@ -27,7 +27,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::rng::Rng;
-use super::rules::{self, Rule};
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::storage::ShardStorage;
 
@@ -321,9 +320,6 @@ impl JournalHandle for Disk {
             self.notify_durable(lsn, durable);
         } else if urgent {
             self.work.notify_one();
-        }
-        if rules::is_broken(Rule::SyncFirst) && !dead {
-            self.watermark.advance(lsn);
         }
         lsn
     }

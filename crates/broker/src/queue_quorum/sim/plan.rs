@@ -5,7 +5,6 @@ use model::id::NodeId;
 use super::disk::SyncLatency;
 use super::net::NetConfig;
 use super::rng::Rng;
-use super::rules::Rule;
 
 /// Cluster layout, workload and fault settings, all derived from the seed.
 #[derive(Debug, Clone)]
@@ -54,7 +53,6 @@ pub(super) struct Plan {
     /// When the queues are declared, which is either before or after the nodes connect.
     pub(super) declare_at_ms: u64,
     pub(super) bootstrap_with_leader: bool,
-    pub(super) broken_rule: Option<Rule>,
 }
 
 impl Plan {
@@ -100,7 +98,6 @@ impl Plan {
             max_awake: 0,
             declare_at_ms: 0,
             bootstrap_with_leader: true,
-            broken_rule: None,
         };
         // A separate generator keeps the other parameters of a seed independent of the hibernation
         // settings.

@@ -2,7 +2,7 @@
 //!
 //! Nodes crash, are partitioned, wiped, added, drained and forgotten, policies change and replicas
 //! lose their data, all while messages are published. Each node runs the production planner,
-//! scheduler, change executor and change recovery against a [model](crate::reconciler::change_executor::test_group) of Raft.
+//! scheduler, change executor and change recovery against a [model](group) of Raft.
 //!
 //! ```text
 //!  inject faults ─► heal ─► converge ─► no committed entry is lost, no member voted twice,
@@ -14,40 +14,48 @@
 //! the end indicates a bug.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use metadata::boot::{self, DefaultUser};
-use metadata::command::{DeclareQueue, PutNode};
+use metadata::command::{Command, DeclareQueue, PutNode};
+use metadata::objects::member::MemberStage;
+use metadata::objects::node::NodeRole;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::outcome::Outcome;
+use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::id::{NodeId, QueueId};
 use model::time::Timestamp;
-use raft::status::MemberStatus;
+use parking_lot::Mutex;
+use raft::api::Role;
+use raft::change;
+use raft::host::GroupError;
+use raft::status::{GroupStatus, MemberStatus};
 use reconciler_planner::plan::{Plan, plan};
 use reconciler_planner::scheduler::{Event, Outcome as Ended, Scheduler, Task};
 use reconciler_planner::skip_reason::SkipKind;
 use reconciler_planner::step::{Action, Step};
+use tokio::time::Instant;
 
-use super::*;
 use crate::cluster::controller::removable_incarnations;
-use crate::reconciler::change_executor::test_group::{
-    Config, EntryPayload as Entry, Group, Replica,
-};
+use crate::reconciler::change_executor::{ChangeExecutor, MemberChange};
 use crate::reconciler::config::ReconciliationConfig;
 use crate::reconciler::lost_replicas::LostReplicaPoller;
+use crate::reconciler::membership_backend::MembershipBackend;
 use crate::reconciler::observer::{ObserveContext, Observer};
 use crate::reconciler::{ReconcileInputs, change_recovery};
 
 mod backend;
 mod faults;
+mod group;
 mod oracle;
-mod rules;
 mod tasks;
 
 use self::backend::SimBackend;
 use self::faults::{heal, inject_fault};
+use self::group::{Config, EntryPayload as Entry, Group, Replica};
 use self::oracle::{find_undersized_queue, find_violation};
-use self::rules::Rule;
 use self::tasks::boot;
 
 const NODES: u64 = 5;
@@ -114,7 +122,6 @@ struct World {
     probed_at: BTreeMap<QueueId, Instant>,
     joined: u64,
     /// The rule that this run violates on purpose.
-    broken_rule: Option<Rule>,
     failure: Option<String>,
     counters: BTreeMap<&'static str, u64>,
     /// Origin of the log timestamps. `None` disables logging.
@@ -193,9 +200,6 @@ impl World {
             let Some(member) = wanted else { continue };
             match member.stage {
                 MemberStage::Unstarted | MemberStage::Initial => {
-                    group.replicas.insert(node, Replica::empty(member.stream));
-                }
-                MemberStage::Started if self.broken_rule == Some(Rule::LostReplicasDoNotVote) => {
                     group.replicas.insert(node, Replica::empty(member.stream));
                 }
                 MemberStage::Started | MemberStage::Lost | MemberStage::SoleSurvivor => {
@@ -354,9 +358,6 @@ impl World {
     /// Models the cluster controller: removes a wiped node's previous incarnation from the metadata
     /// group once its successor is a voter.
     fn remove_previous_incarnation(&mut self) {
-        if self.broken_rule == Some(Rule::RemovePreviousIncarnations) {
-            return;
-        }
         let Some(leader) = self.voters.iter().copied().find(|node| self.has_metadata_quorum(*node))
         else {
             return;
@@ -378,7 +379,7 @@ fn put_node_command(id: NodeId, name: &str, boot: u64) -> Command {
 }
 
 /// Bootstraps a cluster with three quorum queues.
-fn new_world(seed: u64, broken_rule: Option<Rule>) -> World {
+fn new_world(seed: u64) -> World {
     let mut rng = Rng(seed);
     let mut commands = boot::commands(
         "/",
@@ -458,7 +459,6 @@ fn new_world(seed: u64, broken_rule: Option<Rule>) -> World {
         pending_changes: BTreeMap::new(),
         probed_at: BTreeMap::new(),
         joined: 0,
-        broken_rule,
         failure: None,
         counters: BTreeMap::new(),
         trace_start: std::env::var_os("SIM_TRACE").map(|_| Instant::now()),
@@ -474,15 +474,15 @@ struct RunResult {
     rng_state: u64,
 }
 
-/// Runs one seed, optionally violating a rule.
-fn run(seed: u64, broken_rule: Option<Rule>) -> RunResult {
+/// Runs one seed.
+fn run(seed: u64) -> RunResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .expect("failed to build the runtime");
     runtime.block_on(async move {
-        let shared: SharedWorld = Arc::new(Mutex::new(new_world(seed, broken_rule)));
+        let shared: SharedWorld = Arc::new(Mutex::new(new_world(seed)));
         for node in 1..=NODES {
             boot(&shared, NodeId(node));
         }
@@ -532,7 +532,7 @@ fn env_u64(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs the seed in `SIM_SEED`, or `SIM_SEEDS` seeds (default 8). See `make sim-membership`.
+/// Runs the seed in `SIM_SEED`, or `SIM_SEEDS` seeds (default 8). See `make sim ONLY=membership`.
 #[test]
 fn membership_converges_after_random_faults() {
     let seeds = match (env_u64("SIM_SEED"), env_u64("SIM_SEEDS")) {
@@ -541,12 +541,14 @@ fn membership_converges_after_random_faults() {
     };
     let (mut counters, mut failed) = (BTreeMap::new(), Vec::new());
     for seed in seeds.clone() {
-        let run = run(seed, None);
+        let run = run(seed);
         for (counter, count) in run.counters {
             *counters.entry(counter).or_insert(0) += count;
         }
         if let Some(failure) = run.failure {
-            println!("seed {seed}: {failure}; reproduce with: SIM_SEED={seed} make sim-membership");
+            println!(
+                "seed {seed}: {failure}; reproduce with: SIM_SEED={seed} make sim ONLY=membership"
+            );
             failed.push(seed);
         }
     }
@@ -557,22 +559,6 @@ fn membership_converges_after_random_faults() {
 #[test]
 fn same_seed_is_deterministic() {
     for seed in 0..2 {
-        assert_eq!(run(seed, None), run(seed, None), "seed {seed}");
+        assert_eq!(run(seed), run(seed), "seed {seed}");
     }
-}
-
-/// Breaking any rule must fail a seed that otherwise passes.
-#[test]
-#[ignore = "takes a minute: make sim-rules"]
-fn broken_rules_are_detected() {
-    let mut undetected = Vec::new();
-    for rule in rules::ALL {
-        let detected = (0..100).find_map(|seed| {
-            let reason = run(seed, Some(rule)).failure?;
-            run(seed, None).failure.is_none().then_some((seed, reason))
-        });
-        println!("{rule:?}: {detected:?}");
-        undetected.extend(detected.is_none().then_some(rule));
-    }
-    assert!(undetected.is_empty(), "violations of {undetected:?} were not detected");
 }

@@ -408,7 +408,9 @@ async fn fail_over(executor: ChangeExecutor<FakeBackend>) -> ChangeExecutor<Fake
     let backend = FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
     let executor = ChangeExecutor::new(backend);
     for _ in 0..4 {
-        change_recovery::run_once(&executor, &[queue], true).await;
+        for id in change_recovery::scan(&executor, &[queue], true).await {
+            change_recovery::recover_queue(&executor, id).await;
+        }
     }
     executor
 }
@@ -606,7 +608,9 @@ async fn deposed_leader_keeps_member_promoted_by_successor() {
     assert_eq!(executor.execute(queue, four, MemberChange::Add).await, refused);
     assert_eq!(executor.backend.fixture.lock().stage(4), Some(MemberStage::Started));
     // Change recovery on the deposed leader must not treat the new record as stale.
-    change_recovery::run_once(&executor, &[queue], true).await;
+    for id in change_recovery::scan(&executor, &[queue], true).await {
+        change_recovery::recover_queue(&executor, id).await;
+    }
     let delete = MemberChange::Delete { force: false };
     assert_eq!(executor.execute(queue, four, delete).await, Err(MemberError::TimedOut));
     assert_eq!(executor.backend.fixture.lock().stage(4), Some(MemberStage::Started));

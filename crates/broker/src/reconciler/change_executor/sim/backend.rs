@@ -67,7 +67,7 @@ impl MembershipBackend for SimBackend {
     fn is_up(&self, node: NodeId) -> bool {
         let world = self.world.upgrade().expect("simulation is running");
         let world = world.lock();
-        world.broken_rule == Some(Rule::MajorityRemains) || world.can_reach(self.local_id, node)
+        world.can_reach(self.local_id, node)
     }
 
     fn status(&self, queue: QueueId) -> Option<GroupStatus> {
@@ -77,9 +77,6 @@ impl MembershipBackend for SimBackend {
         let local_replica = group.replicas.get(&self.local_id)?;
         let (config, config_index) = local_replica.config();
         let matched = |node: NodeId| {
-            if world.broken_rule == Some(Rule::CatchUpBeforePromotion) {
-                return Some(local_replica.log.len() as u64);
-            }
             let replica =
                 group.replicas.get(&node).filter(|_| world.can_reach(self.local_id, node))?;
             let shared = local_replica.common_prefix_len(replica) as u64;
@@ -224,10 +221,6 @@ impl MembershipBackend for SimBackend {
         }
         self.with_latency(move |world| {
             world.can_reach(local_id, node)
-                && !matches!(
-                    world.broken_rule,
-                    Some(Rule::MajorityRemains | Rule::LostReplicasAreReported)
-                )
                 && world.nodes.get(&node).is_some_and(|sim_node| sim_node.lost.contains(&queue))
         })
         .await

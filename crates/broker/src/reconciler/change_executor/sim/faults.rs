@@ -41,9 +41,6 @@ pub(super) fn inject_fault(shared: &SharedWorld) {
                 group.replicas.remove(&node);
                 sim_node.lost.insert(queue);
                 world.count("losses");
-                if world.broken_rule == Some(Rule::LostReplicasDoNotVote) {
-                    world.sync_replicas(node);
-                }
             }
         }
         7 if up => {

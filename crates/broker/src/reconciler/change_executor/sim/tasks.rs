@@ -33,11 +33,8 @@ pub(super) async fn run_change_recovery(executor: Arc<ChangeExecutor<SimBackend>
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let Some(led) = led_queues(&executor.backend) else { return };
-        let Some(world) = executor.backend.world() else { return };
-        let broken = world.lock().broken_rule;
-        drop(world);
-        if broken != Some(Rule::RecoverInterruptedChanges) {
-            change_recovery::run_once(&executor, &led, true).await;
+        for id in change_recovery::scan(&executor, &led, true).await {
+            change_recovery::recover_queue(&executor, id).await;
         }
         let state = executor.backend.state();
         let is_drained = state.node(executor.backend.local_id).is_some_and(|node| node.maintenance);
@@ -187,9 +184,6 @@ fn query_lost_replicas(
 ) -> Option<BTreeSet<QueueId>> {
     let world = executor.backend.world()?;
     let mut world = world.lock();
-    if world.broken_rule == Some(Rule::LostReplicasAreReported) {
-        return Some(BTreeSet::new());
-    }
     let replied = world.can_reach(executor.backend.local_id(), node) && !world.rng.one_in(3);
     replied.then(|| world.nodes.get(&node).map(|sim_node| sim_node.lost.clone()))?
 }

@@ -1,0 +1,133 @@
+//! A pair context for unit tests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use journal::journal::Journal;
+use journal::listener::NoopListener;
+use journal::op::Lsn;
+use journal::options::Options;
+use journal::sim::SimDisk;
+use metadata::state::State;
+use metadata::store::MemoryStore;
+use model::id::{NodeId, QueueId, StreamId};
+use model::sequencing::NodeBoot;
+use model::time::Millis;
+use raft::api::StateMachine;
+use raft::group::GroupId;
+use tokio::sync::{mpsc, watch};
+
+use crate::cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
+use crate::cluster::proposer::Proposer;
+use crate::config;
+use crate::journal_pair::active::PairContext;
+use crate::journal_pair::registry::PairRegistry;
+use crate::journal_pair::storage::JournalDirs;
+use crate::journal_pair::transport::PairTransport;
+use crate::queue_rpc::client::Leader;
+use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
+use crate::queue_rpc::response::QueueResponse;
+use crate::queue_shard::body_cache::MemoryUsage;
+use crate::queue_shard::router::Router;
+use crate::queue_shard::shards::Shards;
+
+/// Creates a context for testing a pair driver or shard without a cluster. Its proposals are never
+/// answered.
+pub(super) fn isolated_pair_context(
+    local: NodeBoot,
+    dirs: Arc<dyn JournalDirs>,
+    transport: Arc<dyn PairTransport>,
+) -> PairContext {
+    let disk = Arc::new(SimDisk::new(0));
+    let idle_journal = Journal::open(Options::new("/idle"), disk, Arc::new(NoopListener));
+    let (idle_journal, recovery) = idle_journal.expect("journal opens on an empty disk");
+    drop(recovery);
+    let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
+    let router = Arc::new(Router::new(State::new()));
+    let local_node = LocalNode {
+        local,
+        default_group_size: 3,
+        capacity: usize::MAX,
+        proposer: Some(Arc::new(Proposer::new(local))),
+    };
+    let parts = MetadataStoreDeps {
+        router: Arc::clone(&router),
+        journal: Arc::new(idle_journal),
+        shards: Arc::clone(&shards),
+        kv: Arc::new(MemoryStore::new()),
+        durable: watch::channel(Lsn(0)).1,
+        totals: Arc::default(),
+        exchange_counts: Arc::default(),
+        consumer_timeout: None,
+        pairs: Arc::clone(&pairs),
+        local_node,
+    };
+    PairContext {
+        local,
+        transport,
+        cluster: Arc::new(NoPeers(local)),
+        dirs,
+        observer: None,
+        metadata: Arc::new(MetadataStore::new(parts, State::new(), 0, 0)),
+        router,
+        shards,
+        pairs,
+        totals: Arc::default(),
+        delete_requests: mpsc::unbounded_channel().0,
+        failed: watch::channel(None).0,
+        alarms: Arc::default(),
+        body_budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+        consumer_window: 1 << 20,
+        memory: memory_budget::MemoryBudget::default(),
+        publish_timeout: Millis(10_000),
+        settings: config::Journal {
+            segment_size: 1 << 20,
+            reserve_segments: 2,
+            sync_delay: Duration::from_millis(20),
+            write_delay: Duration::from_millis(2),
+            lease: Duration::from_millis(500),
+            replica_timeout: Duration::from_millis(300),
+            allow_failback: 0 == 1,
+            max_saved_copies: Some(2),
+        },
+    }
+}
+
+/// A cluster in which no other node is reachable.
+#[derive(Debug)]
+struct NoPeers(NodeBoot);
+
+impl ClusterHandle for NoPeers {
+    fn local_boot(&self) -> NodeBoot {
+        self.0
+    }
+
+    fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
+        (node == self.0.node).then_some(self.0)
+    }
+
+    fn max_machine_version(&self, _: NodeId) -> Option<u8> {
+        None
+    }
+
+    fn node_loss_timeout(&self) -> Millis {
+        Millis(6_000)
+    }
+
+    fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
+
+    fn send_response(&self, _: NodeId, _: &QueueResponse) {}
+
+    fn propose(&self, _: QueueId, _: Bytes) -> bool {
+        false
+    }
+
+    fn announce_leader(&self, _: QueueId, _: Leader) {}
+
+    fn start_replica(&self, _: QueueId, _: Arc<dyn StateMachine>, _: ReplicaSpec) {}
+
+    fn change_group(&self, _: QueueId, _: GroupId, _: bool) {}
+
+    fn delete_replica(&self, _: QueueId, _: StreamId) {}
+}
