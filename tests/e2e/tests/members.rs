@@ -60,6 +60,7 @@ fn await_promotion(cluster: &mut Cluster, leader: usize) {
     until(log_message, || cluster.node(leader).log().contains(log_message));
 }
 
+/// A change that directly follows an addition must not be refused as concurrent.
 #[test]
 fn members_can_be_added_and_deleted_through_any_node() {
     let mut cluster = ClusterBuilder::new().start();
@@ -188,6 +189,7 @@ fn add_member_replaces_lost_member_of_wiped_node() {
     cluster.await_depth(2, "q", 20);
 }
 
+/// A redeclared queue must not pick up the data of its predecessor on a node that was down.
 #[test]
 fn restarted_node_drops_replicas_of_deleted_queues() {
     let mut cluster = ClusterBuilder::new().start();

@@ -88,7 +88,7 @@ pub(super) fn isolated_pair_context(
             write_delay: Duration::from_millis(2),
             lease: Duration::from_millis(500),
             replica_timeout: Duration::from_millis(300),
-            allow_failback: 0 == 1,
+            allow_failback: false,
             max_saved_copies: Some(2),
         },
     }

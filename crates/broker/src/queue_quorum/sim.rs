@@ -248,18 +248,20 @@ fn failure_report(seed: u64, outcome: &RunResult) -> Option<String> {
 }
 
 /// Runs the seeds on all cores, prints a summary and returns the failed runs.
+/// `SIM_FAIL_FAST=1` skips the remaining seeds after a failure.
 fn sweep(seeds: std::ops::Range<u64>, plan: impl Fn(u64) -> Plan + Sync) -> Vec<(u64, RunResult)> {
     let next = std::sync::atomic::AtomicU64::new(seeds.start);
     let failed = parking_lot::Mutex::new(Vec::new());
     let totals = parking_lot::Mutex::new((Stats::default(), 0, 0));
     let started_at = std::time::Instant::now();
+    let fail_fast = env_u64("SIM_FAIL_FAST").is_some();
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-                    if seed >= seeds.end {
+                    if seed >= seeds.end || (fail_fast && !failed.lock().is_empty()) {
                         return;
                     }
                     let outcome = run(plan(seed));

@@ -327,6 +327,7 @@ fn started_members(members: &[(u64, u64)]) -> Vec<Member> {
     members.iter().map(member).collect()
 }
 
+/// The new member must not see records left by the earlier member on the same node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_rejoins_with_new_stream() {
     let mut cluster = TestCluster::new(3);

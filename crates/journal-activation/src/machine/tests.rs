@@ -79,6 +79,7 @@ fn stale_copy_does_not_wait_for_lock() {
     assert_eq!(outputs, [Output::Release(TOKEN), Output::DiscoverActive]);
 }
 
+/// A stale read must not disqualify the newest copy.
 #[test]
 fn copy_ahead_triggers_linearizable_read() {
     let mut machine = machine_in(Phase::Stopped);
@@ -103,6 +104,7 @@ fn second_replica_is_declined() {
     assert_eq!(step(&mut machine_in(Phase::Loading(TOKEN)), registration), [Output::Decline]);
 }
 
+/// The replica may already consider itself in sync, so dropping it requires an increment.
 #[test]
 fn unacknowledged_sync_holds_confirms() {
     let mut machine = active(ActiveMode::Syncing { preferred: false });
@@ -133,6 +135,7 @@ fn confirms_wait_for_commit_after_replica_loss() {
     assert_eq!(outputs, [Output::SetGate(ConfirmGate::LocalOnly)]);
 }
 
+/// Otherwise withheld confirms could be sent while the node is stopping.
 #[test]
 fn gate_closes_before_other_outputs() {
     let mut machine = active(ActiveMode::Replicated { failback: false });
@@ -148,6 +151,7 @@ fn gate_closes_before_other_outputs() {
     assert_eq!(machine.phase, Phase::Stopped);
 }
 
+/// The node must not just reacquire the lock and continue: its peer may have served meanwhile.
 #[test]
 fn lease_expiry_restarts_activation() {
     for mode in [ActiveMode::Unreplicated, ActiveMode::Replicated { failback: false }] {

@@ -23,7 +23,7 @@ pub(super) const SMALL_BOUNDS: Bounds = Bounds {
 };
 
 fn check(name: &str, bounds: Bounds, expected_states: usize) {
-    let result = Search::new_id(bounds).run(&World::new(), |_| {});
+    let result = Search::new(bounds).run(&World::new(), |_| {});
     eprintln!("{name}: {} states", result.states);
     assert!(result.violation.is_none(), "{name}: {:?}", result.violation);
     assert_eq!(result.states, expected_states, "{name}");
@@ -68,7 +68,7 @@ fn safe_with_wiped_nodes() {
     for only in
         Invariant::ALL.into_iter().filter(|invariant| *invariant != Invariant::RepairableClaim)
     {
-        let search = Search { only: Some(only), ..Search::new_id(last_copy) };
+        let search = Search { only: Some(only), ..Search::new(last_copy) };
         let result = search.run(&World::new(), |_| {});
         assert!(result.violation.is_none(), "{only:?}: {:?}", result.violation);
         assert_eq!(result.states, 966_510, "{only:?}");
@@ -93,7 +93,7 @@ fn safe_with_large_bounds() {
         ("three nodes, a crash", Bounds { nodes: 3, ..SMALL_BOUNDS }, 4_372_042),
         ("three crashes", Bounds { faults: 3, max_sequence: 4, ..SMALL_BOUNDS }, 211_594),
     ] {
-        let result = Search::new_id(bounds).run(&World::new(), |_| {});
+        let result = Search::new(bounds).run(&World::new(), |_| {});
         eprintln!("{name}: {} states", result.states);
         assert!(result.violation.is_none(), "{name}: {:?}", result.violation);
         assert!(result.states >= min_states, "{name}: only {} states", result.states);
@@ -119,7 +119,7 @@ fn activation_is_always_reachable() {
         ),
         ("a wiped node", Bounds { wipes: 1, max_sequence: 4, ..SMALL_BOUNDS }),
     ] {
-        let search = Search { goal: Some(&goal), ..Search::new_id(bounds) };
+        let search = Search { goal: Some(&goal), ..Search::new(bounds) };
         let result = search.run(&World::new(), |_| {});
         eprintln!("{name}: {} states, {} stuck", result.states, result.count_stuck());
         assert_eq!(result.count_stuck(), 0, "{name}");

@@ -147,7 +147,7 @@ pub(super) fn outcomes(world: &World) -> BTreeSet<(usize, i64)> {
         Bounds { nodes: 2, operations: world.operations, max_sequence: 20, ..SMALL_BOUNDS };
     let bounds = Bounds { faults: 0, ..bounds };
     let is_terminal = |world: &World| world.nodes.iter().any(is_active);
-    let search = Search { is_terminal: Some(&is_terminal), ..Search::new_id(bounds) };
+    let search = Search { is_terminal: Some(&is_terminal), ..Search::new(bounds) };
     let mut outcomes = BTreeSet::new();
     let result = search.run(world, |world| {
         let serving = (0..MAX_NODES).filter(|index| is_active(&world.nodes[*index]));

@@ -49,7 +49,7 @@ fn no_confirms_after_register_loss() {
         let bounds =
             Bounds { nodes, faults, register_losses: 1, operations: 0, pauses: 1, ..SMALL_BOUNDS };
         let mut lost = 0_u32;
-        let result = Search::new_id(bounds).run(&confirm_replicated(pair(), 0, 1), |world| {
+        let result = Search::new(bounds).run(&confirm_replicated(pair(), 0, 1), |world| {
             if world.register_losses > 0 {
                 lost += 1;
                 let confirms = |node: &Node| node.can_confirm(DriverModel::Correct);
@@ -85,6 +85,7 @@ fn copy_from_other_cluster_is_blocked() {
     }
 }
 
+/// A copy that is ahead of the forced value is blocked, not discarded.
 #[test]
 fn forced_value_selects_matching_copy() {
     let world = force(&stopped(7, &[6, 5, 4]), 5);
@@ -133,7 +134,7 @@ fn invariants_hold_with_forced_values() {
         ),
     ] {
         let mut forced = 0_u32;
-        let result = Search::new_id(bounds).run(&world, |world| {
+        let result = Search::new(bounds).run(&world, |world| {
             forced += u32::from(world.forces > 0 && world.nodes.iter().any(is_active));
         });
         eprintln!("{name}: {} states, {forced} of them served after a force", result.states);

@@ -44,6 +44,7 @@ fn partitioned_replica_becomes_stale() {
     assert_eq!(outcomes(&world).into_iter().collect::<Vec<_>>(), [(0, 3)]);
 }
 
+/// A claim that is never committed must not block both nodes.
 #[test]
 fn replica_repairs_abandoned_claim() {
     let world = apply_steps(
@@ -258,7 +259,7 @@ fn safe_with_three_different_copies() {
     for register in [2, -2, -3] {
         let world = World::stopped(register, &nodes);
         let bounds = Bounds { nodes: 3, faults: 1, operations: 0, max_sequence: 4, ..SMALL_BOUNDS };
-        let result = Search::new_id(bounds).run(&world, |_| {});
+        let result = Search::new(bounds).run(&world, |_| {});
         eprintln!("register {register}: {} states", result.states);
         assert!(result.violation.is_none(), "{:?}", result.violation);
     }

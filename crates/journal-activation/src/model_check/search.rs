@@ -54,7 +54,7 @@ pub(super) struct Search<'s> {
 }
 
 impl Search<'_> {
-    pub(super) fn new_id(bounds: Bounds) -> Self {
+    pub(super) fn new(bounds: Bounds) -> Self {
         Self { bounds, driver: DriverModel::Correct, only: None, goal: None, is_terminal: None }
     }
 

@@ -44,6 +44,7 @@ fn ack(number: u64) -> Effect {
     Effect::Send(BackupMessage::Durable(RequestNumber(number)))
 }
 
+/// A partly overwritten copy must not keep its activation sequence.
 #[test]
 fn nothing_is_stored_before_the_copy_is_marked() {
     let mut out = Vec::new();
@@ -81,6 +82,7 @@ fn acks_follow_durability() {
     assert_eq!(out, [Effect::Send(BackupMessage::InSync)]);
 }
 
+/// A reconnect must not hide the loss of requests.
 #[test]
 fn out_of_order_requests_end_the_connection() {
     let ended = [Effect::Ended(EndReason::ProtocolViolation)];

@@ -223,6 +223,7 @@ fn absent_register_differs_from_zero() {
     });
 }
 
+/// A former lock holder must not be able to overwrite the register.
 #[test]
 fn compare_and_set_is_atomic_and_fenced() {
     run_with_round_trips(|state| {

@@ -62,6 +62,7 @@ fn lower_target_never_shrinks_group() {
     }
 }
 
+/// The queue argument is compared numerically with the other sources and does not override them.
 #[test]
 fn largest_target_source_applies() {
     for nodes in [5, 10] {
@@ -96,12 +97,14 @@ fn zero_target_means_unset() {
     assert!(actual.step.is_none() && actual.skip_reasons.is_empty() && actual.is_settled());
 }
 
+/// The skip reason names the member, so that an operator can see why the queue does not grow.
 #[test]
 fn offline_member_blocks_growth() {
     let world = down(observed(5, &[1, 2, 3]), &[2]);
     assert_eq!(skip_messages(&desired(5), &world), ["cannot grow: the member on n2 is down"]);
 }
 
+/// Taking an empty list at face value would make every member look dangling.
 #[test]
 fn unreadable_node_list_removes_no_members() {
     let mut world = observed(3, &[1, 2, 3]);
@@ -128,6 +131,7 @@ fn follower_skips_and_unconfirmed_leader_retries() {
 }
 
 // The node was wiped and rejoined under the same name without being forgotten.
+/// A wiped node has lost its log and its votes, so it must not resume as the same member.
 #[test]
 fn wiped_member_is_replaced_without_auto_remove_or_target() {
     let world = wiped(observed(3, &[1, 2, 3]), 3, 30);
@@ -214,6 +218,7 @@ fn unstarted_member_is_added_when_node_is_up() {
     assert_eq!(sizes(&with_auto_remove(0), forgotten(world, &[3])).0, [2]);
 }
 
+/// Otherwise several members could be catching up at once.
 #[test]
 fn learner_blocks_growth() {
     let mut world = observed(5, &[1, 2, 3]);

@@ -145,6 +145,7 @@ fn triggers_are_debounced() {
     assert_eq!(harness.examine_all(&settled()), [0, 1]);
 }
 
+/// A steady stream of triggers must not postpone the pass forever.
 #[test]
 fn debounce_delay_is_bounded() {
     let mut harness = Harness::with_settled_queues(1);

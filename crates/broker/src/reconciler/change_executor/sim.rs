@@ -121,7 +121,6 @@ struct World {
     /// Time of each queue's most recent lost-replica probe.
     probed_at: BTreeMap<QueueId, Instant>,
     joined: u64,
-    /// The rule that this run violates on purpose.
     failure: Option<String>,
     counters: BTreeMap<&'static str, u64>,
     /// Origin of the log timestamps. `None` disables logging.
@@ -550,6 +549,9 @@ fn membership_converges_after_random_faults() {
                 "seed {seed}: {failure}; reproduce with: SIM_SEED={seed} make sim ONLY=membership"
             );
             failed.push(seed);
+            if env_u64("SIM_FAIL_FAST").is_some() {
+                break;
+            }
         }
     }
     println!("seeds {seeds:?}: {} failed; {counters:?}", failed.len());

@@ -1,0 +1,87 @@
+#!/bin/bash
+# Checks that the tests detect each bug in tests/mutations.
+#
+#   mutations.sh [NAME-FILTER]           apply each patch to a copy of the sources and run its tests
+#   mutations.sh --check [NAME-FILTER]   only verify that the patches apply
+#
+# A patch starts with a description, a line `Test: <nextest arguments>` and optionally a line
+# `Env: NAME=value ...`. Its tests must pass without the patch. With the patch they must compile,
+# and at least one must fail.
+set -eu -o pipefail
+shopt -s nullglob
+root=$(cd "$(dirname "$0")/../../.." && pwd)
+cd "$root"
+
+check_only=false
+if [ "${1:-}" = --check ]; then
+  check_only=true
+  shift
+fi
+patches=("$root"/tests/mutations/*"${1:-}"*.patch)
+if [ ${#patches[@]} = 0 ]; then
+  echo "no patch in tests/mutations matches '${1:-}'" >&2
+  exit 1
+fi
+
+failures=0
+fail() {
+  echo "$(basename "$1" .patch): $2" >&2
+  failures=$((failures + 1))
+}
+header() { sed -n "s/^$2: //p" "$1"; }
+
+for patch in "${patches[@]}"; do
+  git apply --check "$patch" || fail "$patch" "does not apply; update the patch"
+  [ -n "$(header "$patch" Test)" ] || fail "$patch" "has no Test: line"
+done
+[ $failures = 0 ] || exit 1
+if $check_only; then
+  echo "all ${#patches[@]} patches apply"
+  exit
+fi
+
+CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")/mutations
+export CARGO_TARGET_DIR SIM_FAIL_FAST=1
+copy=$(mktemp -d)
+trap 'rm -rf "$copy"' EXIT
+# The copies get new timestamps, so Cargo never reuses a mutated build from an earlier run.
+cp -r .cargo .config Cargo.toml Cargo.lock config crates docs tests "$copy"
+cd "$copy"
+
+# The `full` profile has a timeout that is long enough for hundreds of simulation seeds.
+run_tests() {
+  local variables arguments
+  read -ra variables <<<"$(header "$1" Env)"
+  read -ra arguments <<<"$(header "$1" Test)"
+  env "${variables[@]}" cargo nextest run --locked --profile full --no-tests=fail --fail-fast \
+    "${arguments[@]}" >log 2>&1
+}
+
+declare -A passed
+for patch in "${patches[@]}"; do
+  key="$(header "$patch" Env) $(header "$patch" Test)"
+  if [ -z "${passed[$key]:-}" ] && ! run_tests "$patch"; then
+    tail -30 log >&2
+    fail "$patch" "its tests are missing or fail without the patch"
+    exit 1
+  fi
+  passed[$key]=1
+done
+
+for patch in "${patches[@]}"; do
+  git apply "$patch"
+  status=0
+  run_tests "$patch" || status=$?
+  # nextest exits with 100 only if tests ran and failed.
+  case $status in
+  100) echo "$(basename "$patch" .patch): detected" ;;
+  0) fail "$patch" "NOT DETECTED" ;;
+  *)
+    tail -30 log >&2
+    fail "$patch" "failed to build or start the tests"
+    ;;
+  esac
+  git apply --reverse "$patch"
+done
+echo "$((${#patches[@]} - failures)) of ${#patches[@]} mutations detected"
+[ $failures = 0 ]
