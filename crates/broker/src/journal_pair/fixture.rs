@@ -9,6 +9,7 @@ use journal::listener::NoopListener;
 use journal::op::Lsn;
 use journal::options::Options;
 use journal::sim::SimDisk;
+use metadata::outcome::Outcome;
 use metadata::state::State;
 use metadata::store::MemoryStore;
 use model::id::{NodeId, QueueId, StreamId};
@@ -19,9 +20,10 @@ use raft::group::GroupId;
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
+use crate::cluster::observer::MetadataObserver;
 use crate::cluster::proposer::Proposer;
-use crate::config;
 use crate::journal_pair::active::PairContext;
+use crate::journal_pair::config::JournalConfig;
 use crate::journal_pair::registry::PairRegistry;
 use crate::journal_pair::storage::JournalDirs;
 use crate::journal_pair::transport::PairTransport;
@@ -48,19 +50,16 @@ pub(super) fn isolated_pair_context(
     let local_node = LocalNode {
         local,
         default_group_size: 3,
+        consumer_timeout: None,
         capacity: usize::MAX,
         proposer: Some(Arc::new(Proposer::new(local))),
     };
     let parts = MetadataStoreDeps {
-        router: Arc::clone(&router),
+        published: Arc::clone(&router.state),
         journal: Arc::new(idle_journal),
-        shards: Arc::clone(&shards),
+        observer: Box::new(NoopObserver),
         kv: Arc::new(MemoryStore::new()),
         durable: watch::channel(Lsn(0)).1,
-        totals: Arc::default(),
-        exchange_counts: Arc::default(),
-        consumer_timeout: None,
-        pairs: Arc::clone(&pairs),
         local_node,
     };
     PairContext {
@@ -81,7 +80,7 @@ pub(super) fn isolated_pair_context(
         consumer_window: 1 << 20,
         memory: memory_budget::MemoryBudget::default(),
         publish_timeout: Millis(10_000),
-        settings: config::Journal {
+        settings: JournalConfig {
             segment_size: 1 << 20,
             reserve_segments: 2,
             sync_delay: Duration::from_millis(20),
@@ -92,6 +91,14 @@ pub(super) fn isolated_pair_context(
             max_saved_copies: Some(2),
         },
     }
+}
+
+struct NoopObserver;
+
+impl MetadataObserver for NoopObserver {
+    fn before_publish(&self, _: &LocalNode, _: &State, _: &Outcome, _: bool) {}
+
+    fn after_publish(&self) {}
 }
 
 /// A cluster in which no other node is reachable.

@@ -19,6 +19,7 @@ mod clients;
 mod crash_point;
 mod disk;
 mod env;
+mod fanout;
 mod faults;
 mod group;
 mod net;

@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::disk::{Drive, SimJournalDirs};
+use super::fanout::SimFanout;
 use super::net::Packet;
 use super::probe::Probe;
 use super::process::SimProcess;
@@ -50,7 +51,6 @@ use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::QueueSpec;
 use crate::queue_shard::storage::ShardStorage;
-use crate::wiring::metadata_fanout::MetadataFanout;
 
 /// How long the consumers of an unreachable node keep their unacked messages.
 const NODE_LOSS_TIMEOUT: Duration = Duration::from_secs(6);
@@ -104,12 +104,7 @@ pub(super) fn new_metadata_store(
     let parts = MetadataStoreDeps {
         published: Arc::clone(&router.state),
         journal: Arc::clone(idle_journal),
-        observer: Box::new(MetadataFanout {
-            shards: Arc::clone(shards),
-            pairs: Arc::clone(pairs),
-            totals: Arc::default(),
-            exchange_counts: Arc::default(),
-        }),
+        observer: Box::new(SimFanout { shards: Arc::clone(shards), pairs: Arc::clone(pairs) }),
         kv: Arc::new(MemoryStore::new()),
         durable: watch::channel(Lsn(0)).1,
         local_node,

@@ -1,0 +1,48 @@
+//! Propagates metadata changes to the shard and the pair drivers of a simulated node.
+
+use std::sync::Arc;
+
+use metadata::objects::queue::Queue;
+use metadata::outcome::Outcome;
+use metadata::state::State;
+
+use crate::cluster::metadata_store::LocalNode;
+use crate::cluster::observer::MetadataObserver;
+use crate::journal_pair::registry::PairRegistry;
+use crate::queue_shard::command::{Batch, Command};
+use crate::queue_shard::shards::Shards;
+use crate::queue_shard::spec::QueueSpec;
+
+/// The part of the broker's metadata observer that the simulated workload needs.
+pub(super) struct SimFanout {
+    pub(super) shards: Arc<Shards>,
+    pub(super) pairs: Arc<PairRegistry>,
+}
+
+impl MetadataObserver for SimFanout {
+    fn before_publish(&self, _: &LocalNode, state: &State, outcome: &Outcome, _: bool) {
+        type NewCommand = fn(Box<QueueSpec>) -> Command;
+        assert!(outcome.queues_deleted.is_empty(), "queue deletion is not simulated");
+        let post = |queue: &Queue, to_pair: NewCommand, to_shard: NewCommand| {
+            let spec = Box::new(QueueSpec::new(state, queue, None));
+            if let Some(owner) = &spec.journal {
+                self.pairs.post(owner.journal, || to_pair(spec.clone()));
+            }
+            self.shards.post(queue.id, Batch::single(to_shard(spec)));
+        };
+        for queue in &outcome.queues_created {
+            post(queue, Command::EnsurePaired, Command::Create);
+            self.pairs.mark_declarations_changed();
+        }
+        for queue in outcome.queues_changed.iter().filter_map(|id| state.queue_by_id(*id)) {
+            post(queue, Command::Configure, Command::Configure);
+        }
+        if !outcome.journals_changed.is_empty() {
+            self.pairs.mark_changed();
+        }
+    }
+
+    fn after_publish(&self) {
+        self.pairs.notify_changes();
+    }
+}
