@@ -50,7 +50,6 @@ use std::time::Duration;
 use client_api::request::Event;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
-use model::time::Timestamp;
 use tokio::sync::oneshot;
 
 use crate::queue_shard::command::{Batch, Command, ConfirmTarget, QueueOp, ShardEvent};
@@ -60,15 +59,9 @@ use crate::queue_shard::memory::PoolKind;
 use crate::queue_shard::queue_type::{Enqueued, Publisher, QueueType};
 use crate::queue_shard::spec::QueueSpec;
 use crate::queue_shard::view::ShardView;
-use crate::runtime::clock;
 
 /// Number of commands after which the shard ends a batch and yields; a few milliseconds of work.
 const MAX_BATCH_COMMANDS: usize = 8192;
-
-/// The current time, or the simulated time in a simulation.
-pub(crate) fn now() -> Timestamp {
-    clock::now()
-}
 
 /// The index in `Shard::types` of the type whose queues write to the shard's journal.
 const LOCAL_TYPE: usize = 0;

@@ -60,12 +60,12 @@ use tokio::time::Instant;
 
 use crate::cluster::metadata_store::MetadataStore;
 use crate::cluster::{Cluster, channel};
-use crate::queue_shard;
 use crate::reconciler::config::ReconciliationConfig;
 use crate::reconciler::event_loop::{ReconcileLoop, run_loop};
 use crate::reconciler::lost_replicas::LostReplicaPoller;
 use crate::reconciler::members::MembershipService;
 use crate::reconciler::observer::{ObserveContext, Observer};
+use crate::runtime::clock;
 
 /// How long a majority may take to confirm that this node leads.
 const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -114,7 +114,7 @@ enum StepError {
 
 impl Reconciler {
     pub(crate) fn new(members: Arc<MembershipService>, settings: ReconciliationConfig) -> Self {
-        let scheduler = Scheduler::new(queue_shard::now(), settings.timing(), jitter());
+        let scheduler = Scheduler::new(clock::now(), settings.timing(), jitter());
         Self {
             cluster: Arc::clone(&members.cluster),
             metadata: Arc::clone(&members.metadata),
@@ -184,13 +184,13 @@ impl Reconciler {
             for boot in connected.iter().filter(|boot| !last_inputs.connected.contains(boot)) {
                 self.dispatch(Event::NodeUp(boot.0));
             }
-            self.poller.lock().set_peers(queue_shard::now(), &connected);
+            self.poller.lock().set_peers(clock::now(), &connected);
             self.poll_wakeup.notify_one();
             last_inputs.connected = connected.into_iter().collect();
         }
         if pending.pass_requested {
             self.dispatch(Event::RunNow);
-            self.poller.lock().poll_all_now(queue_shard::now());
+            self.poller.lock().poll_all_now(clock::now());
             self.poll_wakeup.notify_one();
         }
     }
@@ -201,13 +201,13 @@ impl Reconciler {
     }
 
     fn dispatch(&self, event: Event) {
-        self.scheduler.lock().on_event(queue_shard::now(), event, jitter());
+        self.scheduler.lock().on_event(clock::now(), event, jitter());
     }
 
     /// Handles scheduler tasks until none is due. Steps are spawned onto `steps`.
     async fn run_due_tasks(self: &Arc<Self>, steps: &mut JoinSet<FinishedStep>) {
         for count in 1_u32.. {
-            let task = self.scheduler.lock().next_task(queue_shard::now());
+            let task = self.scheduler.lock().next_task(clock::now());
             match task {
                 None => return,
                 Some(Task::Examine(queue)) => match self.examine(queue).await {
@@ -257,7 +257,7 @@ impl Reconciler {
 
     /// Calls [`Observer::observe`] with the current settings and scheduler state.
     pub(crate) fn observe(&self, id: QueueId) -> Option<(DesiredState, ObservedState)> {
-        let now = queue_shard::now();
+        let now = clock::now();
         let cx = ObserveContext {
             now,
             settings: self.settings(),
@@ -344,7 +344,7 @@ impl Reconciler {
         loop {
             let (due, deadline) = {
                 let mut poller = self.poller.lock();
-                (poller.take_due(queue_shard::now()), poller.deadline())
+                (poller.take_due(clock::now()), poller.deadline())
             };
             for boot in due {
                 let (transport, request) = (self.cluster.transport.clone(), request.clone());
@@ -369,7 +369,7 @@ impl Reconciler {
     fn on_poll_response(&self, boot: (NodeId, u64), response: Option<&[u8]>) {
         let node = boot.0;
         let lost = response.map(admin_request::decode::<Vec<u64>>);
-        self.poller.lock().on_poll_finished(queue_shard::now(), boot, matches!(lost, Some(Ok(_))));
+        self.poller.lock().on_poll_finished(clock::now(), boot, matches!(lost, Some(Ok(_))));
         match lost {
             Some(Ok(lost)) => self.on_lost_replicas(node, lost.into_iter().map(QueueId).collect()),
             Some(Err(error)) => {
@@ -457,5 +457,5 @@ async fn sleep_until(deadline: Option<Timestamp>) {
 }
 
 fn to_instant(at: Timestamp) -> Instant {
-    Instant::now() + Duration::from_millis(at.0.saturating_sub(queue_shard::now().0))
+    Instant::now() + Duration::from_millis(at.0.saturating_sub(clock::now().0))
 }

@@ -62,10 +62,10 @@ use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::{QueueSpec, uses_queue_rpc};
 use crate::queue_shard::storage::ShardStorage;
 use crate::queue_shard::totals::Totals;
-use crate::queue_shard::{self};
 use crate::reconciler::members::MembershipService;
 use crate::reconciler::{Reconciler, change_recovery};
 use crate::rocksdb_store::RocksDbStore;
+use crate::runtime::clock;
 use crate::runtime::critical_task;
 use crate::start::standalone::MetadataLoader;
 use crate::wiring::Subsystems;
@@ -484,7 +484,7 @@ impl OpenedStorage {
             ),
             resource_limits: resource_limits.clone(),
             memory,
-            started_at_ms: queue_shard::now().0,
+            started_at_ms: clock::now().0,
             shards: Arc::clone(&shards),
             router,
             metadata_store,
@@ -690,7 +690,7 @@ fn restore_queues(
     delivery_marks: Option<&HashMap<QueueId, Seq>>,
     shards: &Shards,
 ) -> Result<RestoredQueues, StartError> {
-    let now = queue_shard::now();
+    let now = clock::now();
     // Without the marks of a clean shutdown, any message may already have been delivered.
     let marks = delivery_marks.filter(|_| recovery.is_clean());
     let mut queues: HashMap<StreamId, ClassicQueue> = HashMap::new();

@@ -20,9 +20,9 @@ use model::address::qualified_node_name;
 use crate::gateway::connections::ConnectionRecord;
 use crate::limits::usage;
 use crate::node::{BoundListener, Node};
-use crate::queue_shard;
 use crate::queue_shard::totals::Counters;
 use crate::queue_shard::view::QueueView;
+use crate::runtime::clock;
 
 /// How long to wait for connections to report their status. A busy connection replies between
 /// reads.
@@ -31,7 +31,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const IDLE_THRESHOLD_MS: u64 = 10_000;
 
 pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
-    let now = queue_shard::now();
+    let now = clock::now();
     let messages = view.ready + view.unsettled + view.delayed + view.dead_letters;
     let bytes =
         view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_letter_bytes;

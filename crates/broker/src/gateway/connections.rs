@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 
 use crate::gateway::ClientEndpoint;
 use crate::gateway::id_generator::IdGenerator;
-use crate::queue_shard;
 use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use crate::queue_shard::event_sink::EventSink;
+use crate::runtime::clock;
 
 /// The state of a connection that is visible outside its task.
 #[derive(Debug)]
@@ -121,7 +121,7 @@ impl Connections {
             name: format!("{} -> {}", peer.remote, peer.local),
             peer,
             handle: Arc::new(make_handle(id)),
-            connected_at_ms: queue_shard::now().0,
+            connected_at_ms: clock::now().0,
             force_closed: AtomicBool::new(false),
             login: Mutex::default(),
         });

@@ -36,6 +36,7 @@ use crate::journal_pair::transport::{PairSession, PairTransport};
 use crate::queue_classic::ClassicQueue;
 use crate::queue_classic::local_queues::ClassicQueues;
 use crate::queue_rpc::transport::QueueTransport;
+use crate::queue_shard::Shard;
 use crate::queue_shard::body_cache::MemoryUsage;
 use crate::queue_shard::command::{Batch, Command};
 use crate::queue_shard::context::{DeleteRequest, ShardConfig, ShardContext};
@@ -44,7 +45,7 @@ use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
 use crate::queue_shard::spec::QueueSpec;
 use crate::queue_shard::totals::Totals;
-use crate::queue_shard::{self, Shard};
+use crate::runtime::clock;
 use crate::runtime::{critical_task, task};
 
 /// Each term has its own range of `2^TERM_BITS` sequence numbers. A message can be delivered before
@@ -158,7 +159,7 @@ impl ActiveJournal {
             let timeout = cx.metadata.local_node.consumer_timeout;
             queues.map(|queue| QueueSpec::new(state, queue, timeout)).collect::<Vec<_>>()
         });
-        let now = queue_shard::now();
+        let now = clock::now();
         let highest: BTreeMap<StreamId, Seq> = recovery
             .streams()
             .iter()

@@ -9,14 +9,13 @@ use journal::listener::NoopListener;
 use journal::op::Lsn;
 use journal::options::Options;
 use journal::sim::SimDisk;
+use journal_activation::file::JournalUid;
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use metadata::store::MemoryStore;
-use model::id::{NodeId, QueueId, StreamId};
+use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use raft::api::StateMachine;
-use raft::group::GroupId;
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
@@ -27,12 +26,13 @@ use crate::journal_pair::config::JournalConfig;
 use crate::journal_pair::registry::PairRegistry;
 use crate::journal_pair::storage::JournalDirs;
 use crate::journal_pair::transport::PairTransport;
-use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::cluster_handle::{ClusterHandle, ReplicaSpec};
 use crate::queue_rpc::response::QueueResponse;
+use crate::queue_rpc::transport::QueueTransport;
 use crate::queue_shard::body_cache::MemoryUsage;
+use crate::queue_shard::cluster_status::ClusterStatus;
 use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
+use crate::queue_shard::spec::QueueSpec;
 
 /// Creates a context for testing a pair driver or shard without a cluster. Its proposals are never
 /// answered.
@@ -105,7 +105,17 @@ impl MetadataObserver for NoopObserver {
 #[derive(Debug)]
 struct NoPeers(NodeBoot);
 
-impl ClusterHandle for NoPeers {
+impl ClusterStatus for NoPeers {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for NoPeers {
     fn local_boot(&self) -> NodeBoot {
         self.0
     }
@@ -114,27 +124,13 @@ impl ClusterHandle for NoPeers {
         (node == self.0.node).then_some(self.0)
     }
 
-    fn max_machine_version(&self, _: NodeId) -> Option<u8> {
-        None
+    fn is_disk_full(&self, _: NodeId) -> bool {
+        false
     }
 
-    fn node_loss_timeout(&self) -> Millis {
-        Millis(6_000)
-    }
+    fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
 
     fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
 
     fn send_response(&self, _: NodeId, _: &QueueResponse) {}
-
-    fn propose(&self, _: QueueId, _: Bytes) -> bool {
-        false
-    }
-
-    fn announce_leader(&self, _: QueueId, _: Leader) {}
-
-    fn start_replica(&self, _: QueueId, _: Arc<dyn StateMachine>, _: ReplicaSpec) {}
-
-    fn change_group(&self, _: QueueId, _: GroupId, _: bool) {}
-
-    fn delete_replica(&self, _: QueueId, _: StreamId) {}
 }

@@ -7,6 +7,8 @@ use journal::journal::Journal;
 use journal::op::Lsn;
 use model::time::Timestamp;
 
+use crate::runtime::clock;
+
 /// The log that a shard writes to: the node's journal, a paired journal or a simulated disk.
 pub(crate) trait ShardStorage: JournalHandle + fmt::Debug {
     /// Returns the durable watermark.
@@ -14,7 +16,7 @@ pub(crate) trait ShardStorage: JournalHandle + fmt::Debug {
 
     /// Returns the current time. Simulations override this method.
     fn now(&self) -> Timestamp {
-        crate::queue_shard::now()
+        clock::now()
     }
 }
 

@@ -10,8 +10,8 @@ use reconciler_planner::observed::{Member, ObservedState, ReplicaData};
 use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::Step;
 
-use crate::queue_shard;
 use crate::reconciler::Reconciler;
+use crate::runtime::clock;
 
 /// Higher than any queue needs to converge.
 const MAX_DRY_RUN_STEPS: usize = 64;
@@ -22,7 +22,7 @@ impl Reconciler {
         let (settings, counts) = (self.settings(), self.counts());
         ReconciliationReport {
             node: qualified_node_name(&self.cluster.name),
-            now: queue_shard::now().0,
+            now: clock::now().0,
             enabled: settings.enabled,
             auto_remove: settings.auto_remove,
             target_group_size: settings.target_group_size,

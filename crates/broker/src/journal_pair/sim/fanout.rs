@@ -21,21 +21,20 @@ pub(super) struct SimFanout {
 
 impl MetadataObserver for SimFanout {
     fn before_publish(&self, _: &LocalNode, state: &State, outcome: &Outcome, _: bool) {
-        type NewCommand = fn(Box<QueueSpec>) -> Command;
         assert!(outcome.queues_deleted.is_empty(), "queue deletion is not simulated");
-        let post = |queue: &Queue, to_pair: NewCommand, to_shard: NewCommand| {
+        let post = |queue: &Queue, command: fn(Box<QueueSpec>) -> Command| {
             let spec = Box::new(QueueSpec::new(state, queue, None));
-            if let Some(owner) = &spec.journal {
-                self.pairs.post(owner.journal, || to_pair(spec.clone()));
+            if let Some(owner) = spec.placement.journal() {
+                self.pairs.post(owner.journal, || command(spec.clone()));
             }
-            self.shards.post(queue.id, Batch::single(to_shard(spec)));
+            self.shards.post(queue.id, Batch::single(command(spec)));
         };
         for queue in &outcome.queues_created {
-            post(queue, Command::EnsurePaired, Command::Create);
+            post(queue, Command::Open);
             self.pairs.mark_declarations_changed();
         }
         for queue in outcome.queues_changed.iter().filter_map(|id| state.queue_by_id(*id)) {
-            post(queue, Command::Configure, Command::Configure);
+            post(queue, Command::configure);
         }
         if !outcome.journals_changed.is_empty() {
             self.pairs.mark_changed();
