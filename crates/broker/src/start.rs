@@ -226,7 +226,7 @@ pub(crate) fn start_standalone(
     metadata.execute(Command::Restarted)?;
     let MetadataLoader { state, applied, .. } = metadata;
     let (metadata_store, router) = opened.metadata_store(state, applied, None);
-    let subsystems = opened.subsystems(&router, None);
+    let subsystems = opened.subsystems(None);
     let (_, number) = watch::channel(Some(0));
     opened.launch(ClusterComponents {
         router,
@@ -372,7 +372,7 @@ impl OpenedStorage {
     }
 
     /// Creates the cluster and the components attached to it. A standalone node has no `group`.
-    fn subsystems(&self, router: &Arc<Router>, group: Option<MetadataGroup>) -> Arc<Subsystems> {
+    fn subsystems(&self, group: Option<MetadataGroup>) -> Arc<Subsystems> {
         let deps = ClusterDeps {
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
@@ -390,7 +390,6 @@ impl OpenedStorage {
         Subsystems::connect(
             &Arc::new(Cluster::new(self.local, &self.config.node.name, deps, group)),
             Arc::clone(&self.journal),
-            Arc::clone(router),
             Arc::clone(&self.shards),
             Arc::clone(&self.pairs),
             Arc::clone(&self.totals.discards),

@@ -19,7 +19,6 @@ use crate::queue_quorum::handle::NodeClusterHandle;
 use crate::queue_quorum::local_replicas::LocalReplicas;
 use crate::queue_shard::command::{Batch, Command, ShardEvent};
 use crate::queue_shard::discards::Discards;
-use crate::queue_shard::router::Router;
 use crate::queue_shard::shards::Shards;
 use crate::reconciler::triggers::Triggers;
 
@@ -40,7 +39,6 @@ impl Subsystems {
     pub(crate) fn connect(
         cluster: &Arc<Cluster>,
         journal: Arc<Journal>,
-        router: Arc<Router>,
         shards: Arc<Shards>,
         pairs: Arc<PairRegistry>,
         discards: Arc<Discards>,

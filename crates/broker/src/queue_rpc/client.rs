@@ -322,7 +322,7 @@ impl QueueClient {
         }
     }
 
-    /// When [`Client::tick`] must be called next.
+    /// When [`Self::tick`] must be called next.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         if self.resend_buffer.len() == 0 {
             return None;

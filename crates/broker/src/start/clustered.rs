@@ -70,7 +70,7 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         formed: AtomicBool::new(formed),
         membership_change: tokio::sync::Mutex::default(),
     };
-    let subsystems = opened.subsystems(&router, Some(group));
+    let subsystems = opened.subsystems(Some(group));
     let cluster = Arc::clone(&subsystems.cluster);
     if formed && !opened.resync {
         cluster.start_metadata_group(recover_metadata_log(opened)?).await.map_err(StartError)?;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use metadata::objects::member::initial_members;
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use model::id::QueueId;
@@ -40,7 +41,7 @@ impl MetadataObserver for MetadataFanout {
             counters.queues_created += u64::from(is_leader);
             let mut spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
             if let Placement::Quorum { members, initial_leader } = &mut spec.placement {
-                *initial_leader = metadata::objects::member::initial_members(members)
+                *initial_leader = initial_members(members)
                     .first()
                     .filter(|_| is_live)
                     .and_then(|first| node.recorded_boot(state, *first));
