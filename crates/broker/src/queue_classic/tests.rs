@@ -18,7 +18,6 @@ use model::sequencing::NodeBoot;
 use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::settings::{QueueType, Settings};
-use raft::api::StateMachine;
 
 use super::ClassicQueue;
 use crate::queue_classic::local_queues::ClassicQueues;
