@@ -160,22 +160,22 @@ impl NodeReport {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-pub fn is_zero(number: &u64) -> bool {
+pub(crate) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
 macro_rules! number {
     ($(#[$doc:meta])* $module:ident, $id:ident) => {
         $(#[$doc])*
-        pub mod $module {
+        pub(crate) mod $module {
             use model::id::$id;
             use serde::{Deserialize as _, Deserializer, Serializer};
 
-            pub fn serialize<S: Serializer>(id: &$id, to: S) -> Result<S::Ok, S::Error> {
+            pub(crate) fn serialize<S: Serializer>(id: &$id, to: S) -> Result<S::Ok, S::Error> {
                 to.serialize_u64(id.0)
             }
 
-            pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<$id, D::Error> {
+            pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<$id, D::Error> {
                 u64::deserialize(from).map($id)
             }
         }

@@ -135,7 +135,7 @@ async fn get_channel<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     Ok(list::respond_one(item, &cx.query))
 }
 
-fn close_reason<'a, N>(cx: &'a RequestContext<N>) -> &'a str {
+fn close_reason<N>(cx: &RequestContext<N>) -> &str {
     cx.headers.get("x-reason").and_then(|value| value.to_str().ok()).unwrap_or(DEFAULT_CLOSE_REASON)
 }
 

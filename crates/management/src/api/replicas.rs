@@ -262,12 +262,12 @@ async fn is_stable<N: Node>(cx: &RequestContext<N>, queue: &Queue) -> bool {
     reports.iter().all(|report| report.member.as_ref().is_ok_and(|member| is_stable(member.role)))
 }
 
-fn quorum_queues<'a, N: Node>(cx: &'a RequestContext<N>) -> impl Iterator<Item = &'a Queue> {
+fn quorum_queues<N: Node>(cx: &RequestContext<N>) -> impl Iterator<Item = &Queue> {
     let queues = cx.state.vhosts().flat_map(|vhost| cx.state.queues(&vhost.name));
     queues.map(|queue| &**queue).filter(|queue| is_quorum(queue))
 }
 
-pub(super) fn matching_queues<'a, N: Node>(cx: &'a RequestContext<N>) -> ApiResult<Vec<&'a Queue>> {
+pub(super) fn matching_queues<N: Node>(cx: &RequestContext<N>) -> ApiResult<Vec<&Queue>> {
     let pattern = |key: &str| {
         let text = cx.body.string_or(key, Some(".*"))?;
         Matcher::pattern(&text).map_err(|error| ApiError::bad_request(format!("{key}: {error}")))

@@ -92,7 +92,7 @@ impl<'o> ObjectWriter<'o> {
         debug_assert!(!self.is_empty);
         match cache {
             Some((cached, range)) if *cached == source => {
-                self.out.extend_from_within(range.clone())
+                self.out.extend_from_within(range.clone());
             }
             _ => {
                 let start = self.out.len();

@@ -191,7 +191,7 @@ impl Session {
             }
             (Fault::Duplicate, Some(index)) => publishes.insert(index, publishes[index].clone()),
             (Fault::Reorder, Some(index)) if index + 1 < publishes.len() => {
-                publishes.swap(index, index + 1)
+                publishes.swap(index, index + 1);
             }
             (Fault::Reorder, Some(index)) => delayed = publishes.split_off(index),
             _ => confirm(self.count, true),
