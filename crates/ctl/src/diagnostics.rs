@@ -195,6 +195,9 @@ fn authenticate(
             format!("failed to authenticate user \"{user}\""),
         ));
     }
+    if response.status != 401 {
+        error_for_status(response)?;
+    }
     cx.print_info("Success")
 }
 

@@ -450,3 +450,13 @@ fn journal_recovery_commands_send_confirmation() {
     assert_eq!((exit, out.as_str()), (Exit::Success, "orders\t07\tleveret@a\t6\t6\t2\t\n"));
     assert_eq!(requests, ["GET /api/abandoned-journals"]);
 }
+
+#[test]
+fn authenticate_user_succeeds_only_if_the_password_was_accepted() {
+    let exit = |response| run_ctl(&["authenticate_user", "u", "p"], &[response]).0;
+    assert_eq!(exit((200, "{}")), Exit::Success);
+    assert_eq!(exit((401, r#"{"error":"not_authorised"}"#)), Exit::Success, "no management tag");
+    assert_eq!(exit((401, r#"{"error":"not_authorized"}"#)), Exit::Data);
+    assert_eq!(exit((500, "")), Exit::Software);
+    assert_eq!(exit((503, "")), Exit::Unavailable);
+}
