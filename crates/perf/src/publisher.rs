@@ -200,7 +200,8 @@ impl<'a> Publisher<'a> {
                 let offset = output.len() + self.body_offset;
                 output.extend_from_slice(&self.template);
                 if self.state.options.size >= 8 {
-                    stamp::write(&mut output[offset..], now, self.base_id + self.sent);
+                    let frame_end = output.len() - 1;
+                    stamp::write(&mut output[offset..frame_end], now, self.base_id + self.sent);
                 }
                 self.sent += 1;
                 if self.window.is_some() {

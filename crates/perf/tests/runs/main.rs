@@ -94,3 +94,11 @@ fn unreachable_broker_is_an_error() {
     let error = perf::run::run(options).unwrap_err();
     assert!(format!("{error:#}").starts_with("cannot connect to 127.0.0.1:1: "), "{error:#}");
 }
+
+#[test]
+fn stamps_fit_small_bodies() {
+    for size in [8, 15, 16] {
+        let options = format!("--messages 10 --verify --size {size}");
+        assert_verification(Fault::None, &options, [0; 3]);
+    }
+}
