@@ -40,6 +40,8 @@ const MAX_READ_BYTES: usize = 128 * 1024;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
 const TRIM_INTERVAL_MS: u64 = 10_000;
+/// The timer also fires at each multiple of this, so that a distant deadline cannot overflow it.
+const MAX_SLEEP_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 /// Time allowed for writing the remaining output of a closed session.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -153,11 +155,10 @@ where
             } else {
                 self.memory.on_tick(&mut self.session).min(self.session.deadline())
             };
+            let deadline = deadline.min((self.session.now_ms() + 1).next_multiple_of(MAX_SLEEP_MS));
             if deadline != timer_at {
                 timer_at = deadline;
-                let max_delay = Duration::from_hours(365 * 24);
-                let at = Duration::from_millis(deadline).min(max_delay);
-                timer.as_mut().reset(self.started_at + at);
+                timer.as_mut().reset(self.started_at + Duration::from_millis(deadline));
             }
             match self.wait(timer.as_mut()).await {
                 Ok(WakeReason::Work) => {}

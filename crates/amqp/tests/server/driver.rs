@@ -273,3 +273,14 @@ async fn stalled_client_cannot_prevent_close() {
     assert_eq!(summary.reason.as_deref(), Some("320 CONNECTION_FORCED - shutdown"));
     drop(client);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_older_than_a_year_sleeps_until_its_deadline() {
+    let (stream, server) = start(4096);
+    let _client = Client::open(stream, "PLAIN").await;
+    tokio::time::advance(Duration::from_hours(366 * 24)).await;
+    let resumed_at = tokio::time::Instant::now();
+    // The paused clock reaches the heartbeat timeout only if the driver sleeps.
+    assert!(server.task.await.unwrap().reason.unwrap().contains("missed heartbeats"));
+    assert_eq!(resumed_at.elapsed().as_secs(), 20);
+}
