@@ -8,7 +8,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::frame::{END, FrameKind, HEADER_LEN, OVERHEAD};
+use crate::frame::{END, FrameKind, OVERHEAD, write_header};
 
 /// A settlement by a consumer, or a confirm by the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +35,7 @@ const PAYLOAD_LEN: usize = 13;
 /// Parses a method frame payload. Returns `None` for other methods or a wrong length.
 #[inline]
 pub fn parse(payload: &[u8]) -> Option<Settlement> {
-    let &[0, 60, 0, method, t0, t1, t2, t3, t4, t5, t6, t7, bits] =
-        <&[u8; PAYLOAD_LEN]>::try_from(payload).ok()?
-    else {
+    let &[0, 60, 0, method, t0, t1, t2, t3, t4, t5, t6, t7, bits] = payload else {
         return None;
     };
     let delivery_tag = u64::from_be_bytes([t0, t1, t2, t3, t4, t5, t6, t7]);
@@ -60,24 +58,12 @@ pub fn write(out: &mut BytesMut, channel: u16, settlement: Settlement) {
             (120, delivery_tag, u8::from(multiple) | u8::from(requeue) << 1)
         }
     };
-    let [c0, c1] = channel.to_be_bytes();
     let mut frame = [0; PAYLOAD_LEN + OVERHEAD];
-    frame[..HEADER_LEN + 4].copy_from_slice(&[
-        FrameKind::Method as u8,
-        c0,
-        c1,
-        0,
-        0,
-        0,
-        13,
-        0,
-        60,
-        0,
-        method,
-    ]);
-    frame[HEADER_LEN + 4..HEADER_LEN + 12].copy_from_slice(&tag.to_be_bytes());
-    frame[HEADER_LEN + 12] = bits;
-    frame[HEADER_LEN + 13] = END;
+    let mut rest = &mut frame[..];
+    write_header(&mut rest, FrameKind::Method, channel, PAYLOAD_LEN);
+    rest.put_slice(&[0, 60, 0, method]);
+    rest.put_u64(tag);
+    rest.put_slice(&[bits, END]);
     out.put_slice(&frame);
 }
 

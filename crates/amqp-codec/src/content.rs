@@ -4,13 +4,12 @@
 //!  header   [class: u16][weight: u16, 0][body size: u64][flags: u16][property]*
 //! ```
 
-use bytes::{BufMut, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use model::message::Message;
 
 use crate::frame::{self, FrameKind};
 use crate::output::{MAX_COPY_LEN, OutputBuffer};
 use crate::publish::Publish;
-use crate::reader::Reader;
 
 /// Length of the header payload before the properties.
 pub const FIXED_LEN: usize = 12;
@@ -34,19 +33,13 @@ pub struct HeaderTooShort;
 
 impl<'a> ContentHeader<'a> {
     /// Parses the payload of a header frame.
-    ///
-    /// # Errors
-    /// Returns [`HeaderTooShort`] if the fixed fields or the property flags are incomplete.
     #[inline]
     pub fn parse(payload: &'a [u8]) -> Result<Self, HeaderTooShort> {
-        let mut reader = Reader::new(payload);
-        let fields = (|| Ok((reader.u16()?, reader.u16()?, reader.u64()?)))();
-        let (class, weight, body_size) =
-            fields.map_err(|_: crate::reader::ReadError| HeaderTooShort)?;
-        let properties = &payload[FIXED_LEN..];
+        let (mut fixed, properties) = payload.split_at_checked(FIXED_LEN).ok_or(HeaderTooShort)?;
         if properties.len() < 2 {
             return Err(HeaderTooShort);
         }
+        let (class, weight, body_size) = (fixed.get_u16(), fixed.get_u16(), fixed.get_u64());
         Ok(Self { class, weight, body_size, properties })
     }
 }
@@ -78,9 +71,6 @@ impl MessageAssembler {
     }
 
     /// Appends the payload of a body frame. Check [`MessageAssembler::is_complete`] afterwards.
-    ///
-    /// # Errors
-    /// Returns [`BodyTooLong`] if `chunk` exceeds the remaining body size.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), BodyTooLong> {
         let remaining = self.remaining.checked_sub(chunk.len() as u64).ok_or(BodyTooLong)?;
         if self.buffer.capacity() - self.buffer.len() < chunk.len() {
@@ -105,26 +95,16 @@ impl MessageAssembler {
         self.remaining.saturating_add(self.buffer.len() as u64)
     }
 
-    /// Number of body bytes still expected.
-    pub fn remaining(&self) -> u64 {
-        self.remaining
-    }
-
     /// Returns the assembled message.
     ///
     /// # Panics
     /// Panics if the message is incomplete or longer than 4 GiB.
     pub fn finish(self) -> Message {
         assert!(self.is_complete(), "{} bytes of body are missing", self.remaining);
-        let end = self.buffer.len();
+        let body = self.properties_end..self.buffer.len();
         let properties = self.route_end..self.properties_end;
-        Message::from_spans(
-            self.buffer.freeze(),
-            0..self.route_end,
-            properties,
-            self.properties_end..end,
-        )
-        .expect("the route was read as two short strings")
+        Message::from_spans(self.buffer.freeze(), 0..self.route_end, properties, body)
+            .expect("the route was read as two short strings")
     }
 }
 

@@ -115,7 +115,7 @@ fn reserve(tail: &mut BytesMut, text_len: usize, message: &Message) {
     );
 }
 
-fn put_short_string(out: &mut BytesMut, text: &str) {
+pub(crate) fn put_short_string(out: &mut BytesMut, text: &str) {
     out.put_u8(u8::try_from(text.len()).expect("a short string has at most 255 bytes"));
     out.put_slice(text.as_bytes());
 }

@@ -105,17 +105,6 @@ pub enum FrameError {
     },
 }
 
-impl FrameError {
-    /// The channel of the invalid frame.
-    pub fn channel(&self) -> u16 {
-        match self {
-            Self::TooLarge { channel, .. }
-            | Self::InvalidEndMarker { channel, .. }
-            | Self::UnknownType { channel, .. } => *channel,
-        }
-    }
-}
-
 impl std::fmt::Display for FrameError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (kind, prefix, is_complete) = match self {
@@ -219,11 +208,10 @@ pub fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<FrameRef<'_>>, FrameE
     let payload = &bytes[HEADER_LEN..end];
     match FrameKind::from_byte(kind) {
         Some(kind) if last == END => Ok(Some(FrameRef { kind, channel, payload })),
-        parsed_kind => {
+        _ => {
             let prefix = payload[..payload.len().min(16)].to_vec();
             let is_complete = payload.len() <= 16;
             Err(if last == END {
-                debug_assert!(parsed_kind.is_none(), "valid frames match the previous arm");
                 FrameError::UnknownType { kind, channel, prefix, is_complete }
             } else {
                 FrameError::InvalidEndMarker { kind, channel, end: last, prefix, is_complete }

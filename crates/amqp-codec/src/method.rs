@@ -70,9 +70,6 @@ pub fn ids(payload: &[u8]) -> Option<(u16, u16)> {
 }
 
 /// Parses the payload of a method frame.
-///
-/// # Errors
-/// Returns an error if the method is unknown or its arguments are malformed.
 pub fn parse(payload: &[u8]) -> Result<AMQPClass, MethodError> {
     let Some((class, method)) = ids(payload) else {
         return Err(MethodError::Syntax { class: 0, method: 0, reason: ArgumentsError::Truncated });

@@ -60,12 +60,6 @@ impl OutputBuffer {
         self.chunks_len += bytes.len();
         self.chunks.push_back(bytes);
     }
-
-    pub fn clear(&mut self) {
-        self.chunks.clear();
-        self.chunks_len = 0;
-        self.tail.clear();
-    }
 }
 
 impl Buf for OutputBuffer {

@@ -45,26 +45,16 @@ pub struct Properties<'a> {
 }
 
 /// An error parsing message properties.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PropertiesError {
     /// A field is truncated, or the flag continuation bit is set.
+    #[error("content properties malformed")]
     Truncated,
+    #[error("content properties followed by more bytes")]
     TrailingBytes,
-    /// The header table is invalid.
+    #[error("headers: {0}")]
     Headers(TableError),
 }
-
-impl std::fmt::Display for PropertiesError {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Truncated => write!(out, "content properties malformed"),
-            Self::TrailingBytes => write!(out, "content properties followed by more bytes"),
-            Self::Headers(error) => write!(out, "headers: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for PropertiesError {}
 
 impl From<ReadError> for PropertiesError {
     fn from(_: ReadError) -> Self {
@@ -72,31 +62,28 @@ impl From<ReadError> for PropertiesError {
     }
 }
 
-/// Visits every field, in the order of the flags.
+/// Visits every field in flag order, with the [`Reader`] method that decodes it.
 macro_rules! fields {
     ($visit:ident) => {
-        $visit! { 15 content_type short }
-        $visit! { 14 content_encoding short }
-        $visit! { 13 headers table }
+        $visit! { 15 content_type short_bytes }
+        $visit! { 14 content_encoding short_bytes }
+        $visit! { 13 headers long_bytes }
         $visit! { 12 delivery_mode u8 }
         $visit! { 11 priority u8 }
-        $visit! { 10 correlation_id short }
-        $visit! { 9 reply_to short }
-        $visit! { 8 expiration short }
-        $visit! { 7 message_id short }
+        $visit! { 10 correlation_id short_bytes }
+        $visit! { 9 reply_to short_bytes }
+        $visit! { 8 expiration short_bytes }
+        $visit! { 7 message_id short_bytes }
         $visit! { 6 timestamp u64 }
-        $visit! { 5 kind short }
-        $visit! { 4 user_id short }
-        $visit! { 3 app_id short }
-        $visit! { 2 cluster_id short }
+        $visit! { 5 kind short_bytes }
+        $visit! { 4 user_id short_bytes }
+        $visit! { 3 app_id short_bytes }
+        $visit! { 2 cluster_id short_bytes }
     };
 }
 
 impl<'a> Properties<'a> {
     /// Parses and validates the properties, including the header table.
-    ///
-    /// # Errors
-    /// Returns an error if the input is truncated, has trailing bytes or has invalid headers.
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
         // Fast path: high-rate publishers usually set no properties, or only the delivery mode.
@@ -118,21 +105,9 @@ impl<'a> Properties<'a> {
         }
         let mut properties = Self::default();
         macro_rules! read {
-            (short) => {
-                reader.short_bytes()?
-            };
-            (table) => {
-                reader.long_bytes()?
-            };
-            (u8) => {
-                reader.u8()?
-            };
-            (u64) => {
-                reader.u64()?
-            };
             ($bit:literal $field:ident $type:ident) => {
                 if flags & 1 << $bit != 0 {
-                    properties.$field = Some(read!($type));
+                    properties.$field = Some(reader.$type()?);
                 }
             };
         }
@@ -154,11 +129,11 @@ impl<'a> Properties<'a> {
         let mut flags = 0_u16;
         let mut out = vec![0, 0];
         macro_rules! put {
-            ($value:ident short) => {
+            ($value:ident short_bytes) => {
                 out.push(u8::try_from($value.len()).expect("a short string has at most 255 bytes"));
                 out.extend_from_slice($value);
             };
-            ($value:ident table) => {
+            ($value:ident long_bytes) => {
                 let length = u32::try_from($value.len()).expect("headers are shorter than 4 GiB");
                 out.extend_from_slice(&length.to_be_bytes());
                 out.extend_from_slice($value);

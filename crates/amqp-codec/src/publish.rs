@@ -13,6 +13,7 @@ use bytes::{BufMut, BytesMut};
 use model::message::Message;
 
 use crate::content;
+use crate::deliver::put_short_string;
 use crate::frame::{self, FrameKind};
 use crate::method::{self, ArgumentsError, MethodError};
 use crate::reader::{ReadError, Reader};
@@ -39,9 +40,6 @@ pub struct Publish<'a> {
 }
 
 /// Parses a method payload that [`method::ids`] has identified as `basic.publish`.
-///
-/// # Errors
-/// Returns [`MethodError::Syntax`] if the arguments are malformed.
 #[inline]
 pub fn parse(payload: &[u8]) -> Result<Publish<'_>, MethodError> {
     let (class, method) = IDS;
@@ -106,24 +104,16 @@ struct PublishSpans {
 /// building errors, which is several times faster.
 #[inline]
 fn find_spans(bytes: &[u8], frame_max: u32) -> Option<PublishSpans> {
-    let channel = [*bytes.get(1)?, *bytes.get(2)?];
+    let channel = frame::parse_header(bytes)?.channel;
     // Returns the payload and its end offset if a matching frame starts at `offset`.
     let frame = |kind: FrameKind, offset: usize| -> Option<(&[u8], usize)> {
-        let frame_header = bytes.get(offset..)?.first_chunk::<{ frame::HEADER_LEN }>()?;
-        let size = u32::from_be_bytes([
-            frame_header[3],
-            frame_header[4],
-            frame_header[5],
-            frame_header[6],
-        ]);
-        if frame_header[0] != kind as u8
-            || frame_header[1..3] != channel
-            || frame_max != 0 && size > frame_max
-        {
+        let header = frame::parse_header(bytes.get(offset..)?)?;
+        let is_too_large = frame_max != 0 && header.size > frame_max;
+        if header.kind != kind as u8 || header.channel != channel || is_too_large {
             return None;
         }
         let start = offset + frame::HEADER_LEN;
-        let end = start.checked_add(usize::try_from(size).ok()?)?;
+        let end = start.checked_add(usize::try_from(header.size).ok()?)?;
         (*bytes.get(end)? == frame::END).then(|| (&bytes[start..end], end))
     };
     let (method, method_end) = frame(FrameKind::Method, 0)?;
@@ -159,14 +149,9 @@ fn find_spans(bytes: &[u8], frame_max: u32) -> Option<PublishSpans> {
         (body_end - body_len..body_end, body_end + 1)
     };
     let route_start = frame::HEADER_LEN + ROUTE_OFFSET;
-    Some(PublishSpans {
-        channel: u16::from_be_bytes(channel),
-        bits,
-        route: route_start..route_start + route_len,
-        properties: header_end - properties.len()..header_end,
-        body,
-        end,
-    })
+    let route = route_start..route_start + route_len;
+    let properties = header_end - properties.len()..header_end;
+    Some(PublishSpans { channel, bits, route, properties, body, end })
 }
 
 /// Writes a publish with its content, splitting the body to fit `frame_max` (0 means no limit).
@@ -188,10 +173,8 @@ pub fn write(
     out.reserve(64 + exchange.len() + routing_key.len() + properties.len() + body.len());
     method::write_frame(out, channel, IDS, |out| {
         out.put_u16(0);
-        for text in [exchange, routing_key] {
-            out.put_u8(u8::try_from(text.len()).expect("a short string has at most 255 bytes"));
-            out.put_slice(text.as_bytes());
-        }
+        put_short_string(out, exchange);
+        put_short_string(out, routing_key);
         out.put_u8(u8::from(mandatory));
     });
     content::write_header(out, channel, body.len(), properties);

@@ -23,29 +23,16 @@ use crate::reader::{ReadError, Reader};
 pub const MAX_DEPTH: usize = 64;
 
 /// An error parsing a field table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TableError {
     /// The table ends in the middle of an entry.
+    #[error("field table malformed")]
     Truncated,
-    /// A value has an unknown type tag.
+    #[error("field table holds a value of unknown type '{}'", tag.escape_ascii())]
     UnknownTag { tag: u8 },
-    /// Nested deeper than [`MAX_DEPTH`].
+    #[error("field table nested deeper than {MAX_DEPTH}")]
     TooDeep,
 }
-
-impl std::fmt::Display for TableError {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Truncated => write!(out, "field table malformed"),
-            Self::UnknownTag { tag } => {
-                write!(out, "field table holds a value of unknown type '{}'", tag.escape_ascii())
-            }
-            Self::TooDeep => write!(out, "field table nested deeper than {MAX_DEPTH}"),
-        }
-    }
-}
-
-impl std::error::Error for TableError {}
 
 impl From<ReadError> for TableError {
     fn from(_: ReadError) -> Self {
@@ -54,9 +41,6 @@ impl From<ReadError> for TableError {
 }
 
 /// Validates table entries, given without the length prefix, in linear time and without allocating.
-///
-/// # Errors
-/// Returns an error if the table is truncated, nested too deeply or has an unknown type tag.
 pub fn validate(entries: &[u8]) -> Result<(), TableError> {
     validate_entries(entries, MAX_DEPTH)
 }
@@ -184,17 +168,15 @@ pub fn get<'a>(table: &'a [u8], name: &str) -> Option<Value<'a>> {
 pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
     let mut kept = Vec::with_capacity(table.len());
     let mut reader = Reader::new(table);
-    let mut remaining = table.len();
-    while let Ok(key) = reader.short_bytes() {
-        if read_value(&mut reader).is_err() {
-            break;
-        }
+    let mut start = 0;
+    while let Ok(key) = reader.short_bytes()
+        && read_value(&mut reader).is_ok()
+    {
         let end = table.len() - reader.remaining();
-        let begin = table.len() - remaining;
         if key != name.as_bytes() {
-            kept.extend_from_slice(&table[begin..end]);
+            kept.extend_from_slice(&table[start..end]);
         }
-        remaining = reader.remaining();
+        start = end;
     }
     kept
 }
@@ -209,9 +191,7 @@ pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
 pub fn parse(entries: &[u8]) -> Result<FieldTable, TableError> {
     validate(entries)?;
     let length = u32::try_from(entries.len()).map_err(|_| TableError::Truncated)?;
-    let mut prefixed = Vec::with_capacity(4 + entries.len());
-    prefixed.extend_from_slice(&length.to_be_bytes());
-    prefixed.extend_from_slice(entries);
+    let mut prefixed = [&length.to_be_bytes(), entries].concat();
     substitute_invalid_names(&mut prefixed[4..], true)?;
     match parse_field_table(&prefixed[..]) {
         Ok(([], table)) => Ok(table),
@@ -230,10 +210,9 @@ fn substitute_invalid_names(mut rest: &mut [u8], is_table: bool) -> Result<(), T
         let end = rest.len() - reader.remaining();
         let value = end - bytes.len()..end;
         if let Some(name) = invalid_name {
-            rest[name]
-                .iter_mut()
-                .filter(|byte| !byte.is_ascii())
-                .for_each(|byte| *byte = SUBSTITUTE);
+            for byte in rest[name].iter_mut().filter(|byte| !byte.is_ascii()) {
+                *byte = SUBSTITUTE;
+            }
         }
         if matches!(tag, b'F' | b'A') {
             substitute_invalid_names(&mut rest[value], tag == b'F')?;

@@ -24,7 +24,7 @@ fn body_longer_than_declared_is_rejected() {
     let mut assembler = new_assembler(3);
     assembler.push(b"ab").unwrap();
     assert_eq!(assembler.push(b"cd"), Err(BodyTooLong));
-    assert_eq!(assembler.remaining(), 1);
+    assert_eq!(assembler.remaining, 1);
     assembler.push(b"c").unwrap();
     assert_eq!(assembler.finish().body(), b"abc");
 }
@@ -34,7 +34,7 @@ fn body_longer_than_declared_is_rejected() {
 fn declared_size_is_not_preallocated() {
     let mut assembler = new_assembler(u64::MAX);
     assert!(assembler.buffer.capacity() < 100);
-    assert_eq!(assembler.remaining(), u64::MAX);
+    assert_eq!(assembler.remaining, u64::MAX);
     for received in 1..2000 {
         assembler.push(&[7]).unwrap();
         assert!(assembler.buffer.capacity() < 100 + 4 * received, "after {received} bytes");
