@@ -102,20 +102,21 @@ fn decode_string(tag: Tag, value: &[u8]) -> Option<String> {
 }
 
 fn attribute_name(oid: &[u8]) -> String {
-    match oid {
-        [0x55, 4, 3] => "CN".to_owned(),
-        [0x55, 4, 6] => "C".to_owned(),
-        [0x55, 4, 7] => "L".to_owned(),
-        [0x55, 4, 8] => "ST".to_owned(),
-        [0x55, 4, 9] => "STREET".to_owned(),
-        [0x55, 4, 10] => "O".to_owned(),
-        [0x55, 4, 11] => "OU".to_owned(),
-        [0x55, 4, 5] => "SERIALNUMBER".to_owned(),
-        [0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 1] => "UID".to_owned(),
-        [0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 25] => "DC".to_owned(),
-        [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 9, 1] => "EMAILADDRESS".to_owned(),
-        _ => format_dotted_oid(oid),
-    }
+    let name = match oid {
+        [0x55, 4, 3] => "CN",
+        [0x55, 4, 6] => "C",
+        [0x55, 4, 7] => "L",
+        [0x55, 4, 8] => "ST",
+        [0x55, 4, 9] => "STREET",
+        [0x55, 4, 10] => "O",
+        [0x55, 4, 11] => "OU",
+        [0x55, 4, 5] => "SERIALNUMBER",
+        [0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 1] => "UID",
+        [0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 25] => "DC",
+        [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 9, 1] => "EMAILADDRESS",
+        _ => return format_dotted_oid(oid),
+    };
+    name.to_string()
 }
 
 fn format_dotted_oid(oid: &[u8]) -> String {

@@ -126,15 +126,9 @@ impl Channel {
             let settled = transaction.take_settled();
             self.unsettled.restore(settled);
         }
-        Request::ChannelClosed {
-            channel,
-            consumers: self
-                .consumers
-                .iter()
-                .map(|consumer| (consumer.id, consumer.queue))
-                .collect(),
-            unsettled: self.unsettled.iter().collect(),
-        }
+        let consumers =
+            self.consumers.iter().map(|consumer| (consumer.id, consumer.queue)).collect();
+        Request::ChannelClosed { channel, consumers, unsettled: self.unsettled.iter().collect() }
     }
 }
 
@@ -206,14 +200,10 @@ impl Channels {
         if matches!(new_state, ChannelSlot::Free) {
             self.in_use -= 1;
         }
-        match std::mem::replace(slot, new_state) {
-            ChannelSlot::Running(channel) => {
-                self.input_held -= channel.input_held;
-                self.input_released += channel.input_held;
-                Some(*channel)
-            }
-            ChannelSlot::Free | ChannelSlot::Closing => None,
-        }
+        let ChannelSlot::Running(channel) = std::mem::replace(slot, new_state) else { return None };
+        self.input_held -= channel.input_held;
+        self.input_released += channel.input_held;
+        Some(*channel)
     }
 
     /// Frees a closing channel number after `channel.close-ok`.

@@ -37,7 +37,7 @@ enum ConfirmState {
 }
 
 /// Tracks the unconfirmed publishes of a channel in confirm mode.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ConfirmTracker {
     /// The broker's confirm number minus the client's.
     offset: u64,
@@ -57,16 +57,7 @@ impl ConfirmTracker {
     /// `offset` must be at least the highest confirm number that the broker has received for this
     /// channel number.
     pub(crate) fn new(offset: u64) -> Self {
-        Self {
-            offset,
-            next: 1,
-            base: 1,
-            window: VecDeque::new(),
-            run: None,
-            ready: Vec::new(),
-            out_of_order: Vec::new(),
-            pending: 0,
-        }
+        Self { offset, next: 1, base: 1, ..Self::default() }
     }
 
     /// Registers a publish and returns its confirm number for the broker.
@@ -140,9 +131,7 @@ impl ConfirmTracker {
 
     /// Passes all unwritten confirms to `write`, in ascending order.
     pub(crate) fn flush(&mut self, mut write: impl FnMut(ConfirmFrame)) {
-        for frame in self.ready.drain(..) {
-            write(frame);
-        }
+        self.ready.drain(..).for_each(&mut write);
         if let Some((number, length)) = self.run.take() {
             write(ConfirmFrame { number, multiple: length > 1, accepted: true });
         }

@@ -8,20 +8,12 @@
 //!              └─ granted ─┘└────────────── unsettled ─────────────────┘   ≤ limit
 //! ```
 
-use model::id::{ConsumerId, QueueId};
+use client_api::request::Request;
 
 use crate::consumers::Consumers;
 
 /// The maximum number of slots in one grant.
 const MAX_GRANT: u32 = 1000;
-
-/// One grant to be sent to a queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Grant {
-    pub(crate) consumer: ConsumerId,
-    pub(crate) queue: QueueId,
-    pub(crate) count: u32,
-}
 
 /// Distributes a channel's global prefetch count among its consumers.
 #[derive(Debug, Default)]
@@ -77,15 +69,12 @@ impl Limiter {
     }
 
     /// Divides the free slots equally among the consumers with demand.
-    pub(crate) fn grant(&mut self, consumers: &mut Consumers, mut send: impl FnMut(Grant)) {
+    pub(crate) fn grant(&mut self, consumers: &mut Consumers, mut send: impl FnMut(Request)) {
         let mut free = match self.limit {
             0 => u32::MAX,
             limit => limit.saturating_sub(self.granted.saturating_add(self.unsettled)),
         };
         let mut waiting = consumers.demand_count();
-        if waiting == 0 || free == 0 {
-            return;
-        }
         let (first, count) = (self.next_index, consumers.len());
         for offset in 0..count {
             if free == 0 || waiting == 0 {
@@ -109,7 +98,7 @@ impl Limiter {
                 free -= share;
             }
             self.next_index = index + 1;
-            send(Grant { consumer: consumer.id, queue: consumer.queue, count: share });
+            send(Request::Grant { consumer: consumer.id, queue: consumer.queue, count: share });
         }
     }
 }

@@ -39,30 +39,30 @@ pub trait ConnectionHandler: Send + Sync + 'static {
 }
 
 /// Accepts connections on `listener` until the future is dropped; connections outlive it.
-pub async fn listen<N: ConnectionHandler>(
+pub async fn listen<H: ConnectionHandler>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
-    node: Arc<N>,
+    handler: Arc<H>,
     sockets: SocketBudget,
 ) {
     loop {
         let (stream, address, permit) = sockets.accept(&listener, Protocol::Amqp).await;
-        let (tls, node) = (tls.clone(), Arc::clone(&node));
+        let (tls, handler) = (tls.clone(), Arc::clone(&handler));
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = permit.evicted() => {}
-                () = handle_connection(stream, address, tls, node, permit.clone()) => {}
+                () = handle_connection(stream, address, tls, handler, permit.clone()) => {}
             }
         });
     }
 }
 
-async fn handle_connection<N: ConnectionHandler>(
+async fn handle_connection<H: ConnectionHandler>(
     stream: TcpStream,
     address: SocketAddr,
     tls: Option<Arc<Tls>>,
-    node: Arc<N>,
+    handler: Arc<H>,
     permit: Permit,
 ) {
     // Replies and confirms are small; Nagle's algorithm would delay them.
@@ -72,17 +72,17 @@ async fn handle_connection<N: ConnectionHandler>(
     let Ok(local) = stream.local_addr() else { return };
     let Some(tls) = tls else {
         let peer = PeerInfo { address, local, tls: None };
-        let Some(connection) = node.on_connected(&peer) else { return };
+        let Some(connection) = handler.on_connected(&peer) else { return };
         let summary = serve(stream, connection, Some(permit)).await;
-        node.on_closed(&peer, &summary);
+        handler.on_closed(&peer, &summary);
         return;
     };
     match tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
         Ok(Ok((stream, tls_peer))) => {
             let peer = PeerInfo { address, local, tls: Some(tls_peer) };
-            let Some(connection) = node.on_connected(&peer) else { return };
+            let Some(connection) = handler.on_connected(&peer) else { return };
             let summary = serve(stream, connection, Some(permit)).await;
-            node.on_closed(&peer, &summary);
+            handler.on_closed(&peer, &summary);
         }
         Ok(Err(error)) => tracing::warn!(%address, %error, "TLS handshake failed"),
         Err(_) => tracing::warn!(%address, "TLS handshake timeout"),

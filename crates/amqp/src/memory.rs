@@ -166,13 +166,12 @@ impl ConnectionMemory {
     /// something to act on: a grant, or the closing of the connection.
     pub(crate) fn poll(
         &mut self,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         session: &mut Session,
-        io_state: IoState,
+        io: IoState,
     ) -> bool {
-        let result = self
-            .poll_input(context, session, io_state)
-            .and_then(|()| self.poll_output(context, session, io_state));
+        let result =
+            self.poll_input(cx, session, io).and_then(|()| self.poll_output(cx, session, io));
         if let Err(text) = result {
             session.evict(&text);
             self.waiting.clear();
@@ -184,17 +183,17 @@ impl ConnectionMemory {
 
     fn poll_input(
         &mut self,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         session: &Session,
-        io_state: IoState,
+        io: IoState,
     ) -> Result<(), String> {
         let (input, held) = (&mut self.input, session.input_held());
         let needed = if held > UNRESERVED_BYTES { held } else { 0 };
         let is_stalled =
-            input.stalled_ms(self.now, input.reserved(), io_state.read_total) >= STALL_TIMEOUT_MS;
+            input.stalled_ms(self.now, input.reserved(), io.read_total) >= STALL_TIMEOUT_MS;
         // A complete message stays reserved while it is in flight to its queues, but not for as
         // long as a queue may be unavailable.
-        if !io_state.has_capacity && !is_stalled {
+        if !io.has_capacity && !is_stalled {
             return Ok(());
         }
         let released = session.input_released() - self.input_released;
@@ -203,14 +202,14 @@ impl ConnectionMemory {
             self.input_released += released;
             input.resize(input.reserved().saturating_sub(released).min(needed));
         }
-        if session.is_blocked() || !io_state.has_capacity || needed == 0 {
+        if session.is_blocked() || !io.has_capacity || needed == 0 {
             (input.progress, input.request) = (None, None);
             return Ok(());
         }
         let reserved = input.reserved();
         if needed <= reserved {
             input.request = None;
-        } else if input.poll_grow(context, self.now, (needed - reserved).max(reserved / 4)) {
+        } else if input.poll_grow(cx, self.now, (needed - reserved).max(reserved / 4)) {
             input.progress = None;
             return Ok(());
         }
@@ -226,12 +225,12 @@ impl ConnectionMemory {
 
     fn poll_output(
         &mut self,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         session: &Session,
-        io_state: IoState,
+        io: IoState,
     ) -> Result<(), String> {
         let (unread, capacity) = (session.output_held(), self.output.pool.capacity());
-        let stalled_ms = self.output.stalled_ms(self.now, unread, io_state.written_total);
+        let stalled_ms = self.output.stalled_ms(self.now, unread, io.written_total);
         let should_evict = unread > capacity.saturating_add(self.max_message_size)
             || (stalled_ms >= STALL_TIMEOUT_MS && self.output.pool.available() == 0)
             || (stalled_ms >= OVERRUN_STALL_TIMEOUT_MS
@@ -245,11 +244,8 @@ impl ConnectionMemory {
         }
         while !self.is_get_granted() {
             let held = unread + self.granted_bytes;
-            self.output.resize(if held > UNRESERVED_BYTES {
-                held.next_multiple_of(UNRESERVED_BYTES)
-            } else {
-                0
-            });
+            let charged = if held > UNRESERVED_BYTES { held } else { 0 };
+            self.output.resize(charged.next_multiple_of(UNRESERVED_BYTES));
             let next = self.next_request();
             let bytes = match self.pending_get {
                 Some(PendingGet::Waiting(bytes)) => Some(bytes),
@@ -259,7 +255,7 @@ impl ConnectionMemory {
                 self.output.request = None;
                 break;
             };
-            if held + bytes > UNRESERVED_BYTES && !self.output.poll_grow(context, self.now, bytes) {
+            if held + bytes > UNRESERVED_BYTES && !self.output.poll_grow(cx, self.now, bytes) {
                 break;
             }
             self.max_message_size = self.max_message_size.max(bytes);
@@ -267,10 +263,8 @@ impl ConnectionMemory {
                 self.pending_get = Some(PendingGet::Granted(bytes));
             } else if let Some(request) = next {
                 self.waiting.remove(&request.consumer);
-                self.granted.insert(
-                    (request.consumer, request.last),
-                    (request, self.now + CREDIT_TIMEOUT_MS),
-                );
+                let expires_at = self.now + CREDIT_TIMEOUT_MS;
+                self.granted.insert((request.consumer, request.last), (request, expires_at));
                 self.granted_bytes += bytes;
                 self.new_grants.push(request);
             }
@@ -335,7 +329,7 @@ impl MemoryAccount {
     }
 
     /// Reserves `bytes` more; after `false` the task is woken when they are available.
-    fn poll_grow(&mut self, context: &mut Context<'_>, now: u64, bytes: u64) -> bool {
+    fn poll_grow(&mut self, cx: &mut Context<'_>, now: u64, bytes: u64) -> bool {
         let pending = self.request.take().filter(|request| request.bytes >= bytes);
         let mut request = pending.unwrap_or_else(|| PendingReservation {
             bytes,
@@ -343,13 +337,13 @@ impl MemoryAccount {
             main: self.pool.reserve(bytes),
             overflow: Some(self.overflow_pool.reserve(bytes).with_priority()),
         });
-        if let Poll::Ready(reservation) = Pin::new(&mut request.main).poll(context) {
+        if let Poll::Ready(reservation) = Pin::new(&mut request.main).poll(cx) {
             self.main.merge(reservation);
             return true;
         }
         request.overflow.take_if(|_| now - request.since >= OVERFLOW_WINDOW_MS);
         if let Some(overflow) = &mut request.overflow
-            && let Poll::Ready(reservation) = Pin::new(overflow).poll(context)
+            && let Poll::Ready(reservation) = Pin::new(overflow).poll(cx)
         {
             self.overflow.merge(reservation);
             return true;

@@ -12,9 +12,9 @@ use amq_protocol::protocol::AMQPClass;
 use amqp_codec::deliver::{self, Deliver};
 use amqp_codec::output::OutputBuffer;
 use amqp_codec::{frame, method};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use client_api::request::WrittenDeliveries;
-use model::id::{ConsumerId, QueueId};
+use bytes::{Buf, BufMut};
+use client_api::request::{Delivery, WrittenDeliveries};
+use model::id::ConsumerId;
 use model::message::Message;
 
 /// A mark stops growing at this size, so that the queue gets its credit back promptly.
@@ -91,12 +91,11 @@ impl Outbox {
 
     pub(crate) fn write_deliver(
         &mut self,
-        channel: u16,
         deliver: &Deliver<'_>,
         consumer: ConsumerId,
-        queue: QueueId,
-        message: &Message,
+        delivery: &Delivery,
     ) {
+        let &Delivery { channel, queue, ref message, .. } = delivery;
         self.frames += 1;
         let before = self.output.len();
         deliver::write_deliver(&mut self.output, channel, deliver, message, self.frame_max);
@@ -123,20 +122,13 @@ impl Outbox {
         &mut self,
         channel: u16,
         tag: u64,
-        redelivered: bool,
         remaining: u32,
-        message: &Message,
+        delivery: &Delivery,
     ) {
+        let &Delivery { redelivered, ref message, .. } = delivery;
         self.frames += 1;
-        deliver::write_get_ok(
-            &mut self.output,
-            channel,
-            tag,
-            redelivered,
-            remaining,
-            message,
-            self.frame_max,
-        );
+        let out = &mut self.output;
+        deliver::write_get_ok(out, channel, tag, redelivered, remaining, message, self.frame_max);
         self.record_frame_ends(message);
     }
 
@@ -196,22 +188,6 @@ impl Outbox {
         self.marked_bytes = 0;
     }
 
-    /// Copies the buffered output, for tests.
-    pub(crate) fn to_bytes(&self) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(self.output.len());
-        let mut slices = vec![std::io::IoSlice::new(&[]); 1024];
-        let count = self.output.chunks_vectored(&mut slices);
-        for slice in &slices[..count] {
-            bytes.extend_from_slice(slice);
-        }
-        assert_eq!(
-            bytes.len(),
-            self.output.len(),
-            "output has too many chunks for this test helper"
-        );
-        bytes.freeze()
-    }
-
     /// Releases unused buffer capacity.
     pub(crate) fn trim(&mut self) {
         if self.output.is_empty() {
@@ -231,13 +207,9 @@ impl Outbox {
         self.written += count as u64;
         while self.large_buffers.pop_front_if(|buffer| buffer.end <= self.written).is_some() {}
         while self.frame_ends.pop_front_if(|end| *end < self.written).is_some() {}
-        while let Some(mark) = self.marks.front() {
-            if mark.end > self.written {
-                break;
-            }
+        while let Some(mark) = self.marks.pop_front_if(|mark| mark.end <= self.written) {
             self.marked_bytes -= mark.wire_bytes;
             report(mark.written);
-            self.marks.pop_front();
         }
     }
 }

@@ -63,9 +63,7 @@ impl RequestQueue {
         if !fits {
             self.flush_batch();
         }
-        &mut self
-            .batch
-            .get_or_insert_with(|| SettleBatch { channel, outcome, unsettled: Vec::new() })
-            .unsettled
+        let new_batch = || SettleBatch { channel, outcome, unsettled: Vec::new() };
+        &mut self.batch.get_or_insert_with(new_batch).unsettled
     }
 }

@@ -135,11 +135,7 @@ enum WakeReason {
     EndOfStream,
 }
 
-impl<S, B> Driver<S, B>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send,
-    B: ClientSession,
-{
+impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
     /// Runs until the socket should be closed. Returns the I/O error, if there was any.
     async fn run(&mut self) -> Option<String> {
         let mut timer = pin!(tokio::time::sleep_until(self.started_at));
@@ -149,12 +145,11 @@ where
             if self.session.wants_close() && !self.session.has_output() {
                 return None;
             }
-            let deadline = if self.session.wants_close() {
+            if self.session.wants_close() {
                 // The session has closed but still has buffered output.
                 return self.final_flush().await;
-            } else {
-                self.memory.on_tick(&mut self.session).min(self.session.deadline())
-            };
+            }
+            let deadline = self.memory.on_tick(&mut self.session).min(self.session.deadline());
             let deadline = deadline.min((self.session.now_ms() + 1).next_multiple_of(MAX_SLEEP_MS));
             if deadline != timer_at {
                 timer_at = deadline;
@@ -323,40 +318,30 @@ where
                 // Let other tasks use the freed capacity first.
                 tokio::task::yield_now().await;
             }
-            return poll_fn(|context| self.poll_wait(context, timer.as_mut())).await;
+            return poll_fn(|cx| self.poll_wait(cx, timer.as_mut())).await;
         }
         // The capacity future borrows the broker, so written deliveries are reported afterwards.
-        let Self {
-            session,
-            socket,
-            broker,
-            mailbox,
-            events,
-            status_requests,
-            memory,
-            read_total,
-            ..
-        } = self;
+        let Self { session, socket, broker, mailbox, events, status_requests, memory, .. } = self;
         let mut completed = Vec::new();
         let woken = {
             let mut capacity = pin!(broker.wait_for_capacity());
-            poll_fn(|context| {
+            poll_fn(|cx| {
                 let before = completed.len();
                 let write_result =
-                    socket.poll_write(session, context, |written| completed.push(written));
+                    socket.poll_write(session, cx, |written| completed.push(written));
                 if let Poll::Ready(Err(error)) = write_result {
                     return Poll::Ready(Err(error));
                 }
                 let io_state = IoState {
-                    read_total: *read_total,
+                    read_total: self.read_total,
                     written_total: socket.written_total,
                     has_capacity: false,
                 };
-                if memory.poll(context, session, io_state)
+                if memory.poll(cx, session, io_state)
                     || completed.len() > before
-                    || capacity.as_mut().poll(context).is_ready()
-                    || mailbox.poll_take(context, events, status_requests).is_ready()
-                    || timer.as_mut().poll(context).is_ready()
+                    || capacity.as_mut().poll(cx).is_ready()
+                    || mailbox.poll_take(cx, events, status_requests).is_ready()
+                    || timer.as_mut().poll(cx).is_ready()
                 {
                     return Poll::Ready(Ok(WakeReason::Work));
                 }
@@ -372,15 +357,13 @@ where
 
     fn poll_wait(
         &mut self,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         timer: Pin<&mut Sleep>,
     ) -> Poll<io::Result<WakeReason>> {
-        let Self {
-            session, socket, broker, mailbox, events, status_requests, backpressured, ..
-        } = self;
+        let Self { session, socket, broker, mailbox, events, status_requests, .. } = self;
         let mut reported = false;
         let was_paused = !session.wants_read();
-        let write_result = socket.poll_write(session, context, |written| {
+        let write_result = socket.poll_write(session, cx, |written| {
             reported = true;
             broker.on_written(written);
         });
@@ -388,17 +371,17 @@ where
             return Poll::Ready(Err(error));
         }
         // Buffered input may contain further requests.
-        let mut woken = *backpressured || (was_paused && session.wants_read());
-        woken |= mailbox.poll_take(context, events, status_requests).is_ready();
-        woken |= timer.poll(context).is_ready();
+        let mut woken = self.backpressured || (was_paused && session.wants_read());
+        woken |= mailbox.poll_take(cx, events, status_requests).is_ready();
+        woken |= timer.poll(cx).is_ready();
         let io_state = IoState {
             read_total: self.read_total,
             written_total: self.socket.written_total,
             has_capacity: true,
         };
-        woken |= self.memory.poll(context, &mut self.session, io_state);
+        woken |= self.memory.poll(cx, &mut self.session, io_state);
         if self.session.wants_read() && !self.backpressured && !self.is_waiting_for_memory() {
-            match self.poll_read(context) {
+            match self.poll_read(cx) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Ok(WakeReason::EndOfStream)),
                 Poll::Ready(Ok(_)) => woken = true,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
@@ -416,12 +399,12 @@ where
     }
 
     /// Reads once. The read size grows while reads fill the buffer and shrinks after short reads.
-    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.input.capacity() - self.input.len() < self.read_size / 2 {
             self.input.reserve(self.read_size);
         }
         let spare_capacity = self.input.capacity() - self.input.len();
-        let read = ready!(poll_read_buf(&mut self.socket.stream, context, &mut self.input))?;
+        let read = ready!(pin!(self.socket.stream.read_buf(&mut self.input)).poll(cx))?;
         tracing::trace!(target: "walk", "read");
         self.read_total += read as u64;
         if read == spare_capacity {
@@ -435,9 +418,8 @@ where
     /// Writes the remaining output, for at most [`FINAL_FLUSH_TIMEOUT`].
     async fn final_flush(&mut self) -> Option<String> {
         let Self { session, socket, broker, .. } = self;
-        let write = poll_fn(|context| {
-            socket.poll_write(session, context, |written| broker.on_written(written))
-        });
+        let write =
+            poll_fn(|cx| socket.poll_write(session, cx, |written| broker.on_written(written)));
         match tokio::time::timeout(FINAL_FLUSH_TIMEOUT, write).await {
             Ok(Ok(())) | Err(_) => None,
             Ok(Err(error)) => Some(error.to_string()),
@@ -489,7 +471,7 @@ impl<S: AsyncWrite + Unpin> Socket<S> {
     fn poll_write(
         &mut self,
         session: &mut Session,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         mut report: impl FnMut(WrittenDeliveries),
     ) -> Poll<io::Result<()>> {
         while session.has_output() {
@@ -501,9 +483,9 @@ impl<S: AsyncWrite + Unpin> Socket<S> {
             let count = if stream.is_write_vectored() {
                 let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
                 let count = output.chunks_vectored(&mut slices);
-                ready!(stream.poll_write_vectored(context, &slices[..count]))?
+                ready!(stream.poll_write_vectored(cx, &slices[..count]))?
             } else {
-                ready!(stream.poll_write(context, output.chunk()))?
+                ready!(stream.poll_write(cx, output.chunk()))?
             };
             if count == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -513,19 +495,9 @@ impl<S: AsyncWrite + Unpin> Socket<S> {
             session.on_written(count, &mut report);
         }
         if self.unflushed {
-            ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+            ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
             self.unflushed = false;
         }
         Poll::Ready(Ok(()))
     }
-}
-
-/// Reads into the spare capacity of `buffer`.
-fn poll_read_buf<S: AsyncRead + Unpin>(
-    stream: &mut S,
-    context: &mut Context<'_>,
-    buffer: &mut BytesMut,
-) -> Poll<io::Result<usize>> {
-    let read = pin!(stream.read_buf(buffer));
-    read.poll(context)
 }

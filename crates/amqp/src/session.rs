@@ -35,9 +35,7 @@ use amqp_codec::frame::{self, FrameError, FrameKind, ProtocolHeader};
 use amqp_codec::output::OutputBuffer;
 use bytes::{Buf, BytesMut};
 use client_api::error::code;
-use client_api::request::{
-    ChannelId, Error, MethodFailure, Publish, Reply, Request, WrittenDeliveries,
-};
+use client_api::request::{ChannelId, Error, MethodFailure, Publish, Request, WrittenDeliveries};
 
 use crate::channel::{ChannelSlot, Channels};
 use crate::config::SessionConfig;
@@ -97,6 +95,23 @@ enum Phase {
     /// To be closed once the output is written.
     Closed,
 }
+
+impl Phase {
+    /// RabbitMQ's name for the connection state.
+    fn name(self) -> &'static str {
+        match self {
+            Self::AwaitingHeader | Self::Starting => "starting",
+            Self::Tuning => "tuning",
+            Self::Opening => "opening",
+            Self::Running => "running",
+            Self::Closing | Self::Lingering => "closing",
+            Self::Closed => "closed",
+        }
+    }
+}
+
+/// The result of handling a frame: the publish that the frame completes, if any.
+type FrameResult = Result<Option<Publish>, MethodFailure>;
 
 enum Step {
     /// Input was consumed; requests may have been queued.
@@ -191,33 +206,9 @@ impl Session {
         self.is_running() && matches!(self.channels.slot(number), ChannelSlot::Running(_))
     }
 
-    /// Whether the driver must process queued events before the pending reply.
-    ///
-    /// `false` for `basic.consume`, because `consume-ok` must precede the first delivery, and for
-    /// `queue.delete`, because a client that consumes from the queue expects `delete-ok` before
-    /// `basic.cancel`, as in RabbitMQ.
-    pub fn wants_events_before_reply(&self) -> bool {
-        !matches!(
-            self.pending,
-            Some(reply::PendingRequest::Channel {
-                response: reply::ClientResponse::Consume(_) | reply::ClientResponse::Delete { .. },
-                ..
-            })
-        )
-    }
-
     /// Handles the broker's refusal of the most recently pulled publish.
     pub fn on_publish_refused(&mut self, channel: ChannelId, error: Error) {
         self.fail(MethodFailure { channel, ids: amqp_codec::publish::IDS, error });
-    }
-
-    /// Handles the reply to the pending request.
-    ///
-    /// # Panics
-    /// Panics if no request is pending.
-    pub fn on_reply(&mut self, reply: Reply) {
-        let pending = self.pending.take().expect("received a reply with no pending request");
-        self.dispatch_reply(pending, reply);
     }
 
     /// Encodes the unsent confirms and returns the output to write.
@@ -240,26 +231,15 @@ impl Session {
         self.outbox.trim();
     }
 
-    /// Returns a copy of the buffered output, for tests.
-    pub fn output_bytes(&mut self) -> bytes::Bytes {
-        self.flush_confirms();
-        self.outbox.to_bytes()
-    }
-
     /// Processes the protocol header, frame or complete publish at the start of `input`.
     fn step(&mut self, input: &mut BytesMut) -> Step {
         if self.phase == Phase::AwaitingHeader {
-            return match frame::decode_protocol_header(input) {
-                None => Step::NeedMoreInput,
-                Some(ProtocolHeader::Amqp) => {
-                    self.send_start();
-                    Step::Consumed
-                }
-                Some(ProtocolHeader::Unknown(bytes)) => {
-                    self.refuse_protocol_header(bytes);
-                    Step::Consumed
-                }
-            };
+            match frame::decode_protocol_header(input) {
+                None => return Step::NeedMoreInput,
+                Some(ProtocolHeader::Amqp) => self.send_start(),
+                Some(ProtocolHeader::Unknown(bytes)) => self.refuse_protocol_header(bytes),
+            }
+            return Step::Consumed;
         }
         if let Some(result) = self.try_decode_publish(input) {
             return self.finish_step(result);
@@ -283,7 +263,7 @@ impl Session {
         self.finish_step(result)
     }
 
-    fn finish_step(&mut self, result: Result<Option<Publish>, MethodFailure>) -> Step {
+    fn finish_step(&mut self, result: FrameResult) -> Step {
         match result {
             Ok(Some(publish)) => Step::Publish(publish),
             Ok(None) => Step::Consumed,
@@ -294,12 +274,7 @@ impl Session {
         }
     }
 
-    fn on_frame(
-        &mut self,
-        kind: FrameKind,
-        number: ChannelId,
-        payload: &[u8],
-    ) -> Result<Option<Publish>, MethodFailure> {
+    fn on_frame(&mut self, kind: FrameKind, number: ChannelId, payload: &[u8]) -> FrameResult {
         if number == 0 {
             self.on_connection_frame(kind, payload)?;
             return Ok(None);

@@ -48,9 +48,6 @@ impl Tls {
     }
 
     /// Performs the handshake.
-    ///
-    /// # Errors
-    /// Returns an error if socket I/O or the handshake fails.
     pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, TlsPeer)>
     where
         S: AsyncRead + AsyncWrite + Unpin,

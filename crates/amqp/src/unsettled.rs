@@ -106,11 +106,9 @@ impl UnsettledMap {
     pub(crate) fn restore(&mut self, messages: impl IntoIterator<Item = TaggedMessage>) {
         let mut all: Vec<Entry> = self.entries.drain(..).collect();
         all.retain(|entry| entry.message.is_some());
-        all.extend(
-            messages
-                .into_iter()
-                .map(|tagged| Entry { tag: tagged.tag, message: Some(tagged.message) }),
-        );
+        for TaggedMessage { tag, message } in messages {
+            all.push(Entry { tag, message: Some(message) });
+        }
         all.sort_unstable_by_key(|entry| entry.tag);
         self.len = all.len();
         self.entries = all.into();

@@ -32,9 +32,8 @@ impl Session {
         for number in self.channels.running_ids() {
             let Some(channel) = self.channels.get_mut(number) else { continue };
             prune(channel);
-            let Some(&earliest) =
-                channel.ack_deadlines.iter().min_by_key(|deadline| deadline.expires_at)
-            else {
+            let earliest = channel.ack_deadlines.iter().min_by_key(|deadline| deadline.expires_at);
+            let Some(&earliest) = earliest else {
                 continue;
             };
             if earliest.expires_at > self.timers.now {
@@ -42,14 +41,10 @@ impl Session {
                 continue;
             }
             // A timeout does not count as a failed delivery, but closing the channel would.
-            for overdue in channel
-                .ack_deadlines
-                .iter()
-                .filter(|deadline| deadline.expires_at <= self.timers.now)
-            {
-                self.requests
-                    .settle_batch(number, Outcome::Return)
-                    .extend(channel.unsettled.take(overdue.tag));
+            let is_overdue = |deadline: &&AckDeadline| deadline.expires_at <= self.timers.now;
+            for overdue in channel.ack_deadlines.iter().filter(is_overdue) {
+                let batch = self.requests.settle_batch(number, Outcome::Return);
+                batch.extend(channel.unsettled.take(overdue.tag));
             }
             self.close_channel(number, &Error::ack_timeout(number, earliest.timeout.0), (0, 0));
         }

@@ -6,6 +6,7 @@ use client_api::request::{ChannelId, Consume, Error, Flow, Outcome, Request};
 
 use super::Session;
 use super::reply::{ClientResponse, PendingConsumer};
+use crate::unsettled::TaggedMessage;
 
 /// The pseudo queue of direct reply-to.
 const REPLY_TO_QUEUE: &str = "amq.rabbitmq.reply-to";
@@ -88,12 +89,8 @@ impl Session {
         if let Some(consumer) = channel.consumers.by_tag(&tag) {
             let (consumer, queue) = (consumer.id, consumer.queue);
             let request = Request::Cancel { channel: number, consumer, queue };
-            self.submit_request(
-                number,
-                ids,
-                request,
-                ClientResponse::Cancel { consumer, tag, no_wait },
-            );
+            let response = ClientResponse::Cancel { consumer, tag, no_wait };
+            self.submit_request(number, ids, request, response);
         } else if !no_wait {
             let ok = basic::CancelOk { consumer_tag: tag.into() };
             self.outbox.write_method(number, &AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)));
@@ -108,17 +105,11 @@ impl Session {
     ) -> Result<(), Error> {
         let (tag, multiple, outcome) = match settlement {
             Settlement::Ack { delivery_tag, multiple } => (delivery_tag, multiple, Outcome::Accept),
-            Settlement::Nack { delivery_tag, multiple, requeue: true } => {
-                (delivery_tag, multiple, Outcome::Return)
+            Settlement::Nack { delivery_tag, multiple, requeue } => {
+                (delivery_tag, multiple, if requeue { Outcome::Return } else { Outcome::Discard })
             }
-            Settlement::Nack { delivery_tag, multiple, requeue: false } => {
-                (delivery_tag, multiple, Outcome::Discard)
-            }
-            Settlement::Reject { delivery_tag, requeue: true } => {
-                (delivery_tag, false, Outcome::Retry)
-            }
-            Settlement::Reject { delivery_tag, requeue: false } => {
-                (delivery_tag, false, Outcome::Discard)
+            Settlement::Reject { delivery_tag, requeue } => {
+                (delivery_tag, false, if requeue { Outcome::Retry } else { Outcome::Discard })
             }
         };
         let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
@@ -127,9 +118,7 @@ impl Session {
         if let Some(transaction) = &mut channel.transaction {
             if !multiple {
                 let message = channel.unsettled.take(tag).map_err(unknown_tag)?;
-                transaction
-                    .settle_batch(outcome)
-                    .push(crate::unsettled::TaggedMessage { tag, message });
+                transaction.settle_batch(outcome).push(TaggedMessage { tag, message });
             } else if channel.unsettled.len() > 0 || tag != 0 {
                 let settled = transaction.settle_batch(outcome);
                 channel

@@ -188,10 +188,7 @@ impl Session {
 /// Describes an unsupported protocol header for the log, recognizing HTTP and TLS.
 fn describe_protocol_header(bytes: [u8; 8]) -> String {
     match &bytes {
-        [b'G', b'E', b'T', b' ', ..]
-        | [b'P', b'O', b'S', b'T', ..]
-        | [b'P', b'U', b'T', b' ', ..]
-        | [b'H', b'E', b'A', b'D', ..] => {
+        _ if matches!(&bytes[..4], b"GET " | b"POST" | b"PUT " | b"HEAD") => {
             "looks like an HTTP request: the HTTP API listens on another port".to_owned()
         }
         [0x16, 3, 0..=4, ..] => {

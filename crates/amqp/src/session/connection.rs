@@ -102,42 +102,30 @@ impl Session {
     }
 
     fn unexpected_method(&self) -> Error {
-        let state = match self.phase {
-            Phase::AwaitingHeader | Phase::Starting => "starting",
-            Phase::Tuning => "tuning",
-            Phase::Opening => "opening",
-            Phase::Running => "running",
-            Phase::Closing | Phase::Lingering => "closing",
-            Phase::Closed => "closed",
-        };
-        let text = format!("unexpected method in connection state {state}");
+        let text = format!("unexpected method in connection state {}", self.phase.name());
         Error::new(code::CHANNEL_ERROR, text)
     }
 
     fn on_connection_method(&mut self, method: connection::AMQPMethod) -> Result<(), Error> {
         use connection::AMQPMethod as M;
         match (method, self.phase) {
-            (M::StartOk(start_ok), Phase::Starting) => self.on_start_ok(start_ok),
-            (M::TuneOk(tune_ok), Phase::Tuning) => self.on_tune_ok(&tune_ok),
+            (M::StartOk(start_ok), Phase::Starting) => self.on_start_ok(start_ok)?,
+            (M::TuneOk(tune_ok), Phase::Tuning) => self.on_tune_ok(&tune_ok)?,
             (M::Open(open), Phase::Opening) => {
                 let vhost = String::from(open.virtual_host);
                 self.client.vhost.clone_from(&vhost);
                 self.requests.push(Request::Open { vhost });
                 self.pending = Some(PendingRequest::Open);
-                Ok(())
             }
             (M::UpdateSecret(update), Phase::Running) => {
                 let secret = update.new_secret.as_bytes().to_vec();
                 self.requests.push(Request::UpdateSecret { secret });
                 self.pending = Some(PendingRequest::UpdateSecret);
-                Ok(())
             }
-            (M::Close(_), _) => {
-                self.on_connection_close();
-                Ok(())
-            }
-            _ => Err(self.unexpected_method()),
+            (M::Close(_), _) => self.on_connection_close(),
+            _ => return Err(self.unexpected_method()),
         }
+        Ok(())
     }
 
     fn on_start_ok(&mut self, start_ok: connection::StartOk) -> Result<(), Error> {
@@ -170,10 +158,8 @@ impl Session {
             self.refuse_login("malformed response");
             return Ok(());
         };
-        self.requests.push(Request::Authenticate {
-            mechanism,
-            client_properties: start_ok.client_properties,
-        });
+        let client_properties = start_ok.client_properties;
+        self.requests.push(Request::Authenticate { mechanism, client_properties });
         self.pending = Some(PendingRequest::Authenticate);
         Ok(())
     }
@@ -207,12 +193,8 @@ impl Session {
     fn on_tune_ok(&mut self, tune_ok: &connection::TuneOk) -> Result<(), Error> {
         let config = &self.config;
         check_negotiated("frame_max", tune_ok.frame_max, MIN_FRAME_MAX, config.frame_max)?;
-        check_negotiated(
-            "channel_max",
-            tune_ok.channel_max.into(),
-            MIN_CHANNEL_MAX.into(),
-            config.channel_max.into(),
-        )?;
+        let (client, server) = (tune_ok.channel_max.into(), config.channel_max.into());
+        check_negotiated("channel_max", client, MIN_CHANNEL_MAX.into(), server)?;
         self.frame_max_in = tune_ok.frame_max;
         self.outbox.frame_max = tune_ok.frame_max;
         self.channel_max = tune_ok.channel_max;

@@ -9,16 +9,14 @@ use client_api::request::{ChannelId, Error, MethodFailure, Publish};
 use model::message::Message;
 
 use super::malformed::malformed_method;
-use super::{Session, unknown_frame};
+use super::{FrameResult, Session, unknown_frame};
 use crate::channel::{ChannelSlot, ContentState};
-
-type PublishResult = Result<Option<Publish>, MethodFailure>;
 
 impl Session {
     /// Fast path: decodes a publish that is completely in `input`, without copying. Returns `None`
     /// otherwise.
     #[inline]
-    pub(super) fn try_decode_publish(&mut self, input: &mut BytesMut) -> Option<PublishResult> {
+    pub(super) fn try_decode_publish(&mut self, input: &mut BytesMut) -> Option<FrameResult> {
         let &[_, c0, c1, _, _, _, _, _, _, _, 40] = input.first_chunk::<11>()? else { return None };
         if self.phase != super::Phase::Running {
             return None;
@@ -91,7 +89,7 @@ impl Session {
     }
 
     /// Handles the method frame of `basic.publish`.
-    pub(super) fn on_publish_method(&mut self, number: ChannelId, payload: &[u8]) -> PublishResult {
+    pub(super) fn on_publish_method(&mut self, number: ChannelId, payload: &[u8]) -> FrameResult {
         let publish =
             publish::parse(payload).map_err(|error| malformed_method(number, payload, &error))?;
         if publish.immediate {
@@ -109,37 +107,24 @@ impl Session {
         kind: FrameKind,
         number: ChannelId,
         payload: &[u8],
-    ) -> PublishResult {
+    ) -> FrameResult {
         let Some(channel) = self.channels.get_mut(number) else { return Ok(None) };
         match std::mem::take(&mut channel.content) {
-            ContentState::Idle => Err(out_of_order(
-                number,
-                (0, 0),
-                "expected method frame, got non method frame instead",
-            )),
+            ContentState::Idle => Err(expected_method(number)),
             ContentState::Header { method } => {
                 if kind != FrameKind::Header {
-                    return Err(out_of_order(
-                        number,
-                        publish::IDS,
-                        "expected content header for class 60, got non content header frame instead",
-                    ));
+                    return Err(expected_header(number, "non content header frame"));
                 }
                 let header = ContentHeader::parse(payload)
                     .map_err(|_| unknown_frame(kind, number, payload))?;
                 if header.class != publish::IDS.0 {
-                    let text = format!(
-                        "expected content header for class 60, got one for class {} instead",
-                        header.class
-                    );
-                    return Err(out_of_order(number, publish::IDS, &text));
+                    return Err(expected_header(
+                        number,
+                        &format!("one for class {}", header.class),
+                    ));
                 }
                 if header.weight != 0 {
-                    return Err(out_of_order(
-                        number,
-                        publish::IDS,
-                        "expected content header for class 60, got non content header frame instead",
-                    ));
+                    return Err(expected_header(number, "non content header frame"));
                 }
                 // Refuse before the body arrives; the closing channel discards the body frames.
                 if header.body_size > self.config.max_message_size {
@@ -153,11 +138,8 @@ impl Session {
             }
             ContentState::Body { mandatory, mut assembly } => {
                 if kind != FrameKind::Body {
-                    return Err(out_of_order(
-                        number,
-                        publish::IDS,
-                        "expected content body, got non content body frame instead",
-                    ));
+                    let text = "expected content body, got non content body frame instead";
+                    return Err(out_of_order(number, publish::IDS, text));
                 }
                 if assembly.push(payload).is_err() {
                     let text = "content body frame exceeds remaining content size";
@@ -174,7 +156,7 @@ impl Session {
         number: ChannelId,
         mandatory: bool,
         assembly: MessageAssembler,
-    ) -> PublishResult {
+    ) -> FrameResult {
         if assembly.is_complete() {
             return self.on_message_complete(number, mandatory, assembly.finish());
         }
@@ -195,7 +177,7 @@ impl Session {
         number: ChannelId,
         mandatory: bool,
         message: Message,
-    ) -> PublishResult {
+    ) -> FrameResult {
         if self.alarm.is_active() {
             self.block();
         }
@@ -211,10 +193,8 @@ impl Session {
     }
 
     fn message_too_large(&self, channel: ChannelId, size: u64) -> MethodFailure {
-        let text = format!(
-            "message size {size} is larger than configured max size {}",
-            self.config.max_message_size
-        );
+        let max = self.config.max_message_size;
+        let text = format!("message size {size} is larger than configured max size {max}");
         MethodFailure { channel, ids: publish::IDS, error: Error::precondition_failed(text) }
     }
 }
@@ -224,6 +204,15 @@ fn immediate_not_implemented(channel: ChannelId) -> MethodFailure {
     MethodFailure { channel, ids: publish::IDS, error }
 }
 
-pub(super) fn out_of_order(channel: ChannelId, ids: (u16, u16), text: &str) -> MethodFailure {
+pub(super) fn expected_method(channel: ChannelId) -> MethodFailure {
+    out_of_order(channel, (0, 0), "expected method frame, got non method frame instead")
+}
+
+fn expected_header(channel: ChannelId, found: &str) -> MethodFailure {
+    let text = format!("expected content header for class 60, got {found} instead");
+    out_of_order(channel, publish::IDS, &text)
+}
+
+fn out_of_order(channel: ChannelId, ids: (u16, u16), text: &str) -> MethodFailure {
     MethodFailure { channel, ids, error: Error::new(code::UNEXPECTED_FRAME, text) }
 }

@@ -31,7 +31,7 @@ impl Session {
                 }
             }
             Event::ConsumerCancelled { channel, consumer } => {
-                self.cancel_consumer(channel, consumer)
+                self.cancel_consumer(channel, consumer);
             }
             Event::ConsumerTimedOut { channel, consumer, error } => {
                 if !self.client.supports_cancel_notify {
@@ -110,18 +110,9 @@ impl Session {
                 channel.limiter.on_delivered(was_granted);
             }
         }
-        let deliver = Deliver {
-            consumer_tag: &consumer.tag,
-            delivery_tag: tag,
-            redelivered: delivery.redelivered,
-        };
-        self.outbox.write_deliver(
-            delivery.channel,
-            &deliver,
-            id,
-            delivery.queue,
-            &delivery.message,
-        );
+        let redelivered = delivery.redelivered;
+        let deliver = Deliver { consumer_tag: &consumer.tag, delivery_tag: tag, redelivered };
+        self.outbox.write_deliver(&deliver, id, delivery);
         Some(consumer.no_ack)
     }
 

@@ -20,11 +20,7 @@ pub(super) fn malformed_method(
         MethodError::Syntax { class, method, reason: ArgumentsError::Table(_) } => {
             failure((*class, *method), code::SYNTAX_ERROR, error.to_string())
         }
-        MethodError::Syntax {
-            class,
-            method,
-            reason: ArgumentsError::Truncated | ArgumentsError::TrailingBytes,
-        } => {
+        MethodError::Syntax { class, method, .. } => {
             let arguments = payload.get(4..).unwrap_or_default();
             if has_invalid_utf8((*class, *method), arguments) {
                 let text = "Malformed UTF-8 in shortstr".to_owned();

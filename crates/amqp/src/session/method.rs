@@ -5,13 +5,13 @@ use amqp_codec::frame::FrameKind;
 use amqp_codec::{ack, method};
 use client_api::error::code;
 use client_api::request::{
-    Binding, ChannelId, Error, ExchangeDeclare, MethodFailure, Publish, QueueDeclare, Request,
+    Binding, ChannelId, Error, ExchangeDeclare, MethodFailure, QueueDeclare, Request,
 };
 
-use super::content::out_of_order;
+use super::content::expected_method;
 use super::malformed::malformed_method;
 use super::reply::{ClientResponse, PendingRequest};
-use super::{Session, unknown_frame};
+use super::{FrameResult, Session, unknown_frame};
 use crate::channel::ContentState;
 use crate::confirms::ConfirmTracker;
 
@@ -25,8 +25,7 @@ impl Session {
     ) -> Result<(), MethodFailure> {
         let failure = |ids, error| Err(MethodFailure { channel: number, ids, error });
         if kind != FrameKind::Method {
-            let text = "expected method frame, got non method frame instead";
-            return Err(out_of_order(number, (0, 0), text));
+            return Err(expected_method(number));
         }
         let Some(ids) = method::ids(payload) else {
             return Err(unknown_frame(kind, number, payload));
@@ -63,11 +62,9 @@ impl Session {
         kind: FrameKind,
         number: ChannelId,
         payload: &[u8],
-    ) -> Result<Option<Publish>, MethodFailure> {
-        let idle = self
-            .channels
-            .get_mut(number)
-            .is_some_and(|channel| matches!(channel.content, ContentState::Idle));
+    ) -> FrameResult {
+        let channel = self.channels.get_mut(number);
+        let idle = channel.is_some_and(|channel| matches!(channel.content, ContentState::Idle));
         if kind != FrameKind::Method || !idle {
             return self.on_content_frame(kind, number, payload);
         }
@@ -173,15 +170,11 @@ impl Session {
                 M::DeclareOk(exchange::DeclareOk {}),
                 declare.nowait,
             ),
-            M::Delete(delete) => (
-                Request::ExchangeDelete {
-                    channel: number,
-                    exchange: strip_line_breaks(delete.exchange.into()),
-                    if_unused: delete.if_unused,
-                },
-                M::DeleteOk(exchange::DeleteOk {}),
-                delete.nowait,
-            ),
+            M::Delete(exchange::Delete { exchange, if_unused, nowait }) => {
+                let exchange = strip_line_breaks(exchange.into());
+                let request = Request::ExchangeDelete { channel: number, exchange, if_unused };
+                (request, M::DeleteOk(exchange::DeleteOk {}), nowait)
+            }
             M::Bind(bind) => (
                 Request::Bind(Binding {
                     channel: number,
@@ -210,12 +203,8 @@ impl Session {
                 return Err(unimplemented_method());
             }
         };
-        self.submit_request(
-            number,
-            ids,
-            request,
-            ClientResponse::Method { method: AMQPClass::Exchange(ok), no_wait },
-        );
+        let response = ClientResponse::Method { method: AMQPClass::Exchange(ok), no_wait };
+        self.submit_request(number, ids, request, response);
         Ok(())
     }
 
@@ -266,22 +255,16 @@ impl Session {
                 let ok = AMQPClass::Queue(M::UnbindOk(queue::UnbindOk {}));
                 (request, ClientResponse::Method { method: ok, no_wait: false })
             }
-            M::Purge(purge) => (
-                Request::QueuePurge {
-                    channel: number,
-                    queue: self.resolve_queue_name(number, purge.queue.into())?,
-                },
-                ClientResponse::Purge { no_wait: purge.nowait },
-            ),
-            M::Delete(delete) => (
-                Request::QueueDelete {
-                    channel: number,
-                    queue: self.resolve_queue_name(number, delete.queue.into())?,
-                    if_unused: delete.if_unused,
-                    if_empty: delete.if_empty,
-                },
-                ClientResponse::Delete { no_wait: delete.nowait },
-            ),
+            M::Purge(purge) => {
+                let queue = self.resolve_queue_name(number, purge.queue.into())?;
+                let request = Request::QueuePurge { channel: number, queue };
+                (request, ClientResponse::Purge { no_wait: purge.nowait })
+            }
+            M::Delete(queue::Delete { queue, if_unused, if_empty, nowait }) => {
+                let queue = self.resolve_queue_name(number, queue.into())?;
+                let request = Request::QueueDelete { channel: number, queue, if_unused, if_empty };
+                (request, ClientResponse::Delete { no_wait: nowait })
+            }
             M::DeclareOk(_) | M::BindOk(_) | M::PurgeOk(_) | M::DeleteOk(_) | M::UnbindOk(_) => {
                 return Err(unimplemented_method());
             }
@@ -300,7 +283,8 @@ impl Session {
             return Ok(strip_line_breaks(name));
         }
         let last = self.channels.get_mut(number).map(|channel| channel.last_queue.clone());
-        last.filter(|last| !last.is_empty()).ok_or_else(no_declared_queue)
+        last.filter(|last| !last.is_empty())
+            .ok_or_else(|| Error::not_found("no previously declared queue"))
     }
 
     /// If both the queue name and the key are empty, the key is the last declared queue's name.
@@ -351,25 +335,16 @@ impl Session {
             M::Commit(_) => {
                 let transaction = channel.transaction.as_mut().ok_or_else(not_transactional)?;
                 let publishes = transaction.take_publishes();
-                let settlements: Vec<_> = std::mem::take(&mut transaction.settlements)
-                    .into_iter()
-                    .map(|(tagged, outcome)| {
-                        let unsettled: Vec<_> =
-                            tagged.into_iter().map(|tagged| tagged.message).collect();
-                        (unsettled, outcome)
-                    })
-                    .collect();
-                for (unsettled, _) in &settlements {
-                    channel.count_settled(unsettled);
+                let mut settlements = Vec::new();
+                for (tagged, outcome) in std::mem::take(&mut transaction.settlements) {
+                    let unsettled: Vec<_> = tagged.into_iter().map(|entry| entry.message).collect();
+                    channel.count_settled(&unsettled);
+                    settlements.push((unsettled, outcome));
                 }
                 let request = Request::Commit { channel: number, publishes, settlements };
                 let ok = AMQPClass::Tx(M::CommitOk(tx::CommitOk {}));
-                self.submit_request(
-                    number,
-                    ids,
-                    request,
-                    ClientResponse::Method { method: ok, no_wait: false },
-                );
+                let response = ClientResponse::Method { method: ok, no_wait: false };
+                self.submit_request(number, ids, request, response);
                 self.issue_grants(number);
             }
             M::Rollback(_) => {
@@ -394,41 +369,25 @@ impl Session {
     ) -> Result<(), Error> {
         use basic::AMQPMethod as M;
         match method {
-            M::Qos(qos) => {
-                self.on_qos(number, &qos);
-                Ok(())
-            }
-            M::Consume(consume) => self.on_consume(number, ids, consume),
-            M::Cancel(cancel) => {
-                self.on_cancel(number, ids, cancel);
-                Ok(())
-            }
+            M::Qos(qos) => self.on_qos(number, &qos),
+            M::Consume(consume) => self.on_consume(number, ids, consume)?,
+            M::Cancel(cancel) => self.on_cancel(number, ids, cancel),
             M::Get(get) => {
                 let queue = self.resolve_queue_name(number, get.queue.into())?;
                 let no_ack = get.no_ack;
                 let request = Request::Get { channel: number, queue, no_ack, max_bytes: u64::MAX };
                 self.submit_request(number, ids, request, ClientResponse::Get { no_ack });
-                Ok(())
             }
             M::Recover(basic::Recover { requeue }) => {
                 self.on_recover(number, requeue)?;
                 let ok = AMQPClass::Basic(M::RecoverOk(basic::RecoverOk {}));
                 self.outbox.write_method(number, &ok);
-                Ok(())
             }
-            M::RecoverAsync(basic::RecoverAsync { requeue }) => self.on_recover(number, requeue),
-            // `on_channel_frame` has handled these if they are well-formed, and `parse` rejects the
-            // rest.
-            M::Ack(_) | M::Nack(_) | M::Reject(_) | M::Publish(_) => Err(unimplemented_method()),
-            M::QosOk(_)
-            | M::ConsumeOk(_)
-            | M::CancelOk(_)
-            | M::Return(_)
-            | M::Deliver(_)
-            | M::GetOk(_)
-            | M::GetEmpty(_)
-            | M::RecoverOk(_) => Err(unimplemented_method()),
+            M::RecoverAsync(basic::RecoverAsync { requeue }) => self.on_recover(number, requeue)?,
+            // `on_channel_frame` handles publishes and settlements; only servers send the rest.
+            _ => return Err(unimplemented_method()),
         }
+        Ok(())
     }
 }
 
@@ -441,10 +400,6 @@ fn strip_line_breaks(mut name: String) -> String {
 /// The error for methods that only a server may send.
 fn unimplemented_method() -> Error {
     Error::new(code::COMMAND_INVALID, "unimplemented method")
-}
-
-fn no_declared_queue() -> Error {
-    Error::not_found("no previously declared queue")
 }
 
 fn not_transactional() -> Error {

@@ -3,8 +3,9 @@
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
 use client_api::error::code;
 use client_api::request::{
-    ChannelId, Error, FetchedMessage, MethodFailure, Reply, Request, Unsettled,
+    ChannelId, Error, FetchedMessage, MethodFailure, Outcome, Reply, Request, Unsettled,
 };
+use model::id::ConsumerId;
 
 use super::{Phase, Session};
 use crate::consumers::Consumer;
@@ -36,7 +37,7 @@ pub(super) enum ClientResponse {
     Purge { no_wait: bool },
     Delete { no_wait: bool },
     Consume(PendingConsumer),
-    Cancel { consumer: model::id::ConsumerId, tag: String, no_wait: bool },
+    Cancel { consumer: ConsumerId, tag: String, no_wait: bool },
     Get { no_ack: bool },
 }
 
@@ -53,7 +54,22 @@ pub(super) struct PendingConsumer {
 }
 
 impl Session {
-    pub(super) fn dispatch_reply(&mut self, pending: PendingRequest, reply: Reply) {
+    /// Whether the driver must process queued events before the pending reply.
+    ///
+    /// `false` for `basic.consume`, because `consume-ok` must precede the first delivery, and for
+    /// `queue.delete`, because a client that consumes from the queue expects `delete-ok` before
+    /// `basic.cancel`, as in RabbitMQ.
+    pub fn wants_events_before_reply(&self) -> bool {
+        let Some(PendingRequest::Channel { response, .. }) = &self.pending else { return true };
+        !matches!(response, ClientResponse::Consume(_) | ClientResponse::Delete { .. })
+    }
+
+    /// Handles the reply to the pending request.
+    ///
+    /// # Panics
+    /// Panics if no request is pending.
+    pub fn on_reply(&mut self, reply: Reply) {
+        let pending = self.pending.take().expect("received a reply with no pending request");
         // An event closed the connection while the request was pending.
         if matches!(self.phase, Phase::Closing | Phase::Lingering | Phase::Closed)
             && !matches!(pending, PendingRequest::Closing)
@@ -69,7 +85,7 @@ impl Session {
         }
         match (pending, reply) {
             (PendingRequest::Authenticate, Reply::Authenticated { user }) => {
-                self.on_authenticated(user)
+                self.on_authenticated(user);
             }
             (PendingRequest::Open, Reply::Done) => self.on_opened(),
             (PendingRequest::UpdateSecret, Reply::Done) => {
@@ -89,14 +105,7 @@ impl Session {
                     self.on_mismatched_reply(channel, ids, &reply);
                 }
             }
-            (
-                PendingRequest::Authenticate
-                | PendingRequest::Open
-                | PendingRequest::UpdateSecret
-                | PendingRequest::Closing
-                | PendingRequest::ChannelOpen { .. },
-                reply,
-            ) => self.on_mismatched_reply(0, (0, 0), &reply),
+            (_, reply) => self.on_mismatched_reply(0, (0, 0), &reply),
         }
     }
 
@@ -114,7 +123,7 @@ impl Session {
                 self.fail(MethodFailure { channel, ids: (20, 10), error });
             }
             &PendingRequest::Channel { channel, ids, .. } => {
-                self.fail(MethodFailure { channel, ids, error })
+                self.fail(MethodFailure { channel, ids, error });
             }
             PendingRequest::OrphanCancel => {}
         }
@@ -161,10 +170,7 @@ impl Session {
                 let ok = queue::DeleteOk { message_count };
                 (AMQPClass::Queue(queue::AMQPMethod::DeleteOk(ok)), no_wait)
             }
-            (
-                ClientResponse::Consume(pending),
-                Reply::Consuming { consumer, queue, timeout: ack_timeout },
-            ) => {
+            (ClientResponse::Consume(pending), Reply::Consuming { consumer, queue, timeout }) => {
                 let no_wait = pending.no_wait;
                 let ok = basic::ConsumeOk { consumer_tag: pending.tag.clone().into() };
                 state.consumers.insert(Consumer {
@@ -174,7 +180,7 @@ impl Session {
                     tag: pending.tag,
                     no_ack: pending.no_ack,
                     exclusive: pending.exclusive,
-                    ack_timeout,
+                    ack_timeout: timeout,
                     prefetch: pending.prefetch,
                     limited: pending.limited,
                     granted: 0,
@@ -199,10 +205,8 @@ impl Session {
                 state.counts.get_empty += 1;
                 (AMQPClass::Basic(basic::AMQPMethod::GetEmpty(basic::GetEmpty {})), false)
             }
-            (
-                ClientResponse::Get { no_ack },
-                Reply::Get(Some(FetchedMessage { delivery, remaining, timeout })),
-            ) => {
+            (ClientResponse::Get { no_ack }, Reply::Get(Some(fetched))) => {
+                let FetchedMessage { delivery, remaining, timeout } = fetched;
                 let tag = state.next_tag();
                 state.counts.redelivered += u64::from(delivery.redelivered);
                 if no_ack {
@@ -216,13 +220,7 @@ impl Session {
                         self.start_ack_timeout(number, tag, timeout);
                     }
                 }
-                self.outbox.write_get_ok(
-                    number,
-                    tag,
-                    delivery.redelivered,
-                    remaining,
-                    &delivery.message,
-                );
+                self.outbox.write_get_ok(number, tag, remaining, &delivery);
                 return Ok(());
             }
             (_, reply) => return Err(Box::new(reply)),
@@ -241,9 +239,8 @@ impl Session {
                 self.pending = Some(PendingRequest::OrphanCancel);
             }
             Reply::Get(Some(FetchedMessage { delivery, .. })) => {
-                self.requests
-                    .settle_batch(channel, client_api::request::Outcome::Return)
-                    .push(Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: None });
+                let batch = self.requests.settle_batch(channel, Outcome::Return);
+                batch.push(Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: None });
             }
             Reply::Done
             | Reply::Authenticated { .. }
@@ -259,7 +256,7 @@ impl Session {
     pub(super) fn remove_consumer(
         &mut self,
         number: ChannelId,
-        consumer: model::id::ConsumerId,
+        consumer: ConsumerId,
     ) -> Option<Consumer> {
         let state = self.channels.get_mut(number)?;
         let removed = state.consumers.remove(consumer)?;
@@ -271,16 +268,8 @@ impl Session {
     /// Grants the channel's free prefetch slots to its consumers.
     pub(super) fn issue_grants(&mut self, number: ChannelId) {
         let Some(state) = self.channels.get_mut(number) else { return };
-        if !state.limiter.is_active() {
-            return;
+        if state.limiter.is_active() {
+            state.limiter.grant(&mut state.consumers, |grant| self.requests.push(grant));
         }
-        let requests = &mut self.requests;
-        state.limiter.grant(&mut state.consumers, |grant| {
-            requests.push(Request::Grant {
-                consumer: grant.consumer,
-                queue: grant.queue,
-                count: grant.count,
-            });
-        });
     }
 }

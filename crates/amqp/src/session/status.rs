@@ -1,8 +1,10 @@
 //! Connection, channel and consumer snapshots for the management API.
 
+use client_api::request::ChannelId;
 use client_api::status::{ChannelStatus, ConsumerStatus, SaslMechanism, SessionStatus};
 
 use super::{Phase, Session};
+use crate::channel::Channel;
 use crate::transaction::Transaction;
 
 impl Session {
@@ -20,14 +22,9 @@ impl Session {
     /// consumers.
     pub fn status(&self) -> SessionStatus {
         let state = match self.phase {
-            Phase::AwaitingHeader | Phase::Starting => "starting",
-            Phase::Tuning => "tuning",
-            Phase::Opening => "opening",
             Phase::Running if self.alarm.blocked => "blocked",
             Phase::Running if self.alarm.is_active() => "blocking",
-            Phase::Running => "running",
-            Phase::Closing | Phase::Lingering => "closing",
-            Phase::Closed => "closed",
+            phase => phase.name(),
         };
         SessionStatus {
             state,
@@ -41,40 +38,34 @@ impl Session {
             heartbeat: self.timers.heartbeat_secs(),
             frames_in: self.frames_in,
             frames_out: self.outbox.frames_total(),
-            channels: self
-                .channels
-                .iter()
-                .map(|(number, channel)| {
-                    let transaction = channel.transaction.as_deref();
-                    ChannelStatus {
-                        number,
-                        prefetch: channel.prefetch,
-                        global_prefetch: channel.limiter.limit(),
-                        unsettled: channel.unsettled.len(),
-                        unconfirmed: channel.confirms.as_ref().map_or(0, |c| c.pending()),
-                        confirm: channel.confirms.is_some(),
-                        transactional: transaction.is_some(),
-                        uncommitted: transaction.map_or(0, Transaction::publish_count),
-                        uncommitted_settlements: transaction.map_or(0, |tx| {
-                            tx.settlements.iter().map(|(tagged, _)| tagged.len()).sum()
-                        }),
-                        counts: channel.counts,
-                        consumers: channel
-                            .consumers
-                            .iter()
-                            .map(|consumer| ConsumerStatus {
-                                id: consumer.id,
-                                queue: consumer.queue,
-                                queue_name: consumer.queue_name.clone(),
-                                tag: consumer.tag.clone(),
-                                no_ack: consumer.no_ack,
-                                exclusive: consumer.exclusive,
-                                prefetch: consumer.prefetch,
-                            })
-                            .collect(),
-                    }
-                })
-                .collect(),
+            channels: self.channels.iter().map(channel_status).collect(),
         }
+    }
+}
+
+fn channel_status((number, channel): (ChannelId, &Channel)) -> ChannelStatus {
+    let consumers = channel.consumers.iter().map(|consumer| ConsumerStatus {
+        id: consumer.id,
+        queue: consumer.queue,
+        queue_name: consumer.queue_name.clone(),
+        tag: consumer.tag.clone(),
+        no_ack: consumer.no_ack,
+        exclusive: consumer.exclusive,
+        prefetch: consumer.prefetch,
+    });
+    let transaction = channel.transaction.as_deref();
+    ChannelStatus {
+        number,
+        prefetch: channel.prefetch,
+        global_prefetch: channel.limiter.limit(),
+        unsettled: channel.unsettled.len(),
+        unconfirmed: channel.confirms.as_ref().map_or(0, |c| c.pending()),
+        confirm: channel.confirms.is_some(),
+        transactional: transaction.is_some(),
+        uncommitted: transaction.map_or(0, Transaction::publish_count),
+        uncommitted_settlements: transaction
+            .map_or(0, |tx| tx.settlements.iter().map(|(tagged, _)| tagged.len()).sum()),
+        counts: channel.counts,
+        consumers: consumers.collect(),
     }
 }

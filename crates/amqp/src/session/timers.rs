@@ -75,12 +75,10 @@ impl Session {
     /// The latest time for the next call of [`Session::on_tick`]; `u64::MAX` if no timer is set.
     pub fn deadline(&self) -> u64 {
         let timers = &self.timers;
-        let deadline = timers
-            .close_deadline
-            .unwrap_or(u64::MAX)
-            .min(timers.handshake_deadline.unwrap_or(u64::MAX));
-        let next_probe = if self.alarm.blocked { timers.next_probe } else { u64::MAX };
-        deadline.min(timers.next_heartbeat_check).min(timers.next_ack_check).min(next_probe)
+        let next_probe = self.alarm.blocked.then_some(timers.next_probe);
+        let optional = [timers.close_deadline, timers.handshake_deadline, next_probe];
+        let earliest = optional.into_iter().flatten().min().unwrap_or(u64::MAX);
+        earliest.min(timers.next_heartbeat_check).min(timers.next_ack_check)
     }
 
     /// The time last set by the driver.
@@ -102,12 +100,10 @@ impl Session {
     /// then.
     pub fn on_tick(&mut self, now_ms: u64, read_total: u64, reading: bool) {
         self.timers.now = now_ms;
-        if self.timers.close_deadline.is_some_and(|deadline| deadline <= now_ms) {
-            self.timers.close_deadline = None;
+        if self.timers.close_deadline.take_if(|deadline| *deadline <= now_ms).is_some() {
             self.close_now("closing timeout");
         }
-        if self.timers.handshake_deadline.is_some_and(|deadline| deadline <= now_ms) {
-            self.timers.handshake_deadline = None;
+        if self.timers.handshake_deadline.take_if(|deadline| *deadline <= now_ms).is_some() {
             self.close_now("handshake timeout");
         }
         if self.timers.next_ack_check <= now_ms {

@@ -158,9 +158,11 @@ impl Harness {
             self.requests.push(request);
             self.session.on_reply(reply);
         }
-        let bytes = self.session.output_bytes();
-        self.session.on_written(bytes.len(), |_| {});
-        self.output.extend_from_slice(&bytes);
+        while let chunk @ [_, ..] = bytes::Buf::chunk(self.session.output()) {
+            let length = chunk.len();
+            self.output.extend_from_slice(chunk);
+            self.session.on_written(length, |_| {});
+        }
     }
 
     fn default_reply(&mut self, request: &Request) -> Reply {
