@@ -21,18 +21,15 @@ pub type ChannelId = u16;
 pub enum Request {
     /// SASL response. Answered by [`Reply::Authenticated`] or an error.
     Authenticate {
-        /// `PLAIN`, `AMQPLAIN`, `EXTERNAL` or `ANONYMOUS`; only mechanisms that were offered.
+        /// The credentials, for one of the mechanisms that were offered.
         mechanism: SaslCredentials,
         /// `client_properties` of `start-ok`, to be shown by the management API.
         client_properties: FieldTable,
     },
     /// `connection.open`. Answered by [`Reply::Done`] or an error.
     Open { vhost: String },
-    /// `connection.update-secret`. Answered by [`Reply::Done`] or an error.
-    UpdateSecret {
-        /// The new secret, for credentials that expire.
-        secret: Vec<u8>,
-    },
+    /// `connection.update-secret` renews credentials. Answered by [`Reply::Done`] or an error.
+    UpdateSecret { secret: Vec<u8> },
     /// `channel.open`. Answered by [`Reply::Done`] or a connection error (per-user limits).
     ChannelOpen { channel: ChannelId },
     /// The channel has closed, for any reason. Its consumers are cancelled. In-flight deliveries
@@ -235,7 +232,6 @@ pub struct Consume {
     pub exclusive: bool,
     /// Such as `x-priority`.
     pub arguments: FieldTable,
-    /// How deliveries are limited.
     pub flow: Flow,
 }
 
@@ -297,12 +293,10 @@ pub struct CreditRequest {
 /// The broker's reply to a [`Request`].
 #[derive(Debug)]
 pub enum Reply {
-    /// The request succeeded.
     Done,
     /// The next message has this size, which exceeds `max_bytes` of the [`Request::Get`], and stays
     /// in its queue. The driver reserves memory and retries.
     TooLarge(u64),
-    /// Authentication succeeded.
     Authenticated {
         user: String,
     },
@@ -403,7 +397,7 @@ pub enum Event {
     },
     /// All resource alarms have cleared.
     Unblocked,
-    /// The broker closes a channel (consumer timeout of a client without cancel notify).
+    /// The broker closes a channel (permission revoked).
     CloseChannel { channel: ChannelId, error: Error },
     /// The broker closes the connection (operator, shutdown).
     Close(Error),
@@ -414,7 +408,6 @@ pub enum Event {
 /// Codes 311, 312, 313, 403, 404, 405 and 406 close the channel; all others close the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
-    /// The reply code.
     pub code: u16,
     /// The reply text without the `NAME - ` prefix, which the session adds.
     pub text: String,
@@ -436,7 +429,6 @@ pub struct MethodFailure {
     /// The channel; 0 is the connection itself.
     pub channel: ChannelId,
     pub ids: (u16, u16),
-    /// The error sent to the client.
     pub error: Error,
 }
 

@@ -1,7 +1,5 @@
 //! The interface between a client connection and the broker.
 
-use std::future::Future;
-
 use crate::request::{
     ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
     WrittenDeliveries,
