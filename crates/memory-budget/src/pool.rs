@@ -59,7 +59,7 @@ impl Pool {
     /// Waits until `bytes` can be reserved, in FIFO order. Waiting while holding a reservation
     /// from the same pool can deadlock.
     pub fn reserve(&self, bytes: u64) -> Reserve {
-        Reserve { pool: self.clone(), bytes, is_urgent: false, ticket: None }
+        Reserve { pool: self.clone(), bytes, has_priority: false, ticket: None }
     }
 
     /// Accounts for memory that is already allocated, even if the pool is full.
@@ -100,7 +100,7 @@ impl Pool {
 pub struct Reserve {
     pool: Pool,
     bytes: u64,
-    is_urgent: bool,
+    has_priority: bool,
     /// The key in `Waiters::queue`. A release that grants the bytes removes the entry.
     ticket: Option<i64>,
 }
@@ -108,7 +108,7 @@ pub struct Reserve {
 impl Reserve {
     /// Queues at the front instead of the back.
     pub fn with_priority(mut self) -> Self {
-        self.is_urgent = true;
+        self.has_priority = true;
         self
     }
 }
@@ -117,14 +117,14 @@ impl Future for Reserve {
     type Output = Reservation;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reservation> {
-        let Self { pool, bytes, is_urgent, ticket } = self.get_mut();
+        let Self { pool, bytes, has_priority, ticket } = self.get_mut();
         // Under the lock, so that a concurrent release cannot be missed.
         let mut waiters = pool.waiters();
         let key = match ticket.take() {
             Some(key) if waiters.queue.contains_key(&key) => key,
             None if !pool.try_add(*bytes) => {
                 waiters.last_ticket += 1;
-                if *is_urgent { -waiters.last_ticket } else { waiters.last_ticket }
+                if *has_priority { -waiters.last_ticket } else { waiters.last_ticket }
             }
             _ => return Poll::Ready(Reservation { pool: pool.clone(), bytes: *bytes }),
         };
@@ -151,7 +151,6 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// The reserved bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
