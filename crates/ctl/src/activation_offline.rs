@@ -3,7 +3,6 @@
 //! `list` writes nothing, not even a lock file, so it is safe while the node runs. `set` takes the
 //! directory locks and records each change in `activation.audit` next to the state file.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use journal::disk::real::RealDisk;
@@ -17,9 +16,10 @@ use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use serde_json::{Value, json};
 
-use crate::cli::{ActivationCommand, Arguments};
-use crate::exit::{CommandError, Exit};
+use crate::cli::{ActivationCommand, Command};
+use crate::exit::{CommandError, Exit, Result};
 use crate::output::Table;
+use crate::run::CommandContext;
 
 /// Holds one `NAME-UID` directory per journal copy.
 const JOURNALS_DIR: &str = "journals";
@@ -39,16 +39,13 @@ struct JournalCopy {
     is_empty: bool,
 }
 
-/// Executes the command. Returns `false` if no data directory was given.
+/// Executes an `activation` command with a data directory. Returns `false` for any other command.
 ///
 /// # Errors
 /// Returns [`Exit::Unavailable`] if the directory to change is in use, and [`Exit::Data`] if the
 /// change was not confirmed or a file cannot be accessed.
-pub(crate) fn execute(
-    command: &ActivationCommand,
-    arguments: &Arguments,
-    out: &mut dyn Write,
-) -> Result<bool, CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
+    let Command::Activation(command) = &cx.arguments.command else { return Ok(false) };
     match command {
         ActivationCommand::List { directory: None, .. }
         | ActivationCommand::Set { directory: None, .. } => return Ok(false),
@@ -56,9 +53,7 @@ pub(crate) fn execute(
             let register = coordinated.map(parse_register).transpose()?;
             let copies = find_copies(directory, journal.as_deref())?;
             let rows = copies.iter().map(|copy| copy_row(copy, register, *founder)).collect();
-            let columns = COLUMNS.map(str::to_owned).to_vec();
-            let headers = !arguments.no_table_headers && !arguments.silent;
-            Table { columns, rows }.print(arguments.formatter, headers, out)?;
+            cx.print(&Table::new(&COLUMNS, rows))?;
         }
         ActivationCommand::Set {
             directory: Some(directory),
@@ -74,15 +69,14 @@ pub(crate) fn execute(
             let copy = find_copies(directory, Some(journal))?.remove(0);
             let _journal_lock = lock_dir(&copy.dir)?;
             let change = SequenceChange { copy: &copy, to };
-            if *dry_run {
-                change.print(out)?;
-                return Ok(true);
+            if !*dry_run {
+                if change.may_lose_data() && !(*force && confirm.as_deref() == Some(journal)) {
+                    return Err(change.confirmation_error());
+                }
+                change.apply(*force)?;
             }
-            if change.may_lose_data() && !(*force && confirm.as_deref() == Some(journal)) {
-                return Err(change.confirmation_error());
-            }
-            change.apply(*force)?;
-            change.print(out)?;
+            let from = change.describe_current();
+            writeln!(cx.out, "journal '{journal}' local sequence from {from} to {to}")?;
         }
     }
     Ok(true)
@@ -92,12 +86,10 @@ pub(crate) fn execute(
 ///
 /// # Errors
 /// Returns [`Exit::Usage`] if the number is too large.
-pub(crate) fn validate_sequence(number: u64) -> Result<ActivationSequence, CommandError> {
+pub(crate) fn validate_sequence(number: u64) -> Result<ActivationSequence> {
     ActivationSequence::new_forced(number).ok_or_else(|| {
-        let reason = format!(
-            "{number} exceeds the maximum activation sequence {}",
-            ActivationSequence::MAX_FORCED
-        );
+        let max = ActivationSequence::MAX_FORCED;
+        let reason = format!("{number} exceeds the maximum activation sequence {max}");
         CommandError::new(Exit::Usage, reason)
     })
 }
@@ -127,15 +119,8 @@ fn copy_row(copy: &JournalCopy, register: Option<Register>, is_initial_member: b
             json!(classify(&local, &view).to_string())
         }
     };
-    vec![
-        json!(copy.name),
-        json!(copy.uid.to_string()),
-        sequence,
-        state,
-        incarnation,
-        copy.lock_pid.map_or(Value::Null, |pid| json!(pid)),
-        class,
-    ]
+    let uid = copy.uid.to_string();
+    vec![json!(copy.name), json!(uid), sequence, state, incarnation, json!(copy.lock_pid), class]
 }
 
 fn state_cell(state: CopyState) -> Value {
@@ -147,18 +132,16 @@ fn state_cell(state: CopyState) -> Value {
 }
 
 /// Parses a coordinated sequence. A negative value is a claim.
-fn parse_register(number: i64) -> Result<Register, CommandError> {
+fn parse_register(number: i64) -> Result<Register> {
     Register::from_signed(number).ok_or_else(|| {
         CommandError::new(Exit::Usage, format!("{number} is not a valid coordinated sequence"))
     })
 }
 
 /// Lists the journal copies in a data directory. If `name` is given, exactly one copy must match.
-fn find_copies(directory: &Path, name: Option<&str>) -> Result<Vec<JournalCopy>, CommandError> {
+fn find_copies(directory: &Path, name: Option<&str>) -> Result<Vec<JournalCopy>> {
     let journals = directory.join(JOURNALS_DIR);
-    let to_error = |error: std::io::Error| {
-        CommandError::new(Exit::Data, format!("{}: {error}", journals.display()))
-    };
+    let to_error = |error| CommandError::io(&journals, &error);
     let mut dirs = match RealDisk.list(&journals) {
         Ok(dirs) => dirs,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && name.is_none() => {
@@ -178,7 +161,7 @@ fn find_copies(directory: &Path, name: Option<&str>) -> Result<Vec<JournalCopy>,
     }
     if let (Some(name), true) = (name, copies.is_empty()) {
         let reason = format!("there is no copy of journal '{name}' in {}", journals.display());
-        return Err(CommandError::new(Exit::Data, reason));
+        return Err(CommandError::data(reason));
     }
     if let (Some(name), [_, _, ..]) = (name, copies.as_slice()) {
         let reason = format!(
@@ -186,7 +169,7 @@ fn find_copies(directory: &Path, name: Option<&str>) -> Result<Vec<JournalCopy>,
             copies.len(),
             journals.display()
         );
-        return Err(CommandError::new(Exit::Data, reason));
+        return Err(CommandError::data(reason));
     }
     Ok(copies)
 }
@@ -199,10 +182,8 @@ fn parse_dir_name(dir: &str) -> Option<(&str, JournalUid)> {
     (!name.is_empty()).then_some((name, JournalUid(uid)))
 }
 
-fn load_copy(name: &str, uid: JournalUid, dir: PathBuf) -> Result<JournalCopy, CommandError> {
-    let to_error = |error: std::io::Error| {
-        CommandError::new(Exit::Data, format!("{}: {error}", dir.join(STATE_FILE).display()))
-    };
+fn load_copy(name: &str, uid: JournalUid, dir: PathBuf) -> Result<JournalCopy> {
+    let to_error = |error| CommandError::io(&dir.join(STATE_FILE), &error);
     let record = match atomic_file::peek(&RealDisk, &dir, STATE_FILE).map_err(to_error)? {
         None => Ok(None),
         Some(bytes) => file::decode(uid, &bytes).map(Some).map_err(|error| error.to_string()),
@@ -223,17 +204,15 @@ fn load_copy(name: &str, uid: JournalUid, dir: PathBuf) -> Result<JournalCopy, C
 }
 
 /// Locks a journal directory. Returns `None` if it does not exist.
-fn lock_dir(directory: &Path) -> Result<Option<LockResult>, CommandError> {
+fn lock_dir(directory: &Path) -> Result<Option<LockResult>> {
     match RealDisk.lock(&atomic_file::lock_file(directory)) {
         Ok(LockResult::Busy(pid)) => {
             let reason = format!("{} is in use by process {pid}", directory.display());
-            Err(CommandError::new(Exit::Unavailable, reason))
+            Err(CommandError::unavailable(reason))
         }
         Ok(lock) => Ok(Some(lock)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => {
-            Err(CommandError::new(Exit::Data, format!("{}: {error}", directory.display())))
-        }
+        Err(error) => Err(CommandError::io(directory, &error)),
     }
 }
 
@@ -262,25 +241,20 @@ impl SequenceChange<'_> {
 
     fn confirmation_error(&self) -> CommandError {
         let Self { copy, to } = self;
-        CommandError::new(
-            Exit::Data,
-            format!(
-                "nothing was changed: the activation sequence of journal '{name}' would change \
-                 from {before} to {to} on this node.\nWith a higher sequence this copy may become \
-                 active and overwrite the other copies; confirmed messages missing from it would \
-                 be lost.\nCompare the copies on all nodes first (leveretctl activation list); \
-                 then repeat with --force --confirm {name}",
-                name = copy.name,
-                before = self.describe_current()
-            ),
-        )
+        CommandError::data(format!(
+            "nothing was changed: the activation sequence of journal '{name}' would change \
+             from {before} to {to} on this node.\nWith a higher sequence this copy may become \
+             active and overwrite the other copies; confirmed messages missing from it would \
+             be lost.\nCompare the copies on all nodes first (leveretctl activation list); \
+             then repeat with --force --confirm {name}",
+            name = copy.name,
+            before = self.describe_current()
+        ))
     }
 
-    fn apply(&self, force: bool) -> Result<(), CommandError> {
+    fn apply(&self, force: bool) -> Result<()> {
         let Self { copy, to } = self;
-        let to_error = |error: std::io::Error| {
-            CommandError::new(Exit::Data, format!("{}: {error}", copy.dir.display()))
-        };
+        let to_error = |error| CommandError::io(&copy.dir, &error);
         let record = copy.record.as_ref().ok().copied().flatten();
         let incarnation = record.and_then(|record| record.incarnation);
         let record = StateRecord { state: CopyState::Valid(*to), incarnation };
@@ -292,24 +266,9 @@ impl SequenceChange<'_> {
 
     fn append_audit_line(&self, force: bool) -> std::io::Result<()> {
         let force = if force { " forced" } else { "" };
-        let line = format!(
-            "journal '{}' {} local sequence from {} to {}{force}",
-            self.copy.name,
-            self.copy.uid,
-            self.describe_current(),
-            self.to
-        );
+        let JournalCopy { name, uid, .. } = self.copy;
+        let (from, to) = (self.describe_current(), self.to);
+        let line = format!("journal '{name}' {uid} local sequence from {from} to {to}{force}");
         audit::append(&RealDisk, &self.copy.dir, AUDIT_FILE, &line)
-    }
-
-    fn print(&self, out: &mut dyn Write) -> Result<(), CommandError> {
-        let Self { copy, to } = self;
-        writeln!(
-            out,
-            "journal '{}' local sequence from {} to {to}",
-            copy.name,
-            self.describe_current()
-        )?;
-        Ok(())
     }
 }

@@ -5,18 +5,18 @@ use ureq::http::Method;
 
 use crate::activation_offline::validate_sequence;
 use crate::cli::{ActivationCommand, Command, Formatter};
-use crate::client::{Response, encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit};
-use crate::list;
+use crate::client::{elements, encode_segment, error_for_status_or_busy};
+use crate::exit::Result;
+use crate::output::to_text;
 use crate::run::CommandContext;
 
 /// Executes an `activation` command without a data directory. Returns `false` for any other
 /// command.
 ///
 /// # Errors
-/// Returns [`Exit::Unavailable`] if no majority is reachable, [`Exit::Busy`] if the lock is held or
-/// the copy is in use, and [`Exit::Data`] if the request is refused.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+/// The exit status is `Unavailable` if no majority is reachable, `Busy` if the lock is held or the
+/// copy is in use, and `Data` if the request is refused.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
         Command::Activation(ActivationCommand::List { directory: None, journal, .. }) => {
             list(cx, journal.as_deref())?;
@@ -52,20 +52,19 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
 }
 
 /// Prints one row per copy.
-fn list(cx: &mut CommandContext<'_>, journal: Option<&str>) -> Result<(), CommandError> {
+fn list(cx: &mut CommandContext<'_>, journal: Option<&str>) -> Result<()> {
     let path = journal
         .map_or("activation".to_owned(), |name| format!("activation/{}", encode_segment(name)));
     let body = cx.client.get(&path)?;
     if cx.arguments.formatter == Formatter::Json {
-        writeln!(cx.out, "{body}")?;
-        return Ok(());
+        return cx.print_json(&body);
     }
     cx.print_info("Listing activation sequences ...")?;
     let single = [body];
     let journals = single[0].as_array().map_or(&single[..], Vec::as_slice);
     let mut rows = Vec::new();
     for journal in journals {
-        for copy in journal["copies"].as_array().into_iter().flatten() {
+        for copy in elements(&journal["copies"]) {
             rows.push(json!({
                 "journal": journal["journal"],
                 "coordinated_sequence": journal["coordinated_sequence"],
@@ -90,34 +89,23 @@ fn list(cx: &mut CommandContext<'_>, journal: Option<&str>) -> Result<(), Comman
         "state",
         "waits_for",
     ];
-    cx.print(&list::select_columns(&rows, columns.map(str::to_owned).to_vec(), &[])?)
+    cx.print_columns(&rows, &columns)
 }
 
-fn set(
-    cx: &mut CommandContext<'_>,
-    journal: &str,
-    kind: &str,
-    body: &Value,
-) -> Result<(), CommandError> {
+fn set(cx: &mut CommandContext<'_>, journal: &str, kind: &str, body: &Value) -> Result<()> {
     let path = format!("activation/{}/{kind}", encode_segment(journal));
     let result =
         error_for_status_or_busy(cx.client.send(Method::PUT, &path, Some(body), &[])?)?.body;
     if cx.arguments.formatter == Formatter::Json {
-        writeln!(cx.out, "{result}")?;
-        return Ok(());
+        return cx.print_json(&result);
     }
-    let to_text = |value: &Value| match value {
-        Value::Null => "none".to_owned(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
     let location = result["node"].as_str().map(|node| format!(" on {node}")).unwrap_or_default();
     let (from, to) = (to_text(&result["from"]), to_text(&result["to"]));
     writeln!(cx.out, "journal '{journal}' {kind} sequence{location} from {from} to {to}")?;
-    for warning in result["dangers"].as_array().into_iter().flatten() {
+    for warning in elements(&result["dangers"]) {
         writeln!(cx.out, "- {}", to_text(warning))?;
     }
-    for copy in result["copies"].as_array().into_iter().flatten() {
+    for copy in elements(&result["copies"]) {
         let (before, after) = (to_text(&copy["before"]), to_text(&copy["after"]));
         writeln!(cx.out, "copy on {}: {before}, then {after}", to_text(&copy["node"]))?;
     }
@@ -125,15 +113,4 @@ fn set(
         writeln!(cx.out, "nothing was changed")?;
     }
     Ok(())
-}
-
-/// Like [`error_for_status`], but maps 409 to [`Exit::Busy`].
-///
-/// # Errors
-/// Returns an error if the status is not 2xx.
-pub(crate) fn error_for_status_or_busy(response: Response) -> Result<Response, CommandError> {
-    if response.status == 409 {
-        return Err(CommandError::new(Exit::Busy, response.reason()));
-    }
-    error_for_status(response)
 }

@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use ureq::http::{Method, Request};
 
-use crate::exit::{CommandError, Exit};
+use crate::exit::{CommandError, Exit, Result};
 
 /// A blocking client for one node's HTTP API.
 #[derive(Debug)]
@@ -51,16 +51,13 @@ impl Client {
     }
 
     /// Sends a request to `/api/{path}` and returns the response regardless of its status.
-    ///
-    /// # Errors
-    /// Returns an error if the node is unreachable or the request times out.
     pub fn send(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
         headers: &[(&str, &str)],
-    ) -> Result<Response, CommandError> {
+    ) -> Result<Response> {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{}/api/{path}", self.base_url))
@@ -75,36 +72,26 @@ impl Client {
             .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
         let mut response = self.agent.run(request).map_err(|error| self.transport_error(&error))?;
         let status = response.status().as_u16();
-        let text = response
-            .body_mut()
-            .with_config()
-            .limit(1 << 30)
-            .read_to_string()
-            .map_err(|error| self.transport_error(&error))?;
+        let body = response.body_mut().with_config().limit(1 << 30);
+        let text = body.read_to_string().map_err(|error| self.transport_error(&error))?;
         Ok(Response { status, body: serde_json::from_str(&text).unwrap_or_default() })
     }
 
-    /// Sends a `GET` request and returns the response body.
-    ///
-    /// # Errors
-    /// Returns an error if [`Client::send`] fails or the status is not 2xx.
-    pub fn get(&self, path: &str) -> Result<Value, CommandError> {
-        Ok(error_for_status(self.send(Method::GET, path, None, &[])?)?.body)
+    /// Sends a `GET` request and returns the response regardless of its status.
+    pub fn get_response(&self, path: &str) -> Result<Response> {
+        self.send(Method::GET, path, None, &[])
     }
 
-    /// Sends a `PUT` request.
-    ///
-    /// # Errors
-    /// See [`Client::get`].
-    pub fn put(&self, path: &str, body: &Value) -> Result<(), CommandError> {
+    /// Sends a `GET` request and returns the body of a 2xx response.
+    pub fn get(&self, path: &str) -> Result<Value> {
+        Ok(error_for_status(self.get_response(path)?)?.body)
+    }
+
+    pub fn put(&self, path: &str, body: &Value) -> Result<()> {
         error_for_status(self.send(Method::PUT, path, Some(body), &[])?).map(drop)
     }
 
-    /// Sends a `DELETE` request.
-    ///
-    /// # Errors
-    /// See [`Client::get`].
-    pub fn delete(&self, path: &str) -> Result<(), CommandError> {
+    pub fn delete(&self, path: &str) -> Result<()> {
         error_for_status(self.send(Method::DELETE, path, None, &[])?).map(drop)
     }
 
@@ -118,10 +105,7 @@ impl Client {
 }
 
 /// Maps an HTTP error status to an exit code.
-///
-/// # Errors
-/// Returns an error if the status is not 2xx.
-pub fn error_for_status(response: Response) -> Result<Response, CommandError> {
+pub fn error_for_status(response: Response) -> Result<Response> {
     let exit = match response.status {
         200..=299 => return Ok(response),
         401 => Exit::NoUser,
@@ -130,6 +114,19 @@ pub fn error_for_status(response: Response) -> Result<Response, CommandError> {
         _ => Exit::Data,
     };
     Err(CommandError::new(exit, response.reason()))
+}
+
+/// Like [`error_for_status`], but maps 409 to [`Exit::Busy`].
+pub(crate) fn error_for_status_or_busy(response: Response) -> Result<Response> {
+    if response.status == 409 {
+        return Err(CommandError::new(Exit::Busy, response.reason()));
+    }
+    error_for_status(response)
+}
+
+/// The elements of a JSON array; empty for any other value.
+pub(crate) fn elements(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Percent-encodes a URL path segment.

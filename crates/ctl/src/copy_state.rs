@@ -9,7 +9,9 @@ use journal_activation::file::decode_any;
 use journal_activation::sequence::ActivationSequence;
 use serde_json::{Value, json};
 
-use crate::exit::{CommandError, Exit};
+use crate::client::elements;
+use crate::exit::{CommandError, Result};
+use crate::output::to_text;
 
 /// Returns the `NAME-UID` directory if `path` is that directory or a direct child of it.
 pub(crate) fn named_journal_dir(path: &Path) -> Option<PathBuf> {
@@ -31,7 +33,7 @@ pub(crate) fn named_journal_dir(path: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// Returns an error if a file cannot be read. A corrupt state file is reported in `state` instead.
-pub(crate) fn inspect(dir: &Path) -> Result<Value, CommandError> {
+pub(crate) fn inspect(dir: &Path) -> Result<Value> {
     let mut report = read_state(dir)?;
     let saved_dir = dir.join("saved");
     let mut names = list_dir(&saved_dir)?;
@@ -49,9 +51,9 @@ pub(crate) fn inspect(dir: &Path) -> Result<Value, CommandError> {
     Ok(report)
 }
 
-fn read_state(dir: &Path) -> Result<Value, CommandError> {
-    let bytes =
-        atomic_file::peek(&RealDisk, dir, "activation").map_err(|error| io_error(dir, &error))?;
+fn read_state(dir: &Path) -> Result<Value> {
+    let bytes = atomic_file::peek(&RealDisk, dir, "activation")
+        .map_err(|error| CommandError::io(dir, &error))?;
     Ok(match bytes.map(|bytes| decode_any(&bytes)) {
         None => json!({ "sequence": null, "state": "none", "incarnation": null }),
         Some(Ok((_, record))) => json!({
@@ -65,48 +67,36 @@ fn read_state(dir: &Path) -> Result<Value, CommandError> {
     })
 }
 
-fn list_dir(dir: &Path) -> Result<Vec<String>, CommandError> {
+fn list_dir(dir: &Path) -> Result<Vec<String>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(io_error(dir, &error)),
+        Err(error) => return Err(CommandError::io(dir, &error)),
     };
     let mut names = Vec::new();
     for entry in entries {
-        let name = entry.map_err(|error| io_error(dir, &error))?.file_name();
+        let name = entry.map_err(|error| CommandError::io(dir, &error))?.file_name();
         names.extend(name.into_string());
     }
     Ok(names)
 }
 
 /// The total size in bytes of the files directly in `dir`.
-fn dir_size(dir: &Path) -> Result<u64, CommandError> {
+fn dir_size(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for name in list_dir(dir)? {
         let path = dir.join(name);
-        bytes += std::fs::metadata(&path).map_err(|error| io_error(&path, &error))?.len();
+        bytes += std::fs::metadata(&path).map_err(|error| CommandError::io(&path, &error))?.len();
     }
     Ok(bytes)
 }
 
-fn io_error(path: &Path, error: &std::io::Error) -> CommandError {
-    CommandError::new(Exit::Data, format!("{}: {error}", path.display()))
-}
-
 /// Prints the result of [`inspect`].
-///
-/// # Errors
-/// Returns an error if writing to `out` fails.
-pub(crate) fn print(report: &Value, out: &mut dyn Write) -> Result<(), CommandError> {
-    let to_text = |value: &Value| match value {
-        Value::Null => "none".to_owned(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
+pub(crate) fn print(report: &Value, out: &mut dyn Write) -> Result<()> {
     writeln!(out, "activation sequence\t{}", to_text(&report["sequence"]))?;
     writeln!(out, "state file\t{}", to_text(&report["state"]))?;
     writeln!(out, "incarnation\t{}", to_text(&report["incarnation"]))?;
-    for copy in report["saved"].as_array().into_iter().flatten() {
+    for copy in elements(&report["saved"]) {
         let (name, bytes) = (to_text(&copy["name"]), to_text(&copy["bytes"]));
         let state = to_text(&copy["state"]);
         writeln!(out, "saved copy\t{name}\tsequence {state}\t{bytes} bytes")?;

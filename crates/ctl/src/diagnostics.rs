@@ -3,20 +3,18 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use ureq::http::Method;
 
-use crate::cli::Command;
-use crate::client::{Client, encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit};
-use crate::members::queue_response_body;
-use crate::output::Table;
+use crate::cli::{Command, Formatter};
+use crate::client::{Client, elements, encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit, Result};
+use crate::members::{queue_response_body, quorum_queue_path};
 use crate::run::CommandContext;
 
 /// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
 /// Returns [`Exit::Unavailable`] if a check fails.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
         Command::Ping => {
             cx.client.get("version")?;
@@ -53,11 +51,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
         }
         Command::CheckProtocolListener { protocol } => {
             let success_message = format!("a listener for {protocol} is open");
-            run_health_check(
-                cx,
-                &format!("protocol-listener/{}", encode_segment(protocol)),
-                &success_message,
-            )?;
+            let path = format!("protocol-listener/{}", encode_segment(protocol));
+            run_health_check(cx, &path, &success_message)?;
         }
         Command::QuorumStatus { queue } => quorum_status(cx, queue)?,
         Command::CheckIfNodeIsQuorumCritical => {
@@ -78,12 +73,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
             run_health_check(cx, "journals-are-in-sync", success_message)?;
         }
         Command::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => {
-            let success_message = "all quorum queue members on the node are voters";
-            run_health_check(
-                cx,
-                "new-quorum-queue-replicas-have-finished-initial-sync",
-                success_message,
-            )?;
+            let path = "new-quorum-queue-replicas-have-finished-initial-sync";
+            run_health_check(cx, path, "all quorum queue members on the node are voters")?;
         }
         Command::CheckForQuorumQueuesWithGhostMembers => {
             let success_message = "all members of quorum queues are on nodes of the cluster";
@@ -95,10 +86,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
             } else {
                 format!("vhost/{}", encode_segment(&cx.arguments.vhost))
             };
-            let path = format!(
-                "quorum-queues-without-elected-leaders/{scope}/pattern/{}",
-                encode_segment(pattern)
-            );
+            let pattern = encode_segment(pattern);
+            let path = format!("quorum-queues-without-elected-leaders/{scope}/pattern/{pattern}");
             run_health_check(cx, &path, "all quorum queues have a leader")?;
         }
         Command::AuthenticateUser { username, candidate } => {
@@ -106,28 +95,23 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
         }
         Command::Listeners => {
             let overview = cx.client.get("overview")?;
-            let columns = ["protocol", "ip_address", "port", "node"].map(str::to_owned).to_vec();
-            let items = overview["listeners"].as_array().cloned().unwrap_or_default();
-            cx.print(&crate::list::select_columns(&items, columns, &[])?)?;
+            let columns = ["protocol", "ip_address", "port", "node"];
+            cx.print_columns(elements(&overview["listeners"]), &columns)?;
         }
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-fn run_health_check(
-    cx: &mut CommandContext<'_>,
-    path: &str,
-    success_message: &str,
-) -> Result<(), CommandError> {
+fn run_health_check(cx: &mut CommandContext<'_>, path: &str, success_message: &str) -> Result<()> {
     let path = format!("health/checks/{path}");
-    let response = cx.client.send(Method::GET, &path, None, &[])?;
+    let response = cx.client.get_response(&path)?;
     if response.status == 503 {
         let mut reason = response.reason();
-        for journal in response.body["journals"].as_array().into_iter().flatten() {
+        for journal in elements(&response.body["journals"]) {
             reason += &describe_unhealthy_journal(journal);
         }
-        return Err(CommandError::new(Exit::Unavailable, reason));
+        return Err(CommandError::unavailable(reason));
     }
     error_for_status(response)?;
     cx.print_info(success_message)
@@ -136,11 +120,11 @@ fn run_health_check(
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retries on connection errors as well as 503, because a starting node does not listen at first.
-fn await_startup(cx: &CommandContext<'_>) -> Result<(), CommandError> {
+fn await_startup(cx: &CommandContext<'_>) -> Result<()> {
     let deadline = Instant::now() + Duration::from_secs(cx.arguments.timeout);
     loop {
         let path = "health/checks/is-in-service";
-        let reason = match cx.client.send(Method::GET, path, None, &[]) {
+        let reason = match cx.client.get_response(path) {
             Ok(response) if response.status != 503 => return error_for_status(response).map(drop),
             Ok(response) => response.reason(),
             Err(error) => error.reason,
@@ -152,11 +136,11 @@ fn await_startup(cx: &CommandContext<'_>) -> Result<(), CommandError> {
     }
 }
 
-fn await_quorum_plus_one(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+fn await_quorum_plus_one(cx: &mut CommandContext<'_>) -> Result<()> {
     let deadline = Instant::now() + Duration::from_secs(cx.arguments.timeout);
     loop {
         let path = "health/checks/node-is-quorum-critical";
-        let response = cx.client.send(Method::GET, path, None, &[])?;
+        let response = cx.client.get_response(path)?;
         if response.status != 503 {
             return error_for_status(response).map(drop);
         }
@@ -172,7 +156,7 @@ fn describe_unhealthy_journal(journal: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let journal_line =
         format!("\njournal '{}': {}", text(&journal["name"]), text(&journal["summary"]));
-    let waiting = journal["waiting"].as_array().into_iter().flatten();
+    let waiting = elements(&journal["waiting"]).iter();
     let node_line =
         |entry: &Value| format!("\n  {}: {}", text(&entry["node"]), text(&entry["reason"]));
     [journal_line].into_iter().chain(waiting.map(node_line)).collect()
@@ -180,20 +164,13 @@ fn describe_unhealthy_journal(journal: &Value) -> String {
 
 /// Checks a password. Users without a management tag also get 401, but with a different `error`
 /// value than for a wrong password.
-fn authenticate(
-    cx: &mut CommandContext<'_>,
-    user: &str,
-    password: &str,
-) -> Result<(), CommandError> {
+fn authenticate(cx: &mut CommandContext<'_>, user: &str, password: &str) -> Result<()> {
     let arguments = cx.arguments;
     let timeout = Duration::from_secs(arguments.timeout);
     let client = Client::new(&arguments.url, user, password, timeout);
-    let response = client.send(Method::GET, "whoami", None, &[])?;
+    let response = client.get_response("whoami")?;
     if response.status == 401 && response.body["error"] == "not_authorized" {
-        return Err(CommandError::new(
-            Exit::Data,
-            format!("failed to authenticate user \"{user}\""),
-        ));
+        return Err(CommandError::data(format!("failed to authenticate user \"{user}\"")));
     }
     if response.status != 401 {
         error_for_status(response)?;
@@ -201,8 +178,8 @@ fn authenticate(
     cx.print_info("Success")
 }
 
-fn print_alarms(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
-    let response = cx.client.send(Method::GET, "health/checks/alarms", None, &[])?;
+fn print_alarms(cx: &mut CommandContext<'_>) -> Result<()> {
+    let response = cx.client.get_response("health/checks/alarms")?;
     let items = response.body["alarms"].as_array().cloned().unwrap_or_default();
     if response.status != 503 {
         error_for_status(response)?;
@@ -210,30 +187,26 @@ fn print_alarms(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
     if items.is_empty() {
         return cx.print_info("no alarms are in effect");
     }
-    let columns = ["node", "resource"].map(str::to_owned).to_vec();
-    cx.print(&crate::list::select_columns(&items, columns, &[])?)
+    cx.print_columns(&items, &["node", "resource"])
 }
 
-fn cluster_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+fn cluster_status(cx: &mut CommandContext<'_>) -> Result<()> {
     let nodes = cx.client.get("nodes")?;
     let row = |node: &Value| {
         let error = node["link_error"].as_str().unwrap_or_default();
         json!({"name": node["name"], "running": node["running"], "error": error})
     };
-    let items: Vec<Value> = nodes.as_array().into_iter().flatten().map(row).collect();
-    let columns = ["name", "running", "error"].map(str::to_owned).to_vec();
-    cx.print(&crate::list::select_columns(&items, columns, &[])?)
+    let items: Vec<Value> = elements(&nodes).iter().map(row).collect();
+    cx.print_columns(&items, &["name", "running", "error"])
 }
 
-fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<(), CommandError> {
-    let vhost = encode_segment(&cx.arguments.vhost);
-    let path = format!("queues/quorum/{vhost}/{}/status", encode_segment(queue));
-    let response = cx.client.send(Method::GET, &path, None, &[])?;
+fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
+    let path = quorum_queue_path(cx, queue, "status");
+    let response = cx.client.get_response(&path)?;
     if response.status == 400 && response.reason() == "not a quorum queue" {
-        return Err(CommandError::new(Exit::Data, "Cannot get quorum status of a classic queue"));
+        return Err(CommandError::data("Cannot get quorum status of a classic queue"));
     }
     let members = queue_response_body(cx, queue, "", response)?;
-    let items = members.as_array().cloned().unwrap_or_default();
     let columns = [
         "Node Name",
         "Raft State",
@@ -246,23 +219,22 @@ fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<(), Command
         "Term",
         "Machine Version",
     ];
-    cx.print(&crate::list::select_columns(&items, columns.map(str::to_owned).to_vec(), &[])?)
+    cx.print_columns(elements(&members), &columns)
 }
 
-fn print_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+fn print_status(cx: &mut CommandContext<'_>) -> Result<()> {
     let overview = cx.client.get("overview")?;
     let nodes = cx.client.get("nodes")?;
     // The overview names the target node.
-    let mut candidates = nodes.as_array().into_iter().flatten();
+    let mut candidates = elements(&nodes).iter();
     let node =
         candidates.find(|node| node["name"] == overview["node"]).cloned().unwrap_or_default();
-    let flag = |on: &Value, name: &str| on.as_bool().unwrap_or(false).then(|| name.to_owned());
-    let alarms: Vec<String> =
-        [flag(&node["mem_alarm"], "memory"), flag(&node["disk_free_alarm"], "disk")]
-            .into_iter()
-            .flatten()
-            .collect();
-    let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
+    let alarms = match (node["mem_alarm"] == true, node["disk_free_alarm"] == true) {
+        (true, true) => "memory, disk",
+        (true, false) => "memory",
+        (false, true) => "disk",
+        (false, false) => "none",
+    };
     let totals = &overview["object_totals"];
     let messages = &overview["queue_totals"];
     let pairs = [
@@ -289,24 +261,13 @@ fn print_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
         ("messages unacknowledged", messages["messages_unacknowledged"].clone()),
     ];
     cx.print_pairs(&pairs)?;
-    let listeners = overview["listeners"].as_array().cloned().unwrap_or_default();
-    if cx.arguments.formatter == crate::cli::Formatter::Table {
-        let rows: Vec<Vec<Value>> = listeners
-            .iter()
-            .map(|listener| {
-                let address = listener["ip_address"].as_str().unwrap_or_default();
-                vec![
-                    json!("listener"),
-                    json!(format!(
-                        "{} on {address} port {}",
-                        listener["protocol"].as_str().unwrap_or_default(),
-                        listener["port"]
-                    )),
-                ]
-            })
-            .collect();
-        let rows = Table { columns: vec!["name".to_owned(), "value".to_owned()], rows };
-        rows.print(cx.arguments.formatter, false, cx.out)?;
+    if cx.arguments.formatter == Formatter::Table {
+        for listener in elements(&overview["listeners"]) {
+            let protocol = listener["protocol"].as_str().unwrap_or_default();
+            let address = listener["ip_address"].as_str().unwrap_or_default();
+            let text = format!("{protocol} on {address} port {}", listener["port"]);
+            cx.print_pairs(&[("listener", json!(text))])?;
+        }
     }
     Ok(())
 }

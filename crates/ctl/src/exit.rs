@@ -1,6 +1,9 @@
 //! The `sysexits.h` exit codes used by `rabbitmqctl`.
 
+use std::path::Path;
 use std::process::ExitCode;
+
+pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 
 /// The exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +51,22 @@ pub struct CommandError {
 impl CommandError {
     pub fn new(exit: Exit, reason: impl Into<String>) -> Self {
         Self { exit, reason: reason.into() }
+    }
+
+    pub(crate) fn data(reason: impl Into<String>) -> Self {
+        Self::new(Exit::Data, reason)
+    }
+
+    pub(crate) fn unavailable(reason: impl Into<String>) -> Self {
+        Self::new(Exit::Unavailable, reason)
+    }
+
+    pub(crate) fn io(path: &Path, error: &std::io::Error) -> Self {
+        Self::data(format!("{}: {error}", path.display()))
+    }
+
+    pub(crate) fn unknown_node(node: &str) -> Self {
+        Self::data(format!("Node {node} is not a member of the cluster"))
     }
 }
 

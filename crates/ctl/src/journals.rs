@@ -3,56 +3,51 @@
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::activation_online::error_for_status_or_busy;
 use crate::cli::{Command, Confirmation, Formatter, JournalCommand};
-use crate::client::{encode_segment, error_for_status};
-use crate::exit::CommandError;
-use crate::list;
+use crate::client::{elements, encode_segment, error_for_status_or_busy};
+use crate::exit::Result;
 use crate::run::CommandContext;
 
 /// Executes the command. Returns `false` if it belongs to another module.
-///
-/// # Errors
-/// Returns an error if an argument is invalid or the request fails.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let Command::Journal(command) = &cx.arguments.command else { return Ok(false) };
     match command {
         JournalCommand::List => list_journals(cx)?,
         JournalCommand::Create { name, node, backup } => {
             cx.print_info(&format!("Creating journal \"{name}\" ..."))?;
             let body = json!({ "node": node, "backup": backup });
-            send_change(cx, Method::PUT, &journal_path(name, ""), Some(&body))?;
+            cx.client.put(&journal_path(name, ""), &body)?;
         }
         JournalCommand::SetBackup { name, node } => {
             cx.print_info(&format!("Setting the backup of journal \"{name}\" to {node} ..."))?;
             let body = json!({ "node": node });
-            send_change(cx, Method::PUT, &journal_path(name, "/backup"), Some(&body))?;
+            cx.client.put(&journal_path(name, "/backup"), &body)?;
         }
         JournalCommand::RemoveBackup { name } => {
             cx.print_info(&format!("Removing the backup of journal \"{name}\" ..."))?;
-            send_change(cx, Method::DELETE, &journal_path(name, "/backup"), None)?;
+            cx.client.delete(&journal_path(name, "/backup"))?;
         }
         JournalCommand::Delete { name } => {
             cx.print_info(&format!("Deleting journal \"{name}\" ..."))?;
-            send_change(cx, Method::DELETE, &journal_path(name, ""), None)?;
+            cx.client.delete(&journal_path(name, ""))?;
         }
         JournalCommand::ListAbandoned => list_abandoned(cx)?,
         JournalCommand::Adopt { name, node, uid, confirmation } => {
             cx.print_info(&format!("Adopting journal \"{name}\" ..."))?;
-            let body = with_confirmation(confirmation, &json!({ "node": node, "uid": uid }));
+            let body = with_confirmation(confirmation, json!({ "node": node, "uid": uid }));
             run_recovery(cx, &journal_path(name, "/adopt"), &body)?;
         }
         JournalCommand::RestoreCopy { name, sequence, node, confirmation } => {
             cx.print_info(&format!("Restoring copy {sequence} of journal \"{name}\" ..."))?;
             let body =
-                with_confirmation(confirmation, &json!({ "node": node, "sequence": sequence }));
+                with_confirmation(confirmation, json!({ "node": node, "sequence": sequence }));
             run_recovery(cx, &journal_path(name, "/restore-copy"), &body)?;
         }
         JournalCommand::DiscardCopy { name, node, confirmation } => {
             cx.print_info(&format!(
                 "Discarding a copy of journal \"{name}\" (it is kept as a saved copy) ..."
             ))?;
-            let body = with_confirmation(confirmation, &json!({ "node": node }));
+            let body = with_confirmation(confirmation, json!({ "node": node }));
             run_recovery(cx, &journal_path(name, "/discard-copy"), &body)?;
         }
         JournalCommand::Inspect { .. } | JournalCommand::Verify { .. } => return Ok(false),
@@ -60,8 +55,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
     Ok(true)
 }
 
-fn with_confirmation(confirmation: &Confirmation, body: &Value) -> Value {
-    let mut body = body.clone();
+fn with_confirmation(confirmation: &Confirmation, mut body: Value) -> Value {
     body["force"] = json!(confirmation.force);
     body["confirm"] = json!(confirmation.confirm);
     body["dry_run"] = json!(confirmation.dry_run);
@@ -69,12 +63,11 @@ fn with_confirmation(confirmation: &Confirmation, body: &Value) -> Value {
 }
 
 /// Requests a recovery operation that may lose data, and prints its result and warnings.
-fn run_recovery(cx: &mut CommandContext<'_>, path: &str, body: &Value) -> Result<(), CommandError> {
+fn run_recovery(cx: &mut CommandContext<'_>, path: &str, body: &Value) -> Result<()> {
     let result =
         error_for_status_or_busy(cx.client.send(Method::POST, path, Some(body), &[])?)?.body;
     if cx.arguments.formatter == Formatter::Json {
-        writeln!(cx.out, "{result}")?;
-        return Ok(());
+        return cx.print_json(&result);
     }
     let fields = result.as_object().into_iter().flatten();
     let visible = fields
@@ -82,7 +75,7 @@ fn run_recovery(cx: &mut CommandContext<'_>, path: &str, body: &Value) -> Result
     let pairs: Vec<(&str, Value)> =
         visible.map(|(name, value)| (name.as_str(), value.clone())).collect();
     cx.print_pairs(&pairs)?;
-    for warning in result["dangers"].as_array().into_iter().flatten() {
+    for warning in elements(&result["dangers"]) {
         writeln!(cx.out, "- {}", warning.as_str().unwrap_or_default())?;
     }
     if result["done"] == false {
@@ -91,37 +84,24 @@ fn run_recovery(cx: &mut CommandContext<'_>, path: &str, body: &Value) -> Result
     Ok(())
 }
 
-fn list_abandoned(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+fn list_abandoned(cx: &mut CommandContext<'_>) -> Result<()> {
     let journals = cx.client.get("abandoned-journals")?;
     if cx.arguments.formatter == Formatter::Json {
-        writeln!(cx.out, "{journals}")?;
-        return Ok(());
+        return cx.print_json(&journals);
     }
     cx.print_info("Listing abandoned journals ...")?;
-    let items: Vec<Value> = journals.as_array().cloned().unwrap_or_default();
     let columns = ["name", "uid", "node", "sequence", "standing", "queues", "reason"];
-    cx.print(&list::select_columns(&items, columns.map(str::to_owned).to_vec(), &[])?)
+    cx.print_columns(elements(&journals), &columns)
 }
 
 fn journal_path(name: &str, suffix: &str) -> String {
     format!("journals/{}{suffix}", encode_segment(name))
 }
 
-fn send_change(
-    cx: &mut CommandContext<'_>,
-    method: Method,
-    path: &str,
-    body: Option<&Value>,
-) -> Result<(), CommandError> {
-    let response = cx.client.send(method, path, body, &[])?;
-    error_for_status(response).map(drop)
-}
-
-fn list_journals(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+fn list_journals(cx: &mut CommandContext<'_>) -> Result<()> {
     let journals = cx.client.get("journals")?;
     if cx.arguments.formatter == Formatter::Json {
-        writeln!(cx.out, "{journals}")?;
-        return Ok(());
+        return cx.print_json(&journals);
     }
     cx.print_info("Listing journals ...")?;
     let row = |journal: &Value| {
@@ -141,7 +121,7 @@ fn list_journals(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
             "state_here": state,
         })
     };
-    let items: Vec<Value> = journals.as_array().into_iter().flatten().map(row).collect();
+    let items: Vec<Value> = elements(&journals).iter().map(row).collect();
     let columns = [
         "name",
         "active",
@@ -151,5 +131,5 @@ fn list_journals(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
         "local_sequence",
         "state_here",
     ];
-    cx.print(&list::select_columns(&items, columns.map(str::to_owned).to_vec(), &[])?)
+    cx.print_columns(&items, &columns)
 }

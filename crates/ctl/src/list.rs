@@ -1,64 +1,114 @@
-//! Fetching and column selection for the `list_*` commands.
+//! Column selection and the `list_*` commands.
 
 use serde_json::Value;
 
-use crate::client::Client;
-use crate::exit::{CommandError, Exit};
+use crate::cli::Command;
+use crate::client::encode_segment;
+use crate::exit::{CommandError, Exit, Result};
 use crate::output::Table;
+use crate::run::CommandContext;
 
-/// The endpoint and columns of a `list_*` command.
-#[derive(Debug)]
-pub(crate) struct ListSpec {
-    /// The noun printed in the "Listing ..." line.
-    pub(crate) label: &'static str,
-    /// The path below `/api`.
-    pub(crate) path: String,
-    pub(crate) default_columns: &'static [&'static str],
-    /// Maps `rabbitmqctl` column names to dotted JSON paths where they differ.
-    pub(crate) aliases: &'static [(&'static str, &'static str)],
-    pub(crate) is_vhost_scoped: bool,
-}
+/// Maps `rabbitmqctl` column names to dotted JSON paths where they differ.
+type Aliases = &'static [(&'static str, &'static str)];
 
-pub(crate) const QUEUE_ALIASES: &[(&str, &str)] =
-    &[("pid", "node"), ("owner_pid", "owner_pid_details.name")];
-
-pub(crate) const BINDING_ALIASES: &[(&str, &str)] = &[
+const QUEUE_ALIASES: Aliases = &[("pid", "node"), ("owner_pid", "owner_pid_details.name")];
+const BINDING_ALIASES: Aliases = &[
     ("source_name", "source"),
     ("destination_name", "destination"),
     ("destination_kind", "destination_type"),
 ];
 
-pub(crate) const CONNECTION_ALIASES: &[(&str, &str)] = &[("pid", "name")];
-
-pub(crate) const CHANNEL_ALIASES: &[(&str, &str)] =
-    &[("pid", "name"), ("connection", "connection_details.name")];
-
-pub(crate) const CONSUMER_ALIASES: &[(&str, &str)] =
-    &[("queue_name", "queue.name"), ("channel_pid", "channel_details.name")];
-
-pub(crate) const USER_ALIASES: &[(&str, &str)] = &[("user", "name")];
-
-pub(crate) const NO_ALIASES: &[(&str, &str)] = &[];
-
-impl ListSpec {
-    /// Fetches the listing. An empty `columns` selects the default columns.
-    ///
-    /// # Errors
-    /// Returns an error if the request fails or a column is unknown.
-    pub(crate) fn fetch(&self, client: &Client, columns: &[String]) -> Result<Table, CommandError> {
-        let columns: Vec<String> = if columns.is_empty() {
-            self.default_columns.iter().map(|column| (*column).to_owned()).collect()
-        } else {
-            columns.to_vec()
-        };
-        let Value::Array(items) = client.get(&self.path)? else {
-            return Err(CommandError::new(
-                Exit::Software,
-                "unexpected response from the node: expected a JSON array",
-            ));
-        };
-        select_columns(&items, columns, self.aliases)
+/// Executes a `list_*` command. Fails for any other command.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
+    let vhost_name = &cx.arguments.vhost;
+    let vhost = encode_segment(vhost_name);
+    let in_vhost = |noun: &str| format!("{noun} for vhost {vhost_name}");
+    match &cx.arguments.command {
+        Command::ListQueues { columns } => {
+            let items = fetch(cx, &in_vhost("queues"), &format!("queues/{vhost}"))?;
+            print(cx, &items, columns, "name messages", QUEUE_ALIASES)
+        }
+        Command::ListExchanges { columns } => {
+            let items = fetch(cx, &in_vhost("exchanges"), &format!("exchanges/{vhost}"))?;
+            print(cx, &items, columns, "name type", &[])
+        }
+        Command::ListBindings { columns } => {
+            let items = fetch(cx, &in_vhost("bindings"), &format!("bindings/{vhost}"))?;
+            let defaults =
+                "source_name source_kind destination_name destination_kind routing_key arguments";
+            print(cx, &items, columns, defaults, BINDING_ALIASES)
+        }
+        Command::ListConnections { columns } => {
+            let items = fetch(cx, "connections", "connections")?;
+            print(cx, &items, columns, "user peer_host peer_port state", &[("pid", "name")])
+        }
+        Command::ListChannels { columns } => {
+            let items = fetch(cx, "channels", "channels")?;
+            let aliases = &[("pid", "name"), ("connection", "connection_details.name")];
+            print(cx, &items, columns, "pid user consumer_count messages_unacknowledged", aliases)
+        }
+        Command::ListConsumers { columns } => {
+            let items = fetch(cx, &in_vhost("consumers"), &format!("consumers/{vhost}"))?;
+            let defaults =
+                "queue_name channel_pid consumer_tag ack_required prefetch_count active arguments";
+            let aliases = &[("queue_name", "queue.name"), ("channel_pid", "channel_details.name")];
+            print(cx, &items, columns, defaults, aliases)
+        }
+        Command::ListVhosts { columns } => {
+            let items = fetch(cx, "vhosts", "vhosts")?;
+            print(cx, &items, columns, "name", &[])
+        }
+        Command::ListUsers => {
+            let items = fetch(cx, "users", "users")?;
+            print(cx, &items, &[], "user tags", &[("user", "name")])
+        }
+        Command::ListPermissions => {
+            let items =
+                fetch(cx, &in_vhost("permissions"), &format!("vhosts/{vhost}/permissions"))?;
+            cx.print_columns(&items, &["user", "configure", "write", "read"])
+        }
+        Command::ListUserPermissions { username } => {
+            let path = format!("users/{}/permissions", encode_segment(username));
+            let items = fetch(cx, "permissions", &path)?;
+            cx.print_columns(&items, &["vhost", "configure", "write", "read"])
+        }
+        Command::ListPolicies | Command::ListOperatorPolicies => {
+            let operator = matches!(cx.arguments.command, Command::ListOperatorPolicies);
+            let endpoint = if operator { "operator-policies" } else { "policies" };
+            let items = fetch(cx, &in_vhost("policies"), &format!("{endpoint}/{vhost}"))?;
+            let columns = ["vhost", "name", "pattern", "apply-to", "definition", "priority"];
+            cx.print_columns(&items, &columns)
+        }
+        Command::ListFeatureFlags { columns } => {
+            let items = fetch(cx, "feature flags", "feature-flags")?;
+            print(cx, &items, columns, "name state", &[])
+        }
+        other => Err(CommandError::new(Exit::Software, format!("unhandled command: {other:?}"))),
     }
+}
+
+fn fetch(cx: &mut CommandContext<'_>, label: &str, path: &str) -> Result<Vec<Value>> {
+    cx.print_info(&format!("Listing {label} ..."))?;
+    let Value::Array(items) = cx.client.get(path)? else {
+        let reason = "unexpected response from the node: expected a JSON array";
+        return Err(CommandError::new(Exit::Software, reason));
+    };
+    Ok(items)
+}
+
+/// Prints the `requested` columns or, if there are none, the space-separated `defaults`.
+fn print(
+    cx: &mut CommandContext<'_>,
+    items: &[Value],
+    requested: &[String],
+    defaults: &str,
+    aliases: Aliases,
+) -> Result<()> {
+    let columns = match requested {
+        [] => defaults.split(' ').map(str::to_owned).collect(),
+        _ => requested.to_vec(),
+    };
+    cx.print(&select_columns(items, columns, aliases)?)
 }
 
 /// Projects JSON objects onto `columns`.
@@ -68,8 +118,8 @@ impl ListSpec {
 pub(crate) fn select_columns(
     items: &[Value],
     columns: Vec<String>,
-    aliases: &[(&str, &str)],
-) -> Result<Table, CommandError> {
+    aliases: Aliases,
+) -> Result<Table> {
     let path = |column: &str| {
         let alias = aliases.iter().find(|(name, _)| *name == column);
         alias.map_or(column.to_owned(), |(_, path)| (*path).to_owned())

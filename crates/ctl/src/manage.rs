@@ -7,27 +7,22 @@ use serde_json::{Map, Value, json};
 use ureq::http::Method;
 
 use crate::cli::Command;
-use crate::client::{Client, encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit};
+use crate::client::{Client, elements, encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit, Result};
 use crate::members::queue_response_body;
 use crate::run::CommandContext;
 
 /// Executes the command. Returns `false` if it belongs to another module.
-///
-/// # Errors
-/// Returns an error if an argument is invalid or the request fails.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let vhost = encode_segment(&cx.arguments.vhost);
     match &cx.arguments.command {
         Command::AddUser { username, new_password } => {
             cx.print_info(&format!("Adding user \"{username}\" ..."))?;
             let path = format!("users/{}", encode_segment(username));
-            let existing = cx.client.send(Method::GET, &path, None, &[])?;
+            let existing = cx.client.get_response(&path)?;
             if existing.status == 200 {
-                return Err(CommandError::new(
-                    Exit::Software,
-                    format!("user \"{username}\" already exists"),
-                ));
+                let reason = format!("user \"{username}\" already exists");
+                return Err(CommandError::new(Exit::Software, reason));
             }
             let body = json!({"password": new_password, "tags": ""});
             cx.client.put(&path, &body)?;
@@ -131,11 +126,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
         }
         Command::DeleteQueue { name, if_empty, if_unused } => {
             cx.print_info(&format!("Deleting queue '{name}' ..."))?;
-            let path = format!(
-                "queues/{vhost}/{}?if-empty={if_empty}&if-unused={if_unused}",
-                encode_segment(name)
-            );
-            cx.client.delete(&path)?;
+            let query = format!("if-empty={if_empty}&if-unused={if_unused}");
+            cx.client.delete(&format!("queues/{vhost}/{}?{query}", encode_segment(name)))?;
         }
         Command::PurgeQueue { name } => {
             cx.print_info(&format!("Purging queue '{name}' ..."))?;
@@ -150,31 +142,18 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
         }
         Command::CloseConnection { name, reason } => {
             cx.print_info(&format!("Closing connection {name}, reason: {reason}..."))?;
-            close_connections(
-                &cx.client,
-                &format!("connections/{}", encode_segment(name)),
-                reason,
-            )?;
+            close_connections(&cx.client, &encode_segment(name), reason)?;
         }
         Command::CloseAllConnections { reason } => {
             cx.print_info(&format!("Closing connections, reason: {reason}..."))?;
             let connections = cx.client.get(&format!("vhosts/{vhost}/connections?columns=name"))?;
-            for name in connections
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(|connection| connection["name"].as_str())
-            {
-                close_connections(
-                    &cx.client,
-                    &format!("connections/{}", encode_segment(name)),
-                    reason,
-                )?;
+            for name in elements(&connections).iter().filter_map(|item| item["name"].as_str()) {
+                close_connections(&cx.client, &encode_segment(name), reason)?;
             }
         }
         Command::CloseAllUserConnections { username, reason } => {
             cx.print_info(&format!("Closing connections of {username}, reason: {reason}..."))?;
-            let path = format!("connections/username/{}", encode_segment(username));
+            let path = format!("username/{}", encode_segment(username));
             close_connections(&cx.client, &path, reason)?;
         }
         Command::ExportDefinitions { file } => {
@@ -194,16 +173,9 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
             }
             let body = Value::Object(parse_object(&text)?);
             let response = cx.client.send(Method::POST, "definitions", Some(&body), &[])?;
-            for skipped in
-                error_for_status(response)?.body["skipped"].as_array().into_iter().flatten()
-            {
-                let (object, reason) = (&skipped["object"], &skipped["reason"]);
-                writeln!(
-                    cx.out,
-                    "skipped {}: {}",
-                    object.as_str().unwrap_or_default(),
-                    reason.as_str().unwrap_or_default()
-                )?;
+            for skipped in elements(&error_for_status(response)?.body["skipped"]) {
+                let text = |key: &str| skipped[key].as_str().unwrap_or_default();
+                writeln!(cx.out, "skipped {}: {}", text("object"), text("reason"))?;
             }
         }
         _ => return Ok(false),
@@ -212,22 +184,23 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
 }
 
 /// Fetches a user, failing with [`Exit::NoUser`] if it does not exist.
-pub(crate) fn fetch_user(client: &Client, name: &str) -> Result<Value, CommandError> {
-    let response =
-        client.send(Method::GET, &format!("users/{}", encode_segment(name)), None, &[])?;
+pub(crate) fn fetch_user(client: &Client, name: &str) -> Result<Value> {
+    let response = client.get_response(&format!("users/{}", encode_segment(name)))?;
     if response.status == 404 {
         return Err(CommandError::new(Exit::NoUser, format!("User \"{name}\" does not exist")));
     }
     Ok(error_for_status(response)?.body)
 }
 
-fn delete_if_exists(client: &Client, path: &str) -> Result<(), CommandError> {
+fn delete_if_exists(client: &Client, path: &str) -> Result<()> {
     let response = client.send(Method::DELETE, path, None, &[])?;
     if response.status == 404 { Ok(()) } else { error_for_status(response).map(drop) }
 }
 
-fn close_connections(client: &Client, path: &str, reason: &str) -> Result<(), CommandError> {
-    let response = client.send(Method::DELETE, path, None, &[("x-reason", reason)])?;
+/// Closes the connections that match a name or `username/USER`, percent-encoded.
+fn close_connections(client: &Client, selector: &str, reason: &str) -> Result<()> {
+    let path = format!("connections/{selector}");
+    let response = client.send(Method::DELETE, &path, None, &[("x-reason", reason)])?;
     error_for_status(response).map(drop)
 }
 
@@ -241,11 +214,11 @@ fn policy_endpoint(command: &Command) -> &'static str {
 }
 
 /// Parses a JSON object, ignoring a leading byte order mark.
-pub(crate) fn parse_object(text: &str) -> Result<Map<String, Value>, CommandError> {
+pub(crate) fn parse_object(text: &str) -> Result<Map<String, Value>> {
     match serde_json::from_str(text.trim_start_matches('\u{feff}')) {
         Ok(Value::Object(object)) => Ok(object),
-        Ok(_) => Err(CommandError::new(Exit::Data, "a JSON object is required")),
-        Err(error) => Err(CommandError::new(Exit::Data, format!("invalid JSON: {error}"))),
+        Ok(_) => Err(CommandError::data("a JSON object is required")),
+        Err(error) => Err(CommandError::data(format!("invalid JSON: {error}"))),
     }
 }
 

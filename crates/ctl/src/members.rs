@@ -5,56 +5,53 @@ use ureq::http::Method;
 
 use crate::cli::{Command, Formatter, GrowOptions};
 use crate::client::{Response, encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit};
-use crate::list;
+use crate::exit::{CommandError, Result};
 use crate::nodes::bulk_client;
 use crate::output::Table;
 use crate::run::CommandContext;
+
+/// The columns that report a membership change of many queues.
+pub(crate) const MEMBER_COLUMNS: &[&str] = &["vhost", "name", "size", "result"];
 
 /// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
 /// Returns an error if the request fails or the operation fails for any queue.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
         Command::AddMember { queue, node, membership } => {
             cx.print_info(&format!("Adding a member for queue {queue} on node {node}..."))?;
             let body = json!({"node": node, "membership": membership});
-            change_members(cx, &Method::POST, queue, "add", &body)?;
+            change_members(cx, Method::POST, queue, "add", &body)?;
         }
         Command::DeleteMember { queue, node, force } => {
             cx.print_info(&format!("Removing a replica of queue {queue} on node {node}..."))?;
             let body = json!({"node": node, "force": force});
-            change_members(cx, &Method::DELETE, queue, "delete", &body)?;
+            change_members(cx, Method::DELETE, queue, "delete", &body)?;
         }
         Command::Grow { node, strategy, options } => {
             cx.print_info(&format!("Growing {strategy} quorum queues on {node}..."))?;
             let path = format!("queues/quorum/replicas/on/{}/grow", encode_segment(node));
             let body = grow_body(options, strategy);
-            change_members_bulk(cx, Method::POST, &path, &body, options.errors_only)?;
+            run_bulk(cx, Method::POST, &path, &body, options.errors_only, MEMBER_COLUMNS)?;
         }
         Command::GrowToCount { count, strategy, options } => {
             cx.print_info(&format!("Growing {strategy} quorum queues to {count} members..."))?;
             let mut body = grow_body(options, strategy);
             body["count"] = json!(count);
             let path = "queues/quorum/replicas/grow";
-            change_members_bulk(cx, Method::POST, path, &body, options.errors_only)?;
+            run_bulk(cx, Method::POST, path, &body, options.errors_only, MEMBER_COLUMNS)?;
         }
         Command::Shrink { node, errors_only, force } => {
             cx.print_info(&format!("Shrinking quorum queues on {node}..."))?;
             let path = format!("queues/quorum/replicas/on/{}/shrink", encode_segment(node));
-            change_members_bulk(
-                cx,
-                Method::DELETE,
-                &path,
-                &json!({ "force": force }),
-                *errors_only,
-            )?;
+            let body = json!({ "force": force });
+            run_bulk(cx, Method::DELETE, &path, &body, *errors_only, MEMBER_COLUMNS)?;
         }
         Command::ForceShrink { queue, node, force } => {
             cx.print_info(&format!("Force-shrinking queue {queue} to its member on {node}..."))?;
             let body = json!({"node": node, "force": force});
-            change_members(cx, &Method::POST, queue, "force-shrink", &body)?;
+            change_members(cx, Method::POST, queue, "force-shrink", &body)?;
         }
         Command::ForceShrinkAll { node, vhost_pattern, queue_pattern, errors_only, force } => {
             cx.print_info(&format!("Force-shrinking quorum queues to their members on {node}..."))?;
@@ -64,7 +61,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
                 "queue_pattern": queue_pattern,
                 "force": force,
             });
-            change_members_bulk(cx, Method::POST, &path, &body, *errors_only)?;
+            run_bulk(cx, Method::POST, &path, &body, *errors_only, MEMBER_COLUMNS)?;
         }
         Command::ForceCheckpoint { vhost_pattern, queue_pattern, errors_only } => {
             cx.print_info("Forcing checkpoint for all matching quorum queues...")?;
@@ -86,26 +83,25 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
     Ok(true)
 }
 
-fn reclaim_memory(cx: &CommandContext<'_>, queue: &str) -> Result<(), CommandError> {
-    let vhost = &cx.arguments.vhost;
-    let path =
-        format!("queues/quorum/{}/{}/checkpoint", encode_segment(vhost), encode_segment(queue));
+pub(crate) fn quorum_queue_path(cx: &CommandContext<'_>, queue: &str, suffix: &str) -> String {
+    let vhost = encode_segment(&cx.arguments.vhost);
+    format!("queues/quorum/{vhost}/{}/{suffix}", encode_segment(queue))
+}
+
+fn reclaim_memory(cx: &CommandContext<'_>, queue: &str) -> Result<()> {
+    let path = quorum_queue_path(cx, queue, "checkpoint");
     let response = cx.client.send(Method::POST, &path, Some(&json!({})), &[])?;
     if response.status == 400 && response.reason() == "not a quorum queue" {
-        return Err(CommandError::new(Exit::Data, "Cannot reclaim memory of a classic queue"));
+        return Err(CommandError::data("Cannot reclaim memory of a classic queue"));
     }
     queue_response_body(cx, queue, "", response).map(drop)
 }
 
 const MAX_PEEK_BYTES: usize = 64;
 
-fn peek(cx: &mut CommandContext<'_>, queue: &str, position: u64) -> Result<(), CommandError> {
-    let vhost = encode_segment(&cx.arguments.vhost);
-    let path = format!(
-        "queues/quorum/{vhost}/{}/peek/{position}?truncate={MAX_PEEK_BYTES}",
-        encode_segment(queue)
-    );
-    let response = cx.client.send(Method::GET, &path, None, &[])?;
+fn peek(cx: &mut CommandContext<'_>, queue: &str, position: u64) -> Result<()> {
+    let path = quorum_queue_path(cx, queue, &format!("peek/{position}?truncate={MAX_PEEK_BYTES}"));
+    let response = cx.client.get_response(&path)?;
     let peeked = queue_response_body(cx, queue, "", response)?;
     let mut message = vec![
         (format!("payload (max {MAX_PEEK_BYTES} bytes)"), peeked["payload"].clone()),
@@ -123,12 +119,10 @@ fn peek(cx: &mut CommandContext<'_>, queue: &str, position: u64) -> Result<(), C
     }
     if cx.arguments.formatter == Formatter::Json {
         let message: serde_json::Map<String, Value> = message.into_iter().collect();
-        writeln!(cx.out, "{}", json!({"result": "ok", "message": message}))?;
-        return Ok(());
+        return cx.print_json(&json!({"result": "ok", "message": message}));
     }
-    let columns = ["keys", "values"].map(str::to_owned).to_vec();
     let rows = message.into_iter().map(|(key, value)| vec![json!(key), value]).collect();
-    cx.print(&Table { columns, rows })
+    cx.print(&Table::new(&["keys", "values"], rows))
 }
 
 fn grow_body(options: &GrowOptions, strategy: &str) -> Value {
@@ -142,42 +136,34 @@ fn grow_body(options: &GrowOptions, strategy: &str) -> Value {
 
 fn change_members(
     cx: &CommandContext<'_>,
-    method: &Method,
+    method: Method,
     queue: &str,
     action: &str,
     body: &Value,
-) -> Result<(), CommandError> {
-    let vhost = &cx.arguments.vhost;
-    let path = format!(
-        "queues/quorum/{}/{}/replicas/{action}",
-        encode_segment(vhost),
-        encode_segment(queue)
-    );
-    let response = cx.client.send(method.clone(), &path, Some(body), &[])?;
+) -> Result<()> {
+    let path = quorum_queue_path(cx, queue, &format!("replicas/{action}"));
+    let response = cx.client.send(method, &path, Some(body), &[])?;
     if response.status == 404 {
         return Err(not_found_error(cx, queue, body["node"].as_str().unwrap_or_default()));
     }
     if response.status == 400 && response.reason() == "not a quorum queue" {
-        let text = match *method {
-            _ if action == "force-shrink" => "Cannot shrink a classic queue",
-            Method::POST => "Cannot add members to a classic queue",
+        let text = match action {
+            "force-shrink" => "Cannot shrink a classic queue",
+            "add" => "Cannot add members to a classic queue",
             _ => "Cannot delete members from a classic queue",
         };
-        return Err(CommandError::new(Exit::Data, text));
+        return Err(CommandError::data(text));
     }
     error_for_status(expand_reason(response)).map(drop)
 }
 
 /// Returns the body of a response to a queue request, turning a 404 into a specific error.
-///
-/// # Errors
-/// Returns an error if the status is not 2xx.
 pub(crate) fn queue_response_body(
     cx: &CommandContext<'_>,
     queue: &str,
     node: &str,
     response: Response,
-) -> Result<Value, CommandError> {
+) -> Result<Value> {
     if response.status == 404 {
         return Err(not_found_error(cx, queue, node));
     }
@@ -188,14 +174,12 @@ pub(crate) fn queue_response_body(
 fn not_found_error(cx: &CommandContext<'_>, queue: &str, node: &str) -> CommandError {
     let vhost = &cx.arguments.vhost;
     let path = format!("queues/{}/{}?columns=name", encode_segment(vhost), encode_segment(queue));
-    match cx.client.send(Method::GET, &path, None, &[]) {
+    match cx.client.get_response(&path) {
         Ok(response) if response.status == 404 => {
             let text = format!("Queue '{queue}' in virtual host '{vhost}' does not exist");
-            CommandError::new(Exit::Data, text)
+            CommandError::data(text)
         }
-        Ok(_) => {
-            CommandError::new(Exit::Data, format!("Node {node} is not a member of the cluster"))
-        }
+        Ok(_) => CommandError::unknown_node(node),
         Err(error) => error,
     }
 }
@@ -216,16 +200,6 @@ fn expand_reason(mut response: Response) -> Response {
     response
 }
 
-fn change_members_bulk(
-    cx: &mut CommandContext<'_>,
-    method: Method,
-    path: &str,
-    body: &Value,
-    errors_only: bool,
-) -> Result<(), CommandError> {
-    run_bulk(cx, method, path, body, errors_only, &["vhost", "name", "size", "result"])
-}
-
 /// Runs an operation on many queues and prints one result row per queue.
 fn run_bulk(
     cx: &mut CommandContext<'_>,
@@ -234,11 +208,11 @@ fn run_bulk(
     body: &Value,
     errors_only: bool,
     columns: &[&str],
-) -> Result<(), CommandError> {
+) -> Result<()> {
     let client = bulk_client(cx);
     let response = client.send(method, path, Some(body), &[])?;
     if response.status == 404 {
-        return Err(CommandError::new(Exit::Data, "the node is not a member of the cluster"));
+        return Err(CommandError::data("the node is not a member of the cluster"));
     }
     let results = error_for_status(response)?.body;
     let mut items = results.as_array().cloned().unwrap_or_default();
@@ -248,13 +222,11 @@ fn run_bulk(
     if errors_only {
         items.retain(is_error);
     }
-    let columns = columns.iter().map(|column| (*column).to_owned()).collect();
-    cx.print(&list::select_columns(&items, columns, &[])?)?;
+    cx.print_columns(&items, columns)?;
     match failed {
         0 => Ok(()),
-        failed => Err(CommandError::new(
-            Exit::Unavailable,
-            format!("the operation failed for {failed} of {count} queues"),
-        )),
+        failed => Err(CommandError::unavailable(format!(
+            "the operation failed for {failed} of {count} queues"
+        ))),
     }
 }

@@ -13,19 +13,16 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use crate::cli::Command;
-use crate::client::{Client, encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit};
-use crate::list;
+use crate::client::{Client, elements, encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit, Result};
+use crate::members::MEMBER_COLUMNS;
 use crate::run::CommandContext;
 
 /// Lower bound on the timeout of commands that affect all queues of a node.
 const MIN_BULK_TIMEOUT_SECS: u64 = 3600;
 
 /// Executes the command. Returns `false` if it belongs to another module.
-///
-/// # Errors
-/// Returns an error if an argument is invalid or the request fails.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
         Command::Rebalance { kind, vhost_pattern, queue_pattern } => {
             cx.print_info(&format!("Re-balancing leaders of {kind} queues..."))?;
@@ -42,8 +39,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
         Command::Revive { node } => {
             let node = resolve_node(cx, node.as_deref())?;
             cx.print_info(&format!("Will revive node {node} from maintenance..."))?;
-            let path = format!("nodes/{}/revive", encode_segment(&node));
-            send(cx, Method::POST, &path, &json!({}), &node)?;
+            post_action(cx, &node, "revive")?;
         }
         Command::ForgetClusterNode { node, force, keep_members } => {
             cx.print_info(&format!("Removing node {node} from the cluster"))?;
@@ -63,97 +59,69 @@ pub(crate) fn bulk_client(cx: &CommandContext<'_>) -> Client {
     Client::new(&arguments.url, &arguments.user, &arguments.password, timeout)
 }
 
-fn send(
-    cx: &CommandContext<'_>,
-    method: Method,
-    path: &str,
-    body: &Value,
-    node: &str,
-) -> Result<Value, CommandError> {
-    let response = bulk_client(cx).send(method, path, Some(body), &[])?;
+fn post_action(cx: &CommandContext<'_>, node: &str, action: &str) -> Result<Value> {
+    let path = format!("nodes/{}/{action}", encode_segment(node));
+    let response = bulk_client(cx).send(Method::POST, &path, Some(&json!({})), &[])?;
     if response.status == 404 {
-        return Err(CommandError::new(
-            Exit::Data,
-            format!("Node {node} is not a member of the cluster"),
-        ));
+        return Err(CommandError::unknown_node(node));
     }
     Ok(error_for_status(response)?.body)
 }
 
-fn resolve_node(cx: &CommandContext<'_>, node: Option<&str>) -> Result<String, CommandError> {
+fn resolve_node(cx: &CommandContext<'_>, node: Option<&str>) -> Result<String> {
     match node {
         Some(node) => Ok(node.to_owned()),
         None => Ok(cx.client.get("overview")?["node"].as_str().unwrap_or_default().to_owned()),
     }
 }
 
-fn rebalance(cx: &mut CommandContext<'_>, body: &Value) -> Result<(), CommandError> {
+fn rebalance(cx: &mut CommandContext<'_>, body: &Value) -> Result<()> {
     let response =
         bulk_client(cx).send(Method::POST, "rebalance/queues?report=true", Some(body), &[])?;
     let report = error_for_status(response)?.body;
-    let items = report["nodes"].as_array().cloned().unwrap_or_default();
-    let columns = ["Node name", "Number of quorum queues"].map(str::to_owned).to_vec();
-    cx.print(&list::select_columns(&items, columns, &[])?)?;
+    cx.print_columns(elements(&report["nodes"]), &["Node name", "Number of quorum queues"])?;
     match report["failed"].as_u64().unwrap_or(0) {
         0 => Ok(()),
-        failed => Err(CommandError::new(
-            Exit::Unavailable,
-            format!("failed to transfer leadership of {failed} queues"),
-        )),
+        failed => Err(CommandError::unavailable(format!(
+            "failed to transfer leadership of {failed} queues"
+        ))),
     }
 }
 
-fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<(), CommandError> {
-    let path = format!("nodes/{}/drain", encode_segment(node));
-    let report = send(cx, Method::POST, &path, &json!({}), node)?;
+fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
+    let report = post_action(cx, node, "drain")?;
     cx.print_pairs(&[
         ("connections closed", report["connections"].clone()),
         ("leaders moved", report["leaders_moved"].clone()),
         ("journals moved", report["journals_moved"].clone()),
     ])?;
-    let rows = |key: &str| report[key].as_array().cloned().unwrap_or_default();
-    let (leaders, journals) = (rows("leaders_stayed"), rows("journals_stayed"));
+    let leaders = elements(&report["leaders_stayed"]);
+    let journals = elements(&report["journals_stayed"]);
     let mut problems = Vec::new();
     if !leaders.is_empty() {
-        let columns = ["vhost", "name", "reason"].map(str::to_owned).to_vec();
-        cx.print(&list::select_columns(&leaders, columns, &[])?)?;
+        cx.print_columns(leaders, &["vhost", "name", "reason"])?;
         problems.push(format!("{} quorum queues are still led by the node", leaders.len()));
     }
     if !journals.is_empty() {
-        let columns = ["name", "reason"].map(str::to_owned).to_vec();
-        cx.print(&list::select_columns(&journals, columns, &[])?)?;
+        cx.print_columns(journals, &["name", "reason"])?;
         problems.push(format!("{} journals are still served by the node", journals.len()));
     }
-    if problems.is_empty() {
-        Ok(())
-    } else {
-        Err(CommandError::new(Exit::Unavailable, problems.join("; ")))
-    }
+    if problems.is_empty() { Ok(()) } else { Err(CommandError::unavailable(problems.join("; "))) }
 }
 
-fn forget(
-    cx: &mut CommandContext<'_>,
-    node: &str,
-    force: bool,
-    keep_members: bool,
-) -> Result<(), CommandError> {
+fn forget(cx: &mut CommandContext<'_>, node: &str, force: bool, keep_members: bool) -> Result<()> {
     let path = format!("nodes/{}", encode_segment(node));
     let body = json!({ "force": force, "keep_members": keep_members });
     let response = bulk_client(cx).send(Method::DELETE, &path, Some(&body), &[])?;
     if response.status == 404 {
-        return Err(CommandError::new(
-            Exit::Data,
-            format!("Node {node} is not a member of the cluster"),
-        ));
+        return Err(CommandError::unknown_node(node));
     }
-    let rows = response.body["queues"].as_array().cloned().unwrap_or_default();
-    let columns = ["vhost", "name", "size", "result"].map(str::to_owned).to_vec();
-    cx.print(&list::select_columns(&rows, columns, &[])?)?;
+    cx.print_columns(elements(&response.body["queues"]), MEMBER_COLUMNS)?;
     error_for_status(response).map(drop)
 }
 
 /// Stores the seed address in the data directory. A node that already has data cannot join.
-fn join(cx: &mut CommandContext<'_>, directory: &Path, peer: &str) -> Result<(), CommandError> {
+fn join(cx: &mut CommandContext<'_>, directory: &Path, peer: &str) -> Result<()> {
     let Some(Peer { name, .. }) = Peer::parse(peer) else {
         let reason = format!("{peer:?} is not \"NAME@ADDRESS:PORT\"");
         return Err(CommandError::new(Exit::Usage, reason));
@@ -163,7 +131,7 @@ fn join(cx: &mut CommandContext<'_>, directory: &Path, peer: &str) -> Result<(),
             "cannot join a cluster because {} already contains node data: reset it first",
             directory.display()
         );
-        return Err(CommandError::new(Exit::Data, reason));
+        return Err(CommandError::data(reason));
     }
     fs::create_dir_all(directory)?;
     atomic_file::replace(&RealDisk, directory, "join", format!("{peer}\n").as_bytes())?;
@@ -173,37 +141,32 @@ fn join(cx: &mut CommandContext<'_>, directory: &Path, peer: &str) -> Result<(),
 
 /// Whether the node has never started, or has tried to join but was not admitted. The second case
 /// allows correcting a wrong seed address.
-fn can_join(directory: &Path) -> Result<bool, CommandError> {
+fn can_join(directory: &Path) -> Result<bool> {
     if !directory.join("identity").exists() {
         return Ok(true);
     }
     match inspect(&RealDisk, &directory.join("journal"), false) {
         Ok(journal) => Ok(journal.streams.is_empty() && directory.join("join").exists()),
-        Err(error @ OpenError::Locked { .. }) => {
-            Err(CommandError::new(Exit::Unavailable, error.to_string()))
-        }
+        Err(error @ OpenError::Locked { .. }) => Err(CommandError::unavailable(error.to_string())),
         Err(_) => Ok(false),
     }
 }
 
 /// Forgets the node before deleting its data; otherwise the cluster would list it as down forever.
-fn reset(cx: &mut CommandContext<'_>, directory: &Path, force: bool) -> Result<(), CommandError> {
+fn reset(cx: &mut CommandContext<'_>, directory: &Path, force: bool) -> Result<()> {
     let node = read_node_id(directory)?;
     if let Err(error @ OpenError::Locked { .. }) =
         inspect(&RealDisk, &directory.join("journal"), false)
     {
-        return Err(CommandError::new(Exit::Unavailable, error.to_string()));
+        return Err(CommandError::unavailable(error.to_string()));
     }
     cx.print_info(&format!("Resetting node {node} in {} ...", directory.display()))?;
     match forget(cx, &node, force, false) {
         Ok(()) => {}
         // The node never joined a cluster or was already forgotten.
         Err(error) if error.exit == Exit::Data && error.reason.contains("not a member") => {}
-        Err(error) if force => {
-            cx.print_info(&format!(
-                "Failed to remove the node from the cluster: {}",
-                error.reason
-            ))?;
+        Err(CommandError { reason, .. }) if force => {
+            cx.print_info(&format!("Failed to remove the node from the cluster: {reason}"))?;
         }
         Err(error) => return Err(error),
     }
@@ -214,16 +177,12 @@ fn reset(cx: &mut CommandContext<'_>, directory: &Path, force: bool) -> Result<(
     Ok(())
 }
 
-fn read_node_id(directory: &Path) -> Result<String, CommandError> {
+fn read_node_id(directory: &Path) -> Result<String> {
     let path = directory.join("identity");
-    let text = fs::read_to_string(&path)
-        .map_err(|error| CommandError::new(Exit::Data, format!("{}: {error}", path.display())))?;
+    let text = fs::read_to_string(&path).map_err(|error| CommandError::io(&path, &error))?;
     let node = text.lines().find_map(|line| line.strip_prefix("node "));
     let node = node.filter(|node| node.len() == 16);
     node.map(str::to_owned).ok_or_else(|| {
-        CommandError::new(
-            Exit::Data,
-            format!("{} is not a valid node identity file", path.display()),
-        )
+        CommandError::data(format!("{} is not a valid node identity file", path.display()))
     })
 }

@@ -8,19 +8,18 @@ use journal::error::OpenError;
 use journal::inspect::{Inspection, Verification, inspect, verify};
 use serde_json::Value;
 
-use crate::cli::{Formatter, JournalCommand};
+use crate::cli::{Command, Formatter, JournalCommand};
 use crate::copy_state;
-use crate::exit::{CommandError, Exit};
+use crate::exit::{CommandError, Exit, Result};
+use crate::run::CommandContext;
 
-/// Executes `journal inspect` or `journal verify`.
+/// Executes `journal inspect` or `journal verify`. Returns `false` for any other command.
 ///
 /// # Errors
 /// Returns an error if the directory is not a journal, or is unreadable, in use or corrupt.
-pub(crate) fn execute(
-    command: &JournalCommand,
-    formatter: Formatter,
-    out: &mut dyn Write,
-) -> Result<(), CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
+    let Command::Journal(command) = &cx.arguments.command else { return Ok(false) };
+    let (formatter, out) = (cx.arguments.formatter, &mut *cx.out);
     match command {
         JournalCommand::Inspect { directory, even_if_in_use } => {
             let result = inspect(&RealDisk, &resolve_journal_dir(directory), *even_if_in_use)
@@ -35,12 +34,13 @@ pub(crate) fn execute(
                     }
                     value
                 });
-                return print_json(value, out);
+                print_json(value, out)?;
+            } else {
+                if let Some(copy_state) = copy_state {
+                    copy_state::print(&copy_state, out)?;
+                }
+                print_inspection(&result, out)?;
             }
-            if let Some(copy_state) = copy_state {
-                copy_state::print(&copy_state, out)?;
-            }
-            print_inspection(&result, out)
         }
         JournalCommand::Verify { directory, even_if_in_use } => {
             let result = verify(&RealDisk, &resolve_journal_dir(directory), *even_if_in_use)
@@ -50,21 +50,13 @@ pub(crate) fn execute(
             } else {
                 print_verification(&result, out)?;
             }
-            if result.is_intact() {
-                return Ok(());
+            if !result.is_intact() {
+                return Err(CommandError::data("the journal is damaged"));
             }
-            Err(CommandError::new(Exit::Data, "the journal is damaged"))
         }
-        JournalCommand::List
-        | JournalCommand::Create { .. }
-        | JournalCommand::SetBackup { .. }
-        | JournalCommand::RemoveBackup { .. }
-        | JournalCommand::ListAbandoned
-        | JournalCommand::Adopt { .. }
-        | JournalCommand::RestoreCopy { .. }
-        | JournalCommand::DiscardCopy { .. }
-        | JournalCommand::Delete { .. } => unreachable!("online commands use the HTTP API"),
+        _ => return Ok(false),
     }
+    Ok(true)
 }
 
 /// Resolves a data directory or a named journal directory to the journal inside it.
@@ -84,13 +76,13 @@ fn open_error(error: &OpenError) -> CommandError {
     CommandError::new(exit, error.to_string())
 }
 
-fn print_json(value: serde_json::Result<Value>, out: &mut dyn Write) -> Result<(), CommandError> {
+fn print_json(value: serde_json::Result<Value>, out: &mut dyn Write) -> Result<()> {
     let value = value.map_err(|error| CommandError::new(Exit::Software, error.to_string()))?;
     writeln!(out, "{value:#}")?;
     Ok(())
 }
 
-fn print_inspection(result: &Inspection, out: &mut dyn Write) -> Result<(), CommandError> {
+fn print_inspection(result: &Inspection, out: &mut dyn Write) -> Result<()> {
     let report = &result.report;
     writeln!(out, "format version\t{}", result.version)?;
     writeln!(out, "journal\t{}", result.uid)?;
@@ -135,7 +127,7 @@ fn print_inspection(result: &Inspection, out: &mut dyn Write) -> Result<(), Comm
     Ok(())
 }
 
-fn print_verification(result: &Verification, out: &mut dyn Write) -> Result<(), CommandError> {
+fn print_verification(result: &Verification, out: &mut dyn Write) -> Result<()> {
     writeln!(out, "intact records\t{}", result.intact)?;
     writeln!(out, "live records\t{}", result.live)?;
     writeln!(out, "live records damaged\t{}", result.live_damaged)?;

@@ -15,10 +15,10 @@ pub struct Table {
 }
 
 impl Table {
-    /// Writes the table in the given format.
-    ///
-    /// # Errors
-    /// Returns an error if writing to `out` fails.
+    pub(crate) fn new(columns: &[&str], rows: Vec<Vec<Value>>) -> Self {
+        Self { columns: columns.iter().map(ToString::to_string).collect(), rows }
+    }
+
     pub fn print(
         &self,
         formatter: Formatter,
@@ -72,6 +72,15 @@ fn format_cell(value: &Value) -> String {
             let items: Vec<String> = items.iter().map(format_cell).collect();
             format!("[{}]", items.join(", "))
         }
+        other => other.to_string(),
+    }
+}
+
+/// Formats a value for use in a sentence: strings without quotes, and null as `none`.
+pub(crate) fn to_text(value: &Value) -> String {
+    match value {
+        Value::Null => "none".to_owned(),
+        Value::String(text) => text.clone(),
         other => other.to_string(),
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! As in `rabbitmqctl`, values are printed as JSON text in every output format.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use ureq::http::Method;
 
 use crate::cli::Command;
-use crate::client::{encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit};
+use crate::client::{elements, encode_segment, error_for_status};
+use crate::exit::{CommandError, Result};
 use crate::manage::{fetch_user, parse_object};
 use crate::output::Table;
 use crate::run::CommandContext;
@@ -17,23 +17,19 @@ const ALL_LIMITS: &str = "all";
 const USER_LIMITS: [&str; 2] = ["max-channels", "max-connections"];
 
 /// Executes the command. Returns `false` if it belongs to another module.
-///
-/// # Errors
-/// Returns an error if an argument is invalid or the request fails.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let vhost_name = &cx.arguments.vhost;
     let vhost = encode_segment(vhost_name);
+    let parameter_path = |component: &str, name: &str| {
+        format!("parameters/{}/{vhost}/{}", encode_segment(component), encode_segment(name))
+    };
     match &cx.arguments.command {
         Command::SetParameter { component, name, value } => {
             cx.print_info(&format!(
                 "Setting runtime parameter \"{name}\" for component \"{component}\" to \
                  \"{value}\" in vhost \"{vhost_name}\" ..."
             ))?;
-            let path = format!(
-                "parameters/{}/{vhost}/{}",
-                encode_segment(component),
-                encode_segment(name)
-            );
+            let path = parameter_path(component, name);
             cx.client.put(&path, &json!({ "value": parse_json(value)? }))?;
         }
         Command::ClearParameter { component, name } => {
@@ -41,30 +37,20 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
                 "Clearing runtime parameter \"{name}\" for component \"{component}\" on vhost \
                  \"{vhost_name}\" ..."
             ))?;
-            clear_parameter(
-                cx,
-                &format!(
-                    "parameters/{}/{vhost}/{}",
-                    encode_segment(component),
-                    encode_segment(name)
-                ),
-            )?;
+            clear_parameter(cx, &parameter_path(component, name))?;
         }
         Command::ListParameters => {
             cx.print_info(&format!("Listing runtime parameters for vhost \"{vhost_name}\" ..."))?;
             // The API can only filter by virtual host within one component, so filter here.
             let parameters = cx.client.get("parameters")?;
             let in_vhost = |item: &&Value| item["vhost"] == vhost_name.as_str();
-            let items = parameters.as_array().into_iter().flatten().filter(in_vhost);
+            let items = elements(&parameters).iter().filter(in_vhost);
             let row = |item: &Value| {
-                vec![
-                    item["component"].clone(),
-                    item["name"].clone(),
-                    to_json_string(&item["value"]),
-                ]
+                let value = to_json_string(&item["value"]);
+                vec![item["component"].clone(), item["name"].clone(), value]
             };
             let rows = items.map(row).collect();
-            cx.print(&Table { columns: names(["component", "name", "value"]), rows })?;
+            cx.print(&Table::new(&["component", "name", "value"], rows))?;
         }
         Command::SetGlobalParameter { name, value } => {
             cx.print_info(&format!(
@@ -122,23 +108,18 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
     Ok(true)
 }
 
-fn parse_json(text: &str) -> Result<Value, CommandError> {
-    serde_json::from_str(text)
-        .map_err(|error| CommandError::new(Exit::Data, format!("invalid JSON: {error}")))
+fn parse_json(text: &str) -> Result<Value> {
+    serde_json::from_str(text).map_err(|error| CommandError::data(format!("invalid JSON: {error}")))
 }
 
 fn to_json_string(value: &Value) -> Value {
     Value::String(value.to_string())
 }
 
-fn names<const N: usize>(names: [&str; N]) -> Vec<String> {
-    names.map(str::to_owned).to_vec()
-}
-
-fn clear_parameter(cx: &CommandContext<'_>, path: &str) -> Result<(), CommandError> {
+fn clear_parameter(cx: &CommandContext<'_>, path: &str) -> Result<()> {
     let response = cx.client.send(Method::DELETE, path, None, &[])?;
     if response.status == 404 {
-        return Err(CommandError::new(Exit::Data, "Parameter does not exist"));
+        return Err(CommandError::data("Parameter does not exist"));
     }
     error_for_status(response).map(drop)
 }
@@ -149,17 +130,15 @@ fn print_values(
     path: &str,
     key_column: &str,
     value_column: &str,
-) -> Result<(), CommandError> {
+) -> Result<()> {
     let items = cx.client.get(path)?;
     let row = |item: &Value| vec![item[key_column].clone(), to_json_string(&item["value"])];
-    let rows = items.as_array().into_iter().flatten().map(row).collect();
-    cx.print(&Table { columns: names([key_column, value_column]), rows })
+    let rows = elements(&items).iter().map(row).collect();
+    cx.print(&Table::new(&[key_column, value_column], rows))
 }
 
 /// Prints the limits of a single user or virtual host as a JSON object.
-fn print_limits(cx: &mut CommandContext<'_>, path: &str) -> Result<(), CommandError> {
+fn print_limits(cx: &mut CommandContext<'_>, path: &str) -> Result<()> {
     let items = cx.client.get(path)?;
-    let empty = Value::Object(Map::new());
-    writeln!(cx.out, "{}", items.get(0).map_or(&empty, |item| &item["value"]))?;
-    Ok(())
+    cx.print_json(items.get(0).map_or(&json!({}), |item| &item["value"]))
 }

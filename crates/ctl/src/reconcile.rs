@@ -4,19 +4,17 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use crate::cli::{Command, Formatter, ReconcileCommand};
-use crate::client::{encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit};
-use crate::list;
-use crate::members::queue_response_body;
+use crate::client::{elements, error_for_status};
+use crate::exit::{CommandError, Result};
+use crate::members::{queue_response_body, quorum_queue_path};
 use crate::output::Table;
 use crate::run::CommandContext;
 
 /// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
-/// Returns an error if the request fails, or [`Exit::Unavailable`] if a node could not be
-/// triggered.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError> {
+/// The exit status is `Unavailable` if a node could not be triggered.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let Command::Reconcile(command) = &cx.arguments.command else { return Ok(false) };
     match command {
         ReconcileCommand::Status => print_status(cx)?,
@@ -26,11 +24,10 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool, CommandError>
     Ok(true)
 }
 
-fn print_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+fn print_status(cx: &mut CommandContext<'_>) -> Result<()> {
     let reports = cx.client.get("reconciliation")?;
     if cx.arguments.formatter == Formatter::Json {
-        writeln!(cx.out, "{reports}")?;
-        return Ok(());
+        return cx.print_json(&reports);
     }
     cx.print_info("Status of quorum queue membership reconciliation ...")?;
     let row = |report: &Value| {
@@ -51,15 +48,15 @@ fn print_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
             "auto_remove": report["auto_remove"],
             "queues": report["queues"],
             "below_target": report["below_target"],
-            "blocked": counts(&report["blocked"]),
+            "blocked": format_counts(&report["blocked"]),
             "running": report["running"],
-            "done": counts(&report["done"]),
-            "failed": counts(&report["failed"]),
+            "done": format_counts(&report["done"]),
+            "failed": format_counts(&report["failed"]),
             "last_pass": last_pass,
             "next_pass": next_pass,
         })
     };
-    let items: Vec<Value> = reports.as_array().into_iter().flatten().map(row).collect();
+    let items: Vec<Value> = elements(&reports).iter().map(row).collect();
     let columns = [
         "node",
         "enabled",
@@ -73,10 +70,10 @@ fn print_status(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
         "last_pass",
         "next_pass",
     ];
-    cx.print(&list::select_columns(&items, columns.map(str::to_owned).to_vec(), &[])?)
+    cx.print_columns(&items, &columns)
 }
 
-fn trigger(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
+fn trigger(cx: &mut CommandContext<'_>) -> Result<()> {
     cx.print_info("Triggering membership reconciliation on all nodes ...")?;
     let body = json!({});
     let response = cx.client.send(Method::POST, "reconciliation/now", Some(&body), &[])?;
@@ -85,9 +82,8 @@ fn trigger(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
         let reason = item["reason"].as_str().unwrap_or_default();
         json!({"node": item["node"], "result": item["result"], "reason": reason})
     };
-    let items: Vec<Value> = response.as_array().into_iter().flatten().map(row).collect();
-    let columns = ["node", "result", "reason"].map(str::to_owned).to_vec();
-    cx.print(&list::select_columns(&items, columns, &[])?)?;
+    let items: Vec<Value> = elements(&response).iter().map(row).collect();
+    cx.print_columns(&items, &["node", "result", "reason"])?;
     let failed: Vec<&str> = items
         .iter()
         .filter(|item| item["result"] != "ok")
@@ -96,38 +92,32 @@ fn trigger(cx: &mut CommandContext<'_>) -> Result<(), CommandError> {
     if failed.is_empty() {
         return Ok(());
     }
-    Err(CommandError::new(
-        Exit::Unavailable,
-        format!("failed to trigger reconciliation on {}", failed.join(", ")),
-    ))
+    Err(CommandError::unavailable(format!(
+        "failed to trigger reconciliation on {}",
+        failed.join(", ")
+    )))
 }
 
-fn print_plan(cx: &mut CommandContext<'_>, queue: &str) -> Result<(), CommandError> {
-    let vhost = encode_segment(&cx.arguments.vhost);
-    let path = format!("queues/quorum/{vhost}/{}/plan", encode_segment(queue));
-    let response = cx.client.send(Method::GET, &path, None, &[])?;
+fn print_plan(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
+    let response = cx.client.get_response(&quorum_queue_path(cx, queue, "plan"))?;
     let plan = queue_response_body(cx, queue, "", response)?;
     if cx.arguments.formatter == Formatter::Json {
-        writeln!(cx.out, "{plan}")?;
-        return Ok(());
+        return cx.print_json(&plan);
     }
-    let empty = Vec::new();
-    let members = plan["members"].as_array().unwrap_or(&empty);
     let leader = plan["leader"].as_str().unwrap_or_default();
     let size = plan["size_afterwards"].as_u64().unwrap_or(0);
     cx.print_info(&format!(
         "Queue '{queue}' in vhost '{}': led by {leader}, target {}",
         cx.arguments.vhost, plan["target"]
     ))?;
-    let columns = ["node", "state", "running", "behind"].map(str::to_owned).to_vec();
-    cx.print(&list::select_columns(members, columns, &[])?)?;
+    cx.print_columns(elements(&plan["members"]), &["node", "state", "running", "behind"])?;
     let mut rows = Vec::new();
-    for (index, step) in plan["steps"].as_array().unwrap_or(&empty).iter().enumerate() {
+    for (index, step) in elements(&plan["steps"]).iter().enumerate() {
         let when = if index == 0 { "next" } else { "then" };
         rows.push(vec![json!(when), step["step"].clone(), step["reason"].clone()]);
     }
     let push_skip_reasons = |reasons: &Value, when: &str, rows: &mut Vec<Vec<Value>>| {
-        for skip in reasons.as_array().into_iter().flatten() {
+        for skip in elements(reasons) {
             rows.push(vec![json!(when), json!("nothing more"), skip["reason"].clone()]);
         }
     };
@@ -141,12 +131,11 @@ fn print_plan(cx: &mut CommandContext<'_>, queue: &str) -> Result<(), CommandErr
     if let Some(failure) = plan["last_failure"].as_str() {
         rows.push(vec![json!("before"), json!("failed"), json!(failure)]);
     }
-    let columns = ["when", "what", "why"].map(str::to_owned).to_vec();
-    cx.print(&Table { columns, rows })
+    cx.print(&Table::new(&["when", "what", "why"], rows))
 }
 
 /// Formats `{"add": 3, "remove": 1}` as "add 3, remove 1".
-fn counts(counts: &Value) -> String {
+fn format_counts(counts: &Value) -> String {
     let counts = counts.as_object().into_iter().flatten();
     let parts: Vec<String> = counts.map(|(name, count)| format!("{name} {count}")).collect();
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
