@@ -4,9 +4,6 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Map, Value};
 
 /// Parses a JSON object such as `{"x-queue-type":"quorum"}`.
-///
-/// # Errors
-/// Returns a user-facing message if `text` is not a JSON object.
 pub fn parse(text: &str) -> Result<FieldTable, String> {
     match serde_json::from_str(text) {
         Ok(Value::Object(map)) => Ok(to_field_table(map)),
@@ -18,18 +15,18 @@ pub fn parse(text: &str) -> Result<FieldTable, String> {
 fn to_field_table(map: Map<String, Value>) -> FieldTable {
     let mut table = FieldTable::default();
     for (name, inner) in map {
-        table.insert(name.as_str().into(), value(inner));
+        table.insert(name.as_str().into(), to_amqp_value(inner));
     }
     table
 }
 
-fn value(value: Value) -> AMQPValue {
+fn to_amqp_value(value: Value) -> AMQPValue {
     match value {
         Value::Null => AMQPValue::Void,
         Value::Bool(value) => AMQPValue::Boolean(value),
         Value::String(text) => AMQPValue::LongString(text.into_bytes().into()),
         Value::Array(items) => {
-            AMQPValue::FieldArray(items.into_iter().map(self::value).collect::<Vec<_>>().into())
+            AMQPValue::FieldArray(items.into_iter().map(to_amqp_value).collect::<Vec<_>>().into())
         }
         Value::Object(map) => AMQPValue::FieldTable(to_field_table(map)),
         Value::Number(number) => match (number.as_i64(), number.as_f64()) {

@@ -8,12 +8,12 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::AMQPClass;
-use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
+use amq_protocol::protocol::basic::AMQPMethod as Basic;
 use amq_protocol::protocol::channel::{self, AMQPMethod as Channel};
 use amq_protocol::protocol::connection::{self, AMQPMethod as Connection};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amq_protocol::uri::{AMQPScheme, AMQPUri};
-use amqp_codec::frame::{self, FrameKind, FrameRef};
+use amqp_codec::frame::{self, Frame, FrameKind};
 use amqp_codec::method;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::{Buf, BytesMut};
@@ -60,7 +60,7 @@ pub enum BrokerEvent {
     /// `connection.blocked` or `unblocked`; [`Client::blocked`] has changed.
     Blocked,
     /// `basic.return`; its content follows.
-    Returned(basic::Return),
+    Returned,
     /// Anything else.
     Other(AMQPClass),
 }
@@ -162,14 +162,10 @@ impl Client {
     async fn receive_method(&mut self, channel: u16) -> Result<AMQPClass> {
         let deadline = Instant::now() + RPC_TIMEOUT;
         loop {
-            while let Some(frame) = frame::peek(&self.input[self.start..self.end], self.frame_max)?
-            {
-                let (kind, frame_channel, length) = (frame.kind, frame.channel, frame.len());
-                let payload = frame.payload.to_vec();
-                self.start += length;
-                if kind == FrameKind::Method
-                    && let BrokerEvent::Other(class) = self.on_method(&payload)?
-                    && frame_channel == channel
+            while let Some(frame) = self.next_frame()? {
+                if frame.kind == FrameKind::Method
+                    && let BrokerEvent::Other(class) = self.on_method(&frame.payload)?
+                    && frame.channel == channel
                 {
                     return Ok(class);
                 }
@@ -205,7 +201,7 @@ impl Client {
                 self.blocked = None;
                 Ok(BrokerEvent::Blocked)
             }
-            AMQPClass::Basic(Basic::Return(returned)) => Ok(BrokerEvent::Returned(returned)),
+            AMQPClass::Basic(Basic::Return(_)) => Ok(BrokerEvent::Returned),
             other => Ok(BrokerEvent::Other(other)),
         }
     }
@@ -216,18 +212,12 @@ impl Client {
     }
 
     /// Takes the next complete frame. Copies the payload, so avoid it on hot paths.
-    ///
-    /// # Errors
-    /// Returns an error if the frame is malformed.
-    pub fn next_frame(&mut self) -> Result<Option<(FrameKind, Vec<u8>)>> {
-        let Some(FrameRef { kind, payload, .. }) =
-            frame::peek(&self.input[self.start..self.end], self.frame_max)?
-        else {
-            return Ok(None);
-        };
-        let payload = payload.to_vec();
-        self.start += payload.len() + frame::OVERHEAD;
-        Ok(Some((kind, payload)))
+    fn next_frame(&mut self) -> Result<Option<Frame>> {
+        let input = &self.input[self.start..self.end];
+        let Some(frame) = frame::peek(input, self.frame_max)? else { return Ok(None) };
+        self.start += frame.len();
+        let payload = frame.payload.to_vec().into();
+        Ok(Some(Frame { kind: frame.kind, channel: frame.channel, payload }))
     }
 
     /// Removes `count` bytes from the front of the input.
@@ -298,10 +288,8 @@ impl Client {
         }
         let silence = self.received_at.elapsed();
         if silence > interval * 2 + Duration::from_secs(1) {
-            bail!(
-                "missed heartbeats: nothing received from the broker for {} s",
-                silence.as_secs()
-            );
+            let seconds = silence.as_secs();
+            bail!("missed heartbeats: nothing received from the broker for {seconds} s");
         }
         Ok(())
     }
@@ -313,16 +301,12 @@ impl Client {
     /// Returns an error if the broker closes the channel or connection first. I/O errors are
     /// ignored.
     pub async fn close(mut self) -> Result<()> {
-        let close = connection::Close {
-            reply_code: 200,
-            reply_text: "done".into(),
-            class_id: 0,
-            method_id: 0,
-        };
+        let close =
+            connection::Close { reply_code: 200, reply_text: "done".into(), ..Default::default() };
         self.send(0, &AMQPClass::Connection(Connection::Close(close)));
         let deadline = Instant::now() + Duration::from_secs(5);
         while Instant::now() < deadline {
-            while let Some((kind, payload)) = self.next_frame()? {
+            while let Some(Frame { kind, payload, .. }) = self.next_frame()? {
                 match method::ids(&payload) {
                     Some((10, 51)) if kind == FrameKind::Method => return Ok(()),
                     Some((10, 50) | (20, 40)) if kind == FrameKind::Method => {

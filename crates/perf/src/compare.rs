@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result, bail};
 
 use crate::options::{CompareOptions, Options};
-use crate::report::{Report, format_thousands};
+use crate::report::{Percentiles, Report, format_thousands};
 use crate::{process, run};
 
 /// A benchmark scenario, reported as one table row.
@@ -29,6 +29,29 @@ struct Workload {
 impl Workload {
     const fn new(name: &'static str, size: u32, durable: bool) -> Self {
         Self { name, size, queue_count: 1, durable, batch: None }
+    }
+
+    fn options(&self, compare: &CompareOptions, uri: &str, pids: &[u32]) -> Options {
+        Options {
+            uri: uri.to_owned(),
+            publishers: self.queue_count,
+            consumers: self.queue_count,
+            size: self.size,
+            persistent: self.durable,
+            confirms: self.durable.then_some(1000),
+            ack_every: self.durable.then_some(10),
+            prefetch: self.durable.then_some(1000),
+            queue: "leveret-perf-compare".to_owned(),
+            queues: (self.queue_count > 1).then_some(self.queue_count),
+            queue_args: compare.quorum.then(|| r#"{"x-queue-type":"quorum"}"#.to_owned()),
+            batch: self.batch,
+            duration: Some(compare.seconds),
+            drain: true,
+            stall: 60.0,
+            broker_pid: pids.to_vec(),
+            quiet: true,
+            ..Options::default()
+        }
     }
 }
 
@@ -50,55 +73,12 @@ const QUORUM_WORKLOADS: [Workload; 4] = [
     Workload { queue_count: 8, ..Workload::new("eight queues, 1 KiB", 1024, true) },
 ];
 
-impl Workload {
-    fn options(&self, compare: &CompareOptions, uri: &str, pids: &[u32]) -> Options {
-        Options {
-            uri: uri.to_owned(),
-            publishers: self.queue_count,
-            consumers: self.queue_count,
-            size: self.size,
-            persistent: self.durable,
-            confirms: self.durable.then_some(1000),
-            ack_every: self.durable.then_some(10),
-            auto_ack: false,
-            prefetch: self.durable.then_some(1000),
-            queue: "leveret-perf-compare".to_owned(),
-            queues: (self.queue_count > 1).then_some(self.queue_count),
-            queue_args: compare.quorum.then(|| r#"{"x-queue-type":"quorum"}"#.to_owned()),
-            transient: false,
-            exclusive: false,
-            auto_delete: false,
-            no_declare: false,
-            keep: false,
-            exchange: String::new(),
-            routing_key: None,
-            mandatory: false,
-            rate: None,
-            batch: self.batch,
-            duration: Some(compare.seconds),
-            messages: None,
-            verify: false,
-            drain: true,
-            stall: 60.0,
-            latency: false,
-            run_id: None,
-            broker_pid: pids.to_vec(),
-            heartbeat: None,
-            json: false,
-            quiet: true,
-        }
-    }
-}
-
 struct Broker<'a> {
     uri: &'a str,
     pids: &'a [u32],
 }
 
 /// Runs the comparison and writes the Markdown report.
-///
-/// # Errors
-/// Returns an error if a run fails or the report cannot be written.
 pub fn run(compare: &CompareOptions) -> Result<()> {
     let mut brokers = vec![Broker { uri: &compare.uri, pids: &compare.pid }];
     if let Some(uri) = &compare.peer_uri {
@@ -269,15 +249,13 @@ fn render_markdown(
     line("|---|---|---|---|---|---|---|");
     for (workload, brokers) in workloads.iter().zip(results) {
         for reports in brokers {
-            let milliseconds = |metric: fn(&Report) -> Option<(f64, f64)>| {
-                let p50 = median(reports, |report| metric(report).map_or(f64::NAN, |pair| pair.0));
-                let p99 = median(reports, |report| metric(report).map_or(f64::NAN, |pair| pair.1));
+            let milliseconds = |metric: fn(&Report) -> Option<Percentiles>| {
+                let p50 = median(reports, |report| metric(report).map_or(f64::NAN, |ms| ms.p50));
+                let p99 = median(reports, |report| metric(report).map_or(f64::NAN, |ms| ms.p99));
                 if p50.is_nan() { "–".to_owned() } else { format!("{p50:.2}, {p99:.2} ms") }
             };
-            let confirm = milliseconds(|report| {
-                report.confirms.as_ref()?.latency.map(|times| (times.p50, times.p99))
-            });
-            let latency = milliseconds(|report| report.latency.map(|times| (times.p50, times.p99)));
+            let confirm = milliseconds(|report| report.confirms.as_ref()?.latency);
+            let latency = milliseconds(|report| report.latency);
             let sample_median = |field: fn(&process::ResourceUsage) -> u64| {
                 median(reports, |report| {
                     report.broker.map_or(f64::NAN, |cost| field(&cost.sample) as f64)

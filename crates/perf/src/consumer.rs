@@ -6,10 +6,9 @@ use std::time::Instant;
 
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Consume, Qos};
-use amq_protocol::types::FieldTable;
 use amqp_codec::ack::{self, Settlement};
 use amqp_codec::content::ContentHeader;
-use amqp_codec::deliver;
+use amqp_codec::deliver::{self, Deliver};
 use amqp_codec::frame::{self, FrameKind, FrameRef};
 use anyhow::{Result, bail};
 use hdrhistogram::Histogram;
@@ -24,8 +23,6 @@ use crate::tracker::OrderCursor;
 pub struct ConsumerStats {
     /// The number of deliveries.
     pub count: u64,
-    /// The total body size.
-    pub bytes: u64,
     /// Deliveries marked as redelivered.
     pub redelivered: u64,
     /// Messages from other runs, which are not verified.
@@ -36,9 +33,6 @@ pub struct ConsumerStats {
 }
 
 /// Runs consumer `index` until `stop_consuming` is set.
-///
-/// # Errors
-/// Returns an error if the connection fails or the broker closes it.
 pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     let options = &state.options;
     let name = format!("leveret-perf consumer {}", index + 1);
@@ -56,11 +50,8 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     let consume = Consume {
         queue: queue.into(),
         consumer_tag: "perf".into(),
-        no_local: false,
         no_ack: options.ack_every.is_none(),
-        exclusive: false,
-        nowait: false,
-        arguments: FieldTable::default(),
+        ..Consume::default()
     };
     client.call(CHANNEL, AMQPClass::Basic(Basic::Consume(consume))).await?;
     state.ready.fetch_add(1, Ordering::AcqRel);
@@ -73,11 +64,10 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         last_acked_tag: 0,
         stats: ConsumerStats {
             count: 0,
-            bytes: 0,
             redelivered: 0,
             foreign: 0,
             last_delivery_at: None,
-            latency: latency_histogram()?,
+            latency: latency_histogram(),
         },
     };
     while !state.stop_consuming.load(Ordering::Acquire) {
@@ -95,7 +85,7 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
 }
 
 /// A delivery whose content frames are still arriving.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct PartialDelivery {
     redelivered: bool,
     sent_at: Option<u64>,
@@ -147,7 +137,7 @@ impl Consumer<'_> {
         if let Some(payload) = other {
             match client.on_method(&payload)? {
                 BrokerEvent::Other(other) => bail!("the broker sent {other:?} to a consumer"),
-                BrokerEvent::Blocked | BrokerEvent::Returned(_) => self.process_input(client)?,
+                BrokerEvent::Blocked | BrokerEvent::Returned => self.process_input(client)?,
             }
         }
         Ok(())
@@ -161,40 +151,27 @@ impl Consumer<'_> {
                 let Some((deliver, _)) = deliver::parse_deliver(frame.payload) else {
                     return Ok(false);
                 };
-                if deliver.delivery_tag != self.last_tag + 1 {
-                    bail!(
-                        "non-consecutive delivery tag {} after {}",
-                        deliver.delivery_tag,
-                        self.last_tag
-                    );
+                let Deliver { delivery_tag, redelivered, .. } = deliver;
+                if delivery_tag != self.last_tag + 1 {
+                    bail!("non-consecutive delivery tag {delivery_tag} after {}", self.last_tag);
                 }
-                self.last_tag = deliver.delivery_tag;
-                let redelivered = deliver.redelivered;
-                self.pending = Some(PartialDelivery {
-                    redelivered,
-                    sent_at: None,
-                    id: None,
-                    remaining_bytes: None,
-                });
+                self.last_tag = delivery_tag;
+                self.pending = Some(PartialDelivery { redelivered, ..PartialDelivery::default() });
             }
             (FrameKind::Header, Some(pending @ PartialDelivery { remaining_bytes: None, .. })) => {
                 let Ok(header) = ContentHeader::parse(frame.payload) else {
                     bail!("malformed content header of {} bytes", frame.payload.len());
                 };
                 pending.remaining_bytes = Some(header.body_size);
-                self.stats.bytes += header.body_size;
                 if header.body_size == 0 {
                     self.finish_delivery(now);
                 }
             }
             (FrameKind::Body, Some(pending @ PartialDelivery { remaining_bytes: Some(_), .. })) => {
                 let remaining_bytes = pending.remaining_bytes.unwrap_or_default();
-                let Some(remaining_bytes) = remaining_bytes.checked_sub(frame.payload.len() as u64)
-                else {
-                    bail!(
-                        "body frame of {} bytes exceeds the remaining {remaining_bytes}",
-                        frame.payload.len()
-                    );
+                let length = frame.payload.len() as u64;
+                let Some(remaining_bytes) = remaining_bytes.checked_sub(length) else {
+                    bail!("body frame of {length} bytes exceeds the remaining {remaining_bytes}");
                 };
                 if pending.id.is_none() {
                     (pending.sent_at, pending.id) = stamp::read(frame.payload);
@@ -230,19 +207,15 @@ impl Consumer<'_> {
     /// publisher.
     fn verify(&mut self) {
         let mut distinct = 0;
-        let mut rest = &self.batch[..];
-        while let Some(&(first, _)) = rest.first() {
-            let MessageId { run_id, publisher, .. } = MessageId::unpack(first);
-            let same_publisher = |id: u64| {
-                let id = MessageId::unpack(id);
-                (id.run_id, id.publisher) == (run_id, publisher)
-            };
-            let count = rest.iter().take_while(|(id, _)| same_publisher(*id)).count();
-            let (group, others) = rest.split_at(count);
-            rest = others;
+        let origin = |id: u64| {
+            let id = MessageId::unpack(id);
+            (id.run_id, id.publisher)
+        };
+        for group in self.batch.chunk_by(|a, b| origin(a.0) == origin(b.0)) {
+            let (run_id, publisher) = origin(group[0].0);
             let tracker = self.state.trackers.get(usize::from(publisher));
             let Some(tracker) = tracker.filter(|_| run_id == self.state.run_id) else {
-                self.stats.foreign += count as u64;
+                self.stats.foreign += group.len() as u64;
                 continue;
             };
             let mut tracker = tracker.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -23,8 +23,9 @@ pub enum Command {
     Compare(CompareOptions),
 }
 
+// The derived `Default` is all zeros and empty values, not the command-line defaults.
 /// Workload and reporting options.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub struct Options {
     /// AMQP URI of the broker
@@ -186,9 +187,6 @@ impl Options {
     }
 
     /// Checks constraints that clap cannot express.
-    ///
-    /// # Errors
-    /// Returns a user-facing message for the first invalid option.
     pub fn validate(&self) -> Result<(), String> {
         if self.publishers == 0 && self.consumers == 0 {
             return Err("at least one publisher or consumer is required".to_owned());

@@ -24,9 +24,6 @@ const TICK_US: u64 = 10_000;
 
 impl ResourceUsage {
     /// Reads the current usage of `pids`.
-    ///
-    /// # Errors
-    /// Returns an error if a process does not exist.
     pub fn sample(pids: &[u32]) -> Result<Self, String> {
         let mut sum = Self::default();
         for pid in pids {

@@ -41,9 +41,6 @@ pub struct PublisherStats {
 }
 
 /// Runs publisher `index` to completion.
-///
-/// # Errors
-/// Returns an error if the connection fails or the broker closes it.
 pub async fn run(state: &RunState, index: u16) -> Result<PublisherStats> {
     let options = &state.options;
     let name = format!("leveret-perf publisher {}", index + 1);
@@ -108,7 +105,7 @@ impl<'a> Publisher<'a> {
             limit: state.message_quota(index).unwrap_or(u64::MAX),
             window: options.confirms.map(u64::from),
             confirms: ConfirmTracker::default(),
-            confirm_latency: latency_histogram()?,
+            confirm_latency: latency_histogram(),
             returned: 0,
             blocked_since: None,
             blocked: Duration::ZERO,
@@ -226,12 +223,9 @@ impl<'a> Publisher<'a> {
                     if now == 0 {
                         now = stamp::now();
                     }
-                    let confirm_latency = &mut self.confirm_latency;
-                    self.confirms
-                        .settle(settlement, |sent| {
-                            confirm_latency.saturating_record(now.saturating_sub(sent));
-                        })
-                        .map_err(anyhow::Error::msg)?;
+                    let latency = &mut self.confirm_latency;
+                    let record = |sent_at| latency.saturating_record(now.saturating_sub(sent_at));
+                    self.confirms.settle(settlement, record).map_err(anyhow::Error::msg)?;
                 } else {
                     let payload = frame.payload.to_vec();
                     self.on_method(&payload)?;
@@ -257,7 +251,7 @@ impl<'a> Publisher<'a> {
                     self.state.print_progress("no longer blocked");
                 }
             }
-            BrokerEvent::Returned(_) => self.returned += 1,
+            BrokerEvent::Returned => self.returned += 1,
             BrokerEvent::Other(other) => bail!("the broker sent {other:?} to a publisher"),
         }
         Ok(())

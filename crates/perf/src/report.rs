@@ -58,7 +58,7 @@ pub struct ConfirmReport {
 }
 
 /// Delivery verification results.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct VerifyReport {
     /// Published messages that were never delivered, excluding nacked, returned and unconfirmed
     /// messages.
@@ -124,22 +124,17 @@ impl Report {
             cores: sample.cpu_us as f64 / 1e6 / total_secs,
             sample,
         };
+        let broker_version = outcome.publishers.first().map(|stats| stats.server_version.clone());
+        let blocked = outcome.publishers.iter().map(|stats| stats.blocked.as_secs_f64());
         Self {
-            broker_version: outcome
-                .publishers
-                .first()
-                .map_or_else(String::new, |stats| stats.server_version.clone()),
+            broker_version: broker_version.unwrap_or_default(),
             size: options.size,
             seconds: total_secs,
             published,
             publish_rate: published as f64 / publish_secs,
             confirms,
             returned,
-            blocked_seconds: outcome
-                .publishers
-                .iter()
-                .map(|stats| stats.blocked.as_secs_f64())
-                .sum(),
+            blocked_seconds: blocked.sum(),
             consumed,
             consume_rate: consumed as f64 / consume_secs,
             redelivered: outcome.consumers.iter().map(|stats| stats.redelivered).sum(),
@@ -156,22 +151,15 @@ impl Report {
     /// Whether the run finished without stalls, missing confirms or verification failures.
     pub fn is_success(&self) -> bool {
         let unconfirmed = self.confirms.as_ref().map_or(0, |confirms| confirms.unconfirmed);
-        let verified = self
-            .verify
-            .as_ref()
-            .is_none_or(|result| result.lost + result.duplicated + result.reordered == 0);
-        !self.stalled && unconfirmed == 0 && verified
+        let is_clean =
+            |verify: &VerifyReport| verify.lost + verify.duplicated + verify.reordered == 0;
+        !self.stalled && unconfirmed == 0 && self.verify.as_ref().is_none_or(is_clean)
     }
 }
 
 fn verify(outcome: &Outcome, refused: u64) -> VerifyReport {
-    let mut result = VerifyReport {
-        lost: 0,
-        duplicated: 0,
-        repeated: 0,
-        reordered: 0,
-        foreign: outcome.consumers.iter().map(|stats| stats.foreign).sum(),
-    };
+    let foreign = outcome.consumers.iter().map(|stats| stats.foreign).sum();
+    let mut result = VerifyReport { foreign, ..VerifyReport::default() };
     for (index, tracker) in outcome.state.trackers.iter().enumerate() {
         let tracker = tracker.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         // A consume-only run can only detect gaps below the highest sequence number received.
@@ -193,15 +181,16 @@ fn verify(outcome: &Outcome, refused: u64) -> VerifyReport {
     result
 }
 
-fn percentiles<'a>(histograms: impl Iterator<Item = &'a Histogram<u64>>) -> Option<Percentiles> {
-    let mut sum: Option<Histogram<u64>> = None;
+fn percentiles<'a>(
+    mut histograms: impl Iterator<Item = &'a Histogram<u64>>,
+) -> Option<Percentiles> {
+    let mut sum = histograms.next()?.clone();
     for histogram in histograms {
-        match &mut sum {
-            None => sum = Some(histogram.clone()),
-            Some(sum) => sum.add(histogram).ok()?,
-        }
+        sum.add(histogram).ok()?;
     }
-    let sum = sum.filter(|sum| !sum.is_empty())?;
+    if sum.is_empty() {
+        return None;
+    }
     let quantile_ms = |quantile| sum.value_at_quantile(quantile) as f64 / 1e6;
     Some(Percentiles {
         p50: quantile_ms(0.5),

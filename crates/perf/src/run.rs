@@ -1,8 +1,8 @@
 //! Runs a workload: queue setup, worker threads, monitoring and teardown.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::sync::atomic::Ordering;
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::AMQPClass;
@@ -37,10 +37,6 @@ pub struct Outcome {
 }
 
 /// Runs the workload, blocking until it finishes.
-///
-/// # Errors
-/// Returns an error if the options are invalid, a connection fails or the broker refuses an
-/// operation.
 pub fn run(options: Options) -> Result<Outcome> {
     options.validate().map_err(anyhow::Error::msg)?;
     let arguments = match &options.queue_args {
@@ -52,66 +48,38 @@ pub fn run(options: Options) -> Result<Outcome> {
     let run_id = options.run_id.unwrap_or(default_run_id);
     let state = RunState::new(options, arguments, run_id);
     ResourceUsage::sample(&state.options.broker_pid).map_err(anyhow::Error::msg)?;
-    block_on(set_up(&state))??;
-    let outcome = std::thread::scope(|scope| {
-        let consumers: Vec<_> = (0..state.options.consumers)
-            .map(|index| {
-                let state = &state;
-                scope.spawn(move || {
-                    run_worker(state, "consumer", index, consumer::run(state, index))
-                })
+    block_on(set_up(&state))?;
+    let (summary, publishers, consumers) = std::thread::scope(|scope| {
+        let state = &state;
+        let spawn_consumer = |index| {
+            scope.spawn(move || run_worker(state, "consumer", index, consumer::run(state, index)))
+        };
+        let spawn_publisher = |index| {
+            scope.spawn(move || {
+                let result = run_worker(state, "publisher", index, publisher::run(state, index));
+                state.publishers_done.fetch_add(1, Ordering::AcqRel);
+                result
             })
-            .collect();
-        wait_ready(&state, consumers.len());
-        let publishers: Vec<_> = (0..state.options.publishers)
-            .map(|index| {
-                let state = &state;
-                scope.spawn(move || {
-                    let result =
-                        run_worker(state, "publisher", index, publisher::run(state, index));
-                    state.publishers_done.fetch_add(1, Ordering::AcqRel);
-                    result
-                })
-            })
-            .collect();
-        wait_ready(&state, consumers.len() + publishers.len());
-        let summary = monitor(&state);
+        };
+        let consumers: Vec<_> = (0..state.options.consumers).map(spawn_consumer).collect();
+        wait_ready(state, consumers.len());
+        let publishers: Vec<_> = (0..state.options.publishers).map(spawn_publisher).collect();
+        wait_ready(state, consumers.len() + publishers.len());
+        let summary = monitor(state);
         state.stop();
-        let join_error = |panic| anyhow!("a thread failed: {panic:?}");
-        let published: Vec<Option<PublisherStats>> = publishers
-            .into_iter()
-            .map(|thread| thread.join().map_err(join_error))
-            .collect::<Result<_>>()?;
-        let consumed: Vec<Option<ConsumerStats>> = consumers
-            .into_iter()
-            .map(|thread| thread.join().map_err(join_error))
-            .collect::<Result<_>>()?;
-        Ok::<_, anyhow::Error>((summary, published, consumed))
-    });
-    let (summary, published, consumed) = outcome?;
+        anyhow::Ok((summary, join_workers(publishers)?, join_workers(consumers)?))
+    })?;
     if let Some(failure) = state.failure() {
         return Err(anyhow!(failure));
     }
-    block_on(tear_down(&state))??;
+    block_on(tear_down(&state))?;
     let MonitorSummary { start, end, stalled, broker, client } = summary?;
-    Ok(Outcome {
-        publishers: published.into_iter().flatten().collect(),
-        consumers: consumed.into_iter().flatten().collect(),
-        state,
-        start,
-        end,
-        stalled,
-        broker,
-        client,
-    })
+    Ok(Outcome { state, publishers, consumers, start, end, stalled, broker, client })
 }
 
-fn block_on<F: Future>(future: F) -> Result<F::Output> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start a runtime")?;
-    Ok(runtime.block_on(future))
+fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.context("cannot start a runtime")?.block_on(future)
 }
 
 /// Fails the run if its thread panics, so that other threads do not wait forever.
@@ -133,13 +101,15 @@ fn run_worker<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Option<T> {
     let _guard = PanicGuard(state);
-    match block_on(work).and_then(|result| result) {
-        Ok(result) => Some(result),
-        Err(error) => {
-            state.fail(format!("{role} {}: {error:#}", index + 1));
-            None
-        }
+    block_on(work).inspect_err(|error| state.fail(format!("{role} {}: {error:#}", index + 1))).ok()
+}
+
+fn join_workers<T>(threads: Vec<ScopedJoinHandle<'_, Option<T>>>) -> Result<Vec<T>> {
+    let mut results = Vec::new();
+    for thread in threads {
+        results.extend(thread.join().map_err(|panic| anyhow!("a thread failed: {panic:?}"))?);
     }
+    Ok(results)
 }
 
 fn wait_ready(state: &RunState, count: usize) {
@@ -159,12 +129,9 @@ struct MonitorSummary {
 /// Starts the publishers and prints progress until the run ends.
 fn monitor(state: &RunState) -> Result<MonitorSummary> {
     let options = &state.options;
-    let sample = || -> Result<Option<ResourceUsage>> {
-        let pids = &options.broker_pid;
-        (!pids.is_empty())
-            .then(|| ResourceUsage::sample(pids))
-            .transpose()
-            .map_err(anyhow::Error::msg)
+    let sample = || match &options.broker_pid[..] {
+        [] => Ok(None),
+        pids => ResourceUsage::sample(pids).map(Some).map_err(anyhow::Error::msg),
     };
     let (broker, client) = (sample()?, ResourceUsage::current_process());
     let start = Instant::now();
@@ -224,13 +191,8 @@ fn monitor(state: &RunState) -> Result<MonitorSummary> {
         (Some(before), Ok(Some(after))) => Some(after - before),
         _ => None,
     };
-    Ok(MonitorSummary {
-        start,
-        end,
-        stalled,
-        broker,
-        client: ResourceUsage::current_process() - client,
-    })
+    let client = ResourceUsage::current_process() - client;
+    Ok(MonitorSummary { start, end, stalled, broker, client })
 }
 
 struct Progress<'a> {
@@ -267,16 +229,6 @@ impl<'a> Progress<'a> {
         }
         state.print_progress(&line);
         (self.before, self.last_printed) = (after, Instant::now());
-    }
-}
-
-impl RunState {
-    /// Prints to standard error unless `--quiet` is set.
-    pub fn print_progress(&self, line: &str) {
-        if !self.options.quiet {
-            // A closed stderr must not stop the run.
-            drop(writeln!(std::io::stderr(), "{line}"));
-        }
     }
 }
 
@@ -334,12 +286,7 @@ async fn tear_down(state: &RunState) -> Result<()> {
     let name = "leveret-perf control";
     let mut client = Client::connect(&options.uri, name, options.heartbeat).await?;
     for queue in &state.queues {
-        let delete = Delete {
-            queue: queue.as_str().into(),
-            if_unused: false,
-            if_empty: false,
-            nowait: false,
-        };
+        let delete = Delete { queue: queue.as_str().into(), ..Delete::default() };
         client.call(CHANNEL, AMQPClass::Queue(Queue::Delete(delete))).await?;
     }
     client.close().await

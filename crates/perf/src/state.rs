@@ -1,17 +1,17 @@
 //! State shared by the threads of a run.
 
-use std::sync::Mutex;
+use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 
 use amq_protocol::types::FieldTable;
-use anyhow::Result;
 use hdrhistogram::Histogram;
 
 use crate::options::Options;
 use crate::tracker::DeliveryTracker;
 
 /// Options and counters of a run. Counters are updated once per batch of messages.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RunState {
     pub options: Options,
     /// Names of the queues.
@@ -40,8 +40,7 @@ pub struct RunState {
     /// One tracker per publisher. Empty without `--verify`.
     pub trackers: Vec<Mutex<DeliveryTracker>>,
     /// The first error of any thread.
-    failure: Mutex<Option<String>>,
-    failed: AtomicBool,
+    failure: OnceLock<String>,
 }
 
 impl RunState {
@@ -54,19 +53,8 @@ impl RunState {
             options,
             arguments,
             run_id,
-            ready: AtomicUsize::new(0),
-            started: AtomicBool::new(false),
-            stop_publishing: AtomicBool::new(false),
-            stop_consuming: AtomicBool::new(false),
-            publishers_done: AtomicUsize::new(0),
-            published: AtomicU64::new(0),
-            confirmed: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
-            consumed: AtomicU64::new(0),
-            distinct: AtomicU64::new(0),
             trackers: (0..publishers).map(|_| Mutex::new(DeliveryTracker::default())).collect(),
-            failure: Mutex::new(None),
-            failed: AtomicBool::new(false),
+            ..Self::default()
         }
     }
 
@@ -84,18 +72,21 @@ impl RunState {
 
     /// Stops the run with an error. Only the first error is kept.
     pub fn fail(&self, error: String) {
-        let mut failure = self.failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        failure.get_or_insert(error);
-        self.failed.store(true, Ordering::Release);
+        self.failure.get_or_init(|| error);
         self.stop();
     }
 
     /// The first error, if the run has failed.
     pub fn failure(&self) -> Option<String> {
-        if !self.failed.load(Ordering::Acquire) {
-            return None;
+        self.failure.get().cloned()
+    }
+
+    /// Prints to standard error unless `--quiet` is set.
+    pub fn print_progress(&self, line: &str) {
+        if !self.options.quiet {
+            // A closed stderr must not stop the run.
+            drop(writeln!(std::io::stderr(), "{line}"));
         }
-        self.failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
     /// Signals all threads to stop.
@@ -106,13 +97,11 @@ impl RunState {
 }
 
 /// Creates a nanosecond histogram with three significant digits, sized for up to ten minutes.
-///
-/// # Errors
-/// Does not fail with these bounds.
-pub fn latency_histogram() -> Result<Histogram<u64>> {
-    let mut histogram = Histogram::new_with_bounds(1_000, 600_000_000_000, 3)?;
+pub fn latency_histogram() -> Histogram<u64> {
+    let mut histogram =
+        Histogram::new_with_bounds(1_000, 600_000_000_000, 3).expect("valid bounds");
     histogram.auto(true);
-    Ok(histogram)
+    histogram
 }
 
 #[cfg(test)]
