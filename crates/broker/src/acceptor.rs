@@ -9,14 +9,14 @@ use amqp::listener::{ConnectionHandler as AmqpNode, PeerInfo as Incoming};
 use amqp::server::{CloseSummary, Connection};
 use client_api::mailbox::Mailbox;
 use client_api::status::SaslMechanism;
+use gateway::{ClientEndpoint, Gateway};
 use management::version;
 use parking_lot::Mutex;
+use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::event_sink::EventSink;
 
 use crate::config::{LoginFrom, Mechanism};
-use crate::gateway::{ClientEndpoint, Gateway};
 use crate::node::Node;
-use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
-use crate::queue_shard::event_sink::EventSink;
 
 /// Registers each accepted connection and creates its [`Gateway`]. There is one acceptor per
 /// listener.

@@ -37,6 +37,10 @@ use client_api::request::{
     Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
 };
 use client_api::session::ClientSession;
+use cluster::proposer::no_majority;
+use gateway::Gateway;
+use gateway::declare::delete_command;
+use gateway::login::{self, Attempt, Protocol};
 use metadata::access::LoginRefusal;
 use metadata::command::Command;
 use metadata::coordination::CoordinationCommand;
@@ -47,10 +51,6 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 
 use crate::admin::rpc::ReportFetcher;
-use crate::cluster::proposer::no_majority;
-use crate::gateway::Gateway;
-use crate::gateway::declare::delete_command;
-use crate::gateway::login::{self, Attempt, Protocol};
 use crate::node::Node;
 use crate::{audit, maintenance};
 

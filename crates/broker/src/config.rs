@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::journal_pair::config::JournalConfig;
+use journal_pair::config::JournalConfig;
 
 pub mod error;
 pub mod keys;
@@ -27,10 +27,9 @@ use error::{ConfigError, Origin};
 use keys::{KEYS, Key};
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
+use reconciler::config::ReconciliationConfig;
 use sources::ConfigEntry;
 use value::Value;
-
-use crate::reconciler::config::ReconciliationConfig;
 
 /// Minimum length of `cluster.secret`, in bytes.
 pub(crate) const MIN_SECRET_LEN: usize = 16;

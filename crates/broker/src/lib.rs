@@ -14,34 +14,20 @@
 //! - `acceptor` gives each AMQP connection a gateway; `admin` implements `admin-api` for HTTP.
 //! - [`limits`] samples memory and disk usage, and [`rocksdb_store`] persists metadata.
 
-pub mod cli;
-pub mod config;
-pub(crate) mod journal_pair;
-pub mod limits;
-pub mod logging;
-pub(crate) mod queue_classic;
-pub(crate) mod queue_quorum;
-pub(crate) mod queue_rpc;
-pub(crate) mod queue_shard;
-mod queue_types;
-pub(crate) mod reconciler;
-pub mod rocksdb_store;
-pub mod run;
-pub(crate) mod runtime;
-
-mod start;
-mod wiring;
-
-mod node;
-
 mod acceptor;
 mod admin;
-mod gateway;
-
-mod cluster;
-
 mod audit;
+pub mod cli;
+pub mod config;
+pub mod limits;
+pub mod logging;
 mod maintenance;
+mod node;
+mod queue_types;
+pub mod rocksdb_store;
+pub mod run;
+mod start;
+mod wiring;
 
 #[cfg(test)]
 mod tests;

@@ -18,10 +18,10 @@ pub mod memory;
 pub mod usage;
 
 use alarms::AlarmMonitor;
+use cluster::alarms::Alarms;
 use memory::AvailableMemory;
 use usage::Usage;
 
-use crate::cluster::alarms::Alarms;
 use crate::config::value::DisplaySize;
 use crate::config::{Config, MemoryLimit};
 

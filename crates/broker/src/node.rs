@@ -1,29 +1,29 @@
 //! The shared state of a running node.
 
-use crate::gateway::context::{GatewayContext, ReplicaHealth};
-use futures_util::future::BoxFuture;
-use metadata::objects::queue::Queue;
-use model::address::qualified_node_name;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cluster::Cluster;
+use cluster::metadata_store::MetadataStore;
+use cluster::resource_alarms::ResourceAlarms;
+use futures_util::future::BoxFuture;
+use gateway::context::{GatewayContext, ReplicaHealth};
 use journal::journal::Journal;
+use metadata::objects::queue::Queue;
 use metadata::state::State;
+use model::address::qualified_node_name;
+use queue_shard::command::{Batch, Command};
+use queue_shard::router::Router;
+use queue_shard::shards::Shards;
+use queue_shard::totals::Totals;
+use queue_shard::view::QueueView;
+use reconciler::Reconciler;
+use reconciler::members::MembershipService;
 use tokio::sync::{oneshot, watch};
 
-use crate::cluster::Cluster;
-use crate::cluster::metadata_store::MetadataStore;
-use crate::cluster::resource_alarms::ResourceAlarms;
 use crate::config::Config;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
-use crate::queue_shard::command::{Batch, Command};
-use crate::queue_shard::router::Router;
-use crate::queue_shard::shards::Shards;
-use crate::queue_shard::totals::Totals;
-use crate::queue_shard::view::QueueView;
-use crate::reconciler::Reconciler;
-use crate::reconciler::members::MembershipService;
 use crate::wiring::Subsystems;
 
 /// The protocol and bound address of an open listener.

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::queue_classic::ClassicQueue;
-use crate::queue_classic::local_queues::ClassicQueues;
-use crate::queue_classic::remote_queue::RemoteQueue;
-use crate::queue_quorum::queue::QuorumQueue;
-use crate::queue_quorum::replica_host::ReplicaHost;
-use crate::queue_rpc::queues::RpcQueues;
-use crate::queue_shard::Shard;
-use crate::queue_shard::context::ShardContext;
+use queue_classic::ClassicQueue;
+use queue_classic::local_queues::ClassicQueues;
+use queue_classic::remote_queue::RemoteQueue;
+use queue_quorum::queue::QuorumQueue;
+use queue_quorum::replica_host::ReplicaHost;
+use queue_rpc::queues::RpcQueues;
+use queue_shard::Shard;
+use queue_shard::context::ShardContext;
 
 /// Creates a shard with all queue types and the classic queues recovered from the journal.
 pub(crate) fn new_shard(

@@ -22,55 +22,54 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use cluster::identity::{self, NodeIdentity};
+use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
+use cluster::proposer::Proposer;
+use cluster::resource_alarms::ResourceAlarms;
+use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
+use gateway::context::{GatewayConfig, GatewayContext};
+use gateway::exchange_counts::ExchangeCounts;
 use journal::disk::real::RealDisk;
 use journal::journal::Journal;
 use journal::listener::Listener;
 use journal::op::{Lsn, Op};
 use journal::recovery::Recovery;
+use journal_pair::active::PairContext;
+use journal_pair::registry::PairRegistry;
 use metadata::command::Command;
 use metadata::state::State;
 use metadata::store::KvStore;
 use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
+use queue_classic::ClassicQueue;
+use queue_rpc::version;
+use queue_shard::body_cache::MemoryUsage;
+use queue_shard::command::{Batch, Command as ShardCommand};
+use queue_shard::context::{ShardConfig, ShardContext};
+use queue_shard::router::Router;
+use queue_shard::shards::Shards;
+use queue_shard::spec::{QueueSpec, uses_queue_rpc};
+use queue_shard::storage::ShardStorage;
+use queue_shard::totals::Totals;
 use raft::hibernation::policy::HibernationPolicy;
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
+use reconciler::members::MembershipService;
+use reconciler::{Reconciler, change_recovery};
+use runtime::{clock, critical_task};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::cluster::identity::{self, NodeIdentity};
-use crate::cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
-use crate::cluster::proposer::Proposer;
-use crate::cluster::resource_alarms::ResourceAlarms;
-use crate::cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
 use crate::config::Config;
-use crate::gateway::context::{GatewayConfig, GatewayContext};
-use crate::gateway::exchange_counts::ExchangeCounts;
-use crate::journal_pair::active::PairContext;
-use crate::journal_pair::registry::PairRegistry;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
-use crate::queue_classic::ClassicQueue;
-use crate::queue_rpc::version;
-use crate::queue_shard::body_cache::MemoryUsage;
-use crate::queue_shard::command::{Batch, Command as ShardCommand};
-use crate::queue_shard::context::{ShardConfig, ShardContext};
-use crate::queue_shard::router::Router;
-use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::{QueueSpec, uses_queue_rpc};
-use crate::queue_shard::storage::ShardStorage;
-use crate::queue_shard::totals::Totals;
-use crate::reconciler::members::MembershipService;
-use crate::reconciler::{Reconciler, change_recovery};
+use crate::queue_types;
 use crate::rocksdb_store::RocksDbStore;
-use crate::runtime::clock;
-use crate::runtime::critical_task;
 use crate::start::standalone::MetadataLoader;
 use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
-use crate::{journal_pair, queue_types};
 
 /// Bodies that exist only in memory (queued transient messages) may use the memory limit divided by
 /// this number. The excess is spilled to the journal.
@@ -158,7 +157,7 @@ struct OpenedStorage {
     recovering: bool,
     /// The cluster has permanently refused this data directory as a stale copy.
     superseded: bool,
-    /// The journal has lost data; see [`crate::cluster::resync`].
+    /// The journal has lost data; see [`cluster::resync`].
     resync: bool,
     shards: Arc<Shards>,
     resource_alarms: Arc<ResourceAlarms>,
@@ -441,7 +440,7 @@ impl OpenedStorage {
         }
 
         let (usage_sender, usage) = watch::channel(Usage::default());
-        let (alarms_sender, alarms) = watch::channel(crate::cluster::alarms::Alarms::default());
+        let (alarms_sender, alarms) = watch::channel(cluster::alarms::Alarms::default());
         let data_dir = config.data_dir.clone();
         resource_alarms.set_sampled(crate::limits::initial_alarms(&resource_limits, &data_dir));
         let members = Arc::new(MembershipService::new(
@@ -465,10 +464,10 @@ impl OpenedStorage {
             replica_health: Box::new(QuorumReplicaHealth(Arc::clone(&members))),
             totals: Arc::clone(&totals),
             exchange_counts,
-            login_throttle: crate::gateway::login::Throttle::default(),
-            connections: crate::gateway::connections::Connections::default(),
-            consumer_ids: crate::gateway::id_generator::IdGenerator::default(),
-            sizes: crate::gateway::message_sizes::SizeHistogram::default(),
+            login_throttle: gateway::login::Throttle::default(),
+            connections: gateway::connections::Connections::default(),
+            consumer_ids: gateway::id_generator::IdGenerator::default(),
+            sizes: gateway::message_sizes::SizeHistogram::default(),
             publishers: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
         });
@@ -505,7 +504,7 @@ impl OpenedStorage {
         }
         node.cluster.register_handler(channel::ADMIN_REQUESTS, &node);
         let init_ids = Arc::clone(&gateway).init_id_generators(number, local.boot);
-        let revocation = crate::gateway::revocation::run(Arc::clone(&gateway));
+        let revocation = gateway::revocation::run(Arc::clone(&gateway));
 
         let (delete_tx, delete_rx) = mpsc::unbounded_channel();
         let body_budget = MemoryUsage {
@@ -641,7 +640,7 @@ async fn expire_leases(metadata_store: Arc<MetadataStore>) {
 }
 
 async fn forward_alarms(
-    mut alarms: watch::Receiver<crate::cluster::alarms::Alarms>,
+    mut alarms: watch::Receiver<cluster::alarms::Alarms>,
     resource_alarms: Arc<ResourceAlarms>,
 ) {
     while alarms.changed().await.is_ok() {

@@ -11,13 +11,12 @@ use std::time::Duration;
 use amq_protocol_types::AMQPValue;
 use client_api::request::{Outcome, QueueDeclare, Reply, Request};
 use fixture::{Fixture, queue, with_argument};
+use gateway::declare::delete_command;
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use model::id::{ConnectionId, Seq};
 use queue_core::command::Detach;
+use queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult, QueueOp};
 use tokio::sync::oneshot;
-
-use crate::gateway::declare::delete_command;
-use crate::queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult, QueueOp};
 
 #[tokio::test]
 async fn connection_panic_releases_messages_and_queues() {
@@ -62,8 +61,7 @@ async fn cancelled_get_requeues_message() {
     client.declare(queue("q")).await;
     client.publish("q", true, b"x");
     let cx = Arc::clone(&fixture.running.node.gateway);
-    let mut gateway =
-        crate::gateway::Gateway::for_admin(cx, "guest", "/").expect("guest has access");
+    let mut gateway = gateway::Gateway::for_admin(cx, "guest", "/").expect("guest has access");
     {
         let get =
             Request::Get { channel: 1, queue: "q".into(), no_ack: false, max_bytes: u64::MAX };
@@ -304,7 +302,7 @@ async fn startup_fails_if_metadata_replay_is_refused() {
     let seq = node.metadata_store.applied() + 1;
     // Simulate the loss of the earlier command that registered this node.
     let payload = Payload::Bytes(metadata::command::Command::ForgetNode { id: 99 }.encode());
-    let (stream, class) = (crate::cluster::metadata_store::METADATA_STREAM, PutClass::Reserved);
+    let (stream, class) = (cluster::metadata_store::METADATA_STREAM, PutClass::Reserved);
     let put = Op::Put { stream, seq: Seq(seq), class, meta: RecordMeta::default(), payload };
     node.journal.submit(vec![put]);
     let config = node.config.clone();

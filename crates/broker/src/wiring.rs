@@ -7,20 +7,19 @@ pub(crate) mod metadata_fanout;
 
 use std::sync::Arc;
 
+use cluster::observer::{ControllerObserver, PeerEvent, PeerObserver};
+use cluster::{Cluster, channel};
+use gateway::connection_limits::ConnectionLimits;
+use gateway::reply_to::ReplyToRegistry;
 use journal::journal::Journal;
+use journal_pair::registry::PairRegistry;
 use metadata::state::State;
-
-use crate::cluster::observer::{ControllerObserver, PeerEvent, PeerObserver};
-use crate::cluster::{Cluster, channel};
-use crate::gateway::connection_limits::ConnectionLimits;
-use crate::gateway::reply_to::ReplyToRegistry;
-use crate::journal_pair::registry::PairRegistry;
-use crate::queue_quorum::handle::NodeClusterHandle;
-use crate::queue_quorum::local_replicas::LocalReplicas;
-use crate::queue_shard::command::{Batch, Command, ShardEvent};
-use crate::queue_shard::discards::Discards;
-use crate::queue_shard::shards::Shards;
-use crate::reconciler::triggers::Triggers;
+use queue_quorum::handle::NodeClusterHandle;
+use queue_quorum::local_replicas::LocalReplicas;
+use queue_shard::command::{Batch, Command, ShardEvent};
+use queue_shard::discards::Discards;
+use queue_shard::shards::Shards;
+use reconciler::triggers::Triggers;
 
 /// The cluster and the components that receive its traffic and events.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -15,18 +15,42 @@ use crate::client::connect::ConnectOptions;
 use crate::http::Api;
 use crate::wait;
 
-/// Returns the broker binary named by `LEVERET_BIN`.
-///
-/// There is no fallback to the target directory: `cargo test` replaces the binary there with one
-/// that has the simulation features enabled.
+/// Returns the broker binary: `LEVERET_BIN` if set, otherwise a debug build of the current sources.
+/// `leveretctl` is in the same directory.
 pub fn binary() -> PathBuf {
-    let path = std::env::var_os("LEVERET_BIN");
-    path.expect("LEVERET_BIN is not set; run the tests with `make test`").into()
+    static BUILT: LazyLock<PathBuf> = LazyLock::new(|| {
+        let build = "build --bin leveret --bin leveretctl --message-format json-render-diagnostics";
+        let messages = run_in_workspace(Command::new(env!("CARGO")).args(build.split(' ')));
+        let executable = messages.lines().find_map(|line| {
+            let message: serde_json::Value = serde_json::from_str(line).ok()?;
+            message["executable"].as_str().map(PathBuf::from)
+        });
+        executable.expect("cargo reports the executables").with_file_name("leveret")
+    });
+    std::env::var_os("LEVERET_BIN").map_or_else(|| BUILT.clone(), PathBuf::from)
 }
 
-/// Returns the Python interpreter named by `E2E_PYTHON`, which must have pika installed.
+/// Returns a Python interpreter with pika: `E2E_PYTHON` if set, otherwise a cached virtual
+/// environment, which is created on first use.
 pub fn python() -> std::ffi::OsString {
-    std::env::var_os("E2E_PYTHON").expect("E2E_PYTHON is not set; run the tests with `make test`")
+    std::env::var_os("E2E_PYTHON").unwrap_or_else(|| {
+        run_in_workspace(Command::new("bash").arg("crates/xtask/scripts/python.sh")).trim().into()
+    })
+}
+
+/// Runs a command in the workspace root and returns its standard output.
+fn run_in_workspace(command: &mut Command) -> String {
+    // Build scripts watch the variables that Cargo sets for a test, so these would cause rebuilds.
+    for (name, _) in std::env::vars() {
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
+    }
+    command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).stderr(Stdio::inherit());
+    let output =
+        command.output().unwrap_or_else(|error| panic!("failed to run {command:?}: {error}"));
+    assert!(output.status.success(), "{command:?} failed");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Reserves an unused loopback port.

@@ -2,13 +2,13 @@
 
 use admin_api::admin_request::{self, AdminRequest};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+use journal_pair::abandoned;
+use journal_pair::driver::AmendResult;
+use queue_shard::spec::parse_uid;
+use runtime::lease_clock;
 
 use crate::admin::{report, rpc};
-use crate::journal_pair::abandoned;
-use crate::journal_pair::driver::AmendResult;
 use crate::node::Node;
-use crate::queue_shard::spec::parse_uid;
-use crate::runtime::lease_clock;
 
 /// Returns the status of this node's journal copies.
 pub(super) fn copies(node: &Node) -> Vec<JournalCopy> {

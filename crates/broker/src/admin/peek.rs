@@ -4,16 +4,16 @@ use admin_api::admin_request::{self, AdminRequest};
 use admin_api::view::message::{PeekError, PeekedMessage};
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
+use cluster::channel;
 use model::id::QueueId;
 use model::message::Message;
+use queue_quorum::queue::QuorumEvent;
+use queue_quorum::replica::peek::{self, PeekRequest};
+use queue_shard::command::Command;
+use queue_shard::{cc_bcc, dead_letter};
 
 use crate::admin::rpc::QUERY_TIMEOUT;
-use crate::cluster::channel;
 use crate::node::Node;
-use crate::queue_quorum::queue::QuorumEvent;
-use crate::queue_quorum::replica::peek::{self, PeekRequest};
-use crate::queue_shard::command::Command;
-use crate::queue_shard::{cc_bcc, dead_letter};
 
 type PeekResult = Result<PeekedMessage, PeekError>;
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use admin_api::admin_request::{self, AdminRequest, AdminResult};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use bytes::Bytes;
+use cluster::channel;
 use model::address::qualified_node_name;
 use model::id::QueueId;
 
 use crate::admin::report;
 use crate::admin::rpc::{QUERY_TIMEOUT, broadcast};
-use crate::cluster::channel;
 use crate::node::Node;
 
 /// Returns the reconciler report of every node that responds, sorted by node name.

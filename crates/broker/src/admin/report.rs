@@ -12,6 +12,8 @@ use admin_api::view::report::{
 use metadata::objects::queue::QueueKind;
 use model::address::qualified_node_name;
 use model::id::{NodeId, QueueId};
+use queue_shard::command::{Batch, Command, QueueOp};
+use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::Role;
 use raft::group::GroupId;
 use raft::status::{GroupStatus, LeaderInfo};
@@ -19,8 +21,6 @@ use tokio::sync::oneshot;
 
 use crate::admin::views;
 use crate::node::Node;
-use crate::queue_shard::command::{Batch, Command, QueueOp};
-use crate::queue_shard::view::{ConsumerView, QueueView};
 
 /// How long one request waits for optional details: head timestamps on disk and machine versions.
 const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -126,7 +126,7 @@ fn consumer(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport {
 fn client_summaries(node: &Node) -> Vec<ClientReport> {
     let records = node.gateway.connections.all();
     let summarize =
-        |record: &std::sync::Arc<crate::gateway::connections::ConnectionRecord>| ClientReport {
+        |record: &std::sync::Arc<gateway::connections::ConnectionRecord>| ClientReport {
             id: record.id,
             name: record.name.clone(),
             peer_host: record.peer.remote.ip().to_string(),
@@ -138,7 +138,7 @@ fn client_summaries(node: &Node) -> Vec<ClientReport> {
 /// Returns the Raft status of the local quorum queue members, ordered by queue ID.
 fn raft_statuses(node: &Node) -> impl Iterator<Item = (QueueId, GroupStatus)> {
     let statuses = node.cluster.host.statuses();
-    let queues = statuses.filter(|(group, _)| *group != crate::cluster::METADATA_GROUP);
+    let queues = statuses.filter(|(group, _)| *group != cluster::METADATA_GROUP);
     queues.map(|(group, status)| (QueueId(group.0), status))
 }
 
@@ -152,8 +152,7 @@ fn member_reports(node: &Node, query: StatsQuery) -> Vec<ReplicaReport> {
         _ if !query.queues || !query.members => Vec::new(),
         None => {
             let briefs = node.cluster.host.leaders();
-            let queues =
-                briefs.iter().filter(|brief| brief.group != crate::cluster::METADATA_GROUP);
+            let queues = briefs.iter().filter(|brief| brief.group != cluster::METADATA_GROUP);
             let member = |brief: &LeaderInfo| ReplicaReport {
                 queue: QueueId(brief.group.0),
                 term: brief.term,

@@ -11,6 +11,7 @@ use admin_api::admin_request::{self, AdminRequest, AdminResult, StatsQuery};
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::report::NodeReport;
 use bytes::Bytes;
+use cluster::channel::{self, ChannelHandler};
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use peer::frame::MAX_PAYLOAD_BYTES;
@@ -19,7 +20,6 @@ use raft::group::GroupId;
 use tokio::task::JoinSet;
 
 use crate::admin::{journals, peek, reconciliation, report};
-use crate::cluster::channel::{self, ChannelHandler};
 use crate::maintenance;
 use crate::node::Node;
 

@@ -15,14 +15,14 @@ use admin_api::view::node::{
 use admin_api::view::queue::{QueueState, QueueStats};
 use admin_api::view::report::ExchangeReport;
 use client_api::status::ConnectionStatus;
+use gateway::connections::ConnectionRecord;
 use model::address::qualified_node_name;
+use queue_shard::totals::Counters;
+use queue_shard::view::QueueView;
+use runtime::clock;
 
-use crate::gateway::connections::ConnectionRecord;
 use crate::limits::usage;
 use crate::node::{BoundListener, Node};
-use crate::queue_shard::totals::Counters;
-use crate::queue_shard::view::QueueView;
-use crate::runtime::clock;
 
 /// How long to wait for connections to report their status. A busy connection replies between
 /// reads.
@@ -304,7 +304,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         .map(str::to_owned)
         .to_vec(),
         default_queue_type: "classic".to_owned(),
-        journal_loss: crate::journal_pair::loss_log::unacknowledged(&config.data_dir),
+        journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
         cluster_mismatch: node.cluster.is_foreign(),
         auth,
         http_auth,

@@ -1,8 +1,9 @@
 //! Parses the `quorum_queue.continuous_membership_reconciliation.*` settings.
 
+use reconciler::config::ReconciliationConfig;
+
 use crate::config::EffectiveConfig;
 use crate::config::value::DisplayDuration;
-use crate::reconciler::config::ReconciliationConfig;
 
 const PREFIX: &str = "quorum_queue.continuous_membership_reconciliation";
 const INTERVAL: &str = "quorum_queue.continuous_membership_reconciliation.interval";

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use cluster::alarms::Alarms;
+
 use super::usage::Usage;
-use crate::cluster::alarms::Alarms;
 
 /// Minimum time between samples. Taking a sample costs tens of microseconds.
 pub const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);

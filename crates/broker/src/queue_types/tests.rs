@@ -10,12 +10,11 @@ use client_api::request::{Event, Flow, Outcome, Unsettled};
 use harness::{TestCluster, TestNode, wait_until};
 use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
+use queue_rpc::command::{self, LEADER_SENDER, QueueCommand};
+use queue_rpc::version::LATEST;
+use queue_shard::command::{ConsumeResult, DeleteResult, GetResult, Settlement};
 use raft::change::MembershipChange;
 use raft::group::GroupId;
-
-use crate::queue_rpc::command::{self, LEADER_SENDER, QueueCommand};
-use crate::queue_rpc::version::LATEST;
-use crate::queue_shard::command::{ConsumeResult, DeleteResult, GetResult, Settlement};
 
 const QUEUE: QueueId = QueueId(100);
 

@@ -4,6 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use cluster::admission::HandshakeInfo;
+use cluster::controller::ClusterController;
+use cluster::discovered_peers::is_dialable;
+use cluster::metadata_replica::MetadataReplica;
+use cluster::proposer::Proposer;
+use cluster::transport::PeerTransport;
+use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
 use metadata::command::{Command, PutNode};
 use metadata::objects::Name;
 use metadata::objects::node::NodeRole;
@@ -16,17 +23,10 @@ use peer::links::Links;
 use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
 use peer::secret::Secret;
 use raft::recovered::RecoveredLog;
+use runtime::critical_task;
 use tokio::sync::{Notify, watch};
 
-use crate::cluster::admission::HandshakeInfo;
-use crate::cluster::controller::ClusterController;
-use crate::cluster::discovered_peers::is_dialable;
-use crate::cluster::metadata_replica::MetadataReplica;
-use crate::cluster::proposer::Proposer;
-use crate::cluster::transport::PeerTransport;
-use crate::cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
 use crate::config::Role;
-use crate::runtime::critical_task;
 use crate::start::{ClusterComponents, OpenedStorage, StartError, standalone};
 
 /// Replays the metadata that this node knows to be committed and starts connecting to its peers.

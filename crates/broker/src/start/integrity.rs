@@ -2,19 +2,19 @@
 
 use std::path::Path;
 
+use cluster::identity;
+use cluster::resync::has_other_copy;
 use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::loss::{self, CheckResult};
+use journal_pair::loss_log;
 use metadata::state::State;
 use model::id::NodeId;
 
-use crate::cluster::identity;
-use crate::cluster::resync::has_other_copy;
-use crate::journal_pair::loss_log;
 use crate::start::StartError;
 
 /// Makes the node's journal ready to open and returns its uid. If it has lost data, the loss is
-/// recorded first, and a cluster node is marked for [`resync`](crate::cluster::resync).
+/// recorded first, and a cluster node is marked for [`resync`](cluster::resync).
 ///
 /// # Errors
 /// The directory has another format version, is in use or cannot be read; it is unchanged then.

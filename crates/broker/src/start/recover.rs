@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The new cluster ID keeps nodes of the old cluster from connecting (see
-//! [`crate::cluster::admission`]). If the command is interrupted, the node refuses to start until
+//! [`cluster::admission`]). If the command is interrupted, the node refuses to start until
 //! it is run again, which repeats all steps.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cluster::proposal::Proposal;
+use cluster::{METADATA_GROUP, identity};
 use journal::handle::JournalHandle;
 use metadata::command::{Command, MemberRef, PutNode, SerdeQueueId};
 use metadata::coordination::CoordinationCommand;
@@ -28,8 +30,6 @@ use model::id::{NodeId, QueueId, Seq, StreamId};
 use raft::offline::{OfflineError, OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 
-use crate::cluster::proposal::Proposal;
-use crate::cluster::{METADATA_GROUP, identity};
 use crate::config::Config;
 use crate::node::cluster_name;
 use crate::start::{OpenedStorage, StartError, clustered, has_stream};

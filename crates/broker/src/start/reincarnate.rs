@@ -8,9 +8,10 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::cluster::identity;
+use cluster::identity;
+use journal_pair::abandoned;
+
 use crate::config::{Config, sources};
-use crate::journal_pair::abandoned;
 use crate::start::recover::{OfflineMetadata, close_journal};
 use crate::start::{OpenedStorage, StartError};
 

@@ -1,5 +1,6 @@
 //! Loads the metadata of a standalone node at startup.
 
+use cluster::metadata_store::METADATA_STREAM;
 use journal::journal::Journal;
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use journal::recovery::Recovery;
@@ -12,7 +13,6 @@ use metadata::state::State;
 use metadata::store::{self, KvStore};
 use model::id::Seq;
 
-use crate::cluster::metadata_store::METADATA_STREAM;
 use crate::config::Config;
 use crate::start::StartError;
 

@@ -12,18 +12,18 @@ use client_api::request::{
     Unsettled,
 };
 use client_api::session::ClientSession;
+use gateway::{ClientEndpoint, Gateway};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
+use queue_shard::command::{Command, Consume as Subscribe, ConsumeResult};
+use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::event_sink::EventSink;
+use queue_shard::view::QueueView;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 
 use crate::config::{Config, MemoryLimit};
-use crate::gateway::{ClientEndpoint, Gateway};
 use crate::node::Node;
-use crate::queue_shard::command::{Command, Consume as Subscribe, ConsumeResult};
-use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
-use crate::queue_shard::event_sink::EventSink;
-use crate::queue_shard::view::QueueView;
 use crate::start::{self, RunningNode};
 
 /// A standalone node in a temporary directory.
@@ -159,7 +159,7 @@ impl Client {
         let consumer = self.node.gateway.next_consumer_id();
         let (reply, reply_rx) = oneshot::channel();
         let consume = Subscribe {
-            credit: crate::queue_shard::credit::StandingCredit::default(),
+            credit: queue_shard::credit::StandingCredit::default(),
             queue,
             consumer,
             connection: Arc::clone(&self.origin),

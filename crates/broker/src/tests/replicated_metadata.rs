@@ -1,6 +1,8 @@
 //! Tests of applying Raft log entries and snapshots to the metadata store.
 
 use bytes::Bytes;
+use cluster::metadata_store::ApplyResult;
+use cluster::proposal::Proposal;
 use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
 use metadata::objects::vhost::Vhost;
@@ -9,8 +11,6 @@ use model::sequencing::NodeBoot;
 use raft::api::CommittedEntry;
 
 use super::fixture::Fixture;
-use crate::cluster::metadata_store::ApplyResult;
-use crate::cluster::proposal::Proposal;
 
 const SENDER: NodeBoot = NodeBoot { node: NodeId(7), boot: 1 };
 

@@ -2,19 +2,18 @@
 
 use std::sync::Arc;
 
+use cluster::metadata_store::LocalNode;
+use cluster::observer::MetadataObserver;
+use gateway::exchange_counts::ExchangeCounts;
+use journal_pair::registry::PairRegistry;
 use metadata::objects::member::initial_members;
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use model::id::QueueId;
-
-use crate::cluster::metadata_store::LocalNode;
-use crate::cluster::observer::MetadataObserver;
-use crate::gateway::exchange_counts::ExchangeCounts;
-use crate::journal_pair::registry::PairRegistry;
-use crate::queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
-use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::{Placement, QueueSpec, journal_owner, uses_queue_rpc};
-use crate::queue_shard::totals::{Counters, Totals};
+use queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
+use queue_shard::shards::Shards;
+use queue_shard::spec::{Placement, QueueSpec, journal_owner, uses_queue_rpc};
+use queue_shard::totals::{Counters, Totals};
 
 /// The [`MetadataObserver`] of a node.
 #[derive(Debug)]

@@ -21,6 +21,27 @@ use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::settings::{QueueType, Settings};
+use queue_quorum::body_fetch::{BodyFetch, FetchedBody};
+use queue_quorum::local_replicas::LocalReplicas;
+use queue_quorum::queue::QuorumEvent;
+use queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
+use queue_rpc::client::Leader;
+use queue_rpc::response::QueueResponse;
+use queue_rpc::transport::QueueTransport;
+use queue_rpc::version::LATEST;
+use queue_shard::body_cache::MemoryUsage;
+use queue_shard::cluster_status::ClusterStatus;
+use queue_shard::command::{
+    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, DeleteConditions, DeleteResult,
+    Enqueue, GetResult, QueueOp, Settlement, ShardEvent,
+};
+use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::context::{ShardConfig, ShardContext};
+use queue_shard::event_sink::EventSink;
+use queue_shard::router::Router;
+use queue_shard::shards::Shards;
+use queue_shard::spec::{Placement, QueueSpec};
+use queue_shard::storage::ShardStorage;
 use raft::api::{BoxedFuture, NotConnected, RequestError, Role, StateMachine, Transport};
 use raft::change::MembershipChange;
 use raft::host::{Host, Options};
@@ -28,27 +49,6 @@ use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::queue_quorum::body_fetch::{BodyFetch, FetchedBody};
-use crate::queue_quorum::local_replicas::LocalReplicas;
-use crate::queue_quorum::queue::QuorumEvent;
-use crate::queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
-use crate::queue_rpc::client::Leader;
-use crate::queue_rpc::response::QueueResponse;
-use crate::queue_rpc::transport::QueueTransport;
-use crate::queue_rpc::version::LATEST;
-use crate::queue_shard::body_cache::MemoryUsage;
-use crate::queue_shard::cluster_status::ClusterStatus;
-use crate::queue_shard::command::{
-    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, DeleteConditions, DeleteResult,
-    Enqueue, GetResult, QueueOp, Settlement, ShardEvent,
-};
-use crate::queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
-use crate::queue_shard::context::{ShardConfig, ShardContext};
-use crate::queue_shard::event_sink::EventSink;
-use crate::queue_shard::router::Router;
-use crate::queue_shard::shards::Shards;
-use crate::queue_shard::spec::{Placement, QueueSpec};
-use crate::queue_shard::storage::ShardStorage;
 use crate::queue_types::new_shard;
 
 /// Polls until `condition` holds. Panics after [`TIMEOUT`].
@@ -742,7 +742,7 @@ impl TestClient {
         let connection = Arc::clone(&self.origin);
         self.request(|reply_to| {
             Command::consume(Consume {
-                credit: crate::queue_shard::credit::StandingCredit::default(),
+                credit: queue_shard::credit::StandingCredit::default(),
                 queue,
                 consumer,
                 connection,

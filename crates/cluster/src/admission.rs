@@ -1,0 +1,396 @@
+//! Peer admission checks, and handling of refusals received from peers.
+//!
+//! ```text
+//!  handshake info = version u8 (3) · has cluster ID u8 · cluster ID u64
+//!                   · queue state machine version u8 · (boot nonce u64)*
+//! ```
+//!
+//! The *cluster ID* identifies one history of the metadata. The bootstrapping node chooses it at
+//! random, so it distinguishes clusters with the same name and secret. Each node persists it before
+//! sending its first Raft message. Recovering the metadata from a survivor, after permanent loss of
+//! the majority, assigns a new ID. Nodes with the old ID would continue a diverged history, so the
+//! two sides refuse each other.
+//!
+//! A *boot* is identified by a counter and a random *nonce*, both stored in the data directory. A
+//! peer is admitted if its directory contains the nonce of its last boot recorded in the local
+//! metadata, even if that record is outdated. Otherwise the directory is a copy or a restored
+//! backup, and the node could vote twice in a term. The refused node persists the refusal so that a
+//! peer with older metadata cannot admit it later.
+
+use std::sync::atomic::Ordering;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use metadata::state::State;
+use model::sequencing::NodeBoot;
+use peer::identity::Identity;
+use peer::refusal::{Reason, Refusal};
+use raft::recovered::RecoveredLog;
+
+use crate::{Cluster, MetadataGroup, identity};
+
+const VERSION: u8 = 3;
+
+/// Application data sent with the node's identity in the link handshake.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HandshakeInfo {
+    /// Nonces of the boots on this data directory; see [`PutNode`](metadata::command::PutNode).
+    pub boot_nonces: Vec<u64>,
+    /// `None` if the node does not belong to a cluster yet.
+    pub cluster_id: Option<u64>,
+    /// Highest supported version of the quorum queue state machine.
+    pub machine_version: u8,
+}
+
+impl HandshakeInfo {
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(11 + 8 * self.boot_nonces.len());
+        out.put_u8(VERSION);
+        out.put_u8(self.cluster_id.is_some().into());
+        out.put_u64_le(self.cluster_id.unwrap_or_default());
+        out.put_u8(self.machine_version);
+        for nonce in &self.boot_nonces {
+            out.put_u64_le(*nonce);
+        }
+        out.freeze()
+    }
+
+    /// Returns `None` if `bytes` is malformed or has an unsupported version.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        if bytes.try_get_u8().ok()? != VERSION {
+            return None;
+        }
+        let has_cluster_id = bytes.try_get_u8().ok()?;
+        let cluster_id = bytes.try_get_u64_le().ok()?;
+        let machine_version = bytes.try_get_u8().ok()?;
+        let mut boot_nonces = Vec::new();
+        while bytes.has_remaining() {
+            boot_nonces.push(bytes.try_get_u64_le().ok()?);
+        }
+        let cluster_id = (has_cluster_id == 1).then_some(cluster_id);
+        (has_cluster_id <= 1).then_some(Self { boot_nonces, cluster_id, machine_version })
+    }
+}
+
+/// Checks `peer` against the local cluster ID and metadata.
+///
+/// # Errors
+/// Refuses a peer that has an incompatible version, belongs to another cluster, was forgotten or
+/// replaced, or runs on an outdated data directory.
+fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), Refusal> {
+    let Some(info) = HandshakeInfo::decode(&peer.handshake_info) else {
+        let detail = "handshake info is malformed or has an unsupported version";
+        return Err(Refusal::new(Reason::NotAdmitted, detail));
+    };
+    if let (Some(local_cluster), Some(peer_cluster)) = (cluster_id, info.cluster_id)
+        && local_cluster != peer_cluster
+    {
+        return Err(Refusal::new(
+            Reason::OtherCluster,
+            format!(
+                "node {} belongs to another cluster (cluster ID {peer_cluster:016x}, expected \
+                 {local_cluster:016x}): the cluster was rebuilt or recovered without one of the \
+                 two nodes, whose data directory must be emptied before it can join",
+                peer.name
+            ),
+        ));
+    }
+    if state.was_forgotten(peer.id) {
+        let detail = format!("node {} was forgotten", peer.id);
+        return Err(Refusal::new(Reason::Removed, detail));
+    }
+    let Some(record) = state.node(peer.id) else { return Ok(()) };
+    if record.lost {
+        let detail = format!("node {} was replaced by a new node with the same name", peer.id);
+        return Err(Refusal::new(Reason::Removed, detail));
+    }
+    if record.supersedes(peer.boot, &info.boot_nonces) {
+        if !record.is_within_boot_history(peer.boot, &info.boot_nonces) {
+            // Either side may be the outdated one, so use a reason that does not stop the peer.
+            let detail = format!(
+                "recorded boot {} of node {} is older than the boot history in its data \
+                 directory; if the refusing node has been offline since then, empty the refusing \
+                 node's data directory",
+                record.boot, peer.id
+            );
+            return Err(Refusal::new(Reason::NotAdmitted, detail));
+        }
+        let detail = format!(
+            "recorded boot {} of node {} did not run on that data directory",
+            record.boot, peer.id
+        );
+        return Err(Refusal::new(Reason::StaleBoot, detail));
+    }
+    Ok(())
+}
+
+/// Returns whether the local node must stop after being refused. If `is_registered`, the metadata
+/// records the current boot, so a duplicate identity means that the other process is the copy.
+fn is_fatal(reason: Reason, is_registered: bool) -> bool {
+    match reason {
+        Reason::StaleBoot | Reason::Removed => true,
+        Reason::DuplicateIdentity => !is_registered,
+        Reason::WrongVersion
+        | Reason::OtherCluster
+        | Reason::WrongSecret
+        | Reason::WrongName
+        | Reason::NameTaken
+        | Reason::StaleSession
+        | Reason::SelfConnection
+        | Reason::NotAdmitted
+        | Reason::Unknown => false,
+    }
+}
+
+/// Appends recovery instructions for a copied or restored data directory to `cause`.
+fn copied_directory_error(cause: &str) -> String {
+    format!(
+        "{cause}; this data directory is a copy or a restored backup, and the node has since run \
+         elsewhere: stop one of the two instances and run `leveret reincarnate DIRECTORY` on this \
+         directory"
+    )
+}
+
+impl MetadataGroup {
+    /// Persists that the node has since booted from another data directory.
+    fn mark_superseded(&self) {
+        if let Err(error) = identity::update(&self.data_dir, |identity| identity.superseded = true)
+        {
+            tracing::error!(
+                error,
+                "failed to mark the data directory as superseded in the identity file"
+            );
+        }
+    }
+}
+
+impl Cluster {
+    pub fn handshake_info(&self) -> HandshakeInfo {
+        HandshakeInfo {
+            boot_nonces: self.boot_nonces.clone(),
+            cluster_id: *self.cluster_id.lock(),
+            machine_version: self.machine_version,
+        }
+    }
+
+    /// Returns the nonce of the current boot.
+    pub(crate) fn boot_nonce(&self) -> u64 {
+        self.boot_nonces.last().copied().unwrap_or_default()
+    }
+
+    /// Durably binds this node to a cluster, and starts its member of the metadata group.
+    pub(super) async fn enter_cluster(&self, cluster_id: u64) -> Result<(), String> {
+        let (Some(group), Some(links)) = (&self.metadata_group, self.transport.links()) else {
+            return Ok(());
+        };
+        identity::update(&group.data_dir, |identity| identity.cluster_id = cluster_id)?;
+        *self.cluster_id.lock() = Some(cluster_id);
+        links
+            .set_handshake_info(self.handshake_info().encode())
+            .expect("handshake info fits the size limit");
+        self.disconnect_foreign_peers();
+        self.start_metadata_group(RecoveredLog::default()).await
+    }
+
+    /// Disconnects nodes of other clusters that were admitted while this node belonged to none.
+    pub(super) fn disconnect_foreign_peers(&self) {
+        let Some(links) = self.transport.links() else { return };
+        for peer in links.peers() {
+            if let Some(Err(refusal)) = peer.up.map(|identity| self.admit(&identity))
+                && refusal.reason == Reason::OtherCluster
+            {
+                tracing::warn!(peer = &*peer.name, %refusal, "disconnecting peer that belongs to another cluster");
+                links.remove_peer(&peer.name);
+                if let Some(address) = &peer.address {
+                    links.add_peer(&peer.name, address);
+                }
+            }
+        }
+    }
+
+    /// Returns whether this node has reached only nodes of another cluster and is not a majority by
+    /// itself.
+    pub fn is_foreign(&self) -> bool {
+        self.refused_as_foreign.load(Ordering::Relaxed)
+            && self.peers.lock().is_empty()
+            && self.metadata_leader().is_none()
+    }
+
+    pub(super) fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
+        let Some(group) = &self.metadata_group else { return Ok(()) };
+        admit(peer, *self.cluster_id.lock(), &group.replica.metadata.state())
+    }
+
+    /// Handles a handshake refused by `peer`, stopping the node if the refusal is fatal.
+    pub(super) fn on_refused(&self, peer: &str, refusal: &Refusal) {
+        let Some(group) = &self.metadata_group else { return };
+        let state = group.replica.metadata.state();
+        let local = self.local;
+        let is_registered = state.node(local.node).is_some_and(|record| {
+            (record.boot, record.boot_nonce) == (local.boot, self.boot_nonce())
+        });
+        if refusal.reason == Reason::OtherCluster {
+            self.refused_as_foreign.store(true, Ordering::Relaxed);
+        }
+        if refusal.reason == Reason::StaleBoot {
+            group.mark_superseded();
+        }
+        if is_fatal(refusal.reason, is_registered) {
+            let message = format!("refused by node {peer}: {refusal}");
+            self.fail(&if refusal.reason == Reason::Removed {
+                format!(
+                    "{message}; this data directory no longer belongs to the cluster: run \
+                     `leveretctl reset DIRECTORY` to empty it and join as a new node"
+                )
+            } else {
+                copied_directory_error(&message)
+            });
+        }
+    }
+
+    /// Stops the node if the metadata records a boot that supersedes the current one.
+    pub(crate) fn stop_if_superseded(&self, state: &State) {
+        let NodeBoot { node, boot } = self.local;
+        if let Some(record) =
+            state.node(node).filter(|record| record.supersedes(boot, &self.boot_nonces))
+        {
+            if let Some(group) = &self.metadata_group {
+                group.mark_superseded();
+            }
+            self.fail(&copied_directory_error(&format!(
+                "the cluster has recorded boot {} of this node, which did not run on this \
+                 directory (current boot: {boot})",
+                record.boot
+            )));
+        }
+    }
+
+    fn fail(&self, reason: &str) {
+        let Some(group) = &self.metadata_group else { return };
+        // Keep the first failure reason.
+        let is_first = group.replica.failed.send_if_modified(|failed| {
+            let is_first = failed.is_none();
+            if is_first {
+                *failed = Some(reason.to_owned());
+            }
+            is_first
+        });
+        if is_first {
+            tracing::error!(%reason, "cluster admission failed; stopping the node");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::command::{Command, PutNode};
+    use metadata::objects::node::NodeRole;
+    use model::id::NodeId;
+
+    use super::*;
+
+    fn peer(boot: u64, boot_nonces: &[u64], cluster_id: Option<u64>) -> Identity {
+        Identity {
+            name: "c".into(),
+            id: NodeId(3),
+            boot,
+            address: String::new(),
+            handshake_info: HandshakeInfo {
+                boot_nonces: boot_nonces.to_vec(),
+                cluster_id,
+                machine_version: 1,
+            }
+            .encode(),
+        }
+    }
+
+    fn put_node(id: u64, boot: u64, nonce: u64) -> Command {
+        let (name, address, role) = ("c".into(), String::new(), NodeRole::Full);
+        let boot_nonces = vec![nonce];
+        Command::PutNode(PutNode { id, name, address, role, boot, boot_nonces, zone: None })
+    }
+
+    fn refusal_reason(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Option<Reason> {
+        admit(peer, cluster_id, state).err().map(|refusal| refusal.reason)
+    }
+
+    #[test]
+    fn handshake_info_round_trips_and_rejects_invalid_input() {
+        for cluster_id in [None, Some(0), Some(u64::MAX)] {
+            let info = HandshakeInfo { boot_nonces: vec![7, 8], cluster_id, machine_version: 9 };
+            let bytes = info.encode();
+            assert_eq!(HandshakeInfo::decode(&bytes), Some(info));
+            for length in 0..bytes.len() {
+                // Truncation at a nonce boundary yields a valid encoding.
+                let is_valid = length >= 11 && (length - 11) % 8 == 0;
+                assert_eq!(HandshakeInfo::decode(&bytes[..length]).is_some(), is_valid, "{length}");
+            }
+            let mut newer = bytes.to_vec();
+            newer[0] = VERSION + 1;
+            assert_eq!(HandshakeInfo::decode(&newer), None);
+        }
+    }
+
+    #[test]
+    fn only_conflicting_cluster_ids_are_refused() {
+        let state = State::new();
+        for (local_cluster, peer_cluster, expected) in [
+            (None, None, None),
+            (None, Some(5), None),
+            (Some(0), None, None),
+            (Some(0), Some(0), None),
+            (Some(0), Some(5), Some(Reason::OtherCluster)),
+            (Some(5), Some(0), Some(Reason::OtherCluster)),
+        ] {
+            assert_eq!(
+                refusal_reason(&peer(1, &[1], peer_cluster), local_cluster, &state),
+                expected,
+                "{local_cluster:?} {peer_cluster:?}"
+            );
+        }
+        let without_info = Identity { handshake_info: Bytes::new(), ..peer(1, &[1], None) };
+        assert_eq!(refusal_reason(&without_info, None, &state), Some(Reason::NotAdmitted));
+    }
+
+    #[test]
+    fn superseded_boot_is_refused() {
+        let mut state = State::new();
+        state.apply(put_node(3, 6, 66)).expect("register node");
+        for (boot, boot_nonces, expected) in [
+            (5, &[55][..], Some(Reason::StaleBoot)),
+            (6, &[55, 66], None),
+            (6, &[55, 67], Some(Reason::StaleBoot)),
+            (8, &[55, 67, 78], Some(Reason::StaleBoot)),
+            (7, &[66, 77], None),
+            // The admitting node may have been offline when boot 7 was recorded.
+            (8, &[66, 77, 88], None),
+            (600, &[599, 600], Some(Reason::NotAdmitted)),
+        ] {
+            let peer = peer(boot, boot_nonces, None);
+            assert_eq!(refusal_reason(&peer, None, &state), expected, "{boot} {boot_nonces:?}");
+        }
+        state.apply(put_node(4, 1, 44)).expect("register new incarnation");
+        assert_eq!(refusal_reason(&peer(7, &[66, 77], None), None, &state), Some(Reason::Removed));
+    }
+
+    /// The refusal also applies if the node presents no cluster ID.
+    #[test]
+    fn forgotten_node_is_refused_permanently() {
+        let mut state = State::new();
+        state.apply(put_node(3, 6, 66)).expect("register node");
+        state.apply(put_node(4, 1, 44)).expect("register new incarnation");
+        state.apply(Command::ForgetNode { id: 3 }).expect("forget node");
+        for cluster_id in [None, Some(0)] {
+            let forgotten = peer(7, &[66, 77], cluster_id);
+            assert_eq!(refusal_reason(&forgotten, Some(0), &state), Some(Reason::Removed));
+        }
+        assert!(is_fatal(Reason::Removed, false) && is_fatal(Reason::Removed, true));
+    }
+
+    #[test]
+    fn refusal_is_fatal_for_the_copy_but_not_the_original() {
+        assert!(is_fatal(Reason::StaleBoot, true), "a later boot is recorded");
+        assert!(is_fatal(Reason::DuplicateIdentity, false));
+        assert!(!is_fatal(Reason::DuplicateIdentity, true), "the other process is the copy");
+        assert!(!is_fatal(Reason::NameTaken, false), "a name conflict may be temporary");
+    }
+}

@@ -1,0 +1,105 @@
+//! Propagates resource alarms to peers. An alarm on one node blocks publishers on all nodes,
+//! because their messages may be stored on the affected node.
+//!
+//! ```text
+//!  message = flags u8 (1 = memory, 2 = disk)
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::id::NodeId;
+
+use crate::{Cluster, channel};
+
+const MEMORY_FLAG: u8 = 1;
+const DISK_FLAG: u8 = 2;
+
+/// The state of the memory and disk alarms.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Alarms {
+    /// Resident memory reached its limit.
+    pub memory: bool,
+    /// The data directory's file system is nearly full.
+    pub disk: bool,
+}
+
+impl Alarms {
+    /// Returns whether any alarm is raised, which blocks publishers.
+    pub fn any(self) -> bool {
+        self.memory || self.disk
+    }
+
+    /// Returns the reason to send in `connection.blocked`, or `None` if no alarm is raised.
+    pub fn reason(self) -> Option<&'static str> {
+        match (self.memory, self.disk) {
+            (false, false) => None,
+            (true, false) => Some("low on memory"),
+            (false, true) => Some("low on disk"),
+            (true, true) => Some("low on memory & disk"),
+        }
+    }
+}
+
+impl Cluster {
+    /// Sends every change of the local alarms to all peers. Runs until shutdown.
+    pub async fn broadcast_alarms(self: Arc<Self>) {
+        let mut local_alarms = self.alarms.subscribe_local();
+        loop {
+            local_alarms.mark_unchanged();
+            for peer in self.connected_peers() {
+                self.send_alarms(peer.id);
+            }
+            if local_alarms.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn send_alarms(&self, to: NodeId) {
+        // Read and send under one lock so that the last message carries the latest state.
+        let _guard = self.alarm_send_lock.lock();
+        // A disconnected peer receives the state when it reconnects.
+        self.send_queues.send(to, channel::ALARMS, encode(self.alarms.local_alarms()));
+    }
+
+    pub(super) fn on_alarms(&self, from: NodeId, message: &[u8]) {
+        let Some(alarms) = decode(message) else {
+            return tracing::warn!(%from, "failed to decode alarm message from peer");
+        };
+        self.alarms.set_remote(from, alarms);
+    }
+}
+
+fn encode(alarms: Alarms) -> Bytes {
+    let memory = if alarms.memory { MEMORY_FLAG } else { 0 };
+    let disk = if alarms.disk { DISK_FLAG } else { 0 };
+    Bytes::copy_from_slice(&[memory | disk])
+}
+
+fn decode(message: &[u8]) -> Option<Alarms> {
+    match *message {
+        [flags] if flags & !(MEMORY_FLAG | DISK_FLAG) == 0 => {
+            Some(Alarms { memory: flags & MEMORY_FLAG != 0, disk: flags & DISK_FLAG != 0 })
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarms_round_trip_and_reject_invalid_input() {
+        for flags in 0..=u8::MAX {
+            let alarms = decode(&[flags]);
+            assert_eq!(alarms.is_some(), flags < 4);
+            if let Some(alarms) = alarms {
+                assert_eq!(*encode(alarms), [flags]);
+            }
+        }
+        assert_eq!(decode(&[]), None);
+        assert_eq!(decode(&[1, 1]), None);
+    }
+}

@@ -1,0 +1,581 @@
+//! Joins the local node to the cluster and keeps its node record up to date.
+//!
+//! The controller runs after every change, and several times a second while work remains. It
+//! bootstraps or joins the metadata group and registers the current boot. On the leader it also
+//! creates the default definitions and cleans up after departed nodes.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use metadata::command::{Command, PutNode};
+use metadata::objects::Name;
+use metadata::objects::node::NodeRole;
+use metadata::state::State;
+use model::id::NodeId;
+use model::sequencing::NodeBoot;
+use parking_lot::Mutex;
+use raft::change::MembershipChange;
+use raft::host::GroupError;
+use tokio::sync::watch;
+
+use crate::discovered_peers::peer_addresses;
+use crate::formation::{self, FormationRequest, FormationStatus, FormationStep, PeerStatus};
+use crate::metadata_store::MetadataStore;
+use crate::observer::ControllerObserver;
+use crate::{Cluster, METADATA_GROUP, channel, identity};
+
+/// Poll interval while work remains.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Poll interval when there is nothing to do.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for fetching a peer's formation status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for bootstrap, join and leave requests. A join replicates the whole metadata state.
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The background task that manages this node's cluster membership.
+pub struct ClusterController {
+    pub cluster: Arc<Cluster>,
+    pub metadata: Arc<MetadataStore>,
+    pub observer: Arc<dyn ControllerObserver>,
+    /// The address advertised to peers.
+    pub address: String,
+    pub role: NodeRole,
+    /// Failure domain used to spread quorum queue members.
+    pub zone: Option<Name>,
+    /// Proposed if this node leads a cluster that has not had its first boot.
+    pub bootstrap: Command,
+    /// Receives the node number assigned by the cluster once the node can serve clients.
+    pub node_number: watch::Sender<Option<u16>>,
+    /// Contains the identity file.
+    pub data_dir: PathBuf,
+    /// Whether the identity file marks the current boot as registered.
+    pub registration_persisted: Mutex<bool>,
+    pub last_logged_reason: Mutex<String>,
+}
+
+impl ClusterController {
+    /// Runs until shutdown.
+    pub async fn run(self) {
+        let Some(group) = &self.cluster.metadata_group else { return };
+        loop {
+            let done = self.step().await;
+            let interval = if done { IDLE_INTERVAL } else { RETRY_INTERVAL };
+            drop(tokio::time::timeout(interval, group.changed.notified()).await);
+            self.observer.on_wakeup();
+            // Debounce: changes come in bursts, and a step may scan all queues.
+            tokio::time::sleep(RETRY_INTERVAL / 5).await;
+        }
+    }
+
+    /// Runs one iteration. Returns `true` if no work remains.
+    async fn step(&self) -> bool {
+        let Some(group) = &self.cluster.metadata_group else { return true };
+        self.cluster.disconnect_foreign_peers();
+        if !group.formed.load(Ordering::Acquire) {
+            if let Err(reason) = self.cluster.try_form(&group.configured_peers).await {
+                self.log_once(reason, "waiting to form or join a cluster");
+            }
+            return false;
+        }
+        self.cluster.sync_discovered_peers(&self.metadata.state());
+        self.cluster.stop_if_superseded(&self.metadata.state());
+        if !group.proposer.is_available() {
+            // If the previous boot ended right after joining, the leader may be in neither the
+            // configuration nor the local metadata. Discover it through the peers.
+            self.cluster.poll_peers(&group.configured_peers).await;
+            return false;
+        }
+        if let Err(reason) = self.cluster.ensure_voter().await {
+            self.log_once(reason, "waiting to become a metadata voter");
+            return false;
+        }
+        let done = self.register_boot().await
+            && self.create_default_definitions().await
+            && self.publish_node_number();
+        self.clean_up_departed_nodes().await;
+        if done {
+            self.persist_registration();
+            self.observer.on_caught_up(&self.metadata.state());
+        }
+        done
+    }
+
+    /// Logs `message` unless `reason` is the same as last time.
+    fn log_once(&self, reason: String, message: &str) {
+        let mut last_logged_reason = self.last_logged_reason.lock();
+        if *last_logged_reason != reason {
+            tracing::info!(%reason, "{message}");
+            *last_logged_reason = reason;
+        }
+    }
+
+    /// Records in the identity file that the cluster has registered the current boot.
+    fn persist_registration(&self) {
+        let mut persisted = self.registration_persisted.lock();
+        if *persisted {
+            return;
+        }
+        // Keep the older nonces: offline nodes only know an earlier boot.
+        let updated = identity::update(&self.data_dir, |identity| {
+            identity.registered_index = identity.boot_nonces.len().saturating_sub(1);
+            identity.formed = true;
+        });
+        match updated {
+            Ok(()) => *persisted = true,
+            Err(error) => tracing::error!(
+                error,
+                "failed to record boot registration in the identity file; retrying"
+            ),
+        }
+    }
+
+    /// Submits the node record if it is outdated. Returns `true` if it was already current.
+    async fn register_boot(&self) -> bool {
+        let local = self.cluster.local;
+        let state = self.metadata.state();
+        if let Some(node) = state.node(local.node)
+            && (node.boot, node.boot_nonce) == (local.boot, self.cluster.boot_nonce())
+            && node.address == self.address
+            && node.role == self.role
+            && node.zone == self.zone
+        {
+            return true;
+        }
+        let put = PutNode {
+            id: local.node.0,
+            name: self.cluster.name.as_str().into(),
+            address: self.address.clone(),
+            role: self.role,
+            boot: local.boot,
+            boot_nonces: self.cluster.boot_nonces.clone(),
+            zone: self.zone.clone(),
+        };
+        match self.metadata.submit(Command::PutNode(put)).await {
+            Ok(_) => {}
+            Err(refusal) => {
+                tracing::warn!(%refusal, "failed to register this node with the cluster; retrying")
+            }
+        }
+        false
+    }
+
+    /// Publishes the node number, which allows clients to connect. Returns `false` until the node
+    /// record and the default definitions exist.
+    fn publish_node_number(&self) -> bool {
+        let state = self.metadata.state();
+        let Some(node) = state.node(self.cluster.local.node) else { return false };
+        if !state.is_bootstrapped() {
+            return false;
+        }
+        self.node_number.send_if_modified(|number| number.replace(node.number).is_none());
+        true
+    }
+
+    /// On the leader: removes previous incarnations, and the transient objects of terminated boots.
+    async fn clean_up_departed_nodes(&self) {
+        let group = self.cluster.metadata_group.as_ref();
+        if group.and_then(|group| group.proposer.leader()) != Some(self.cluster.local.node) {
+            return;
+        }
+        self.remove_previous_incarnations().await;
+        let state = self.metadata.state();
+        let nodes = state.nodes().filter(|node| !node.lost);
+        self.cluster
+            .start_grace_for_unseen(nodes.map(|node| NodeBoot { node: node.id, boot: node.boot }));
+        let boots = boots_to_clean_up(&state, &mut self.cluster.ended_boots.lock());
+        for NodeBoot { node, boot } in boots {
+            let command = Command::BootEnded { id: node.0, boot };
+            if let Err(refusal) = self.metadata.submit(command).await {
+                tracing::warn!(%node, %refusal, "failed to delete transient objects of a stopped node");
+            }
+        }
+    }
+
+    /// On the leader: removes previous incarnations that an interrupted join left in the metadata
+    /// group.
+    async fn remove_previous_incarnations(&self) {
+        let Some(group) = &self.cluster.metadata_group else { return };
+        let (voters, learners) = group.proposer.members();
+        for previous in removable_incarnations(&self.metadata.state(), &voters, &learners) {
+            tracing::info!(node = %previous, "removing previous incarnation from the metadata group");
+            if let Err(error) =
+                self.cluster.change_metadata_members(MembershipChange::Remove(previous)).await
+            {
+                tracing::warn!(node = %previous, %error, "failed to remove previous incarnation from the metadata group");
+            }
+        }
+    }
+
+    /// On the leader: creates the default vhost and user of a new cluster. Returns `true` if there
+    /// was nothing to do.
+    async fn create_default_definitions(&self) -> bool {
+        let leader = self.cluster.metadata_group.as_ref().and_then(|group| group.proposer.leader());
+        let state = self.metadata.state();
+        if leader != Some(self.cluster.local.node) || state.is_bootstrapped() {
+            return true;
+        }
+        tracing::info!("new cluster; creating default definitions");
+        if let Err(refusal) = self.metadata.submit(self.bootstrap.clone()).await {
+            tracing::warn!(%refusal, "failed to create the default vhost and user; retrying");
+        }
+        false
+    }
+}
+
+/// Returns the previous incarnations in the metadata group whose successor is a voter or has been
+/// forgotten.
+pub fn removable_incarnations(
+    state: &State,
+    voters: &[NodeId],
+    learners: &[NodeId],
+) -> Vec<NodeId> {
+    let successor = |name: &Name| {
+        let has_name = |voter: &&NodeId| {
+            state.node(**voter).is_some_and(|node| !node.lost && node.name == *name)
+        };
+        voters.iter().find(has_name)
+    };
+    let is_name_in_use = |name: &Name| state.nodes().any(|node| !node.lost && node.name == *name);
+    let is_removable = |member: &&NodeId| {
+        let record = state.node(**member).filter(|record| record.lost);
+        record.is_some_and(|record| {
+            successor(&record.name).is_some() || !is_name_in_use(&record.name)
+        })
+    };
+    voters.iter().chain(learners).filter(is_removable).copied().collect()
+}
+
+/// Returns the boots in `ended` that still own transient objects.
+///
+/// Boots whose node has restarted or been removed are pruned from `ended`. The others are kept,
+/// because a declaration that they proposed may still commit.
+fn boots_to_clean_up(state: &State, ended: &mut BTreeSet<NodeBoot>) -> Vec<NodeBoot> {
+    ended.retain(|boot| {
+        state.node(boot.node).is_some_and(|node| !node.lost && node.boot <= boot.boot)
+    });
+    let has_transients = |boot: &&NodeBoot| {
+        state.node(boot.node).is_some_and(|node| state.has_transient_queues(node))
+    };
+    ended.iter().filter(has_transients).copied().collect()
+}
+
+impl Cluster {
+    /// Runs one step of cluster formation.
+    ///
+    /// # Errors
+    /// Returns the reason why formation cannot proceed yet.
+    async fn try_form(&self, configured: &[String]) -> Result<(), String> {
+        if self.metadata_group.as_ref().is_some_and(|group| !group.proposer.members().0.is_empty())
+        {
+            // A peer has bootstrapped the group with this node as an initial member.
+            self.mark_formed();
+            return Ok(());
+        }
+        let peers = self.poll_peers(configured).await;
+        match formation::next_step(self.local.node, &self.name, configured, &peers) {
+            FormationStep::Wait => Ok(()),
+            FormationStep::AwaitLeader => Err("the existing cluster has no metadata leader".into()),
+            FormationStep::Start { cluster_id } => {
+                self.enter_cluster(cluster_id).await?;
+                self.mark_formed();
+                Ok(())
+            }
+            FormationStep::Join { leader, cluster_id } => {
+                // Start the local replica first so that the leader can replicate to it.
+                self.enter_cluster(cluster_id).await?;
+                self.join(leader).await?;
+                self.mark_formed();
+                Ok(())
+            }
+            FormationStep::Bootstrap(members) => self.bootstrap_cluster(configured, members).await,
+        }
+    }
+
+    /// Asks `leader` to add this node to the metadata group as a voter.
+    async fn join(&self, leader: NodeId) -> Result<(), String> {
+        self.send_formation_request(
+            leader,
+            &FormationRequest::Join { name: self.name.clone() },
+            JOIN_TIMEOUT,
+        )
+        .await
+    }
+
+    /// Repeats the join request if this node is still a learner. A concurrent change or a leader
+    /// failure can interrupt a join, and only the joining node resumes it.
+    ///
+    /// # Errors
+    /// Returns an error if there is no leader or the request fails.
+    async fn ensure_voter(&self) -> Result<(), String> {
+        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let (voters, learners) = group.proposer.members();
+        if voters.contains(&self.local.node) || !learners.contains(&self.local.node) {
+            return Ok(());
+        }
+        match group.proposer.leader() {
+            Some(leader) => self.join(leader).await,
+            None => Err("the metadata group has no leader".into()),
+        }
+    }
+
+    /// Fetches the formation status of each connected peer and dials the nodes that it reports.
+    pub(crate) async fn poll_peers(&self, configured: &[String]) -> Vec<PeerStatus> {
+        let mut peers = Vec::new();
+        for peer in self.connected_peers() {
+            let request = FormationRequest::Status.encode();
+            let response =
+                self.transport.request(peer.id, channel::FORMATION, request, STATUS_TIMEOUT).await;
+            let status = response.and_then(|response| FormationStatus::decode(response).ok());
+            if let (Some(status), Some(links)) = (&status, self.transport.links()) {
+                let others = status.nodes.iter().filter(|(name, _)| **name != *self.name);
+                self.discovered_peers.lock().add(links, configured, others.cloned().collect());
+            }
+            peers.push(PeerStatus { name: peer.name.to_string(), id: peer.id, status });
+        }
+        peers
+    }
+
+    /// Updates the links to discovered peers to match the metadata.
+    fn sync_discovered_peers(&self, state: &State) {
+        let (Some(group), Some(links)) = (&self.metadata_group, self.transport.links()) else {
+            return;
+        };
+        let others = peer_addresses(state, self.local.node);
+        let mut discovered = self.discovered_peers.lock();
+        // Metadata that lacks this node is still catching up, so do not remove peers based on it.
+        if state.node(self.local.node).is_some() {
+            discovered.retain(links, &others);
+        }
+        discovered.add(links, &group.configured_peers, others);
+    }
+
+    fn mark_formed(&self) {
+        if let Some(group) = &self.metadata_group {
+            group.formed.store(true, Ordering::Release);
+            group.changed.notify_one();
+        }
+    }
+
+    async fn bootstrap_cluster(
+        &self,
+        configured: &[String],
+        members: Vec<NodeId>,
+    ) -> Result<(), String> {
+        let names = formation::bootstrap_names(&self.name, configured);
+        // Random, never 0, and the same when this is retried.
+        let cluster_id = self.boot_nonce();
+        let request = FormationRequest::Bootstrap { names, members: members.clone(), cluster_id };
+        for member in members.iter().filter(|member| **member != self.local.node) {
+            self.send_formation_request(*member, &request, JOIN_TIMEOUT).await?;
+        }
+        self.enter_cluster(cluster_id).await?;
+        // From here on the journal may contain records of the group.
+        self.mark_formed();
+        tracing::info!(nodes = members.len(), "bootstrapping a new cluster");
+        self.host.initialise(METADATA_GROUP, &members).await.map_err(|error| error.to_string())
+    }
+
+    pub(crate) async fn send_formation_request(
+        &self,
+        node: NodeId,
+        request: &FormationRequest,
+        timeout: Duration,
+    ) -> Result<(), String> {
+        match self.transport.request(node, channel::FORMATION, request.encode(), timeout).await {
+            Some(response) => formation::decode_result(&response)
+                .map_err(|reason| format!("node {node}: {reason}")),
+            None => Err(format!("node {node} did not respond")),
+        }
+    }
+
+    /// Starts the local replica as an initial member of the group that `from` is bootstrapping.
+    ///
+    /// # Errors
+    /// Fails if this node is standalone or already has a group, if the node lists disagree, or if
+    /// the replica cannot start.
+    pub(crate) async fn on_bootstrap_request(
+        &self,
+        from: NodeId,
+        names: &[String],
+        members: &[NodeId],
+        cluster_id: u64,
+    ) -> Result<(), String> {
+        let Some(group) = &self.metadata_group else {
+            return Err("this node is not clustered".into());
+        };
+        if group.formed.load(Ordering::Acquire) {
+            return Err("this node already belongs to a cluster".into());
+        }
+        let local_names = formation::bootstrap_names(&self.name, &group.configured_peers);
+        if local_names != names {
+            return Err(format!(
+                "cluster.peers differ: this node has {}; the bootstrapping node has {}",
+                local_names.join(", "),
+                names.join(", ")
+            ));
+        }
+        if !members.contains(&self.local.node) || !members.contains(&from) {
+            return Err("the initial members must include both the sender and this node".into());
+        }
+        self.enter_cluster(cluster_id).await
+    }
+
+    /// Adds `node` to the metadata group as a voter, replacing any previous incarnation named
+    /// `name`. Repeating the request resumes an interrupted join.
+    ///
+    /// # Errors
+    /// Fails if this node is not the leader, a membership change fails or the learner does not
+    /// catch up in time.
+    pub(crate) async fn on_join_request(&self, node: NodeId, name: &str) -> Result<(), String> {
+        let Some(group) = &self.metadata_group else {
+            return Err("this node is not clustered".into());
+        };
+        if group.proposer.leader() != Some(self.local.node) {
+            return Err("this node is not the metadata leader".into());
+        }
+        let change = async |change| {
+            self.change_metadata_members(change).await.map_err(|error| error.to_string())
+        };
+        let (voters, learners) = group.proposer.members();
+        let is_voter = voters.contains(&node);
+        if !is_voter {
+            if !learners.contains(&node) {
+                change(MembershipChange::AddLearner(node)).await?;
+            }
+            self.wait_for_catch_up(node).await?;
+        }
+        // Remove the previous incarnation before promoting. It never returns, and counting both
+        // would increase the quorum size.
+        let state = group.replica.metadata.state();
+        for old in self.metadata_members().into_iter().filter(|member| *member != node) {
+            if state.node(old).is_some_and(|record| &*record.name == name) {
+                tracing::info!(node = %old, name, "removing previous incarnation from the metadata group");
+                change(MembershipChange::Remove(old)).await?;
+            }
+        }
+        if !is_voter {
+            change(MembershipChange::Promote(node)).await?;
+            tracing::info!(%node, name, "promoted node to metadata voter");
+        }
+        Ok(())
+    }
+
+    /// Changes the members of the metadata group, or fails if another change is in progress.
+    ///
+    /// A voter change takes two log entries. openraft accepts another change between them and then
+    /// fails the first one, which has already taken partial effect.
+    pub async fn change_metadata_members(
+        &self,
+        change: MembershipChange,
+    ) -> Result<(), GroupError> {
+        let group = self.metadata_group.as_ref().ok_or(GroupError::NotStarted(METADATA_GROUP))?;
+        let Ok(_guard) = group.membership_change.try_lock() else {
+            return Err(GroupError::Refused("another membership change is in progress".into()));
+        };
+        self.host.change(METADATA_GROUP, change).await
+    }
+
+    /// Waits until the learner has replicated the log as of the time of this call.
+    async fn wait_for_catch_up(&self, node: NodeId) -> Result<(), String> {
+        let status = || self.host.status(METADATA_GROUP).ok_or("the metadata group has stopped");
+        let target_index = status()?.last;
+        let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT / 2;
+        loop {
+            let members = status()?.members;
+            let matched =
+                members.iter().find(|member| member.node == node).and_then(|member| member.matched);
+            if matched >= target_index {
+                return Ok(());
+            }
+            if tokio::time::Instant::now() > deadline {
+                return Err("timed out waiting for the joining node to catch up".into());
+            }
+            tokio::time::sleep(RETRY_INTERVAL / 5).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use amq_protocol_types::FieldTable;
+    use metadata::command::DeclareQueue;
+    use metadata::objects::vhost::Vhost;
+    use model::id::ConnectionId;
+
+    use super::*;
+
+    const DEAD: NodeBoot = NodeBoot { node: NodeId(7), boot: 3 };
+
+    fn put_node(boot: u64) -> Command {
+        let (name, address) = ("a".into(), "a:1".to_owned());
+        let role = NodeRole::Full;
+        Command::PutNode(PutNode {
+            id: DEAD.node.0,
+            name,
+            address,
+            role,
+            boot,
+            boot_nonces: Vec::new(),
+            zone: None,
+        })
+    }
+
+    #[test]
+    fn previous_incarnation_is_removed_once_successor_votes() {
+        let mut state = State::new();
+        for (id, name) in [(1, "a"), (2, "b"), (3, "c"), (33, "c")] {
+            let (name, address) = (name.into(), String::new());
+            let (role, boot_nonces) = (NodeRole::Full, Vec::new());
+            let put = PutNode { id, name, address, role, boot: 1, zone: None, boot_nonces };
+            state.apply(Command::PutNode(put)).expect("register node");
+        }
+        let removable = |voters: &[u64], learners: &[u64]| {
+            let ids = |raw_ids: &[u64]| raw_ids.iter().copied().map(NodeId).collect::<Vec<_>>();
+            removable_incarnations(&state, &ids(voters), &ids(learners))
+        };
+        assert_eq!(removable(&[1, 2, 3, 33], &[]), [NodeId(3)]);
+        assert_eq!(removable(&[1, 2, 3], &[33]), [], "the successor is not a voter yet");
+        assert_eq!(removable(&[1, 2, 33], &[3]), [NodeId(3)]);
+        assert_eq!(removable(&[1, 2, 33], &[]), []);
+        assert_eq!(removable(&[1, 2, 3], &[]), []);
+        // The successor is forgotten before it becomes a voter.
+        state.apply(Command::ForgetNode { id: 33 }).expect("forget node");
+        let ids = [NodeId(1), NodeId(2), NodeId(3)];
+        assert_eq!(removable_incarnations(&state, &ids, &[]), [NodeId(3)]);
+    }
+
+    #[test]
+    fn late_declarations_of_ended_boot_are_cleaned_up() {
+        let mut state = State::new();
+        state.apply(Command::PutVhost(Vhost::named("/"))).expect("create vhost");
+        state.apply(put_node(3)).expect("register node");
+        let mut ended = BTreeSet::from([DEAD, NodeBoot { node: NodeId(8), boot: 1 }]);
+        assert_eq!(boots_to_clean_up(&state, &mut ended), []);
+        assert_eq!(ended, BTreeSet::from([DEAD]), "unknown node 8 is pruned");
+        let owner = ConnectionId::new(1, 3, 1);
+        let declare = DeclareQueue {
+            vhost: "/".into(),
+            name: "mine".into(),
+            generated: false,
+            durable: false,
+            auto_delete: false,
+            exclusive_owner: Some(owner),
+            arguments: FieldTable::default(),
+            user: "guest".into(),
+            home: DEAD.node,
+            members: Vec::new(),
+            offline_members: Vec::new(),
+        };
+        state.apply(Command::DeclareQueue(declare)).expect("declare queue");
+        assert_eq!(boots_to_clean_up(&state, &mut ended), [DEAD]);
+        state.apply(Command::BootEnded { id: 7, boot: 3 }).expect("end boot");
+        assert_eq!(boots_to_clean_up(&state, &mut ended), []);
+        state.apply(put_node(4)).expect("register next boot");
+        assert_eq!(boots_to_clean_up(&state, &mut ended), []);
+        assert!(ended.is_empty(), "{ended:?}");
+    }
+}

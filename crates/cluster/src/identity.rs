@@ -1,0 +1,351 @@
+//! The node's identity file in the data directory.
+//!
+//! ```text
+//!  leveret identity 2    format version of the whole data directory
+//!  node 3f0c…            node ID, generated when the directory is created
+//!  boot 17               boot counter, incremented first thing on every boot
+//!  start 5b90…           boot nonces, oldest first
+//!  noted 77d1…           … the latest nonce known to be registered with the cluster
+//!  start 03ab…           … the last nonce belongs to the current boot
+//!  overtaken             the cluster has recorded a later boot from another directory
+//!  formed                the journal contains a replica of the metadata group
+//!  set 51c8…             cluster ID
+//!  recovering            metadata recovery has started but not finished
+//!  journal 1c07…         UID of the node's journal
+//!  resync                the journal has lost data, and its Raft logs must not be used
+//!  checksum 9a33…
+//! ```
+//!
+//! The file is replaced atomically and synced, so a boot number is never reused and peers can tell
+//! messages from different boots apart.
+
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use model::id::NodeId;
+use model::sequencing::NodeBoot;
+
+const FILE_NAME: &str = "identity";
+const HEADER_PREFIX: &str = "leveret identity ";
+/// Format version of the data directory. Increment it when any stored format changes.
+const VERSION: u32 = 2;
+/// Length of the boot history. A peer that was offline for all of these boots cannot distinguish
+/// this directory from a copy.
+const MAX_BOOT_NONCES: usize = 512;
+
+/// The contents of the identity file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "one for each optional line of the file")]
+pub struct NodeIdentity {
+    /// Node ID and current boot number.
+    pub local: NodeBoot,
+    /// One random value per boot, oldest first; see [`PutNode`](metadata::command::PutNode).
+    pub boot_nonces: Vec<u64>,
+    /// Index in `boot_nonces` of the latest boot known to be registered with the cluster.
+    pub registered_index: usize,
+    /// The cluster has permanently refused this directory as a copy or a restored backup.
+    pub superseded: bool,
+    /// The journal must contain a replica of the metadata group.
+    pub formed: bool,
+    /// 0 if the node belongs to no cluster; see [`crate::admission`].
+    pub cluster_id: u64,
+    /// Metadata recovery is in progress, and the journal is unusable until it completes.
+    pub recovering: bool,
+    /// The uid of the node's journal, once it has one.
+    pub journal: Option<u64>,
+    /// The journal has lost data; see [`crate::resync`].
+    pub resync: bool,
+}
+
+impl NodeIdentity {
+    /// Creates an identity with a random node ID and no boots.
+    fn generate() -> Self {
+        let local = NodeBoot { node: NodeId(random_nonzero()), boot: 0 };
+        let (boot_nonces, registered_index, superseded) = (Vec::new(), 0, false);
+        Self {
+            local,
+            boot_nonces,
+            registered_index,
+            superseded,
+            formed: false,
+            cluster_id: 0,
+            recovering: false,
+            journal: None,
+            resync: false,
+        }
+    }
+}
+
+/// Durably increments the boot counter and adds a boot nonce, creating the identity if there is
+/// none. `change` is applied in the same write.
+///
+/// # Errors
+/// Returns an operator-facing message if the file is invalid or cannot be read or written.
+pub fn begin_boot(
+    directory: &Path,
+    change: impl FnOnce(&mut NodeIdentity),
+) -> Result<NodeIdentity, String> {
+    let mut identity = read(directory)?.unwrap_or_else(NodeIdentity::generate);
+    change(&mut identity);
+    identity.local.boot += 1;
+    identity.boot_nonces.push(random_nonzero());
+    if identity.boot_nonces.len() > MAX_BOOT_NONCES {
+        // Evict the oldest nonce, but never the one registered with the cluster.
+        let evicted = usize::from(identity.registered_index == 0);
+        identity.boot_nonces.remove(evicted);
+        identity.registered_index = identity.registered_index.saturating_sub(1);
+    }
+    write(directory, &identity)?;
+    Ok(identity)
+}
+
+/// Reads the identity file. Returns `None` if it does not exist.
+///
+/// # Errors
+/// Returns an operator-facing message if the file is unreadable, corrupt or of another format
+/// version.
+pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, String> {
+    let path = directory.join(FILE_NAME);
+    match fs::read_to_string(&path) {
+        Ok(text) if parse_version(&text).is_some_and(|found| found != VERSION) => Err(format!(
+            "data_dir {} has format version {}, and this build reads only version {VERSION}; \
+             nothing was changed. Run the build that wrote it, or start with an empty directory",
+            directory.display(),
+            parse_version(&text).unwrap_or_default()
+        )),
+        Ok(text) => parse(&text).map(Some).ok_or_else(|| {
+            format!(
+                "{} is damaged; restore it from a backup, or start with an empty data directory \
+                 and let the node join again",
+                path.display()
+            )
+        }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(format!("{}: {error}", path.display())),
+    }
+}
+
+/// Durably replaces the identity file.
+///
+/// # Errors
+/// Returns an operator-facing message on I/O failure.
+fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), String> {
+    let path = directory.join(FILE_NAME);
+    replace_atomically(directory, &path, &serialize(identity))
+        .map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Durably changes an existing identity.
+///
+/// # Errors
+/// Returns an operator-facing message if the file is missing, invalid or cannot be written.
+pub fn update(directory: &Path, change: impl FnOnce(&mut NodeIdentity)) -> Result<(), String> {
+    // Several tasks of a node update different fields.
+    static UPDATE_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _guard = UPDATE_LOCK.lock();
+    let missing = || format!("{} is missing", directory.join(FILE_NAME).display());
+    let before = read(directory)?.ok_or_else(missing)?;
+    let mut after = before.clone();
+    change(&mut after);
+    if after == before { Ok(()) } else { write(directory, &after) }
+}
+
+/// Replaces the identity with a new one and returns the new node ID.
+///
+/// # Errors
+/// Returns an operator-facing message on I/O failure.
+pub fn regenerate(directory: &Path) -> Result<NodeId, String> {
+    let identity = NodeIdentity::generate();
+    write(directory, &identity)?;
+    Ok(identity.local.node)
+}
+
+/// 0 is reserved for "no node".
+fn random_nonzero() -> u64 {
+    loop {
+        let id = rand::random();
+        if id != 0 {
+            return id;
+        }
+    }
+}
+
+fn replace_atomically(directory: &Path, path: &Path, text: &str) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&temp_path, path)?;
+    File::open(directory)?.sync_all()
+}
+
+fn serialize(identity: &NodeIdentity) -> String {
+    let NodeIdentity {
+        local,
+        boot_nonces,
+        registered_index,
+        superseded,
+        formed,
+        cluster_id,
+        recovering,
+        journal,
+        resync,
+    } = identity;
+    let mut boot_lines = String::new();
+    for (index, nonce) in boot_nonces.iter().enumerate() {
+        let key = if index == *registered_index { "noted" } else { "start" };
+        writeln!(boot_lines, "{key} {nonce:016x}").expect("writing to a String cannot fail");
+    }
+    if *superseded {
+        boot_lines.push_str("overtaken\n");
+    }
+    let formed = if *formed { "formed\n" } else { "" };
+    let cluster_line =
+        if *cluster_id == 0 { String::new() } else { format!("set {cluster_id:016x}\n") };
+    let recovering = if *recovering { "recovering\n" } else { "" };
+    let (node, boot) = (local.node, local.boot);
+    let journal = journal.map(|uid| format!("journal {uid:016x}\n")).unwrap_or_default();
+    let resync = if *resync { "resync\n" } else { "" };
+    let body = format!(
+        "{HEADER_PREFIX}{VERSION}\nnode {node}\nboot {boot}\n{boot_lines}{formed}{cluster_line}{recovering}{journal}{resync}"
+    );
+    let checksum = crc32fast::hash(body.as_bytes());
+    format!("{body}checksum {checksum:08x}\n")
+}
+
+/// Returns the text before the checksum line if the checksum matches.
+fn verify_checksum(text: &str) -> Option<&str> {
+    let (body, checksum) = text.strip_suffix('\n')?.rsplit_once('\n')?;
+    let checksum = u32::from_str_radix(checksum.strip_prefix("checksum ")?, 16).ok()?;
+    (checksum == crc32fast::hash(format!("{body}\n").as_bytes())).then_some(body)
+}
+
+fn parse_version(text: &str) -> Option<u32> {
+    verify_checksum(text)?.lines().next()?.strip_prefix(HEADER_PREFIX)?.parse().ok()
+}
+
+fn parse(text: &str) -> Option<NodeIdentity> {
+    parse_version(text)?;
+    let mut lines = verify_checksum(text)?.lines().skip(1);
+    let node = u64::from_str_radix(lines.next()?.strip_prefix("node ")?, 16).ok()?;
+    let boot = lines.next()?.strip_prefix("boot ")?.parse().ok()?;
+    let mut lines = lines.peekable();
+    let mut boot_nonces = Vec::new();
+    let mut registered_index = 0;
+    while let Some((key, nonce)) = lines.peek().and_then(|line| line.split_once(' ')) {
+        match key {
+            "start" => {}
+            "noted" => registered_index = boot_nonces.len(),
+            _ => break,
+        }
+        boot_nonces.push(u64::from_str_radix(nonce, 16).ok()?);
+        lines.next();
+    }
+    let superseded = lines.next_if_eq(&"overtaken").is_some();
+    let formed = lines.next_if_eq(&"formed").is_some();
+    let cluster_id = match lines.next_if(|line| line.starts_with("set ")) {
+        Some(line) => u64::from_str_radix(line.strip_prefix("set ")?, 16).ok()?,
+        None => 0,
+    };
+    let recovering = lines.next_if_eq(&"recovering").is_some();
+    let journal = match lines.next_if(|line| line.starts_with("journal ")) {
+        Some(line) => Some(u64::from_str_radix(line.strip_prefix("journal ")?, 16).ok()?),
+        None => None,
+    };
+    let resync = lines.next_if_eq(&"resync").is_some();
+    let is_valid = lines.next().is_none() && node != 0;
+    let local = NodeBoot { node: NodeId(node), boot };
+    is_valid.then_some(NodeIdentity {
+        local,
+        boot_nonces,
+        registered_index,
+        superseded,
+        formed,
+        cluster_id,
+        recovering,
+        journal,
+        resync,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begin_boot(directory: &Path) -> Result<NodeIdentity, String> {
+        super::begin_boot(directory, |_| ())
+    }
+
+    #[test]
+    fn boot_increments_counter_and_preserves_identity() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let created = begin_boot(dir.path()).expect("first boot");
+        let first = created.local;
+        assert!(!created.formed && first.boot == 1 && first.node != NodeId(0));
+        let second = begin_boot(dir.path()).expect("boot");
+        assert_eq!(second.local, NodeBoot { boot: 2, ..first });
+        assert_eq!((created.boot_nonces.len(), second.boot_nonces.len()), (1, 2));
+        assert_eq!(created.boot_nonces[0], second.boot_nonces[0]);
+        for (formed, cluster_id, recovering) in
+            [(true, 0, false), (true, 7, false), (true, u64::MAX, true), (true, 0, true)]
+        {
+            let stored = NodeIdentity {
+                registered_index: 1,
+                formed,
+                cluster_id,
+                recovering,
+                ..second.clone()
+            };
+            write(dir.path(), &stored).expect("write identity");
+            let next = begin_boot(dir.path()).expect("boot");
+            assert_eq!(
+                (next.local, &next.boot_nonces[..2]),
+                (NodeBoot { boot: 3, ..first }, &*second.boot_nonces)
+            );
+            assert_eq!((next.formed, next.cluster_id), (formed, cluster_id));
+            assert_eq!(
+                (next.recovering, next.registered_index, next.superseded),
+                (recovering, 1, false)
+            );
+        }
+        for _ in 0..2 * MAX_BOOT_NONCES {
+            begin_boot(dir.path()).expect("boot");
+        }
+        // The registered nonce survives any number of unregistered boots.
+        let latest = begin_boot(dir.path()).expect("boot");
+        assert_eq!((latest.boot_nonces.len(), latest.registered_index), (MAX_BOOT_NONCES, 0));
+        assert_eq!(latest.boot_nonces[0], second.boot_nonces[1]);
+        update(dir.path(), |identity| identity.superseded = true).expect("update identity");
+        assert!(begin_boot(dir.path()).expect("boot").superseded);
+        let renewed = regenerate(dir.path()).expect("regenerate identity");
+        let other = begin_boot(dir.path()).expect("boot");
+        assert!(renewed != first.node && !other.formed && other.cluster_id == 0);
+        assert_eq!(other.local, NodeBoot { node: renewed, boot: 1 });
+        let other = tempfile::tempdir().expect("create temp dir");
+        assert_ne!(begin_boot(other.path()).expect("first boot").local.node, first.node);
+    }
+
+    #[test]
+    fn corrupt_identity_is_rejected_and_left_unchanged() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        begin_boot(dir.path()).expect("first boot");
+        let path = dir.path().join(FILE_NAME);
+        let original = fs::read_to_string(&path).expect("read file");
+        let truncated =
+            original.trim_end_matches(|last: char| last.is_ascii_hexdigit() || last == '\n');
+        for damaged in [
+            "",
+            truncated,
+            &original.replace("boot 1", "boot 2"),
+            &original.replace(" 2\n", " 1\n"),
+        ] {
+            fs::write(&path, damaged).expect("write file");
+            assert!(begin_boot(dir.path()).expect_err("file is corrupt").contains("is damaged"));
+            assert_eq!(fs::read_to_string(&path).expect("read file"), damaged);
+        }
+        fs::write(&path, original).expect("write file");
+        assert_eq!(begin_boot(dir.path()).expect("file is intact").local.boot, 2);
+    }
+}

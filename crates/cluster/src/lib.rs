@@ -1,0 +1,666 @@
+//! Cluster membership, the replicated metadata store and dispatch of peer traffic.
+//!
+//! [`Cluster`] owns a node's peer links and Raft host, and tracks which peers are connected.
+//! [`metadata_store::MetadataStore`] applies changes to virtual hosts, users, exchanges, queues and
+//! policies. A standalone node uses both, but has no links and no metadata Raft group.
+//!
+//! ```text
+//!  links ─┬─ Raft requests and messages ─► Raft host ─► metadata and queue replicas
+//!         ├─ metadata proposals ─────────► Raft host, on the metadata leader
+//!         ├─ alarms ─────────────────────► resource alarms
+//!         ├─ formation requests ─────────► formation, controller
+//!         └─ other channels ─────────────► registered channel handlers
+//! ```
+//!
+//! | Concern | Modules |
+//! |---|---|
+//! | Joining a cluster | [`identity`], [`admission`], [`formation`], [`controller`], [`resync`] |
+//! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`] |
+//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`] |
+//! | Blocking publishers | [`alarms`], [`resource_alarms`] |
+//!
+//! Nothing here depends on queue implementations or client connections. Those attach through
+//! [`ChannelHandler`] and the traits in [`observer`].
+
+pub mod admission;
+pub mod alarms;
+pub mod channel;
+pub mod controller;
+pub mod discovered_peers;
+mod formation;
+pub mod identity;
+pub mod metadata_replica;
+pub mod metadata_store;
+pub mod observer;
+pub mod proposal;
+pub mod proposer;
+pub mod resource_alarms;
+pub mod resync;
+pub mod send_queues;
+pub mod transport;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use admin_api::view::node::MetadataQuorum;
+use bytes::{Buf, Bytes};
+use journal::handle::JournalHandle;
+use journal::journal::Journal;
+use model::id::NodeId;
+use model::sequencing::NodeBoot;
+use parking_lot::Mutex;
+use peer::handler::{DisconnectReason, Handler};
+use peer::identity::Identity;
+use peer::refusal::Refusal;
+use peer::responder::Responder;
+use raft::group::GroupId;
+use raft::hibernation::policy::HibernationPolicy;
+use raft::host::{FailureDetection, Host, Options};
+use raft::recovered::RecoveredLog;
+use raft::watermark::Watermark;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::alarms::Alarms;
+use crate::channel::ChannelHandler;
+use crate::discovered_peers::{DiscoveredPeers, peer_addresses};
+use crate::formation::{FormationRequest, FormationStatus};
+use crate::metadata_replica::MetadataReplica;
+use crate::observer::{PeerEvent, PeerObserver};
+use crate::proposer::Proposer;
+use crate::resource_alarms::ResourceAlarms;
+use crate::send_queues::SendQueues;
+use crate::transport::PeerTransport;
+
+/// ID of the metadata Raft group and of its journal stream. Stream 1 is the metadata log of a
+/// standalone node.
+pub const METADATA_GROUP: GroupId = GroupId(2);
+/// Response sent by the leader when it accepts a forwarded proposal.
+const PROPOSAL_ACCEPTED: &[u8] = b"taken";
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between losing the metadata leader and the first voter's campaign.
+const CAMPAIGN_DELAY: Duration = Duration::from_millis(20);
+/// Additional campaign delay for each further voter, to avoid split votes.
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(200);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Node-wide cluster state: the Raft host, the metadata group and peer connectivity.
+pub struct Cluster {
+    pub local: NodeBoot,
+    /// Nonces of earlier boots and of the current one, oldest first; see [`admission`].
+    pub boot_nonces: Vec<u64>,
+    /// `None` until the node has bootstrapped or joined a cluster.
+    cluster_id: Mutex<Option<u64>>,
+    /// Set when a node of another cluster refuses this node; cleared when a peer connects.
+    refused_as_foreign: AtomicBool,
+    pub name: String,
+    pub host: Host,
+    pub transport: PeerTransport,
+    /// Carries messages that must not be dropped while the peer is connected.
+    pub send_queues: Arc<SendQueues<PeerTransport>>,
+    /// `None` on a standalone node.
+    pub metadata_group: Option<MetadataGroup>,
+    /// Currently connected peers.
+    pub peers: Mutex<BTreeMap<NodeId, Identity>>,
+    /// How long the consumers of an unreachable node keep their unacknowledged messages.
+    pub node_grace_period: Duration,
+    pub alarms: Arc<ResourceAlarms>,
+    /// Serialises reading and sending the local alarm state.
+    alarm_send_lock: Mutex<()>,
+    /// Start of the grace period of each unreachable node. Removed on reconnect or expiry.
+    disconnected_at: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Boots that are considered terminated. The metadata leader deletes their transient objects.
+    pub ended_boots: Mutex<BTreeSet<NodeBoot>>,
+    discovered_peers: Mutex<DiscoveredPeers>,
+    journal: Arc<Journal>,
+    /// Highest version of the quorum queue state machine that this node supports.
+    machine_version: u8,
+    /// Indexed by channel. Handlers and the observer are held weakly because they own the cluster.
+    handlers: [OnceLock<Weak<dyn ChannelHandler>>; channel::COUNT],
+    observer: OnceLock<Weak<dyn PeerObserver>>,
+}
+
+/// Node components and settings needed to construct a [`Cluster`].
+pub struct ClusterDeps {
+    pub journal: Arc<Journal>,
+    pub watermark: Arc<Watermark>,
+    /// How long the consumers of an unreachable node keep their unacknowledged messages.
+    pub node_grace_period: Duration,
+    pub hibernation: HibernationPolicy,
+    /// Provides the local alarms and receives those of peers.
+    pub alarms: Arc<ResourceAlarms>,
+    /// Nonces of earlier boots and of the current one, oldest first.
+    pub boot_nonces: Vec<u64>,
+    /// `None` if the node has not yet bootstrapped or joined a cluster.
+    pub cluster_id: Option<u64>,
+    /// Highest supported version of the quorum queue state machine, advertised to peers.
+    pub machine_version: u8,
+}
+
+/// Local state of the metadata Raft group.
+pub struct MetadataGroup {
+    /// Contains the identity file.
+    pub data_dir: PathBuf,
+    /// Node names from `cluster.peers`.
+    pub configured_peers: Vec<String>,
+    pub proposer: Arc<Proposer>,
+    pub replica: Arc<MetadataReplica>,
+    /// Wakes the cluster controller.
+    pub changed: Arc<Notify>,
+    /// Whether the local replica has been started.
+    pub started: tokio::sync::Mutex<bool>,
+    /// Whether the journal contains, or is about to contain, records of the group.
+    pub formed: AtomicBool,
+    /// Held for the duration of a membership change.
+    pub membership_change: tokio::sync::Mutex<()>,
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster")
+            .field("me", &self.local)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Cluster {
+    /// Creates the cluster state and the Raft host. A standalone node has no `metadata_group`.
+    pub fn new(
+        local: NodeBoot,
+        name: &str,
+        deps: ClusterDeps,
+        metadata_group: Option<MetadataGroup>,
+    ) -> Self {
+        let ClusterDeps {
+            journal,
+            watermark,
+            node_grace_period,
+            hibernation,
+            alarms,
+            boot_nonces,
+            cluster_id,
+            machine_version,
+        } = deps;
+        let transport = metadata_group
+            .as_ref()
+            .map(|group| group.replica.transport.clone())
+            .unwrap_or_default();
+        let log = Arc::clone(&journal) as Arc<dyn JournalHandle>;
+        let raft_transport = Arc::new(transport.clone());
+        let options = Options { hibernation, ..Options::new(local.node) };
+        let host = Host::new(options, log, watermark, raft_transport);
+        Self {
+            local,
+            boot_nonces,
+            cluster_id: Mutex::new(cluster_id),
+            refused_as_foreign: AtomicBool::new(false),
+            name: name.to_owned(),
+            host,
+            send_queues: Arc::new(SendQueues::new(transport.clone())),
+            transport,
+            metadata_group,
+            peers: Mutex::default(),
+            node_grace_period,
+            alarms,
+            alarm_send_lock: Mutex::default(),
+            disconnected_at: Mutex::default(),
+            ended_boots: Mutex::default(),
+            discovered_peers: Mutex::default(),
+            journal,
+            machine_version,
+            handlers: Default::default(),
+            observer: OnceLock::new(),
+        }
+    }
+
+    /// Routes the traffic of `channel` to `handler`, for as long as the caller keeps the handler
+    /// alive. On a channel without a handler, messages are dropped and requests fail.
+    ///
+    /// # Panics
+    /// Panics if the channel is unknown or already has a handler.
+    pub fn register_handler(&self, channel: u8, handler: &Arc<impl ChannelHandler>) {
+        let handler = Arc::downgrade(handler);
+        self.handlers[usize::from(channel)].set(handler).expect("a channel has one handler");
+    }
+
+    /// Reports peer connectivity to `observer`, for as long as the caller keeps the observer alive.
+    /// Call before the links start.
+    ///
+    /// # Panics
+    /// Panics if an observer is already set.
+    pub fn set_observer(&self, observer: &Arc<impl PeerObserver>) {
+        let observer = Arc::downgrade(observer);
+        self.observer.set(observer).expect("the peer observer is set only once");
+    }
+
+    fn handler(&self, from: NodeId, channel: u8) -> Option<Arc<dyn ChannelHandler>> {
+        let Some(handler) = self.handlers.get(usize::from(channel)) else {
+            tracing::warn!(%from, channel, "dropping peer traffic on unknown channel");
+            return None;
+        };
+        handler.get()?.upgrade()
+    }
+
+    fn notify(&self, event: PeerEvent) {
+        if let Some(observer) = self.observer.get().and_then(Weak::upgrade) {
+            observer.on_peer_event(event);
+        }
+    }
+
+    /// Counts the voters of the metadata group. A standalone node counts as the only voter.
+    pub fn metadata_votes(&self) -> MetadataQuorum {
+        let Some(group) = &self.metadata_group else {
+            return MetadataQuorum { voters: 1, running: 1, local_is_voter: true };
+        };
+        let (voters, _) = group.proposer.members();
+        let is_voter = voters.contains(&self.local.node);
+        let peers = self.peers.lock();
+        let connected_voters = voters.iter().filter(|voter| peers.contains_key(voter)).count();
+        MetadataQuorum {
+            voters: voters.len(),
+            running: connected_voters + usize::from(is_voter),
+            local_is_voter: is_voter,
+        }
+    }
+
+    /// Transfers leadership to a connected voter if this node is the metadata leader.
+    pub async fn transfer_metadata_leadership(&self) {
+        if let Some(group) = &self.metadata_group
+            && group.proposer.leader() == Some(self.local.node)
+        {
+            let (voters, _) = group.proposer.members();
+            let successor = voters.into_iter().find(|voter| self.peers.lock().contains_key(voter));
+            if let Some(successor) = successor {
+                let transfer = self.host.transfer_leadership(METADATA_GROUP, successor);
+                // Best effort: on failure the remaining voters hold an election.
+                drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, transfer).await);
+            }
+        }
+    }
+
+    /// Shuts down the links and the Raft host. The queues must already be stopped.
+    pub async fn stop(&self) {
+        self.transfer_metadata_leadership().await;
+        if let Some(links) = self.transport.links() {
+            links.stop().await;
+        }
+        self.host.close().await;
+    }
+
+    /// Starts the local metadata replica. Does nothing if it is already running.
+    ///
+    /// # Errors
+    /// Returns an error if the replica cannot be restored from the journal.
+    pub async fn start_metadata_group(&self, recovered: RecoveredLog) -> Result<(), String> {
+        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let mut started = group.started.lock().await;
+        if *started {
+            return Ok(());
+        }
+        let recovered = recovered.with_stream(METADATA_GROUP.stream());
+        let replica = Arc::clone(&group.replica);
+        self.host
+            .start(METADATA_GROUP, FailureDetection::Heartbeats, replica, recovered)
+            .await
+            .map_err(|error| error.to_string())?;
+        *started = true;
+        Ok(())
+    }
+
+    /// Returns the status reported to peers that are looking for a cluster.
+    fn formation_status(&self) -> FormationStatus {
+        let Some(group) = &self.metadata_group else { return FormationStatus::default() };
+        let formed = group.formed.load(Ordering::Acquire);
+        let cluster_id = self.cluster_id.lock().filter(|_| formed);
+        FormationStatus {
+            cluster_id,
+            members: self.metadata_members(),
+            leader: self.metadata_leader(),
+            nodes: peer_addresses(&group.replica.metadata.state(), self.local.node)
+                .into_iter()
+                .collect(),
+        }
+    }
+
+    /// Returns the voters and learners known to the local metadata replica.
+    fn metadata_members(&self) -> Vec<NodeId> {
+        let status = self.host.status(METADATA_GROUP);
+        status
+            .map(|status| status.members)
+            .unwrap_or_default()
+            .iter()
+            .map(|member| member.node)
+            .collect()
+    }
+
+    fn on_formation_request(
+        self: Arc<Self>,
+        from: NodeId,
+        request: FormationRequest,
+        responder: Responder,
+    ) {
+        match request {
+            FormationRequest::Status => responder.send(self.formation_status().encode()),
+            FormationRequest::Bootstrap { names, members, cluster_id } => {
+                tokio::spawn(async move {
+                    let result =
+                        self.on_bootstrap_request(from, &names, &members, cluster_id).await;
+                    if let Err(reason) = &result {
+                        tracing::warn!(%from, %reason, "rejected cluster bootstrap request");
+                    }
+                    responder.send(formation::encode_result(result));
+                });
+            }
+            FormationRequest::Leave => {
+                tokio::spawn(async move {
+                    responder.send(formation::encode_result(self.remove_for_resync(from).await));
+                });
+            }
+            FormationRequest::Join { name } => {
+                tokio::spawn(async move {
+                    responder
+                        .send(formation::encode_result(self.on_join_request(from, &name).await));
+                });
+            }
+        }
+    }
+
+    /// Proposes metadata commands forwarded by a peer. Responds only on success.
+    fn on_proposal(&self, proposal: Bytes, responder: Responder) {
+        if self.host.propose(METADATA_GROUP, proposal).is_ok() {
+            responder.send(Bytes::from_static(PROPOSAL_ACCEPTED));
+        }
+    }
+
+    fn on_applied_index(&self, from: NodeId, mut message: &[u8]) {
+        if let (Some(group), Ok(index)) = (&self.metadata_group, message.try_get_u64_le()) {
+            group.proposer.on_peer_applied(from, index);
+        }
+    }
+
+    /// Returns the metadata leader if it and a majority are reachable. A standalone node returns
+    /// its own ID.
+    pub fn metadata_leader(&self) -> Option<NodeId> {
+        match &self.metadata_group {
+            Some(group) => group.proposer.leader().filter(|_| group.proposer.is_available()),
+            None => Some(self.local.node),
+        }
+    }
+
+    pub fn connected_peers(&self) -> Vec<Identity> {
+        self.peers.lock().values().cloned().collect()
+    }
+
+    /// Returns the boot of `node` if it is connected or is the local node.
+    pub fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
+        if node == self.local.node {
+            return Some(self.local);
+        }
+        self.peers.lock().get(&node).map(|peer| NodeBoot { node, boot: peer.boot })
+    }
+
+    /// Returns whether `node` is known to have stopped, or has outlasted its grace period.
+    pub fn is_presumed_down(&self, node: NodeId) -> bool {
+        self.ended_boots.lock().iter().any(|boot| boot.node == node)
+    }
+
+    fn on_up(&self, peer: &Identity) {
+        tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "peer connected");
+        self.peers.lock().insert(peer.id, peer.clone());
+        self.refused_as_foreign.store(false, Ordering::Relaxed);
+        self.host.on_up(peer.id);
+        self.notify(PeerEvent::Connected(peer.id));
+        self.send_alarms(peer.id);
+        {
+            // Hold the lock so that a concurrent grace period expiry is observed before the
+            // reconnect.
+            let mut disconnected_at = self.disconnected_at.lock();
+            disconnected_at.remove(&peer.id);
+            self.ended_boots.lock().retain(|boot| boot.node != peer.id);
+            self.notify(PeerEvent::Up(NodeBoot { node: peer.id, boot: peer.boot }));
+        }
+        self.notify(PeerEvent::Ready(peer.id));
+        if let Some(group) = &self.metadata_group {
+            group.proposer.on_up(peer.id);
+            group.changed.notify_one();
+        }
+    }
+
+    fn on_down(self: Arc<Self>, peer: &Identity, reason: DisconnectReason) {
+        let node = peer.id;
+        tracing::warn!(node = %peer.name, id = %node, %reason, "lost connection to peer");
+        self.peers.lock().remove(&node);
+        self.send_queues.on_disconnected(node);
+        self.notify(PeerEvent::Disconnected(node));
+        self.alarms.set_remote(node, Alarms::default());
+        self.host.on_down(node);
+        self.notify(PeerEvent::Down(node));
+        match reason {
+            // The peer's process is known to be gone, so no grace period applies.
+            DisconnectReason::Refused | DisconnectReason::Restarted | DisconnectReason::Removed => {
+                self.on_boot_ended(NodeBoot { node, boot: peer.boot }, None);
+            }
+            DisconnectReason::Reset => {}
+            DisconnectReason::Unreachable | DisconnectReason::TimedOut => {
+                Arc::clone(&self).start_grace_period(NodeBoot { node, boot: peer.boot });
+            }
+        }
+        if let Some(group) = &self.metadata_group {
+            let was_leader = group.proposer.leader() == Some(node);
+            group.proposer.on_down(peer.id);
+            group.changed.notify_one();
+            if was_leader {
+                Arc::clone(&self).schedule_campaign();
+            }
+        }
+    }
+
+    /// Campaigns after the metadata leader disconnects, without waiting for the election timeout.
+    /// Voters are staggered by node ID.
+    fn schedule_campaign(self: Arc<Self>) {
+        let Some(group) = &self.metadata_group else { return };
+        let (voters, _) = group.proposer.members();
+        if !voters.contains(&self.local.node) {
+            return;
+        }
+        let peers = self.peers.lock();
+        let lower_ids =
+            voters.iter().filter(|voter| **voter < self.local.node && peers.contains_key(voter));
+        let rank = u32::try_from(lower_ids.count()).unwrap_or(u32::MAX);
+        drop(peers);
+        let cluster = Arc::downgrade(&self);
+        tokio::spawn(async move {
+            // Give the other voters time to detect the disconnect.
+            tokio::time::sleep(CAMPAIGN_DELAY + CAMPAIGN_STAGGER.saturating_mul(rank)).await;
+            let Some(cluster) = cluster.upgrade() else { return };
+            let Some(group) = &cluster.metadata_group else { return };
+            if group.proposer.has_leader() {
+                return;
+            }
+            if let Err(error) = cluster.host.campaign(METADATA_GROUP).await {
+                tracing::warn!(%error, "failed to campaign for metadata leadership");
+            }
+        });
+    }
+
+    /// Marks a boot of a disconnected node as terminated. `since` is the start of the grace period
+    /// that expired, or `None` if the process is known to be gone.
+    fn on_boot_ended(&self, boot: NodeBoot, since: Option<Instant>) {
+        let node = boot.node;
+        {
+            let mut disconnected_at = self.disconnected_at.lock();
+            if since.is_some_and(|since| disconnected_at.get(&node) != Some(&since)) {
+                // Stale timer: the node has reconnected since the timer was started.
+                return;
+            }
+            disconnected_at.remove(&node);
+            self.ended_boots.lock().insert(boot);
+            self.notify(PeerEvent::Expired(node));
+        }
+        if let Some(group) = &self.metadata_group {
+            group.changed.notify_one();
+        }
+    }
+
+    /// Covers nodes that stopped before this one started: the links never report those as down.
+    fn on_not_listening(&self, name: &str) {
+        let Some(group) = &self.metadata_group else { return };
+        let state = group.replica.metadata.state();
+        for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
+            if self.boot_of(node.id).is_none() && !self.is_presumed_down(node.id) {
+                self.on_boot_ended(NodeBoot { node: node.id, boot: node.boot }, None);
+            }
+        }
+    }
+
+    /// Starts a grace period for nodes that have not connected since this node booted. `boots`
+    /// yields the last recorded boot of each node.
+    pub(crate) fn start_grace_for_unseen(self: &Arc<Self>, boots: impl Iterator<Item = NodeBoot>) {
+        for boot in boots {
+            let is_tracked = boot.node == self.local.node
+                || self.peers.lock().contains_key(&boot.node)
+                || self.disconnected_at.lock().contains_key(&boot.node)
+                || self.is_presumed_down(boot.node);
+            if !is_tracked {
+                Arc::clone(self).start_grace_period(boot);
+            }
+        }
+    }
+
+    /// Marks `boot` as terminated unless the node reconnects within the grace period.
+    fn start_grace_period(self: Arc<Self>, boot: NodeBoot) {
+        let (node, since) = (boot.node, Instant::now());
+        self.disconnected_at.lock().insert(node, since);
+        let (cluster, node_grace_period) = (Arc::downgrade(&self), self.node_grace_period);
+        tokio::spawn(async move {
+            tokio::time::sleep(node_grace_period).await;
+            if let Some(cluster) = cluster.upgrade() {
+                cluster.on_boot_ended(boot, Some(since));
+            }
+        });
+    }
+
+    fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
+        match channel {
+            channel::RAFT_MESSAGES => self.host.on_messages(from, messages),
+            channel::METADATA => {
+                messages.drain(..).for_each(|message| self.on_applied_index(from, &message));
+            }
+            channel::ALARMS => {
+                messages.drain(..).for_each(|message| self.on_alarms(from, &message));
+            }
+            _ => {
+                if let Some(handler) = self.handler(from, channel) {
+                    for message in messages.drain(..) {
+                        handler.on_message(from, channel, message);
+                    }
+                }
+            }
+        }
+    }
+
+    fn on_request(
+        self: Arc<Self>,
+        from: NodeId,
+        channel: u8,
+        payload: Bytes,
+        responder: Responder,
+    ) {
+        match channel {
+            channel::RAFT_REQUESTS => {
+                self.host.on_request(from, payload, Box::new(move |bytes| responder.send(bytes)));
+            }
+            channel::METADATA => self.on_proposal(payload, responder),
+            channel::FORMATION => match FormationRequest::decode(payload) {
+                Ok(request) => self.on_formation_request(from, request, responder),
+                Err(error) => tracing::warn!(%from, %error, "failed to decode formation request"),
+            },
+            _ => {
+                if let Some(handler) = self.handler(from, channel) {
+                    handler.on_request(from, channel, payload, responder);
+                }
+            }
+        }
+    }
+}
+
+/// Forwards calls from the links and the proposer task to the [`Cluster`]. The reference is weak
+/// because the cluster owns the links.
+#[derive(Debug, Clone)]
+pub struct PeerDispatcher(pub Weak<Cluster>);
+
+impl proposer::ProposalTransport for PeerDispatcher {
+    fn propose_local(&self, proposal: Bytes) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|cluster| cluster.host.propose(METADATA_GROUP, proposal).is_ok())
+    }
+
+    async fn forward(&self, leader: NodeId, proposal: Bytes) -> bool {
+        let Some(cluster) = self.0.upgrade() else { return false };
+        let response =
+            cluster.transport.request(leader, channel::METADATA, proposal, PROPOSAL_TIMEOUT).await;
+        response.is_some_and(|response| response == PROPOSAL_ACCEPTED)
+    }
+}
+
+impl Handler for PeerDispatcher {
+    fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
+        self.0.upgrade().map_or(Ok(()), |cluster| cluster.admit(peer))
+    }
+
+    fn on_refused(&self, peer: &str, refusal: &Refusal) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_refused(peer, refusal);
+        }
+    }
+
+    fn on_up(&self, peer: &Identity) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_up(peer);
+        }
+    }
+
+    fn on_down(&self, peer: &Identity, reason: DisconnectReason) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_down(peer, reason);
+        }
+    }
+
+    fn on_terminated(&self, peer: &Identity) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_boot_ended(NodeBoot { node: peer.id, boot: peer.boot }, None);
+        }
+    }
+
+    fn on_not_listening(&self, peer: &str) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_not_listening(peer);
+        }
+    }
+
+    fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_messages(from, channel, messages);
+        }
+    }
+
+    fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder) {
+        if let Some(cluster) = self.0.upgrade() {
+            cluster.on_request(from, channel, payload, responder);
+        }
+    }
+
+    fn on_panic(&self, error: String) {
+        if let Some(group) =
+            self.0.upgrade().as_ref().and_then(|cluster| cluster.metadata_group.as_ref())
+        {
+            group.replica.failed.send_replace(Some(error));
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The local replica of the metadata Raft group. It applies committed entries to the metadata store
+//! and passes the results to the proposer.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use model::id::{NodeId, Seq};
+use parking_lot::Mutex;
+use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
+use raft::records::GroupRecords;
+use tokio::sync::{Notify, oneshot, watch};
+
+use crate::channel;
+use crate::metadata_store::{ApplyResult, MetadataStore};
+use crate::proposer::Proposer;
+use crate::transport::PeerTransport;
+
+/// Adapts the [`MetadataStore`] to the Raft [`StateMachine`] interface.
+pub struct MetadataReplica {
+    pub local_id: NodeId,
+    pub metadata: Arc<MetadataStore>,
+    pub proposer: Arc<Proposer>,
+    pub transport: PeerTransport,
+    /// Wakes the cluster controller after a change of state, role or membership.
+    pub changed: Arc<Notify>,
+    pub failed: watch::Sender<Option<String>>,
+    pub retained: Mutex<RetainedRecords>,
+}
+
+/// Journal records of log entries, which the state machine must release once they are purged.
+#[derive(Debug, Default)]
+pub struct RetainedRecords {
+    records: Option<GroupRecords>,
+    /// `(log index, journal sequence number)`, sorted by index.
+    entries: VecDeque<(u64, Seq)>,
+}
+
+impl fmt::Debug for MetadataReplica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MetadataReplica").field("local_id", &self.local_id).finish_non_exhaustive()
+    }
+}
+
+impl MetadataReplica {
+    fn fail(&self, reason: String) {
+        tracing::error!(%reason, "local metadata replica failed; stopping the node");
+        self.failed.send_replace(Some(reason));
+    }
+}
+
+impl StateMachine for MetadataReplica {
+    fn on_open(&self, records: GroupRecords) {
+        self.retained.lock().records = Some(records);
+    }
+
+    fn apply(&self, entries: Vec<CommittedEntry>) {
+        let Some(last) = entries.last().map(|last| last.index) else { return };
+        self.retained
+            .lock()
+            .entries
+            .extend(entries.iter().map(|entry| (entry.index, entry.position)));
+        let mut proposers = BTreeSet::new();
+        let results = match self.metadata.apply_committed(&entries) {
+            Ok(results) => results,
+            Err(reason) => return self.fail(reason),
+        };
+        for result in results {
+            match result {
+                ApplyResult::Applied { sender, seq, index, result: outcome } => {
+                    if sender == self.proposer.local() {
+                        self.proposer.on_command_applied(index, seq, *outcome);
+                    } else {
+                        proposers.insert(sender.node);
+                    }
+                }
+                ApplyResult::Gap { sender, seq } if sender == self.proposer.local() => {
+                    self.proposer.on_gap(seq);
+                }
+                ApplyResult::Gap { .. } => {}
+            }
+        }
+        for node in proposers.into_iter().filter(|node| *node != self.local_id) {
+            // A failed send is harmless: a disconnected proposer does not wait for this node.
+            self.transport.send(node, channel::METADATA, encode_applied_index(last));
+        }
+        self.changed.notify_one();
+    }
+
+    fn on_role_change(&self, role: Role) {
+        tracing::info!(%role, "metadata group role changed");
+        self.metadata.set_lease_tracking(matches!(role, Role::Leader { .. }));
+        match role {
+            Role::Leader { term } => self.proposer.on_leader_changed(term, Some(self.local_id)),
+            Role::Follower { term, leader } => self.proposer.on_leader_changed(term, leader),
+        }
+        self.changed.notify_one();
+    }
+
+    fn snapshot(&self, reply: oneshot::Sender<Bytes>) {
+        // The receiver is gone if the group is stopping.
+        drop(reply.send(self.metadata.snapshot()));
+    }
+
+    fn install_snapshot(
+        &self,
+        index: u64,
+        state: Bytes,
+        bodies: Vec<BodyRecord>,
+        done: oneshot::Sender<()>,
+    ) {
+        let mut relocated = Vec::new();
+        {
+            let mut retained = self.retained.lock();
+            retained.entries.retain(|(entry, _)| *entry > index);
+            for body in bodies {
+                match body {
+                    BodyRecord::Entry { index, position } => {
+                        retained.entries.push_back((index, position))
+                    }
+                    BodyRecord::Standalone { position, .. } => relocated.push(position),
+                }
+            }
+            retained.entries.make_contiguous().sort_unstable();
+            if let (Some(records), false) = (&retained.records, relocated.is_empty()) {
+                records.release(&relocated);
+            }
+        }
+        match self.metadata.install_snapshot(index, state) {
+            Ok(dedup) => {
+                self.proposer.on_snapshot_installed(dedup.last_applied(self.proposer.local()));
+                self.changed.notify_one();
+                // The receiver is gone if the group is stopping.
+                let _stopping = done.send(());
+            }
+            Err(reason) => self.fail(reason),
+        }
+    }
+
+    fn export_bodies(&self, _state: &Bytes) -> Vec<(u64, BodySource)> {
+        // Metadata snapshots are self-contained and reference no bodies.
+        Vec::new()
+    }
+
+    fn on_purged(&self, up_to: u64) {
+        let mut retained = self.retained.lock();
+        let count = retained.entries.partition_point(|(index, _)| *index <= up_to);
+        let positions: Vec<Seq> =
+            retained.entries.drain(..count).map(|(_, position)| position).collect();
+        if let (Some(records), false) = (&retained.records, positions.is_empty()) {
+            records.release(&positions);
+        }
+    }
+
+    fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+        self.proposer.on_members_changed(voters, learners);
+        self.changed.notify_one();
+    }
+
+    fn on_failure(&self, error: String) {
+        self.fail(error);
+    }
+}
+
+/// Encodes the message that reports the local applied index to a proposing node.
+pub(crate) fn encode_applied_index(index: u64) -> Bytes {
+    let mut out = BytesMut::with_capacity(8);
+    out.put_u64_le(index);
+    out.freeze()
+}

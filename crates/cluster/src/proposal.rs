@@ -1,0 +1,93 @@
+//! Encoding of metadata proposals, used both on the wire and in the Raft log.
+//!
+//! ```text
+//!  proposal = version u8 (1) · sender node u64 · sender boot u64 · first seq u64 · command*
+//!  command  = length u32 · bytes     (length 0: placeholder for a cancelled command)
+//! ```
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
+use model::id::NodeId;
+use model::sequencing::NodeBoot;
+
+const VERSION: u8 = 1;
+
+/// A batch of commands from one sender, numbered consecutively from `first_seq`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proposal {
+    pub sender: NodeBoot,
+    pub first_seq: u64,
+    /// Encoded commands. A cancelled command is empty.
+    pub commands: Vec<Bytes>,
+}
+
+impl Proposal {
+    /// The only decoding error on which releases can disagree.
+    pub(crate) const UNKNOWN_VERSION: DecodeError = DecodeError("unknown version");
+
+    pub fn encode(&self) -> Bytes {
+        let size: usize = self.commands.iter().map(|command| command.len() + 4).sum();
+        let mut out = BytesMut::with_capacity(25 + size);
+        out.put_u8(VERSION);
+        out.put_u64_le(self.sender.node.0);
+        out.put_u64_le(self.sender.boot);
+        out.put_u64_le(self.first_seq);
+        for command in &self.commands {
+            out.put_u32_le(u32::try_from(command.len()).expect("command is smaller than 4 GiB"));
+            out.put_slice(command);
+        }
+        out.freeze()
+    }
+
+    /// Decodes a proposal.
+    ///
+    /// # Errors
+    /// Returns an error if `bytes` is malformed or has an unknown version.
+    pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        if bytes.try_get_u8() != Ok(VERSION) {
+            return Err(Self::UNKNOWN_VERSION);
+        }
+        let mut get_u64 = || bytes.try_get_u64_le().map_err(|_| DecodeError("truncated header"));
+        let sender = NodeBoot { node: NodeId(get_u64()?), boot: get_u64()? };
+        let first_seq = get_u64()?;
+        let mut commands = Vec::new();
+        while bytes.has_remaining() {
+            let length =
+                bytes.try_get_u32_le().map_err(|_| DecodeError("truncated command length"))?
+                    as usize;
+            if length > bytes.len() {
+                return Err(DecodeError("truncated command"));
+            }
+            commands.push(bytes.split_to(length));
+        }
+        first_seq
+            .checked_add(commands.len() as u64 + 1)
+            .ok_or(DecodeError("sequence number overflow"))?;
+        Ok(Self { sender, first_seq, commands })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proposal_round_trips_and_rejects_invalid_input() {
+        let proposal = Proposal {
+            sender: NodeBoot { node: NodeId(7), boot: 3 },
+            first_seq: 9,
+            commands: vec![Bytes::from_static(b"one"), Bytes::new(), Bytes::from_static(b"three")],
+        };
+        let bytes = proposal.encode();
+        assert_eq!(Proposal::decode(bytes.clone()), Ok(proposal));
+        // Truncation after the header or after a command yields a valid proposal.
+        let boundaries = [25, 32, 36, bytes.len()];
+        for length in 0..bytes.len() {
+            let truncated = Proposal::decode(bytes.slice(..length));
+            assert_eq!(truncated.is_ok(), boundaries.contains(&length), "{length}: {truncated:?}");
+        }
+        let mut newer = bytes.to_vec();
+        newer[0] = 2;
+        assert_eq!(Proposal::decode(newer.into()), Err(DecodeError("unknown version")));
+    }
+}

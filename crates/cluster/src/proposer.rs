@@ -1,0 +1,416 @@
+//! Sends the local node's metadata commands to the Raft leader and returns their results.
+//!
+//! ```text
+//!  submit ─► resend buffer ─► leader ─► Raft log ─► applied locally ─► applied by connected peers
+//!    ▲             ▲            │                                             │
+//!    │             └────────────┘ leader changed: resend unapplied commands   │
+//!    └──────────────────────────────── result ◄───────────────────────────────┘
+//! ```
+//!
+//! A client that declares an object on this node must be able to use it through another node
+//! immediately. The result is therefore held back until all connected members have applied the
+//! command too, or a short timeout expires.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use metadata::outcome::Outcome;
+use metadata::refusal::Refusal;
+use model::id::NodeId;
+use model::sequencing::{NodeBoot, ResendBuffer};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use crate::proposal::Proposal;
+
+const MAX_BATCH_COMMANDS: usize = 256;
+/// Bytes of commands in one proposal; a single command may exceed it.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// How long a command waits for a majority to become reachable. Also the interval at which waiting
+/// commands check availability.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a command waits for a majority to elect a leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of `MAJORITY_TIMEOUT` periods after which a command is cancelled even if a leader appears
+/// to be available.
+const MAX_WAIT_ROUNDS: u32 = 10;
+/// Delay before resending a proposal that the leader did not accept.
+const RETRY_DELAY: Duration = Duration::from_millis(30);
+/// How long a result is held back for peers to apply the command.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long accepted commands may remain unapplied before they are resent.
+const RESEND_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The result of a metadata command.
+pub type CommandResult = Result<Outcome, Refusal>;
+
+/// Delivers proposals to the metadata leader.
+pub trait ProposalTransport: Send + Sync + 'static {
+    /// Proposes to the local replica. Returns `false` if it is not the leader.
+    fn propose_local(&self, proposal: Bytes) -> bool;
+
+    /// Forwards a proposal to `leader`. Returns `false` if that node is unreachable or no longer
+    /// leads.
+    fn forward(&self, leader: NodeId, proposal: Bytes) -> impl Future<Output = bool> + Send;
+}
+
+/// Numbers, batches and resends metadata commands, and tracks whether the metadata group is
+/// available.
+#[derive(Debug)]
+pub struct Proposer {
+    local: NodeBoot,
+    state: Mutex<State>,
+    wake: Notify,
+}
+
+#[derive(Debug)]
+struct PendingCommand {
+    /// Empty after cancellation, so that the sequence number is still consumed.
+    command: Bytes,
+    /// Keep retrying even after the caller has timed out.
+    must_apply: bool,
+    reply: Option<oneshot::Sender<CommandResult>>,
+}
+
+/// A result that is held back until the peers have applied `index`.
+#[derive(Debug)]
+struct PendingReply {
+    index: u64,
+    deadline: Instant,
+    reply: oneshot::Sender<CommandResult>,
+    outcome: CommandResult,
+}
+
+#[derive(Debug)]
+struct State {
+    resend_buffer: ResendBuffer<PendingCommand>,
+    /// Term and ID of the last known leader, which may be disconnected.
+    leader: Option<(u64, NodeId)>,
+    voters: Vec<NodeId>,
+    learners: Vec<NodeId>,
+    /// The applied index last reported by each connected peer.
+    peer_applied: BTreeMap<NodeId, u64>,
+    /// `None` while a majority is reachable.
+    no_majority_since: Option<Instant>,
+    /// `None` while a leader is reachable.
+    leaderless_since: Option<Instant>,
+    pending_replies: VecDeque<PendingReply>,
+    /// Start of the resend timeout for the in-flight commands.
+    sent_at: Instant,
+}
+
+impl State {
+    fn is_up(&self, local_id: NodeId, node: NodeId) -> bool {
+        node == local_id || self.peer_applied.contains_key(&node)
+    }
+
+    fn update_availability(&mut self, local_id: NodeId) {
+        let reachable = self.voters.iter().filter(|voter| self.is_up(local_id, **voter)).count();
+        let has_majority = reachable > self.voters.len() / 2;
+        let leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
+        track_since(&mut self.no_majority_since, !has_majority);
+        track_since(&mut self.leaderless_since, !leader);
+    }
+
+    fn is_available(&self) -> bool {
+        self.no_majority_since.is_none() && self.leaderless_since.is_none()
+    }
+
+    /// Returns whether the group has been unavailable for too long to keep commands waiting.
+    /// Elections get the longer timeout because they end soon, whereas a majority may be gone
+    /// indefinitely.
+    fn should_fail_fast(&self) -> bool {
+        let exceeds = |since: Option<Instant>, timeout| {
+            since.is_some_and(|since: Instant| since.elapsed() >= timeout)
+        };
+        exceeds(self.no_majority_since, MAJORITY_TIMEOUT)
+            || exceeds(self.leaderless_since, ELECTION_TIMEOUT)
+    }
+
+    /// Sends the results that all connected members have applied or whose deadline has passed.
+    fn send_ready_replies(&mut self) {
+        let members: BTreeSet<&NodeId> = self.voters.iter().chain(&self.learners).collect();
+        let applied = self.peer_applied.iter().filter(|(node, _)| members.contains(node));
+        let min_applied = applied.map(|(_, applied)| *applied).min().unwrap_or(u64::MAX);
+        let now = Instant::now();
+        while let Some(oldest) = self.pending_replies.front()
+            && (oldest.index <= min_applied || oldest.deadline <= now)
+            && let Some(PendingReply { reply, outcome, .. }) = self.pending_replies.pop_front()
+        {
+            // The caller may have stopped waiting.
+            drop(reply.send(outcome));
+        }
+    }
+}
+
+fn track_since(start: &mut Option<Instant>, active: bool) {
+    if active {
+        start.get_or_insert_with(Instant::now);
+    } else {
+        *start = None;
+    }
+}
+
+/// Returns the refusal for a command submitted while the metadata group is unavailable.
+pub fn no_majority() -> Refusal {
+    Refusal::unavailable("metadata: no majority of the cluster is reachable")
+}
+
+fn unknown_outcome() -> Refusal {
+    Refusal::unavailable("metadata: the outcome of the change is not known")
+}
+
+impl Proposer {
+    pub fn new(local: NodeBoot) -> Self {
+        let now = Instant::now();
+        let state = State {
+            resend_buffer: ResendBuffer::default(),
+            leader: None,
+            voters: Vec::new(),
+            learners: Vec::new(),
+            peer_applied: BTreeMap::new(),
+            no_majority_since: Some(now),
+            leaderless_since: Some(now),
+            pending_replies: VecDeque::new(),
+            sent_at: now,
+        };
+        Self { local, state: Mutex::new(state), wake: Notify::new() }
+    }
+
+    /// Returns the boot that identifies this proposer's commands in the log.
+    pub fn local(&self) -> NodeBoot {
+        self.local
+    }
+
+    /// Submits a command and waits until it is applied locally and, normally, on all connected
+    /// nodes. With `must_apply`, the command stays queued even if this call fails because the group
+    /// is unavailable.
+    ///
+    /// # Errors
+    /// Returns the state machine's refusal, or an error if no leader was reachable. In the latter
+    /// case the command may or may not be applied.
+    pub async fn submit(&self, command: Bytes, must_apply: bool) -> CommandResult {
+        let (reply, mut reply_rx) = oneshot::channel();
+        let seq = {
+            let mut state = self.state.lock();
+            let fail_fast = state.should_fail_fast();
+            if fail_fast && !must_apply {
+                return Err(no_majority());
+            }
+            let reply = Some(reply).filter(|_| !fail_fast);
+            let seq = state.resend_buffer.push(PendingCommand { command, must_apply, reply });
+            if fail_fast {
+                return Err(no_majority());
+            }
+            seq
+        };
+        self.wake.notify_one();
+        for _ in 0..MAX_WAIT_ROUNDS {
+            match tokio::time::timeout(MAJORITY_TIMEOUT, &mut reply_rx).await {
+                Ok(Ok(result)) => return result,
+                Ok(Err(_)) => return Err(unknown_outcome()),
+                Err(_) if self.state.lock().should_fail_fast() => break,
+                Err(_) => {}
+            }
+        }
+        self.cancel(seq);
+        // The result may have arrived just before the cancellation.
+        reply_rx.try_recv().unwrap_or_else(|_| Err(no_majority()))
+    }
+
+    /// Queues a command without waiting for its result. The command is retried until it is applied.
+    pub fn submit_detached(&self, command: Bytes) {
+        self.state.lock().resend_buffer.push(PendingCommand {
+            command,
+            must_apply: true,
+            reply: None,
+        });
+        self.wake.notify_one();
+    }
+
+    fn cancel(&self, seq: u64) {
+        let mut state = self.state.lock();
+        let first_seq = state.resend_buffer.next_number() - state.resend_buffer.len() as u64;
+        let Some(offset) =
+            seq.checked_sub(first_seq).and_then(|offset| usize::try_from(offset).ok())
+        else {
+            return;
+        };
+        if let Some(pending) = state.resend_buffer.pending_mut().nth(offset) {
+            pending.reply = None;
+            if !pending.must_apply {
+                pending.command = Bytes::new();
+            }
+        }
+    }
+
+    /// Records the current leader, if known. A new leader is sent all unapplied commands again.
+    pub fn on_leader_changed(&self, term: u64, leader: Option<NodeId>) {
+        let mut state = self.state.lock();
+        let leader = leader.map(|leader| (term, leader));
+        if state.leader != leader {
+            state.leader = leader;
+            state.resend_buffer.rewind();
+        }
+        state.update_availability(self.local.node);
+        drop(state);
+        self.wake.notify_one();
+    }
+
+    /// Returns the last known leader, which may be disconnected.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.state.lock().leader.map(|(_, leader)| leader)
+    }
+
+    /// Waits until the group is available. Returns `false` if it has been unavailable for too long.
+    pub async fn wait_available(&self) -> bool {
+        loop {
+            {
+                let state = self.state.lock();
+                if state.is_available() {
+                    return true;
+                }
+                if state.should_fail_fast() {
+                    return false;
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.state.lock().peer_applied.contains_key(&node)
+    }
+
+    /// Returns whether a leader is known and reachable.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.state.lock().leaderless_since.is_none()
+    }
+
+    /// Returns whether both the leader and a majority are reachable.
+    pub fn is_available(&self) -> bool {
+        self.state.lock().is_available()
+    }
+
+    /// Returns `(voters, learners)`.
+    pub fn members(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+        let state = self.state.lock();
+        (state.voters.clone(), state.learners.clone())
+    }
+
+    pub fn on_members_changed(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+        let mut state = self.state.lock();
+        (state.voters, state.learners) = (voters, learners);
+        state.update_availability(self.local.node);
+        state.send_ready_replies();
+    }
+
+    pub fn on_up(&self, node: NodeId) {
+        let mut state = self.state.lock();
+        state.peer_applied.insert(node, 0);
+        state.update_availability(self.local.node);
+        drop(state);
+        self.wake.notify_one();
+    }
+
+    pub fn on_down(&self, node: NodeId) {
+        let mut state = self.state.lock();
+        state.peer_applied.remove(&node);
+        state.update_availability(self.local.node);
+        state.send_ready_replies();
+    }
+
+    /// Records that `node` has applied the log up to `index`.
+    pub fn on_peer_applied(&self, node: NodeId, index: u64) {
+        let mut state = self.state.lock();
+        if let Some(applied) = state.peer_applied.get_mut(&node) {
+            *applied = index.max(*applied);
+            state.send_ready_replies();
+        }
+    }
+
+    /// Records the result of this proposer's command `seq`, applied locally at log index `index`.
+    pub fn on_command_applied(&self, index: u64, seq: u64, outcome: CommandResult) {
+        let mut state = self.state.lock();
+        let mut outcome = Some(outcome);
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        let completed: Vec<_> = state.resend_buffer.acknowledge(seq).collect();
+        state.sent_at = Instant::now();
+        for (completed_seq, pending) in completed {
+            let Some(reply) = pending.reply else { continue };
+            let outcome =
+                outcome.take_if(|_| completed_seq == seq).unwrap_or_else(|| Err(unknown_outcome()));
+            state.pending_replies.push_back(PendingReply { index, deadline, reply, outcome });
+        }
+        state.send_ready_replies();
+    }
+
+    /// Completes the commands up to `seq`, which an installed snapshot covers. Snapshots contain no
+    /// results, so their outcome is reported as unknown.
+    pub fn on_snapshot_installed(&self, seq: u64) {
+        let mut state = self.state.lock();
+        for (_, pending) in state.resend_buffer.acknowledge(seq) {
+            if let Some(reply) = pending.reply {
+                drop(reply.send(Err(unknown_outcome())));
+            }
+        }
+    }
+
+    /// Resends from `seq`, which is missing from the log.
+    pub fn on_gap(&self, seq: u64) {
+        self.state.lock().resend_buffer.rewind_to(seq);
+        self.wake.notify_one();
+    }
+
+    /// Sends queued commands to the leader. Runs until shutdown.
+    pub async fn run(self: Arc<Self>, transport: Arc<impl ProposalTransport>) {
+        loop {
+            // Wake periodically to release results whose propagation deadline has passed.
+            drop(tokio::time::timeout(PROPAGATION_TIMEOUT, self.wake.notified()).await);
+            self.check_timeouts();
+            while let Some((leader, first_seq, proposal)) = self.next_proposal() {
+                let accepted = if leader == self.local.node {
+                    transport.propose_local(proposal)
+                } else {
+                    transport.forward(leader, proposal).await
+                };
+                if !accepted {
+                    self.state.lock().resend_buffer.rewind_to(first_seq);
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    fn check_timeouts(&self) {
+        let mut state = self.state.lock();
+        state.send_ready_replies();
+        if state.resend_buffer.in_flight() > 0 && state.sent_at.elapsed() >= RESEND_TIMEOUT {
+            state.resend_buffer.rewind();
+        }
+    }
+
+    fn next_proposal(&self) -> Option<(NodeId, u64, Bytes)> {
+        let mut state = self.state.lock();
+        let (_, leader) = state.leader?;
+        if !state.is_up(self.local.node, leader) {
+            return None;
+        }
+        if state.resend_buffer.in_flight() == 0 {
+            state.sent_at = Instant::now();
+        }
+        let (first_seq, items) = state.resend_buffer.take_unsent_within(
+            MAX_BATCH_COMMANDS,
+            MAX_BATCH_BYTES,
+            |pending| pending.command.len(),
+        )?;
+        let commands = items.map(|pending| pending.command.clone()).collect();
+        Some((leader, first_seq, Proposal { sender: self.local, first_seq, commands }.encode()))
+    }
+}
+
+#[cfg(test)]
+mod tests;

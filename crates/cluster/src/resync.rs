@@ -1,0 +1,133 @@
+//! Brings a node back into its cluster after its journal has lost data.
+//!
+//! Any Raft log on the node may lack votes and entries that it acknowledged, so none may be used.
+//! The node keeps its identity, and with it its classic queues and its copies of named journals.
+//!
+//! 1. The other nodes remove it from the metadata group, without its vote.
+//! 2. It discards its metadata log and joins again as a learner.
+//! 3. It records its quorum queue members as lost, and their leaders replace them.
+//!
+//! This happens before any queue starts. After a crash it is repeated from the first step.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use journal::op::Op;
+use metadata::command::{Command, MemberRef};
+use metadata::objects::member::MemberStage;
+use metadata::objects::queue::Queue;
+use model::id::{NodeId, Seq};
+use raft::change::MembershipChange;
+use raft::recovered::RecoveredLog;
+
+use crate::controller::{JOIN_TIMEOUT, RETRY_INTERVAL};
+use crate::formation::FormationRequest;
+use crate::metadata_store::MetadataStore;
+use crate::{Cluster, METADATA_GROUP, MetadataGroup, identity};
+
+/// Reported in the log and by the HTTP API during a resynchronisation.
+pub const STATUS_MESSAGE: &str = "this node's journal has lost data; the node does not vote or \
+    serve until it has resynchronised, which needs a majority of the cluster without this node";
+
+/// How often the log repeats why the node is waiting.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Whether another node may have the log of a quorum queue. If not, the local member is kept.
+pub fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
+    queue.members.iter().any(|member| {
+        member.node != local_id
+            && !matches!(member.stage, MemberStage::Lost | MemberStage::Unstarted)
+    })
+}
+
+impl Cluster {
+    /// Runs the steps in the module docs, for as long as it takes. `highest` is the highest
+    /// sequence number in the metadata group's stream.
+    ///
+    /// # Errors
+    /// If the metadata group cannot start or the identity file cannot be written.
+    pub async fn resync(&self, highest: Seq) -> Result<(), String> {
+        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let (metadata, stream) = (&*group.replica.metadata, METADATA_GROUP.stream());
+        tracing::warn!("{STATUS_MESSAGE}");
+        retry(|| self.send_to_leader(group, FormationRequest::Leave)).await;
+
+        // Kept until now, because `recover-metadata` may need it if there is no majority.
+        self.journal.submit(vec![Op::Release { stream, first: Seq(0), last: highest }]);
+        self.start_metadata_group(RecoveredLog::new(highest)).await?;
+        retry(|| self.send_to_leader(group, FormationRequest::Join { name: self.name.clone() }))
+            .await;
+        retry(|| mark_members_lost(metadata)).await;
+
+        // The next boot must see those commands as committed before it starts any replica.
+        let written = self.journal.submit(Vec::new());
+        self.journal.request_sync();
+        metadata.wait_durable(written).await;
+        identity::update(&group.data_dir, |identity| identity.resync = false)?;
+        tracing::info!("resynchronised the metadata; quorum queue members are being replaced");
+        Ok(())
+    }
+
+    async fn send_to_leader(
+        &self,
+        group: &MetadataGroup,
+        request: FormationRequest,
+    ) -> Result<(), String> {
+        let peers = self.poll_peers(&group.configured_peers).await;
+        let leader = peers.iter().find_map(|peer| peer.status.as_ref()?.leader);
+        match leader.ok_or("the other nodes have no metadata leader")? {
+            // The response to a join was lost, and this node has been elected since.
+            leader if leader == self.local.node && group.proposer.leader() == Some(leader) => {
+                Ok(())
+            }
+            leader => self.send_formation_request(leader, &request, JOIN_TIMEOUT).await,
+        }
+    }
+
+    /// On the leader: removes `node` from the metadata group, and returns once that is committed.
+    pub(super) async fn remove_for_resync(&self, node: NodeId) -> Result<(), String> {
+        // A deposed leader may have an outdated membership.
+        self.host.read_index(METADATA_GROUP).await.map_err(|error| error.to_string())?;
+        let status = self.host.status(METADATA_GROUP).ok_or("the metadata group has stopped")?;
+        if status.members.iter().any(|member| member.node == node) {
+            tracing::warn!(%node, "a node has lost journal data; removing its metadata vote until it has resynchronised");
+            self.change_metadata_members(MembershipChange::Remove(node))
+                .await
+                .map_err(|error| error.to_string())
+        } else if status.is_changing {
+            Err("a membership change is in progress".into())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+async fn mark_members_lost(metadata: &MetadataStore) -> Result<(), String> {
+    // Once this empty command is applied, the local state includes all earlier commands.
+    metadata.submit(Command::MembersStarted(Vec::new())).await.map_err(|refusal| refusal.text)?;
+    let (state, local_id) = (metadata.state(), metadata.local_id());
+    let mut pending = Vec::new();
+    for queue in state.all_queues().filter(|queue| has_other_copy(queue, local_id)) {
+        if let Some(member) =
+            queue.member(local_id).filter(|member| member.stage != MemberStage::Lost)
+        {
+            pending.push(metadata.submit(Command::MemberLost(MemberRef::new(queue.id, member))));
+        }
+    }
+    try_join_all(pending).await.map(drop).map_err(|refusal| refusal.text)
+}
+
+async fn retry<F: Future<Output = Result<(), String>>>(step: impl Fn() -> F) {
+    let mut last_logged = tokio::time::Instant::now();
+    while let Err(reason) = step().await {
+        if last_logged.elapsed() >= LOG_INTERVAL {
+            last_logged = tokio::time::Instant::now();
+            tracing::warn!(
+                %reason,
+                "{STATUS_MESSAGE}; start the other nodes, or if they cannot form a majority, run `leveret \
+                 recover-metadata` on an intact node"
+            );
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}

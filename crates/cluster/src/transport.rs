@@ -1,0 +1,103 @@
+//! Sends Raft and other cluster traffic over the peer links.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::id::NodeId;
+use peer::links::Links;
+use peer::outbox::SendError;
+use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
+
+use crate::channel;
+use crate::send_queues::MessageSink;
+
+/// Shared handle to the peer links. Empty during early startup and on a standalone node.
+#[derive(Debug, Clone, Default)]
+pub struct PeerTransport(Arc<OnceLock<Arc<Links>>>);
+
+impl PeerTransport {
+    /// Installs the links. Must be called at most once.
+    pub fn set_links(&self, links: Arc<Links>) {
+        self.0.set(links).expect("links are set only once");
+    }
+
+    pub fn links(&self) -> Option<&Arc<Links>> {
+        self.0.get()
+    }
+
+    /// Sends a message on a best-effort basis. Returns `false` if the link is disconnected or full.
+    pub fn send(&self, to: NodeId, channel: u8, payload: Bytes) -> bool {
+        self.links().is_some_and(|links| links.send(to, channel, payload).is_ok())
+    }
+
+    /// Sends a request. Returns `None` on failure or timeout.
+    pub async fn request(
+        &self,
+        to: NodeId,
+        channel: u8,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Option<Bytes> {
+        self.links()?.request(to, channel, payload, timeout).await.ok()
+    }
+}
+
+impl MessageSink for PeerTransport {
+    fn try_send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
+        self.links().ok_or(SendError::NotConnected)?.send(to, channel, payload)
+    }
+
+    async fn wait_for_capacity(&self, to: NodeId) {
+        if let Some(links) = self.links() {
+            links.wait_for_capacity(to).await;
+        }
+    }
+}
+
+impl Transport for PeerTransport {
+    fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
+        let links = self.links().ok_or(NotConnected)?;
+        // Bypass the outbox limit: a per-group window already bounds appends and their responses,
+        // and they would not be resent if unrelated traffic caused them to be dropped.
+        links.force_send(to, channel::RAFT_MESSAGES, payload).map_err(|_| NotConnected)
+    }
+
+    fn has_capacity(&self, to: NodeId) -> bool {
+        let Some(links) = self.links() else { return true };
+        let mut context = Context::from_waker(Waker::noop());
+        pin!(links.wait_for_capacity(to)).as_mut().poll(&mut context).is_ready()
+    }
+
+    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()> {
+        let links = self.links().map(Arc::clone);
+        Box::pin(async move {
+            if let Some(links) = links {
+                links.wait_for_capacity(to).await;
+            }
+        })
+    }
+
+    fn request(
+        &self,
+        to: NodeId,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Bytes, RequestError>> {
+        let links = self.links().map(Arc::clone);
+        Box::pin(async move {
+            let links = links.ok_or(RequestError::NotConnected)?;
+            let response = links.request(to, channel::RAFT_REQUESTS, payload, timeout).await;
+            response.map_err(|error| match error {
+                peer::links::RequestError::TimedOut => RequestError::TimedOut,
+                peer::links::RequestError::Lost
+                | peer::links::RequestError::NotSent(SendError::NotConnected) => {
+                    RequestError::NotConnected
+                }
+                other => RequestError::Refused(other.to_string()),
+            })
+        })
+    }
+}

@@ -1,0 +1,194 @@
+//! Registry of the node's client connections.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use client_api::mailbox::Mailbox;
+use client_api::request::{Error, Event};
+use metadata::access::Access;
+use metadata::objects::user::User;
+use metadata::state::State;
+use model::id::ConnectionId;
+use parking_lot::Mutex;
+use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::event_sink::EventSink;
+use runtime::clock;
+
+use crate::ClientEndpoint;
+use crate::id_generator::IdGenerator;
+
+/// The state of a connection that is visible outside its task.
+#[derive(Debug)]
+pub struct ConnectionRecord {
+    pub id: ConnectionId,
+    pub name: String,
+    pub peer: ClientEndpoint,
+    pub handle: Arc<ConnectionHandle>,
+    pub connected_at_ms: u64,
+    /// Whether the broker, rather than the client, closed the connection.
+    pub(crate) force_closed: AtomicBool,
+    login: Mutex<LoginState>,
+}
+
+/// The results of authentication and `connection.open`.
+#[derive(Debug, Clone, Default)]
+pub struct LoginState {
+    pub user: Option<Arc<User>>,
+    /// The virtual host and the permissions last checked; `None` before `connection.open`.
+    pub access: Option<Access>,
+}
+
+impl ConnectionRecord {
+    fn internal(id: ConnectionId) -> Self {
+        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
+        Self {
+            id,
+            name: "operator".to_owned(),
+            peer: ClientEndpoint {
+                local: unspecified,
+                remote: unspecified,
+                tls: None,
+                certificate_user: None,
+            },
+            handle: Arc::new(ConnectionHandle {
+                id,
+                sink: EventSink::new(Mailbox::new()),
+                totals: Arc::default(),
+                in_flight: InFlightBytes::default(),
+            }),
+            connected_at_ms: 0,
+            force_closed: AtomicBool::new(false),
+            login: Mutex::default(),
+        }
+    }
+
+    pub fn login(&self) -> LoginState {
+        self.login.lock().clone()
+    }
+
+    pub(crate) fn set_user(&self, user: &Arc<User>) {
+        self.login.lock().user = Some(Arc::clone(user));
+    }
+
+    pub(crate) fn set_access(&self, access: Access) {
+        self.login.lock().access = Some(access);
+    }
+
+    /// Reloads the permissions and returns them if they may have changed.
+    pub(crate) fn refresh_access(&self, state: &State) -> Option<Access> {
+        let mut login = self.login.lock();
+        let access = login.access.as_mut()?;
+        let before = access.clone();
+        access.refresh(state);
+        (!access.has_same_permission(&before)).then(|| access.clone())
+    }
+
+    /// Closes the connection with 320 (`CONNECTION_FORCED`).
+    pub fn close(&self, reason: &str) {
+        self.force_closed.store(true, Ordering::Relaxed);
+        let error = Error { code: 320, text: reason.to_owned() };
+        self.handle.sink.post_one(Event::Close(error));
+    }
+}
+
+/// Assigns connection IDs and tracks the open connections.
+#[derive(Debug, Default)]
+pub struct Connections {
+    ids: IdGenerator,
+    open: Mutex<OpenConnections>,
+}
+
+#[derive(Debug, Default)]
+struct OpenConnections {
+    records: BTreeMap<ConnectionId, Arc<ConnectionRecord>>,
+    /// The resource alarm last sent to the connections. Shares a lock with `records`, so that a new
+    /// connection sees each change exactly once.
+    alarm: Option<&'static str>,
+}
+
+impl Connections {
+    /// Registers a connection, and posts `Blocked` to its mailbox if an alarm is active.
+    pub fn add(
+        &self,
+        peer: ClientEndpoint,
+        make_handle: impl FnOnce(ConnectionId) -> ConnectionHandle,
+    ) -> Arc<ConnectionRecord> {
+        let id = self.next_id();
+        let record = Arc::new(ConnectionRecord {
+            id,
+            name: format!("{} -> {}", peer.remote, peer.local),
+            peer,
+            handle: Arc::new(make_handle(id)),
+            connected_at_ms: clock::now().0,
+            force_closed: AtomicBool::new(false),
+            login: Mutex::default(),
+        });
+        let mut open = self.open.lock();
+        if open.alarm.is_some() {
+            record.handle.sink.post_one(alarm_event(open.alarm));
+        }
+        open.records.insert(id, Arc::clone(&record));
+        record
+    }
+
+    /// Creates a record for a management request. The record has a unique ID but is not registered.
+    pub fn internal(&self) -> ConnectionRecord {
+        ConnectionRecord::internal(self.next_id())
+    }
+
+    fn next_id(&self) -> ConnectionId {
+        ConnectionId(self.ids.next())
+    }
+
+    /// Sets the node and boot numbers embedded in new connection IDs.
+    pub(crate) fn set_node_boot(&self, node: u16, boot: u64) {
+        self.ids.set_node(node, boot);
+    }
+
+    pub fn remove(&self, id: ConnectionId) {
+        self.open.lock().records.remove(&id);
+    }
+
+    /// Returns the open connections, oldest first.
+    pub fn all(&self) -> Vec<Arc<ConnectionRecord>> {
+        self.open.lock().records.values().map(Arc::clone).collect()
+    }
+
+    pub fn count(&self) -> usize {
+        self.open.lock().records.len()
+    }
+
+    /// Closes the connections that match `predicate` and returns their number.
+    pub fn close(&self, reason: &str, predicate: impl Fn(&ConnectionRecord) -> bool) -> usize {
+        let mut count = 0;
+        for record in self.all() {
+            if predicate(&record) {
+                record.close(reason);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    /// Notifies all connections if the alarm reason has changed. `None` means that no alarm is
+    /// active.
+    pub(crate) fn notify_alarm(&self, reason: Option<&'static str>) {
+        let mut open = self.open.lock();
+        if open.alarm == reason {
+            return;
+        }
+        open.alarm = reason;
+        for record in open.records.values() {
+            record.handle.sink.post_one(alarm_event(reason));
+        }
+    }
+}
+
+fn alarm_event(reason: Option<&'static str>) -> Event {
+    match reason {
+        Some(reason) => Event::Blocked { reason: reason.to_owned() },
+        None => Event::Unblocked,
+    }
+}

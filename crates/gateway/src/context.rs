@@ -1,0 +1,144 @@
+//! The configuration and state shared by all gateways of a node.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use cluster::Cluster;
+use cluster::metadata_store::MetadataStore;
+use cluster::resource_alarms::ResourceAlarms;
+use futures_util::future::BoxFuture;
+use memory_budget::MemoryBudget;
+use metadata::objects::queue::Queue;
+use metadata::refusal::Refusal;
+use metadata::state::State;
+use model::id::{ConsumerId, QueueId};
+use queue_shard::command::{Batch, Command};
+use queue_shard::router::Router;
+use queue_shard::shards::Shards;
+use queue_shard::totals::Totals;
+use tokio::sync::{oneshot, watch};
+
+use crate::connection_limits::ConnectionLimits;
+use crate::connections::Connections;
+use crate::declare::delete_command;
+use crate::exchange_counts::ExchangeCounts;
+use crate::id_generator::IdGenerator;
+use crate::login::Throttle;
+use crate::message_sizes::SizeHistogram;
+use crate::reply_to::ReplyToRegistry;
+
+/// Limits and login settings that gateways enforce. A limit of `None` means unlimited.
+#[derive(Debug)]
+pub struct GatewayConfig {
+    /// Maximum bytes of in-flight publishes per connection.
+    pub publish_window: usize,
+    /// Maximum bytes in flight to one consumer.
+    pub consumer_window: u32,
+    /// How long a request waits for a quorum or paired queue.
+    pub request_timeout: Duration,
+    pub max_connections: Option<u64>,
+    pub max_channels: Option<u64>,
+    pub max_queues: Option<u64>,
+    pub loopback_users: Vec<String>,
+    pub anonymous_user: Option<String>,
+}
+
+/// Detects replicated queues that can never respond again, so that clients can still delete them.
+pub trait ReplicaHealth: Debug + Send + Sync {
+    /// Whether `queue` is replicated and all its members are known to have lost their data.
+    fn are_all_lost<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, bool>;
+}
+
+/// The components that gateways call, and the node-wide state of client connections.
+#[derive(Debug)]
+pub struct GatewayContext {
+    pub config: GatewayConfig,
+    pub memory: MemoryBudget,
+    pub shards: Arc<Shards>,
+    pub router: Arc<Router>,
+    pub metadata_store: Arc<MetadataStore>,
+    pub cluster: Arc<Cluster>,
+    pub reply_to: Arc<ReplyToRegistry>,
+    pub connection_limits: Arc<ConnectionLimits>,
+    pub replica_health: Box<dyn ReplicaHealth>,
+    pub totals: Arc<Totals>,
+    pub exchange_counts: Arc<ExchangeCounts>,
+    pub login_throttle: Throttle,
+    pub connections: Connections,
+    pub consumer_ids: IdGenerator,
+    pub sizes: SizeHistogram,
+    /// Number of channels that have published.
+    pub publishers: AtomicU64,
+    /// Whether the node is shutting down.
+    pub stopping: AtomicBool,
+}
+
+impl GatewayContext {
+    pub fn next_consumer_id(&self) -> ConsumerId {
+        ConsumerId(self.consumer_ids.next())
+    }
+
+    /// Waits for the node number, then initialises the connection and consumer ID generators with
+    /// it.
+    pub async fn init_id_generators(
+        self: Arc<Self>,
+        mut number: watch::Receiver<Option<u16>>,
+        boot: u64,
+    ) {
+        if let Ok(number) = number.wait_for(Option::is_some).await {
+            let number = number.unwrap_or_default();
+            self.connections.set_node_boot(number, boot);
+            self.consumer_ids.set_node(number, boot);
+        }
+    }
+
+    /// Checks that `limits.queues` allows another queue.
+    ///
+    /// # Errors
+    /// Returns a 406 refusal, worded like that for a virtual host's queue limit.
+    pub(crate) fn check_queue_limit(&self, state: &State) -> Result<(), Refusal> {
+        let Some(limit) = self.config.max_queues else { return Ok(()) };
+        if (state.all_queues().count() as u64) < limit {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!("queue limit of this node ({limit}) is reached")))
+    }
+
+    /// Sends a command to the shard of `queue` and awaits the reply. Returns `None` if the node is
+    /// stopping.
+    pub async fn call_shard<T>(
+        &self,
+        queue: QueueId,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Option<T> {
+        let (reply, reply_rx) = oneshot::channel();
+        self.shards.post(queue, Batch::single(command(reply)));
+        reply_rx.await.ok()
+    }
+
+    /// Deletes a queue unconditionally.
+    ///
+    /// # Errors
+    /// Returns the refusal of the metadata store.
+    pub(crate) async fn delete_queue_by_id(&self, queue: QueueId) -> Result<(), Refusal> {
+        let Some(record) = self.router.state().queue_by_id(queue).map(Arc::clone) else {
+            return Ok(());
+        };
+        self.metadata_store.submit(delete_command(&record)).await.map(|_| ())
+    }
+
+    /// Notifies all connections whenever an alarm is raised or cleared. Runs for the lifetime of
+    /// the node.
+    pub async fn notify_connections_of_alarms(self: Arc<Self>, alarms: Arc<ResourceAlarms>) {
+        let mut reason = alarms.subscribe();
+        loop {
+            let current = *reason.borrow_and_update();
+            self.connections.notify_alarm(current);
+            if reason.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! Declaration and deletion of exchanges, queues and bindings.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use client_api::request::{Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply};
+use cluster::proposer::no_majority;
+use metadata::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
+use metadata::objects::Name;
+use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::queue::Queue;
+use metadata::outcome::Outcome;
+use model::id::{NodeId, QueueId};
+use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult, QueueOp};
+
+use crate::{Gateway, ShardReply, reply_to, to_amqp_error};
+
+/// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
+/// minimum to the maximum, about eight seconds in total.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(4096);
+
+impl Gateway {
+    /// Applies a metadata command. The caller may reply at once: replies are withheld until the
+    /// change is durable.
+    pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
+        let (outcome, lsn) =
+            self.node.metadata_store.submit_unsynced(command).await.map_err(to_amqp_error)?;
+        self.unsynced_lsn = self.unsynced_lsn.max(lsn);
+        Ok(outcome)
+    }
+
+    pub(super) async fn exchange_declare(&mut self, declare: ExchangeDeclare) -> Result<(), Error> {
+        let session = self.session()?;
+        if declare.passive {
+            session
+                .state
+                .check_passive_exchange(&session.vhost, &declare.exchange, Some(&session.access))
+                .map_err(to_amqp_error)?;
+            return Ok(());
+        }
+        let declare = DeclareExchange {
+            vhost: Arc::clone(&session.vhost),
+            name: declare.exchange.into(),
+            kind: declare.kind.into(),
+            durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            internal: declare.internal,
+            arguments: declare.arguments,
+            user: Arc::clone(&session.access.user.name),
+        };
+        let existing = session
+            .state
+            .check_declare_exchange(&declare, Some(&session.access))
+            .map_err(to_amqp_error)?;
+        if existing.is_none() {
+            self.change_metadata(Command::DeclareExchange(declare)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn exchange_delete(
+        &mut self,
+        exchange: String,
+        if_unused: bool,
+    ) -> Result<(), Error> {
+        let session = self.session()?;
+        let existing = session
+            .state
+            .check_delete_exchange(&session.vhost, &exchange, if_unused, Some(&session.access))
+            .map_err(to_amqp_error)?;
+        if existing.is_some() {
+            let vhost = Arc::clone(&session.vhost);
+            let command = Command::DeleteExchange { vhost, name: exchange.into(), if_unused };
+            self.change_metadata(command).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn bind(&mut self, request: BindingRequest, bind: bool) -> Result<(), Error> {
+        if request.to_queue && request.destination.starts_with(reply_to::PSEUDO_QUEUE_NAME) {
+            return Err(Error {
+                code: 403,
+                text: format!("operation not permitted on the queue '{}'", request.destination),
+            });
+        }
+        let id = self.id();
+        let session = self.session()?;
+        let name = Name::from(request.destination);
+        let binding = Binding {
+            vhost: Arc::clone(&session.vhost),
+            source: request.source.into(),
+            destination: if request.to_queue {
+                Destination::Queue(name)
+            } else {
+                Destination::Exchange(name)
+            },
+            routing_key: request.routing_key.into(),
+            arguments: request.arguments,
+        };
+        let (state, access) = (&session.state, Some(&session.access));
+        let command = if bind {
+            if state.check_bind(&binding, Some(id), access).map_err(to_amqp_error)? {
+                return Ok(());
+            }
+            Command::Bind(binding)
+        } else {
+            if !state.check_unbind(&binding, Some(id), access).map_err(to_amqp_error)? {
+                return Ok(());
+            }
+            Command::Unbind(binding)
+        };
+        self.change_metadata(command).await?;
+        Ok(())
+    }
+
+    pub async fn queue_declare(&mut self, declare: QueueDeclare) -> Result<Reply, Error> {
+        if declare.queue == reply_to::PSEUDO_QUEUE_NAME
+            || declare.queue.starts_with(reply_to::ADDRESS_PREFIX)
+        {
+            return self.declare_reply_to(&declare).await;
+        }
+        self.pending_counters.queues_declared += u64::from(!declare.passive);
+        let id = self.id();
+        let session = self.session()?;
+        if declare.passive {
+            let queue = session
+                .state
+                .check_passive_queue(
+                    &session.vhost,
+                    &declare.queue,
+                    Some(id),
+                    Some(&session.access),
+                )
+                .map_err(to_amqp_error)?;
+            self.stage(queue.id, ShardCommand::Queue(queue.id, QueueOp::Touch));
+            if let Some(reply) = self.fetch_declare_ok(&queue).await? {
+                return Ok(reply);
+            }
+            return Err(self.queue_not_found_error(&queue.name));
+        }
+        let generated = declare.queue.is_empty();
+        let name: Name =
+            if generated { generate_queue_name().into() } else { declare.queue.into() };
+        let command = DeclareQueue {
+            vhost: Arc::clone(&session.vhost),
+            name,
+            generated,
+            durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            exclusive_owner: declare.exclusive.then_some(id),
+            arguments: declare.arguments,
+            user: Arc::clone(&session.access.user.name),
+            // The metadata store decides the placement.
+            home: NodeId(0),
+            members: Vec::new(),
+            offline_members: Vec::new(),
+        };
+        let mut delay = MIN_RETRY_DELAY;
+        loop {
+            let session = self.session()?;
+            let existing = session
+                .state
+                .check_declare_queue(&command, Some(&session.access))
+                .map_err(to_amqp_error)?;
+            let queue = if let Some(queue) = existing {
+                queue
+            } else {
+                self.node.check_queue_limit(&session.state).map_err(to_amqp_error)?;
+                let outcome = self.change_metadata(Command::DeclareQueue(command.clone())).await?;
+                let Some(queue) = outcome.queue else {
+                    return Err(Error {
+                        code: 541,
+                        text: "the metadata store returned no queue for the declaration".into(),
+                    });
+                };
+                if outcome.created {
+                    // No need to wait for a quorum queue's replicas: the metadata record already
+                    // names the members and the initial leader.
+                    let queue = queue.name.to_string();
+                    return Ok(Reply::QueueDeclared { queue, messages: 0, consumers: 0 });
+                }
+                queue
+            };
+            self.stage(queue.id, ShardCommand::Queue(queue.id, QueueOp::Touch));
+            if let Some(reply) = self.fetch_declare_ok(&queue).await? {
+                return Ok(reply);
+            }
+            self.refresh_metadata();
+            if self.session()?.state.queue_by_id(queue.id).is_none() {
+                continue;
+            }
+            if self.is_remote_classic(&queue) {
+                if delay > MAX_RETRY_DELAY
+                    || !(queue.journal.is_some() || self.is_home_connected(&queue))
+                {
+                    return Err(self.home_down_error(&queue));
+                }
+                // The home node is deleting the queue, has not created it yet, or has just
+                // reconnected. These look the same from here, so the queue must not be deleted.
+                tokio::time::sleep(delay).await;
+                delay *= 2;
+                self.refresh_metadata();
+                continue;
+            }
+            // A concurrent deletion has already removed the queue from its shard. Complete that
+            // deletion, then declare a new queue.
+            self.change_metadata(delete_command(&queue)).await?;
+            self.refresh_metadata();
+        }
+    }
+
+    /// Whether this is a classic queue on another node or in a journal pair.
+    pub(super) fn is_remote_classic(&self, queue: &Queue) -> bool {
+        let is_local = queue.home == NodeId(0) || queue.home == self.node.cluster.local.node;
+        // A paired journal can be briefly unavailable even when this node is the active one.
+        queue.kind.capabilities().home_node && (queue.journal.is_some() || !is_local)
+    }
+
+    pub(super) fn is_home_connected(&self, queue: &Queue) -> bool {
+        self.node.cluster.boot_of(queue.home).is_some()
+    }
+
+    /// The 404 error for a queue that exists but whose home node is unreachable.
+    pub(super) fn home_down_error(&self, queue: &Queue) -> Error {
+        let state = self.node.router.state();
+        let home = state
+            .node(queue.home)
+            .map_or_else(|| queue.home.to_string(), |node| node.name.to_string());
+        Error {
+            code: 404,
+            text: format!(
+                "home node '{home}' of durable queue '{}' in vhost '{}' is down or inaccessible",
+                queue.name, queue.vhost
+            ),
+        }
+    }
+
+    /// Builds `declare-ok` for an existing queue. Returns `None` if the shard does not have the
+    /// queue, for example during a deletion.
+    async fn fetch_declare_ok(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
+        let id = queue.id;
+        let counts = self
+            .call_shard(id, |reply_tx| ShardCommand::Queue(id, QueueOp::Count { reply_tx }))
+            .await?;
+        Ok(counts.map(|counts| Reply::QueueDeclared {
+            queue: queue.name.to_string(),
+            messages: u32::try_from(counts.ready).unwrap_or(u32::MAX),
+            consumers: u32::try_from(counts.consumers).unwrap_or(u32::MAX),
+        }))
+    }
+
+    /// Declares a direct reply-to pseudo-queue, which exists as long as its consumer does.
+    async fn declare_reply_to(&mut self, declare: &QueueDeclare) -> Result<Reply, Error> {
+        let name = &declare.queue;
+        self.session()?.access.check_not_revoked().map_err(to_amqp_error)?;
+        let exists = name == reply_to::PSEUDO_QUEUE_NAME
+            || (self.may_reply_to(name) && self.node.reply_to.has_consumer(name).await);
+        if exists {
+            let queue = declare.queue.clone();
+            return Ok(Reply::QueueDeclared { queue, messages: 0, consumers: 1 });
+        }
+        let vhost = &self.session()?.vhost;
+        Err(Error { code: 404, text: format!("no queue '{}' in vhost '{vhost}'", declare.queue) })
+    }
+
+    pub(super) async fn queue_delete(
+        &mut self,
+        queue: &str,
+        if_unused: bool,
+        if_empty: bool,
+    ) -> Result<Reply, Error> {
+        let id = self.id();
+        let session = self.session()?;
+        let existing = session
+            .state
+            .check_delete_queue(&session.vhost, queue, Some(id), Some(&session.access))
+            .map_err(to_amqp_error)?;
+        let Some(queue) = existing else { return Ok(Reply::Count(0)) };
+        // Do not drop the messages if the metadata record cannot be deleted afterwards.
+        if !self.node.metadata_store.wait_available().await {
+            return Err(to_amqp_error(no_majority()));
+        }
+        if !if_empty && self.node.replica_health.are_all_lost(&queue).await {
+            // The queue can never elect a leader to process the deletion.
+            self.change_metadata(delete_command(&queue)).await?;
+            return Ok(Reply::Count(0));
+        }
+        let id = queue.id;
+        let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
+        let delete = |reply_tx| ShardCommand::Queue(id, QueueOp::Delete { conditions, reply_tx });
+        let result = match self.try_call_shard(id, delete).await? {
+            // Emptiness cannot be verified while the home node is down.
+            ShardReply::Received(DeleteResult::NoQueue)
+                if if_empty
+                    && self.is_remote_classic(&queue)
+                    && self.node.router.state().queue_by_id(id).is_some() =>
+            {
+                DeleteResult::NotEmpty
+            }
+            ShardReply::Received(result) => result,
+            ShardReply::TimedOut(reply_rx, error) => {
+                // The queue may still apply the deletion; its metadata record must then be removed
+                // too.
+                let node = Arc::clone(&self.node);
+                tokio::spawn(async move {
+                    if let Ok(DeleteResult::Deleted(_) | DeleteResult::NoQueue) = reply_rx.await
+                        && let Err(refusal) = node.delete_queue_by_id(id).await
+                    {
+                        tracing::error!(vhost = %queue.vhost, queue = %queue.name, %refusal, "failed to remove deleted queue from the metadata store; delete the \
+                             queue again");
+                    }
+                });
+                return Err(error);
+            }
+        };
+        if let Some(refusal) = delete_refusal(&queue, result) {
+            return Err(to_amqp_error(refusal));
+        }
+        self.change_metadata(delete_command(&queue)).await?;
+        let count = match result {
+            DeleteResult::Deleted(count) => count,
+            _ => 0,
+        };
+        Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
+    }
+
+    /// Deletes the auto-delete queues that lost their last consumer to a channel close. Runs before
+    /// `close-ok` is sent, so that a later declaration on any node creates a new queue.
+    pub(super) async fn auto_delete(&mut self) {
+        while let Some(queue) = self.unsubscribed.pop_first() {
+            let record = self.node.router.state().queue_by_id(queue).map(Arc::clone);
+            let Some(record) = record.filter(|record| record.auto_delete) else { continue };
+            // No client waits for `close-ok`, and the home node deletes the queue in any case.
+            if self.record.force_closed.load(Ordering::Relaxed) {
+                continue;
+            }
+            let delete = |reply_tx| {
+                ShardCommand::Queue(
+                    queue,
+                    QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx },
+                )
+            };
+            if let Ok(DeleteResult::Deleted(_)) = self.call_shard(queue, delete).await {
+                self.node.metadata_store.submit_detached(delete_command(&record));
+            }
+        }
+    }
+
+    /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
+    /// consumer has subscribed since.
+    pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
+        let delete = |reply_tx| {
+            ShardCommand::Queue(
+                queue,
+                QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx },
+            )
+        };
+        if self.call_shard(queue, delete).await? == DeleteResult::InUse {
+            return Ok(());
+        }
+        self.refresh_metadata();
+        let record = self.session()?.state.queue_by_id(queue).map(Arc::clone);
+        if let Some(record) = record {
+            self.change_metadata(delete_command(&record)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The refusal to send if an `if-unused` or `if-empty` condition failed.
+fn delete_refusal(queue: &Queue, result: DeleteResult) -> Option<metadata::refusal::Refusal> {
+    let reason = match result {
+        DeleteResult::Deleted(_) | DeleteResult::NoQueue => return None,
+        DeleteResult::InUse => "in use",
+        DeleteResult::NotEmpty => "not empty",
+    };
+    let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
+    Some(metadata::refusal::Refusal::in_use(text))
+}
+
+/// The command that deletes `queue`. Includes the ID, so a newer queue of the same name is
+/// unaffected.
+pub fn delete_command(queue: &Queue) -> Command {
+    Command::DeleteQueue {
+        vhost: Arc::clone(&queue.vhost),
+        name: Arc::clone(&queue.name),
+        id: Some(SerdeQueueId(queue.id)),
+    }
+}
+
+/// Returns `amq.gen-` followed by 22 random URL-safe characters.
+fn generate_queue_name() -> String {
+    use base64::Engine as _;
+    let random: [u8; 16] = rand::random();
+    format!("amq.gen-{}", base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(random))
+}

@@ -1,0 +1,581 @@
+//! The layer between protocol front ends and queues. Each connection has a [`Gateway`], which
+//! authorizes, routes and dispatches its `client-api` requests.
+//!
+//! ```text
+//!  Publish ─► exchange, permission, properties ─► routing snapshot ─► staged per shard ─┐
+//!  Settle, Sent, Grant ─────────────────────────────────────────────► staged per shard ─┤
+//!                                                           end of a socket read: flush ┴─► inboxes
+//!  declare, bind, delete … ─► metadata store      consume, get, purge … ─► shard, reply awaited
+//! ```
+//!
+//! The requests from one socket read are flushed as one batch per shard. Staged commands are also
+//! flushed before any request that needs a reply, so a client's requests are never reordered.
+//!
+//! All gateways of a node share a [`GatewayContext`]. Two background tasks use it too:
+//! [`queue_reaper`] deletes unused queues, and [`revocation`] applies access changes to open
+//! connections.
+
+mod calls;
+pub mod connection_limits;
+pub mod connections;
+pub mod context;
+pub mod declare;
+pub mod exchange_counts;
+mod firehose;
+pub mod id_generator;
+mod lifecycle;
+pub mod login;
+pub mod message_sizes;
+mod publish;
+mod queue_reaper;
+pub mod reply_to;
+pub mod revocation;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use admin_api::view::counters::MessageCounters;
+use client_api::request::{
+    ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
+    Request, Unsettled, WrittenDeliveries,
+};
+use client_api::status::TlsPeer;
+use journal::op::Lsn;
+use metadata::access::Access;
+use metadata::objects::Name;
+use metadata::objects::queue::Queue;
+use metadata::refusal::Refusal;
+use metadata::routes::VhostRoutes;
+use metadata::routes::targets::{RouteSet, Target};
+use metadata::state::State;
+use model::id::{ConnectionId, ConsumerId, QueueId};
+use model::time::Millis;
+use queue_core::command::Detach;
+use queue_shard::command::{Batch, Command, QueueOp, Settlement, ShardEvent};
+use queue_shard::connection_handle::ConnectionHandle;
+use queue_shard::totals::Counters;
+use queue_shard::traffic::TrafficMeter;
+use tokio::sync::oneshot;
+
+use crate::connection_limits::Permit;
+use crate::connections::ConnectionRecord;
+use crate::context::GatewayContext;
+
+/// The addresses and TLS identity of a connection, as reported by its listener.
+#[derive(Debug, Clone)]
+pub struct ClientEndpoint {
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
+    /// The result of the TLS handshake; `None` for plain TCP.
+    pub tls: Option<TlsPeer>,
+    /// The user name from the verified client certificate.
+    pub certificate_user: Option<String>,
+}
+
+/// Commands for one shard that have not been flushed yet.
+#[derive(Debug, Default)]
+struct StagedCommands {
+    bytes: usize,
+    commands: Vec<Command>,
+}
+
+/// The virtual host that a connection has opened, with the user's permissions in it.
+#[derive(Debug)]
+struct VhostSession {
+    vhost: Name,
+    access: Access,
+    /// The metadata snapshot that `access` and `routes` were derived from.
+    state: Arc<State>,
+    routes: Arc<VhostRoutes>,
+    /// Whether firehose tracing is enabled for the virtual host.
+    is_traced: bool,
+}
+
+/// The last cacheable routing result. Valid until the metadata snapshot changes.
+#[derive(Debug, Default)]
+struct CachedRoute {
+    route: Vec<u8>,
+    targets: Vec<Target>,
+}
+
+/// Routing work after which a connection yields its worker thread; about a millisecond.
+const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
+
+/// Implements [`client_api::session::ClientSession`] for one client connection or management request.
+#[derive(Debug)]
+pub struct Gateway {
+    node: Arc<GatewayContext>,
+    handle: Arc<ConnectionHandle>,
+    peer: ClientEndpoint,
+    record: Arc<ConnectionRecord>,
+    user: Option<Name>,
+    session: Option<VhostSession>,
+    staged: Vec<StagedCommands>,
+    /// Total size of the staged publishes.
+    staged_bytes: usize,
+    /// Routing work since the end of the last batch.
+    routing_steps: usize,
+    /// Consumers and fetched messages of closed channels. Collected before staging, so that all
+    /// channels of a closing connection reach each queue as one command.
+    detached: BTreeMap<QueueId, Detach>,
+    /// Queues that lost a consumer to a channel close that has not been answered yet.
+    unsubscribed: BTreeSet<QueueId>,
+    /// Events generated without a shard: returns, and confirms of unroutable messages.
+    events: Vec<Event>,
+    routes: RouteSet,
+    last_route: CachedRoute,
+    /// The consumer timeout looked up last, so that polling does not match policies every time.
+    last_timeout: Option<(QueueId, Option<Millis>)>,
+    /// The direct reply-to consumer of each channel, with its reply address.
+    reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
+    /// This connection's share of the standing credit of the node.
+    consumer_credit: memory_budget::Pool,
+    pending_counters: Counters,
+    meter: TrafficMeter,
+    sizes: message_sizes::SizeMeter,
+    exchange_meter: exchange_counts::ExchangeMeter,
+    /// Channels that have published, with the number of their messages dropped as unroutable.
+    publishers: BTreeMap<ChannelId, u64>,
+    /// The channel that published last.
+    last_publisher: Option<ChannelId>,
+    /// Replies are withheld until this LSN is durable.
+    unsynced_lsn: Option<Lsn>,
+    /// Whether the gateway serves a management request, which is not counted as a connection.
+    internal: bool,
+    /// Whether the connection has shut down cleanly and released its resources.
+    disconnected: bool,
+    /// Number of shard requests that have not received a reply.
+    pending_requests: u32,
+    /// The `connection_name` client property, for the log.
+    client_name: Option<String>,
+    /// Counts this connection against the connection limits.
+    connection_permits: Vec<Permit>,
+    /// One entry for each open channel.
+    channel_permits: Vec<[Permit; 2]>,
+}
+
+/// The outcome of a request to a shard.
+#[derive(Debug)]
+enum ShardReply<T> {
+    Received(T),
+    /// The queue did not respond in time. The reply may still arrive on the receiver.
+    TimedOut(oneshot::Receiver<T>, Error),
+}
+
+impl Gateway {
+    pub fn new(node: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
+        let (handle, peer) = (Arc::clone(&record.handle), record.peer.clone());
+        let staged = (0..node.shards.len()).map(|_| StagedCommands::default()).collect();
+        Self {
+            consumer_credit: memory_budget::Pool::new(node.memory.consumer_credit.capacity() / 4),
+            node,
+            handle,
+            peer,
+            record,
+            user: None,
+            session: None,
+            staged,
+            staged_bytes: 0,
+            routing_steps: 0,
+            detached: BTreeMap::new(),
+            unsubscribed: BTreeSet::new(),
+            events: Vec::new(),
+            routes: RouteSet::new(),
+            last_route: CachedRoute::default(),
+            last_timeout: None,
+            reply_consumers: BTreeMap::new(),
+            pending_counters: Counters::default(),
+            meter: TrafficMeter::default(),
+            sizes: message_sizes::SizeMeter::default(),
+            exchange_meter: exchange_counts::ExchangeMeter::default(),
+            publishers: BTreeMap::new(),
+            last_publisher: None,
+            unsynced_lsn: None,
+            internal: false,
+            disconnected: false,
+            pending_requests: 0,
+            client_name: None,
+            connection_permits: Vec::new(),
+            channel_permits: Vec::new(),
+        }
+    }
+
+    /// Creates a gateway for a management request by `user`, with the same checks as for a client.
+    ///
+    /// # Errors
+    /// Returns 530 if the user has no access to the virtual host.
+    pub fn for_admin(node: Arc<GatewayContext>, user: &str, vhost: &str) -> Result<Self, Refusal> {
+        let state = node.router.state();
+        let access = state.access(user, vhost)?;
+        let record = Arc::new(node.connections.internal());
+        let mut gateway = Self::new(node, record);
+        gateway.meter.open(&gateway.node.totals.traffic, vhost);
+        gateway.internal = true;
+        gateway.user = Some(Arc::clone(&access.user.name));
+        let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
+        let routes = state.routes().vhost(vhost).map(Arc::clone).unwrap_or_default();
+        gateway.session =
+            Some(VhostSession { vhost: vhost.into(), access, state, routes, is_traced });
+        Ok(gateway)
+    }
+
+    fn id(&self) -> ConnectionId {
+        self.handle.id
+    }
+
+    fn stage(&mut self, queue: QueueId, command: Command) {
+        let index = self.node.shards.index_of(queue);
+        self.staged[index].commands.push(command);
+    }
+
+    fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
+        self.meter.deliveries(queue, || Some(self.session.as_ref()?.state.queue_by_id(queue)?.kind))
+    }
+
+    /// Handles a request that has no reply.
+    fn handle_cast(&mut self, request: Request) {
+        if !matches!(request, Request::ChannelClosed { .. }) {
+            self.stage_detached();
+        }
+        match request {
+            Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
+            Request::RequireGrants { consumer, queue } => {
+                self.stage(queue, Command::Queue(queue, QueueOp::Limit { consumer }));
+            }
+            Request::Grant { consumer, queue, count } => {
+                self.stage(queue, Command::Queue(queue, QueueOp::Grant { consumer, count }));
+            }
+            Request::ConsumerEnded { consumer, queue } => {
+                let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
+                self.stage(
+                    queue,
+                    Command::Queue(queue, QueueOp::Detach { connection: self.id(), detach }),
+                );
+            }
+            Request::ChannelClosed { channel, consumers, unsettled } => {
+                self.on_channel_closed(channel, consumers, unsettled);
+            }
+            other => {
+                debug_assert!(false, "{other:?} requires a reply and must be sent with `call`")
+            }
+        }
+    }
+
+    /// Stages one settlement per queue, preserving the order within each queue.
+    fn settle(&mut self, unsettled: Vec<Unsettled>, outcome: Outcome) {
+        let outcome = Settlement::Client(outcome);
+        let Some(first) = unsettled.first() else { return };
+        let queue = first.queue;
+        if outcome == Settlement::Client(Outcome::Accept) {
+            for run in unsettled.chunk_by(|delivery, next| delivery.queue == next.queue) {
+                self.delivery_counters(run[0].queue).ack += run.len() as u64;
+            }
+        }
+        if unsettled.iter().all(|delivery| delivery.queue == queue) {
+            self.stage(queue, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
+            return;
+        }
+        let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
+        for delivery in unsettled {
+            match by_queue.iter_mut().find(|(queue, _)| *queue == delivery.queue) {
+                Some((_, list)) => list.push(delivery),
+                None => by_queue.push((delivery.queue, vec![delivery])),
+            }
+        }
+        for (queue, unsettled) in by_queue {
+            self.stage(queue, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
+        }
+    }
+
+    fn on_channel_closed(
+        &mut self,
+        channel: ChannelId,
+        consumers: Vec<(ConsumerId, QueueId)>,
+        unsettled: Vec<Unsettled>,
+    ) {
+        self.pending_counters.channels_closed += 1;
+        if self.publishers.remove(&channel).is_some() {
+            self.last_publisher = None;
+            self.node.publishers.fetch_sub(1, Ordering::Relaxed);
+        }
+        if let Some((_, name)) = self.reply_consumers.remove(&channel) {
+            self.node.reply_to.unregister(&name);
+        }
+        self.detach_holders(unsettled);
+        for (consumer, queue) in consumers {
+            if queue != reply_to::PSEUDO_QUEUE_ID {
+                self.unsubscribed.insert(queue);
+                self.detached.entry(queue).or_default().consumers.insert(consumer);
+            }
+        }
+        self.channel_permits.pop();
+    }
+
+    /// Detaches the holders of these messages, whose channel is closing.
+    fn detach_holders(&mut self, unsettled: impl IntoIterator<Item = Unsettled>) {
+        for Unsettled { queue, seq, consumer } in unsettled {
+            let detach = self.detached.entry(queue).or_default();
+            match consumer {
+                Some(consumer) => detach.consumers.insert(consumer),
+                None => detach.gets.insert(seq),
+            };
+        }
+    }
+
+    /// Must precede any later request, which could otherwise cause a delivery to a closed channel.
+    #[inline]
+    fn stage_detached(&mut self) {
+        while let Some((queue, mut detach)) = self.detached.pop_first() {
+            detach.failed = !self.record.force_closed.load(Ordering::Relaxed);
+            let (connection, detach) = (self.id(), Box::new(detach));
+            self.stage(queue, Command::Queue(queue, QueueOp::Detach { connection, detach }));
+        }
+    }
+
+    /// Posts the staged commands and local events, and flushes the counters.
+    fn flush(&mut self) {
+        self.stage_detached();
+        self.staged_bytes = 0;
+        for (index, staged) in self.staged.iter_mut().enumerate() {
+            if staged.commands.is_empty() {
+                continue;
+            }
+            let StagedCommands { bytes, commands } = std::mem::take(staged);
+            if bytes > 0 {
+                self.handle.in_flight.add(bytes);
+            }
+            let handle = Some(Arc::clone(&self.handle));
+            self.node.shards.inbox(index).post(Batch { connection: handle, bytes, commands });
+        }
+        if !self.events.is_empty() {
+            self.handle.sink.post(&mut self.events);
+        }
+        self.node.totals.add(&mut self.pending_counters);
+        self.meter.flush(&self.node.totals.traffic);
+        self.node.sizes.add(&mut self.sizes);
+        self.exchange_meter.flush();
+    }
+
+    /// Whether the in-flight and staged bytes and the routing work allow another publish. Resource
+    /// alarms are handled by the session, which notifies the client when it stops reading.
+    fn is_within_limits(&self) -> bool {
+        self.handle.in_flight.bytes() + self.staged_bytes < self.node.config.publish_window
+            && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
+    }
+
+    /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
+    ///
+    /// # Errors
+    /// Returns 541 if the node is stopping, or if a quorum or paired queue does not respond in
+    /// time. After a timeout the request may still take effect.
+    async fn call_shard<T>(
+        &mut self,
+        queue: QueueId,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, Error> {
+        match self.try_call_shard(queue, command).await? {
+            ShardReply::Received(reply) => Ok(reply),
+            ShardReply::TimedOut(_, error) => Err(error),
+        }
+    }
+
+    /// Like [`Self::call_shard`], but returns the receiver on timeout so that the caller can handle
+    /// a late reply.
+    async fn try_call_shard<T>(
+        &mut self,
+        queue: QueueId,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<ShardReply<T>, Error> {
+        self.flush();
+        let (reply_tx, mut reply_rx) = oneshot::channel();
+        self.node.shards.post(
+            queue,
+            Batch {
+                connection: Some(Arc::clone(&self.handle)),
+                bytes: 0,
+                commands: vec![command(reply_tx)],
+            },
+        );
+        // An abandoned request stays counted: its reply may carry a message, which must be requeued
+        // when the gateway is dropped.
+        self.pending_requests += 1;
+        let state = self.node.router.state();
+        let may_wait =
+            |queue: &&Arc<Queue>| queue.kind.capabilities().raft_group || queue.journal.is_some();
+        let replicated = state.queue_by_id(queue).filter(may_wait);
+        let reply = if let Some(queue) = replicated {
+            let timeout = self.node.config.request_timeout;
+            let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await else {
+                let (name, vhost) = (&queue.name, &queue.vhost);
+                let text = match &queue.journal {
+                    Some(journal) => format!(
+                        "queue '{name}' in vhost '{vhost}': timed out waiting for a node to \
+                         serve its journal '{journal}'"
+                    ),
+                    None => format!(
+                        "queue '{name}' in vhost '{vhost}': no majority of its members responded \
+                         in time"
+                    ),
+                };
+                return Ok(ShardReply::TimedOut(reply_rx, Error { code: 541, text }));
+            };
+            reply
+        } else {
+            reply_rx.await
+        };
+        self.pending_requests -= 1;
+        let stopping = |_| Error { code: 541, text: "the node is stopping".into() };
+        reply.map(ShardReply::Received).map_err(stopping)
+    }
+
+    /// Cleans up after the connection task panicked or a shard request was abandoned. The gateway
+    /// does not know which messages the connection holds, so every shard searches its queues.
+    fn clean_up_after_abort(&mut self) {
+        for index in 0..self.node.shards.len() {
+            let command = Command::Event(ShardEvent::ConnectionAborted(self.handle.id));
+            self.node.shards.inbox(index).post(Batch::single(command));
+        }
+        // During shutdown, exclusive queues are left for the next boot to delete.
+        if !self.internal && !self.node.stopping.load(Ordering::Acquire) {
+            self.schedule_cleanup();
+        }
+    }
+
+    fn session(&self) -> Result<&VhostSession, Error> {
+        self.session
+            .as_ref()
+            .ok_or_else(|| Error { code: 504, text: "expected 'connection.open'".into() })
+    }
+
+    /// Switches to the current metadata snapshot and invalidates the caches derived from the old
+    /// snapshot.
+    fn refresh_metadata(&mut self) {
+        let Some(session) = &mut self.session else { return };
+        if self.node.router.is_current(&session.state) {
+            return;
+        }
+        self.last_route.route.clear();
+        self.last_timeout = None;
+        self.exchange_meter.reset();
+        session.state = self.node.router.state();
+        if let Some(routes) = session.state.routes().vhost(&session.vhost) {
+            session.routes = Arc::clone(routes);
+        }
+        session.is_traced = session.state.vhost(&session.vhost).is_some_and(|vhost| vhost.tracing);
+        session.access.refresh(&session.state);
+    }
+}
+
+impl client_api::session::ClientSession for Gateway {
+    fn publish(&mut self, publish: Publish) -> Result<(), Error> {
+        self.stage_detached();
+        self.handle_publish(publish)
+    }
+
+    async fn call(&mut self, request: Request) -> Reply {
+        self.handle_call(request).await
+    }
+
+    fn cast(&mut self, request: Request) {
+        self.handle_cast(request);
+    }
+
+    fn end_of_batch(&mut self) {
+        self.routing_steps = 0;
+        self.flush();
+    }
+
+    fn on_channel_failure(&mut self, failure: &MethodFailure) {
+        tracing::warn!(
+            peer = %self.peer.remote,
+            connection_name = self.client_name,
+            user = self.user.as_deref(),
+            vhost = self.session.as_ref().map(|session| &*session.vhost),
+            channel = failure.channel,
+            method = failure.method_name(),
+            code = failure.error.code,
+            reason = failure.error.reply_text(),
+            "channel closed with an error"
+        );
+    }
+
+    fn before_delivery(&mut self, delivery: &Delivery) {
+        self.trace_delivery(delivery);
+    }
+
+    fn on_delivery_sent(&mut self, delivery: &Delivery, no_ack: bool) {
+        let counters = self.delivery_counters(delivery.queue);
+        counters.deliver += u64::from(!no_ack);
+        counters.deliver_no_ack += u64::from(no_ack);
+        counters.redeliver += u64::from(delivery.redelivered);
+    }
+
+    fn on_confirm_sent(&mut self) {
+        self.meter.publishes().confirm += 1;
+    }
+
+    fn dropped_unroutable(&self, channel: ChannelId) -> u64 {
+        self.publishers.get(&channel).copied().unwrap_or(0)
+    }
+
+    fn on_written(&mut self, written: WrittenDeliveries) {
+        let WrittenDeliveries { consumer, queue, count, bytes } = written;
+        if queue != reply_to::PSEUDO_QUEUE_ID {
+            self.stage(
+                queue,
+                Command::Queue(queue, QueueOp::Sent { consumer, messages: count, bytes }),
+            );
+        }
+    }
+
+    fn grant_credit(&mut self, request: CreditRequest) {
+        let CreditRequest { queue, consumer, last, .. } = request;
+        self.stage(queue, Command::Queue(queue, QueueOp::Credit { consumer, last }));
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.is_within_limits()
+    }
+
+    async fn wait_for_capacity(&mut self) {
+        self.handle.in_flight.wait_below(self.node.config.publish_window).await;
+    }
+
+    async fn on_disconnected(&mut self) {
+        self.flush();
+        self.on_close().await;
+        self.disconnected = true;
+    }
+
+    async fn wait_until_durable(&mut self) {
+        self.auto_delete().await;
+        if let Some(lsn) = self.unsynced_lsn.take() {
+            self.node.metadata_store.wait_durable(lsn).await;
+        }
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        for (_, name) in self.reply_consumers.values() {
+            self.node.reply_to.unregister(name);
+        }
+        self.flush();
+        if self.pending_requests > 0 || !(self.internal || self.disconnected) {
+            self.clean_up_after_abort();
+        }
+        if self.internal {
+            return;
+        }
+        self.node.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
+        self.pending_counters.connections_closed += u64::from(self.meter.is_open());
+        self.node.totals.add(&mut self.pending_counters);
+        self.node.connections.remove(self.record.id);
+    }
+}
+
+fn to_amqp_error(refusal: Refusal) -> Error {
+    Error { code: refusal.code, text: refusal.text }
+}

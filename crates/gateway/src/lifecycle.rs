@@ -1,0 +1,155 @@
+//! Connection lifecycle: authentication, opening the virtual host and channels, and cleanup on
+//! close.
+
+use std::sync::Arc;
+
+use amq_protocol_types::FieldTable;
+use client_api::error::code;
+use client_api::request::{Error, Reply, SaslCredentials};
+use metadata::command::Command;
+use metadata::objects::Name;
+use metadata::objects::limit::{UserLimit, VhostLimit};
+use metadata::{access, arguments, limits};
+
+use crate::connection_limits::{Counter, Permit};
+use crate::login::{self, Attempt, Protocol};
+use crate::{Gateway, VhostSession, revocation, to_amqp_error};
+
+impl Gateway {
+    pub(super) async fn authenticate(
+        &mut self,
+        mechanism: SaslCredentials,
+        client_properties: FieldTable,
+    ) -> Result<Reply, Error> {
+        let client_name = arguments::string(&client_properties, "connection_name");
+        self.client_name = client_name.map(|name| login::truncate_for_log(&name).to_owned());
+        let within_limits = limits::check_session_table("client_properties", &client_properties);
+        // A throttled login must not keep the parsed table while it waits.
+        drop(client_properties);
+        let (name, user, password) = match &mechanism {
+            SaslCredentials::Password { name, user, password } => {
+                (*name, Some(user), Some(&password[..]))
+            }
+            SaslCredentials::External => ("EXTERNAL", self.peer.certificate_user.as_ref(), None),
+            SaslCredentials::Anonymous => {
+                ("ANONYMOUS", self.node.config.anonymous_user.as_ref(), None)
+            }
+        };
+        let attempt = Attempt {
+            protocol: Protocol::Amqp { mechanism: name },
+            source: self.peer.remote.ip(),
+            user: user.map_or("", String::as_str),
+            password,
+        };
+        let user = login::authenticate(&self.node, attempt).await.map_err(|_| Error {
+            code: 403,
+            text: format!(
+                "Login was refused using authentication mechanism {name}. For details see the broker logfile."
+            ),
+        })?;
+        within_limits.map_err(|refusal| Error::not_allowed(refusal.text))?;
+        self.user = Some(Arc::clone(&user.name));
+        self.record.set_user(&user);
+        Ok(Reply::Authenticated { user: user.name.to_string() })
+    }
+
+    fn user_name(&self) -> Result<Name, Error> {
+        self.user.clone().ok_or_else(|| Error::new(504, "expected 'connection.start-ok'"))
+    }
+
+    pub(super) async fn open_vhost(&mut self, vhost: &str) -> Result<(), Error> {
+        let user = self.user_name()?;
+        let state = self.node.router.state();
+        let slots = &self.node.connection_limits;
+        let node_permit =
+            slots.reserve(Counter::NodeConnections, self.node.config.max_connections).await;
+        let node_permit = node_permit.map_err(|limit| {
+            let text = format!("connection refused: node connection limit ({limit}) is reached");
+            Error::not_allowed(text)
+        })?;
+        state.check_vhost(vhost).map_err(to_amqp_error)?;
+        let limit = state.vhost_limit(vhost, VhostLimit::MaxConnections);
+        let vhost_permit =
+            slots.reserve(Counter::VhostConnections(vhost.into()), limit).await.map_err(
+                |limit| to_amqp_error(access::vhost_connection_limit_error(vhost, &user, limit)),
+            )?;
+        let limit = state.user_limit(&user, UserLimit::MaxConnections);
+        let user_permit =
+            slots.reserve(Counter::UserConnections(Arc::clone(&user)), limit).await.map_err(
+                |limit| to_amqp_error(access::user_connection_limit_error(&user, limit)),
+            )?;
+        let access = state.access(&user, vhost).map_err(to_amqp_error)?;
+        let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
+            return Err(Error { code: 530, text: format!("vhost {vhost} not found") });
+        };
+        // The revocation task handles deletions from here on; earlier ones are caught below.
+        self.record.set_access(access.clone());
+        if let Some(reason) = revocation::close_reason(&self.node, &self.record) {
+            return Err(Error::new(code::CONNECTION_FORCED, reason));
+        }
+        self.connection_permits =
+            [node_permit, vhost_permit, user_permit].map(Permit::commit).into();
+        let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
+        self.session = Some(VhostSession { vhost: vhost.into(), access, state, routes, is_traced });
+        self.pending_counters.connections_opened += 1;
+        self.meter.open(&self.node.totals.traffic, vhost);
+        tracing::info!(
+            peer = %self.peer.remote, connection_name = self.client_name, user = &*user, vhost,
+            "connection opened"
+        );
+        Ok(())
+    }
+
+    pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
+        let user = self.user_name()?;
+        let slots = &self.node.connection_limits;
+        let node_permit = slots.reserve(Counter::NodeChannels, self.node.config.max_channels).await;
+        let node_permit = node_permit.map_err(|limit| {
+            Error::not_allowed(format!(
+                "number of channels opened on the node has reached its limit ({limit})"
+            ))
+        })?;
+        let limit = self.node.router.state().user_limit(&user, UserLimit::MaxChannels);
+        let user_permit = slots
+            .reserve(Counter::UserChannels(Arc::clone(&user)), limit)
+            .await
+            .map_err(|limit| to_amqp_error(access::user_channel_limit_error(&user, limit)))?;
+        self.channel_permits.push([node_permit, user_permit].map(Permit::commit));
+        self.pending_counters.channels_opened += 1;
+        Ok(())
+    }
+
+    /// Logins of internal users do not expire, so any secret is accepted, as in RabbitMQ. The user
+    /// must still have access to the vhost.
+    pub(super) fn update_secret(&self) -> Result<(), Error> {
+        self.session()?
+            .access
+            .check_not_revoked()
+            .map_err(|refusal| Error::not_allowed(refusal.text))
+    }
+
+    /// The command that deletes the connection's exclusive queues, if it has any.
+    fn cleanup_command(&self) -> Option<Command> {
+        let owner = self.id();
+        let has_exclusive = self.node.router.state().exclusive_queues(owner).next().is_some();
+        has_exclusive.then_some(Command::DeleteExclusiveQueues { owner })
+    }
+
+    /// Deletes the connection's exclusive queues. Runs before `close-ok` is sent.
+    pub(super) async fn on_close(&mut self) {
+        // Released before close-ok, so that a client at its limit can reconnect at once.
+        self.connection_permits.clear();
+        if let Some(command) = self.cleanup_command()
+            && let Err(error) = self.change_metadata(command).await
+        {
+            tracing::error!(connection = %self.record.name, reason = %error.text, "failed to delete the exclusive queues of a closing connection");
+        }
+    }
+
+    /// Submits the deletion of the exclusive queues without waiting for the result.
+    pub(super) fn schedule_cleanup(&mut self) {
+        if let Some(command) = self.cleanup_command() {
+            self.node.metadata_store.submit_detached(command);
+        }
+    }
+}

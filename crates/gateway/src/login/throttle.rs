@@ -1,0 +1,187 @@
+//! Slows down password guessing by source address (ADR 0050).
+//!
+//! Failures fill two leaky buckets: one for the source, and one for the source and user. The delay
+//! comes before the password check, so a client learns nothing by hanging up early.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// One failure is forgotten per interval.
+const LEAK_INTERVAL: Duration = Duration::from_millis(250);
+/// Logins are delayed from this many remembered failures.
+const DELAY_THRESHOLD: u32 = 10;
+const DELAY: Duration = Duration::from_secs(1);
+/// Capacity of a bucket. Only parallel guessing fills it, because it leaks during the delay.
+const MAX_FAILURES: u32 = 30;
+/// Buckets in each of the two generations of the table, which take about 4 MiB together.
+const GENERATION_SIZE: usize = 25_000;
+
+/// A source, and a user's incarnation or `None` for the source as a whole.
+type Key = (IpAddr, Option<u64>);
+
+#[derive(Debug, Clone, Copy)]
+struct Bucket {
+    /// When all failures will have been forgotten.
+    empty_at: Instant,
+    /// The user has logged in from this source before.
+    established: bool,
+}
+
+impl Bucket {
+    fn has_at_least(self, failures: u32) -> bool {
+        self.empty_at > Instant::now() + LEAK_INTERVAL * (failures - 1)
+    }
+
+    fn add_failure(&mut self) {
+        let now = Instant::now();
+        let full = now + LEAK_INTERVAL * MAX_FAILURES;
+        self.empty_at = (self.empty_at.max(now) + LEAK_INTERVAL).min(full);
+    }
+}
+
+/// A bounded map: buckets that go unused for a whole generation are dropped.
+#[derive(Debug, Default)]
+struct Table {
+    current: HashMap<Key, Bucket>,
+    previous: HashMap<Key, Bucket>,
+}
+
+impl Table {
+    fn bucket(&mut self, key: Key) -> &mut Bucket {
+        if self.current.len() >= GENERATION_SIZE {
+            self.previous = std::mem::take(&mut self.current);
+        }
+        self.current.entry(key).or_insert_with(|| {
+            self.previous
+                .remove(&key)
+                .unwrap_or(Bucket { empty_at: Instant::now(), established: false })
+        })
+    }
+}
+
+/// Recent login failures on this node, over all protocols.
+#[derive(Debug, Default)]
+pub struct Throttle(Mutex<Table>);
+
+impl Throttle {
+    /// Runs the password `check` and records its result. `user` is the incarnation of the claimed
+    /// user, if it exists. Returns `None` if the attempt is refused without a check.
+    pub(super) async fn attempt<T, E>(
+        &self,
+        source: IpAddr,
+        user: Option<u64>,
+        check: impl FnOnce() -> Result<T, E>,
+    ) -> Option<Result<T, E>> {
+        let source = network(source);
+        let read = |user| *self.0.lock().bucket((source, user));
+        let user_bucket = read(user);
+        // An established client is not slowed down by failures of other users at its address.
+        let relevant = if user_bucket.established { user_bucket } else { read(None) };
+        if relevant.has_at_least(DELAY_THRESHOLD) {
+            tokio::time::sleep(DELAY).await;
+        }
+        if !user_bucket.established && read(user).has_at_least(MAX_FAILURES) {
+            return None;
+        }
+        let result = check();
+        let mut table = self.0.lock();
+        if result.is_err() {
+            table.bucket((source, None)).add_failure();
+        }
+        if user.is_some() {
+            let user_bucket = table.bucket((source, user));
+            match result {
+                Ok(_) => user_bucket.established = true,
+                Err(_) => user_bucket.add_failure(),
+            }
+        }
+        Some(result)
+    }
+}
+
+/// An IPv6 host can usually choose any address of its /64.
+fn network(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    const SOURCE: &str = "2001:db8::1";
+    const IMMEDIATE: (bool, Duration) = (true, Duration::ZERO);
+
+    /// Returns whether the password was checked, and how long the answer took.
+    async fn login(
+        throttle: &Throttle,
+        source: &str,
+        user: u64,
+        correct: bool,
+    ) -> (bool, Duration) {
+        let start = Instant::now();
+        let check = || correct.then_some(()).ok_or(());
+        let checked = throttle.attempt(source.parse().unwrap(), Some(user), check).await;
+        (checked.is_some(), start.elapsed())
+    }
+
+    /// Makes 1,000 parallel guesses and returns how many were checked.
+    async fn flood(throttle: &Throttle, user: u64) -> usize {
+        let guesses = join_all((0..1000).map(|_| login(throttle, SOURCE, user, false))).await;
+        guesses.iter().filter(|(checked, _)| *checked).count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_above_threshold_delay_the_source_network() {
+        let throttle = Throttle::default();
+        for user in 0..DELAY_THRESHOLD {
+            assert_eq!(login(&throttle, SOURCE, user.into(), false).await, IMMEDIATE);
+        }
+        assert_eq!(login(&throttle, "2001:db8:1::1", 1, false).await, IMMEDIATE);
+        assert_eq!(login(&throttle, "2001:db8::2", 1, true).await, (true, DELAY));
+        assert_eq!(login(&throttle, SOURCE, 2, true).await, IMMEDIATE, "failures are forgotten");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn parallel_guesses_are_checked_at_the_leak_rate() {
+        let throttle = Throttle::default();
+        assert_eq!(flood(&throttle, 1).await, 34);
+        assert_eq!(flood(&throttle, 1).await, 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_that_share_the_address_of_a_guesser_are_admitted() {
+        let throttle = Throttle::default();
+        let (victim, established, newcomer) = (1, 2, 3);
+        login(&throttle, SOURCE, victim, true).await;
+        login(&throttle, SOURCE, established, true).await;
+        flood(&throttle, victim).await;
+        for (user, delay) in [(established, Duration::ZERO), (newcomer, DELAY), (victim, DELAY)] {
+            let (_, seen) =
+                tokio::join!(flood(&throttle, victim), login(&throttle, SOURCE, user, true));
+            assert_eq!(seen, (true, delay), "user {user}");
+        }
+    }
+
+    #[test]
+    fn the_table_is_bounded_and_keeps_active_sources() {
+        let key = |number| (Ipv4Addr::from_bits(number).into(), None);
+        let mut table = Table::default();
+        table.bucket(key(0)).established = true;
+        for number in 1..80_000 {
+            table.bucket(key(number));
+            assert!(table.bucket(key(0)).established);
+        }
+        assert!(table.current.len() + table.previous.len() <= 2 * GENERATION_SIZE);
+    }
+}

@@ -1,0 +1,452 @@
+//! `basic.publish`: validation in RabbitMQ's order, routing, and staging for the target queues.
+
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use amqp_codec::properties::Properties;
+use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
+use metadata::access::Right;
+use metadata::objects::exchange::ExchangeKind;
+use metadata::routes::exchange::ExchangeRoutes;
+use metadata::routes::targets::Target;
+use model::message::Message;
+use model::time::Millis;
+use queue_shard::cc_bcc;
+use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
+use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
+use queue_shard::discards::DiscardReason;
+use queue_shard::router::{MessageContent, parse_expiration};
+use tokio::sync::oneshot;
+
+use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to, to_amqp_error};
+
+/// How the outcome of a publish is reported.
+enum ConfirmMode {
+    /// The channel is not in confirm mode.
+    Disabled,
+    /// By a publisher confirm.
+    Confirm { channel: ChannelId, number: u64 },
+    /// Through one receiver per routed message, which yields whether all target queues accepted it.
+    Transaction(Vec<oneshot::Receiver<bool>>),
+}
+
+impl Gateway {
+    /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
+    ///
+    /// # Errors
+    /// Returns a channel or connection error, in which case nothing was staged.
+    pub(super) fn handle_publish(&mut self, publish: Publish) -> Result<(), Error> {
+        let mut mode = match publish.confirm {
+            Some(number) => ConfirmMode::Confirm { channel: publish.channel, number },
+            None => ConfirmMode::Disabled,
+        };
+        self.publish_with_mode(publish, &mut mode)
+    }
+
+    fn publish_with_mode(&mut self, publish: Publish, mode: &mut ConfirmMode) -> Result<(), Error> {
+        tracing::trace!(target: "walk", "route");
+        self.refresh_metadata();
+        if self.last_publisher != Some(publish.channel) && !self.internal {
+            self.last_publisher = Some(publish.channel);
+            if let Entry::Vacant(entry) = self.publishers.entry(publish.channel) {
+                entry.insert(0);
+                self.node.publishers.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        self.meter.publishes().publish += 1;
+        let size = publish.message.body().len() as u64;
+        self.pending_counters.published_bytes += size;
+        self.sizes.record(size);
+        self.pending_counters.published_confirm += u64::from(publish.confirm.is_some());
+        // Fast path: the route is cached and no property affects routing or authorization.
+        if !self.last_route.route.is_empty() && self.last_route.route == publish.message.route() {
+            let properties = scan_properties(&publish.message)?;
+            let plain = properties.headers.is_none()
+                && properties.user_id.is_none()
+                && properties.reply_to.is_none();
+            if plain {
+                let options = delivery_options(&properties, expiration(&properties)?);
+                let targets = std::mem::take(&mut self.last_route.targets);
+                self.dispatch_routed(publish, &options, &targets, mode);
+                self.last_route.targets = targets;
+                return Ok(());
+            }
+        }
+        self.publish_checked(publish, mode)
+    }
+
+    fn publish_checked(
+        &mut self,
+        mut publish: Publish,
+        mode: &mut ConfirmMode,
+    ) -> Result<(), Error> {
+        let message = publish.message.clone();
+        let properties = scan_properties(&message)?;
+        let session = self.session()?;
+        let name = message.exchange();
+        session.access.check_exchange(Right::Write, name).map_err(to_amqp_error)?;
+        let Some(exchange) = session.routes.exchange(name).map(Arc::clone) else {
+            return Err(Error {
+                code: 404,
+                text: format!("no exchange '{name}' in vhost '{}'", session.vhost),
+            });
+        };
+        if exchange.internal {
+            return Err(Error {
+                code: 403,
+                text: format!(
+                    "cannot publish to internal exchange '{name}' in vhost '{}'",
+                    session.vhost
+                ),
+            });
+        }
+        let vhost = Arc::clone(&session.vhost);
+        if self.exchange_meter.switch_to(&self.node.exchange_counts, &vhost, name) {
+            // The fast path counts against the selected exchange, so the cached route must match
+            // it.
+            self.last_route.route.clear();
+        }
+        self.check_user_id(&properties)?;
+        let ttl = expiration(&properties)?;
+        let extra_keys = self.extra_routing_keys(&properties)?;
+        self.check_topic_permissions(&exchange, &message, &extra_keys)?;
+        publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
+
+        let options = delivery_options(&properties, ttl);
+        if name.is_empty() && message.routing_key().starts_with(reply_to::ADDRESS_PREFIX) {
+            self.send_direct_reply(&publish, mode);
+            return Ok(());
+        }
+        self.routes.clear();
+        let session = self.session()?;
+        let (routes, content) = (Arc::clone(&session.routes), MessageContent::new(&properties));
+        let routed = if extra_keys.is_empty() {
+            routes.route(&exchange, message.routing_key(), &content, &mut self.routes)
+        } else {
+            let keys: Vec<&str> = std::iter::once(message.routing_key())
+                .chain(extra_keys.iter().map(String::as_str))
+                .collect();
+            routes.route_keys(&exchange, &keys, &content, &mut self.routes)
+        };
+        self.routing_steps += routed.steps;
+        if routed.is_too_expensive() {
+            let text = format!(
+                "routing the message takes too many steps in exchange '{name}'; use fewer CC and \
+                 BCC keys or fewer wildcard bindings"
+            );
+            return Err(Error { code: 406, text });
+        }
+        let targets: Vec<Target> = self.routes.targets().to_vec();
+        if routed.depends_only_on_keys
+            && extra_keys.is_empty()
+            && properties.headers.is_none()
+            && !targets.is_empty()
+        {
+            self.last_route.route.clear();
+            self.last_route.route.extend_from_slice(message.route());
+            self.last_route.targets.clone_from(&targets);
+        }
+        self.dispatch_routed(publish, &options, &targets, mode);
+        Ok(())
+    }
+
+    fn check_user_id(&self, properties: &Properties<'_>) -> Result<(), Error> {
+        let (Some(claimed), Some(user)) = (properties.user_id, &self.user) else { return Ok(()) };
+        if claimed == user.as_bytes() {
+            return Ok(());
+        }
+        let impersonator = self.session.as_ref().is_some_and(|session| {
+            session.access.user.tags.iter().any(|tag| tag == "impersonator")
+        });
+        if impersonator {
+            return Ok(());
+        }
+        Err(Error {
+            code: 406,
+            text: format!(
+                "user_id property set to '{}' but authenticated user was '{user}'",
+                String::from_utf8_lossy(claimed)
+            ),
+        })
+    }
+
+    /// The routing keys that `CC` and `BCC` add.
+    #[expect(clippy::unused_self, reason = "called like the other publish checks")]
+    fn extra_routing_keys(&self, properties: &Properties<'_>) -> Result<Vec<String>, Error> {
+        if properties.headers.is_none() {
+            return Ok(Vec::new());
+        }
+        let mut keys = Vec::new();
+        for header in ["CC", "BCC"] {
+            let recipients = properties.recipients(header).map_err(|kind| Error {
+                code: 406,
+                text: format!(
+                    "invalid message: {{unacceptable_type_in_header,\"{header}\",{kind}}}"
+                ),
+            })?;
+            keys.extend(recipients.iter().filter_map(|key| String::from_utf8(key.to_vec()).ok()));
+        }
+        Ok(keys)
+    }
+
+    fn check_topic_permissions(
+        &self,
+        exchange: &ExchangeRoutes,
+        message: &Message,
+        extra_keys: &[String],
+    ) -> Result<(), Error> {
+        let session = self.session()?;
+        if exchange.kind != ExchangeKind::Topic || !session.access.has_topic_permissions() {
+            return Ok(());
+        }
+        let keys =
+            std::iter::once(message.routing_key()).chain(extra_keys.iter().map(String::as_str));
+        for key in keys {
+            session.access.check_topic(Right::Write, &exchange.name, key).map_err(to_amqp_error)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces `amq.rabbitmq.reply-to` in the `reply_to` property with the channel's reply
+    /// address.
+    fn rewrite_reply_to(
+        &self,
+        channel: ChannelId,
+        message: Message,
+        properties: &Properties<'_>,
+    ) -> Result<Message, Error> {
+        let reply_name = match properties.reply_to {
+            Some(name) if name == reply_to::PSEUDO_QUEUE_NAME.as_bytes() => {
+                let Some((_, name)) = self.reply_consumers.get(&channel) else {
+                    return Err(Error {
+                        code: 406,
+                        text: "fast reply consumer does not exist".into(),
+                    });
+                };
+                Some(name.as_bytes())
+            }
+            _ => None,
+        };
+        if reply_name.is_none() {
+            return Ok(message);
+        }
+        let rewritten = Properties { reply_to: reply_name, ..*properties };
+        Ok(message.with_properties(&rewritten.encode()))
+    }
+
+    /// Whether a reply address belongs to the vhost of this connection.
+    pub(super) fn may_reply_to(&self, address: &str) -> bool {
+        let vhost = reply_to::parse_vhost_incarnation(address);
+        self.session.as_ref().is_some_and(|session| vhost == Some(session.access.vhost_incarnation))
+    }
+
+    fn send_direct_reply(&mut self, publish: &Publish, mode: &mut ConfirmMode) {
+        let message = cc_bcc::strip_bcc(publish.message.clone());
+        let accepted =
+            self.may_reply_to(message.routing_key()) && self.node.reply_to.send(&message);
+        if !accepted && publish.mandatory {
+            self.return_unroutable(publish);
+        } else if !accepted {
+            self.node.totals.discards.add(DiscardReason::DirectReply, 1);
+        }
+        self.confirm_unrouted(mode);
+    }
+
+    /// Counts and traces a routed message, then stages it. An unroutable message is returned or
+    /// dropped.
+    fn dispatch_routed(
+        &mut self,
+        publish: Publish,
+        options: &queue_shard::router::DeliveryOptions,
+        targets: &[Target],
+        mode: &mut ConfirmMode,
+    ) {
+        self.exchange_meter.published_in += 1;
+        self.exchange_meter.published_out += targets.len() as u64;
+        self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
+        self.trace_publish(&publish, targets);
+        if targets.is_empty() {
+            if publish.mandatory {
+                self.exchange_meter.returned += 1;
+                self.return_unroutable(&publish);
+            } else {
+                self.publishers.entry(publish.channel).and_modify(|dropped| *dropped += 1);
+                self.meter.publishes().drop_unroutable += 1;
+                self.exchange_meter.dropped += 1;
+                self.pending_counters.unroutable_dropped += 1;
+            }
+            self.confirm_unrouted(mode);
+            return;
+        }
+        self.pending_counters.routed += 1;
+        let confirm_target = self.confirm_target(mode, targets.len());
+        self.stage_enqueues(publish.message, options, targets, confirm_target);
+    }
+
+    /// Stages one publish command per target queue.
+    pub(super) fn stage_enqueues(
+        &mut self,
+        message: Message,
+        options: &queue_shard::router::DeliveryOptions,
+        targets: &[Target],
+        confirm_target: ConfirmTarget,
+    ) {
+        let bytes = message.encoded_len() + Enqueue::OVERHEAD;
+        self.staged_bytes += bytes * targets.len();
+        let enqueue = |queue, content, confirm_target| Enqueue {
+            queue,
+            content,
+            persistent: options.persistent,
+            priority: options.priority,
+            ttl: options.ttl,
+            confirm_target,
+        };
+        if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =
+            (targets, &confirm_target)
+        {
+            let index = self.node.shards.index_of(target.id);
+            let staged = &mut self.staged[index];
+            staged.bytes += bytes;
+            let content = Content::Owned(message);
+            staged.commands.push(Command::Publish(enqueue(target.id, content, confirm_target)));
+            return;
+        }
+        let content = Content::for_targets(message, targets.len());
+        for target in targets {
+            let confirm_target = match &confirm_target {
+                ConfirmTarget::Fanout(fanout) => ConfirmTarget::Fanout(Arc::clone(fanout)),
+                _ => ConfirmTarget::None,
+            };
+            let index = self.node.shards.index_of(target.id);
+            let staged = &mut self.staged[index];
+            staged.bytes += bytes;
+            staged.commands.push(Command::Publish(enqueue(
+                target.id,
+                content.clone(),
+                confirm_target,
+            )));
+        }
+    }
+
+    fn confirm_target(&self, mode: &mut ConfirmMode, targets: usize) -> ConfirmTarget {
+        let count = u32::try_from(targets).unwrap_or(u32::MAX);
+        match mode {
+            ConfirmMode::Disabled => ConfirmTarget::None,
+            ConfirmMode::Confirm { channel, number } if targets == 1 => {
+                ConfirmTarget::Confirm { channel: *channel, number: *number }
+            }
+            ConfirmMode::Confirm { channel, number } => {
+                let connection = Arc::clone(&self.handle);
+                let on_complete =
+                    OnComplete::Confirm { connection, channel: *channel, number: *number };
+                ConfirmTarget::Fanout(FanoutConfirm::new(count, on_complete))
+            }
+            ConfirmMode::Transaction(receivers) => {
+                let (sender, receiver) = oneshot::channel();
+                receivers.push(receiver);
+                ConfirmTarget::Fanout(FanoutConfirm::new(count, OnComplete::Wake(sender)))
+            }
+        }
+    }
+
+    fn return_unroutable(&mut self, publish: &Publish) {
+        self.meter.publishes().return_unroutable += 1;
+        self.events.push(Event::Returned {
+            channel: publish.channel,
+            reply_code: 312,
+            reply_text: "NO_ROUTE",
+            message: cc_bcc::strip_bcc(publish.message.clone()),
+        });
+    }
+
+    /// Immediately confirms a message that goes to no queue.
+    fn confirm_unrouted(&mut self, mode: &mut ConfirmMode) {
+        if let ConfirmMode::Confirm { channel, number } = *mode {
+            self.events.push(Event::ConfirmedUnrouted { channel, number });
+        }
+    }
+
+    /// Publishes a message and returns `(routed, accepted by all target queues)`.
+    ///
+    /// # Errors
+    /// Returns the same errors as `basic.publish`.
+    pub async fn publish_and_wait(&mut self, message: Message) -> Result<(bool, bool), Error> {
+        let before = self.pending_counters.routed;
+        let mut mode = ConfirmMode::Transaction(Vec::new());
+        let publish = Publish { channel: 0, confirm: None, mandatory: true, message };
+        self.publish_with_mode(publish, &mut mode)?;
+        let routed = self.pending_counters.routed > before;
+        self.flush();
+        Ok((routed, wait_all_accepted(mode).await))
+    }
+
+    /// Handles `tx.commit`: applies the publishes, then the settlements, and waits until every
+    /// publish is confirmed.
+    pub(super) async fn commit(
+        &mut self,
+        publishes: Vec<Publish>,
+        settlements: Vec<(Vec<Unsettled>, Outcome)>,
+    ) -> Result<(), Error> {
+        let mut mode = ConfirmMode::Transaction(Vec::new());
+        for publish in publishes {
+            if self.routing_steps >= MAX_ROUTING_STEPS_PER_BATCH {
+                self.routing_steps = 0;
+                tokio::task::yield_now().await;
+            }
+            if let Err(error) = self.publish_with_mode(publish, &mut mode) {
+                // Roll back; nothing has been flushed yet. The error closes the channel, so the
+                // messages settled in this transaction are requeued with its other unsettled
+                // messages.
+                self.staged.fill_with(StagedCommands::default);
+                self.staged_bytes = 0;
+                self.events.clear();
+                let settled = settlements.into_iter().flat_map(|(unsettled, _)| unsettled);
+                self.detach_holders(settled);
+                return Err(error);
+            }
+        }
+        for (unsettled, outcome) in settlements {
+            self.settle(unsettled, outcome);
+        }
+        self.flush();
+        if wait_all_accepted(mode).await {
+            Ok(())
+        } else {
+            Err(Error { code: 406, text: "partial tx completion".into() })
+        }
+    }
+}
+
+async fn wait_all_accepted(mode: ConfirmMode) -> bool {
+    let ConfirmMode::Transaction(receivers) = mode else { return true };
+    let mut accepted = true;
+    for receiver in receivers {
+        accepted &= receiver.await.unwrap_or(false);
+    }
+    accepted
+}
+
+fn scan_properties(message: &Message) -> Result<Properties<'_>, Error> {
+    Properties::parse(message.properties())
+        .map_err(|error| Error { code: 502, text: error.to_string() })
+}
+
+fn expiration(properties: &Properties<'_>) -> Result<Option<Millis>, Error> {
+    let Some(text) = properties.expiration else { return Ok(None) };
+    parse_expiration(text).map(Some).map_err(|reason| Error {
+        code: 406,
+        text: format!("invalid expiration '{}': {reason}", String::from_utf8_lossy(text)),
+    })
+}
+
+fn delivery_options(
+    properties: &Properties<'_>,
+    ttl: Option<Millis>,
+) -> queue_shard::router::DeliveryOptions {
+    queue_shard::router::DeliveryOptions {
+        persistent: properties.is_persistent(),
+        priority: properties.priority,
+        ttl,
+    }
+}

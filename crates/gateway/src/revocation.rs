@@ -1,0 +1,97 @@
+//! Applies deleted users, deleted vhosts and revoked permissions to open connections.
+//!
+//! A gateway checks each request against the current state. This task covers what needs no request:
+//! idle connections and running consumers. It compares connections with the state instead of
+//! reacting to commands, so the result is the same when a node catches up by snapshot.
+
+use std::sync::Arc;
+
+use client_api::mailbox::Mailbox;
+use client_api::request::{ChannelId, Error, Event};
+use futures_util::future::join_all;
+use metadata::access::{Access, Right};
+use model::id::{ConsumerId, QueueId};
+use queue_shard::command::{Command, DeleteConditions, QueueOp};
+
+use crate::connections::ConnectionRecord;
+use crate::context::GatewayContext;
+use crate::reply_to;
+
+/// Runs for the lifetime of the node.
+pub async fn run(node: Arc<GatewayContext>) {
+    loop {
+        node.metadata_store.access_changed().await;
+        for record in node.connections.all() {
+            if let Some(reason) = close_reason(&node, &record) {
+                record.close(&reason);
+            } else if let Some(access) = record.refresh_access(&node.router.state()) {
+                // A busy connection must not delay the others.
+                tokio::spawn(cancel_forbidden_consumers(Arc::clone(&node), record, access));
+            }
+        }
+    }
+}
+
+/// Returns the reason to close a connection if its user or vhost has been deleted.
+pub(crate) fn close_reason(node: &GatewayContext, record: &ConnectionRecord) -> Option<String> {
+    let login = record.login();
+    // Read after the login: in an older state a new user would appear to be deleted.
+    let state = node.router.state();
+    let user = login.user?;
+    if state.current_user(&user).is_none() {
+        return Some(format!("user '{}' is deleted", user.name));
+    }
+    let access = login.access?;
+    access.is_vhost_deleted(&state).then(|| format!("vhost '{}' is deleted", access.vhost))
+}
+
+async fn cancel_forbidden_consumers(
+    node: Arc<GatewayContext>,
+    record: Arc<ConnectionRecord>,
+    mut access: Access,
+) {
+    let Some(mailbox) = record.handle.sink.mailbox() else { return };
+    // The session answers between requests, so this includes a `basic.consume` that was authorised
+    // just before the change.
+    let Ok(status) = mailbox.request_status().await else { return };
+    access.refresh(&node.router.state());
+    let mut cancellations = Vec::new();
+    for channel in status.session.channels {
+        for consumer in channel.consumers {
+            let queue = consumer.queue;
+            if queue == reply_to::PSEUDO_QUEUE_ID {
+                // No shard knows a direct reply-to consumer; it ends with its channel.
+                if let Err(refusal) = access.check_not_revoked() {
+                    let error = Error::new(refusal.code, refusal.text);
+                    mailbox.post_one(Event::CloseChannel { channel: channel.number, error });
+                }
+            } else if let Err(refusal) = access.check_queue(Right::Read, &consumer.queue_name) {
+                tracing::warn!(
+                    peer = %record.peer.remote, consumer = consumer.tag, reason = refusal.text,
+                    "consumer cancelled after a permission change"
+                );
+                cancellations.push(cancel(&node, mailbox, channel.number, queue, consumer.id));
+            }
+        }
+    }
+    join_all(cancellations).await;
+}
+
+/// Cancels a consumer the way its client would, so that deliveries in flight are not lost.
+async fn cancel(
+    node: &GatewayContext,
+    mailbox: &Mailbox,
+    channel: ChannelId,
+    queue: QueueId,
+    consumer: ConsumerId,
+) {
+    let auto_delete = node
+        .call_shard(queue, |reply| {
+            Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply })
+        })
+        .await;
+    mailbox.post_one(Event::ConsumerCancelled { channel, consumer });
+    if auto_delete == Some(true) {
+        node.delete_unused(queue, DeleteConditions::UNUSED).await;
+    }
+}

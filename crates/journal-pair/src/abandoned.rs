@@ -1,0 +1,218 @@
+//! Journals in the data directory that are unknown to the metadata store. They remain after the
+//! metadata is lost or the node is removed from a pair.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use admin_api::view::copy::AbandonedJournalInfo;
+use journal::atomic_file;
+use journal::disk::Disk as _;
+use journal::disk::real::RealDisk;
+use journal::error::OpenError;
+use journal::inspect::inspect;
+use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
+use journal_activation::file::{self, JournalUid};
+use journal_activation::sequence::ActivationSequence;
+use metadata::declarations::Declarations;
+use metadata::state::State;
+
+use crate::dir::{DECLARATIONS_FILE, STATE_FILE};
+
+/// A journal directory found on disk.
+pub struct AbandonedJournal {
+    pub name: String,
+    pub uid: JournalUid,
+    pub path: PathBuf,
+}
+
+/// Lists all journal directories in `data_dir`, abandoned or not. Blocks.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn list_dirs(data_dir: &Path) -> io::Result<Vec<AbandonedJournal>> {
+    let journals = data_dir.join("journals");
+    let names = match RealDisk.list(&journals) {
+        Ok(names) => names,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    let mut dirs = Vec::new();
+    for dir in names {
+        let Some((name, uid)) = dir.rsplit_once('-').filter(|(_, uid)| uid.len() == 32) else {
+            continue;
+        };
+        if let Ok(uid) = u128::from_str_radix(uid, 16) {
+            let (name, path) = (name.to_owned(), journals.join(&dir));
+            dirs.push(AbandonedJournal { name, uid: JournalUid(uid), path });
+        }
+    }
+    dirs.sort_by(|a, b| (&a.name, a.uid).cmp(&(&b.name, b.uid)));
+    Ok(dirs)
+}
+
+/// Lists the journals on disk that are missing from `state`. Blocks.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn list(data_dir: &Path, state: &State) -> io::Result<Vec<AbandonedJournalInfo>> {
+    let mut abandoned = Vec::new();
+    for dir in list_dirs(data_dir)? {
+        if state.journal_by_uid(&dir.uid.to_string()).is_some() {
+            continue;
+        }
+        let record = dir.read_state()?;
+        let declared = dir.read_declarations();
+        abandoned.push(AbandonedJournalInfo {
+            name: dir.name.clone(),
+            uid: dir.uid.to_string(),
+            sequence: record
+                .as_ref()
+                .ok()
+                .and_then(|record| record.state.sequence())
+                .map(ActivationSequence::get),
+            standing: record.as_ref().map_or_else(String::clone, |record| record.state.to_string()),
+            queues: declared.as_ref().ok().map(|declarations| declarations.queues.len()),
+            reason: declared.err(),
+        });
+    }
+    Ok(abandoned)
+}
+
+/// Returns a journal's encoded declarations, including the highest queue ID in its data. Blocks.
+///
+/// # Errors
+/// Fails if no journal has this UID, or if its declarations or data cannot be read.
+pub fn read_declarations(data_dir: &Path, uid: &str) -> Result<String, String> {
+    let dirs = list_dirs(data_dir).map_err(|error| error.to_string())?;
+    let dir = dirs.into_iter().find(|dir| dir.uid.to_string() == uid);
+    let dir = dir.ok_or("no such journal on this node")?;
+    let declared = dir.read_declarations()?;
+    let last_queue_id = dir.highest_queue_id().map_err(|error| error.to_string())?;
+    Ok(Declarations { last_queue_id, ..declared }.encode())
+}
+
+impl AbandonedJournal {
+    /// Returns the content of the state file, or the decoding error. Blocks.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn read_state(&self) -> io::Result<Result<StateRecord, String>> {
+        Ok(match atomic_file::peek(&RealDisk, &self.path, STATE_FILE)? {
+            None => Ok(StateRecord::NONE),
+            Some(bytes) => file::decode(self.uid, &bytes).map_err(|error| error.to_string()),
+        })
+    }
+
+    fn read_declarations(&self) -> Result<Declarations, String> {
+        let bytes = atomic_file::peek(&RealDisk, &self.path, DECLARATIONS_FILE);
+        let bytes = bytes.map_err(|error| error.to_string())?;
+        let bytes = bytes.ok_or("the journal has no declarations file")?;
+        Declarations::decode(&bytes).map_err(|error| error.to_string())
+    }
+
+    /// Returns the highest ID of a queue that has or had messages in the journal. Blocks.
+    fn highest_queue_id(&self) -> Result<u64, OpenError> {
+        let data = self.path.join("data");
+        if !data.exists() {
+            return Ok(0);
+        }
+        let streams = inspect(&RealDisk, &data, true)?.streams;
+        Ok(streams.iter().map(|stream| stream.stream).max().unwrap_or_default())
+    }
+
+    /// Marks the copy as set aside, because it may be stale. Blocks.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn mark_reincarnated(&self) -> io::Result<()> {
+        let record = self.read_state()?.unwrap_or(StateRecord::NONE);
+        let state = CopyState::Marked(CopyMark::Reincarnated, record.state.sequence());
+        let record = StateRecord { state, ..record };
+        atomic_file::replace(&RealDisk, &self.path, STATE_FILE, &file::encode(self.uid, &record))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use journal::journal::Journal;
+    use journal::op::{Op, Payload, PutClass, RecordMeta};
+    use journal::options::Options;
+    use model::id::{Seq, StreamId};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::listener::JournalListener;
+
+    #[test]
+    fn journal_dirs_are_listed_and_marked() {
+        let tmp = tempfile::tempdir().unwrap();
+        assert_eq!(list(tmp.path(), &State::new()).unwrap(), []);
+        let uid = JournalUid(7);
+        let dir = tmp.path().join("journals").join(format!("a-b-{uid}"));
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::create_dir_all(tmp.path().join("journals/other")).unwrap();
+        let record = StateRecord {
+            state: CopyState::Valid(ActivationSequence::new(5).unwrap()),
+            incarnation: None,
+        };
+        atomic_file::replace(&RealDisk, &dir, STATE_FILE, &file::encode(uid, &record)).unwrap();
+        let abandoned = list(tmp.path(), &State::new()).unwrap();
+        assert_eq!(abandoned.len(), 1);
+        assert_eq!(
+            (&*abandoned[0].name, abandoned[0].sequence, abandoned[0].queues),
+            ("a-b", Some(5), None)
+        );
+        assert!(abandoned[0].reason.as_ref().unwrap().contains("no declarations file"));
+        list_dirs(tmp.path()).unwrap()[0].mark_reincarnated().unwrap();
+        let abandoned = list(tmp.path(), &State::new()).unwrap();
+        assert_eq!(abandoned[0].sequence, None);
+        assert_eq!(
+            abandoned[0].standing,
+            "set aside at 5 (the data directory was restored or copied)"
+        );
+        let error = read_declarations(tmp.path(), "0").unwrap_err();
+        assert!(error.contains("no such journal"), "{error}");
+    }
+
+    /// A queue declared just before the metadata was lost is missing from the declarations, but its
+    /// ID must not be reused.
+    #[test]
+    fn declarations_include_highest_queue_id_on_disk() {
+        let tmp = tempfile::tempdir().unwrap();
+        let uid = JournalUid(7);
+        let dir = tmp.path().join("journals").join(format!("j-{uid}"));
+        std::fs::create_dir_all(&dir).unwrap();
+        let declared = Declarations {
+            name: "j".into(),
+            uid: uid.to_string().into(),
+            exchanges: Vec::new(),
+            queues: Vec::new(),
+            bindings: Vec::new(),
+            last_queue_id: 0,
+        };
+        let write = |text: &str| std::fs::write(dir.join(DECLARATIONS_FILE), text).unwrap();
+        write(&declared.encode());
+        let read = || {
+            let text = read_declarations(tmp.path(), &uid.to_string()).unwrap();
+            Declarations::decode(text.as_bytes()).unwrap()
+        };
+        assert_eq!(read(), declared, "the journal has no data yet");
+        let listener = Arc::new(JournalListener::new("j", watch::channel(None).0, Arc::default()));
+        let mut options = Options::new(dir.join("data"));
+        options.segment_bytes = 1 << 20;
+        let (journal, _) = Journal::open(options, Arc::new(RealDisk), listener).unwrap();
+        let put = |stream| Op::Put {
+            stream: StreamId(stream),
+            seq: Seq(1),
+            class: PutClass::Bulk,
+            meta: RecordMeta::default(),
+            payload: Payload::Bytes(Bytes::from_static(b"x")),
+        };
+        journal.submit(vec![put(1500), put(1030)]);
+        journal.close().unwrap();
+        assert_eq!(read(), Declarations { last_queue_id: 1500, ..declared });
+    }
+}

@@ -1,0 +1,302 @@
+//! A journal that is open on its active node, with its queues and their shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::metadata_store::MetadataStore;
+use cluster::resource_alarms::ResourceAlarms;
+use journal::disk::real::RealDisk;
+use journal::error::OpenError;
+use journal::journal::Journal;
+use journal::op::Op;
+use journal::recovery::Recovery;
+use journal_activation::file::JournalUid;
+use journal_replication::sender::Limits;
+use metadata::objects::Name;
+use model::id::{Seq, StreamId};
+use model::sequencing::NodeBoot;
+use model::time::Millis;
+use queue_classic::ClassicQueue;
+use queue_classic::local_queues::ClassicQueues;
+use queue_rpc::transport::QueueTransport;
+use queue_shard::Shard;
+use queue_shard::body_cache::MemoryUsage;
+use queue_shard::command::{Batch, Command};
+use queue_shard::context::{DeleteRequest, ShardConfig, ShardContext};
+use queue_shard::inbox::Inbox;
+use queue_shard::router::Router;
+use queue_shard::shards::Shards;
+use queue_shard::spec::QueueSpec;
+use queue_shard::totals::Totals;
+use runtime::{clock, critical_task, task};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+
+use crate::cluster_handle::PairClusterHandle;
+use crate::config::JournalConfig;
+use crate::driver::Input;
+use crate::io_progress::{IoProgress, MonitoredDisk};
+use crate::lease_deadline::LeaseDeadline;
+use crate::listener::JournalListener;
+use crate::observer::PairObserver;
+use crate::registry::PairRegistry;
+use crate::replicated_journal::ReplicatedJournal;
+use crate::storage::{self, JournalDir, JournalDirs, JournalStore, OpenFailure};
+use crate::transport::{PairSession, PairTransport};
+
+/// Each term has its own range of `2^TERM_BITS` sequence numbers. A message can be delivered before
+/// it is stored and then be lost in a failover. If its sequence number were reused, a late
+/// acknowledgement would settle another message.
+const TERM_BITS: u32 = 40;
+
+/// How often closing checks whether the other references to the journal have been dropped.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Node services and settings used by journal drivers and their shards.
+#[derive(Debug, Clone)]
+pub struct PairContext {
+    pub local: NodeBoot,
+    pub transport: Arc<dyn PairTransport>,
+    pub observer: Option<Arc<dyn PairObserver>>,
+    pub cluster: Arc<dyn QueueTransport>,
+    pub dirs: Arc<dyn JournalDirs>,
+    pub metadata: Arc<MetadataStore>,
+    pub router: Arc<Router>,
+    pub shards: Arc<Shards>,
+    pub pairs: Arc<PairRegistry>,
+    pub totals: Arc<Totals>,
+    pub delete_requests: UnboundedSender<DeleteRequest>,
+    pub failed: watch::Sender<Option<String>>,
+    pub alarms: Arc<ResourceAlarms>,
+    pub body_budget: MemoryUsage,
+    pub consumer_window: u32,
+    pub memory: memory_budget::MemoryBudget,
+    pub publish_timeout: Millis,
+    pub settings: JournalConfig,
+}
+
+/// Opens the journal in directory `data`. Blocks.
+///
+/// # Errors
+/// Fails on an I/O error or if the journal is corrupt.
+pub(crate) fn open_journal(
+    cx: &PairContext,
+    name: &str,
+    data: PathBuf,
+    io_progress: &IoProgress,
+) -> Result<(Journal, Recovery, Arc<JournalListener>), OpenFailure> {
+    let listener = Arc::new(JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms)));
+    let mut options = journal::options::Options::new(data);
+    options.segment_bytes = cx.settings.segment_size;
+    options.reserve_segments = cx.settings.reserve_segments;
+    options.sync_delay = cx.settings.sync_delay;
+    options.write_delay = cx.settings.write_delay;
+    let disk = Arc::new(MonitoredDisk { disk: RealDisk, io_progress: io_progress.clone() });
+    let (journal, recovery) = Journal::open(options, disk, Arc::clone(&listener) as _)
+        .map_err(|error| on_open_error(cx, name, &error))?;
+    Ok((journal, recovery, listener))
+}
+
+/// Classifies an open error, and stops the node on any I/O error other than resource exhaustion.
+///
+/// An I/O error may be transient, so it must not leave an intact copy waiting for an operator. The
+/// node stops instead, as it does after a failed write.
+pub fn on_open_error(cx: &PairContext, name: &str, error: &OpenError) -> OpenFailure {
+    let reason = error.to_string();
+    let OpenError::Io { source, .. } = error else { return OpenFailure::other(reason) };
+    let failure = OpenFailure::io(source, reason);
+    if !failure.disk_full {
+        let reason = &failure.reason;
+        tracing::error!(journal = name, %reason, "failed to open the journal; stopping the node");
+        cx.failed.send_replace(Some(reason.clone()));
+    }
+    failure
+}
+
+/// A recovered journal on the node that serves it or is about to.
+#[derive(Debug)]
+pub(crate) struct ActiveJournal {
+    uid: JournalUid,
+    pub(crate) replicated: Arc<ReplicatedJournal>,
+    inbox: Arc<Inbox>,
+    /// The recovered queues, until they move into the shard.
+    queues: Vec<ClassicQueue>,
+    task: Option<JoinHandle<()>>,
+}
+
+impl ActiveJournal {
+    /// Recovers the journal and restores its queues without serving them. Blocks.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if the journal is corrupt.
+    pub(crate) fn open(
+        cx: &PairContext,
+        uid: JournalUid,
+        name: &Name,
+        (dir, io_progress): (&dyn JournalDir, &IoProgress),
+        deadline: &Arc<LeaseDeadline>,
+        transport: Arc<dyn PairTransport>,
+        driver: UnboundedSender<Input>,
+    ) -> Result<Self, OpenFailure> {
+        let (journal, recovery, listener) = dir.open(cx, name, io_progress)?;
+        let report = recovery.report();
+        if !report.quarantined.is_empty() {
+            // A copy with missing data does not match its activation sequence.
+            let count = report.quarantined.len();
+            return Err(OpenFailure::other(format_args!(
+                "{count} parts of the journal are damaged"
+            )));
+        }
+        let inbox = Arc::<Inbox>::default();
+        // From here on, changes to the journal's queues are buffered in the inbox.
+        let specs = cx.metadata.with_locked_state(|state| {
+            cx.pairs.register_inbox(uid, Arc::clone(&inbox));
+            let queues = state.queues_in_journal(name);
+            let timeout = cx.metadata.local_node.consumer_timeout;
+            queues.map(|queue| QueueSpec::new(state, queue, timeout)).collect::<Vec<_>>()
+        });
+        let now = clock::now();
+        let highest: BTreeMap<StreamId, Seq> = recovery
+            .streams()
+            .iter()
+            .map(|summary| (summary.stream, summary.highest_seq))
+            .collect();
+        let mut queues: BTreeMap<StreamId, ClassicQueue> = specs
+            .into_iter()
+            .map(|spec| {
+                let stream = StreamId::from(spec.id);
+                let next = highest.get(&stream).map_or(Seq(1), |highest| highest.next());
+                (stream, ClassicQueue::for_recovery(spec, next, None, now))
+            })
+            .collect();
+        let (mut spilled, mut orphaned) = (Vec::new(), BTreeSet::new());
+        recovery
+            .for_each(|stream, seq, meta, _| match queues.get_mut(&stream) {
+                Some(queue) => {
+                    if !queue.restore_message(seq, meta) {
+                        spilled.push(Op::Release { stream, first: seq, last: seq });
+                    }
+                }
+                None => {
+                    orphaned.insert(stream);
+                }
+            })
+            .map_err(OpenFailure::other)?;
+        if !orphaned.is_empty() {
+            tracing::warn!(
+                journal = %name, streams = orphaned.len(),
+                "journal contains messages of unknown queues; keeping them"
+            );
+        }
+        if !spilled.is_empty() {
+            journal.submit(spilled);
+        }
+        let queues: Vec<ClassicQueue> = queues.into_values().collect();
+        let messages: u64 = queues.iter().map(ClassicQueue::ready).sum();
+        tracing::info!(journal = %name, queues = queues.len(), messages, "restored the journal's queues");
+        let replicated = ReplicatedJournal::new(
+            journal,
+            listener.watch_durable(),
+            Arc::clone(deadline),
+            Arc::clone(&inbox),
+            transport,
+            driver,
+            cx.observer.clone(),
+        );
+        let replicated = Arc::new(replicated);
+        listener.attach(Arc::downgrade(&replicated));
+        Ok(Self { uid, replicated, inbox, queues, task: None })
+    }
+
+    /// Starts replication to an accepted backup.
+    pub(crate) fn attach(
+        &self,
+        cx: &PairContext,
+        name: &Name,
+        session: PairSession,
+        limits: Limits,
+    ) {
+        // Every queue that can already submit operations is in this metadata state.
+        self.replicated.attach(session, limits, || {
+            cx.metadata.with_locked_state(|state| {
+                let queues = state.queues_in_journal(name);
+                queues.map(|queue| StreamId::from(queue.id)).collect::<Vec<_>>()
+            })
+        });
+    }
+
+    /// Starts the shard that serves the queues, in the term assigned by the metadata group.
+    pub(crate) fn serve(&mut self, cx: &PairContext, deadline: &Arc<LeaseDeadline>, term: u64) {
+        let cluster = Arc::new(PairClusterHandle {
+            inner: Arc::clone(&cx.cluster),
+            shards: Arc::clone(&cx.shards),
+            deadline: Arc::clone(deadline),
+            term,
+            observer: cx.observer.clone(),
+        });
+        let mut shard_cx = ShardContext::new(ShardConfig {
+            totals: Arc::clone(&cx.totals),
+            budget: cx.body_budget,
+            consumer_window: cx.consumer_window,
+            memory: cx.memory.clone(),
+            journal: Arc::clone(&self.replicated) as _,
+            inbox: Arc::clone(&self.inbox),
+            shards: Arc::clone(&cx.shards),
+            router: Arc::clone(&cx.router),
+            cluster: Arc::clone(&cluster) as _,
+            publish_timeout: cx.publish_timeout,
+            delete_requests: cx.delete_requests.clone(),
+        });
+        let mut queues = std::mem::take(&mut self.queues);
+        for queue in &mut queues {
+            queue.advance_seq_past(Seq(term << TERM_BITS));
+        }
+        let queues = ClassicQueues::new(&mut shard_cx, cluster, queues).paired();
+        let shard = Shard::new(shard_cx, queues);
+        self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard.run()));
+    }
+
+    /// Stops the shard, waits for the remaining short-lived references to the journal, and closes
+    /// it cleanly.
+    pub(crate) async fn close(self, pairs: &PairRegistry) {
+        let Self { uid, replicated, inbox, task, .. } = self;
+        pairs.unregister_inbox(uid);
+        if let Some(task) = task {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            inbox.post(Batch::single(Command::Stop { reply_tx }));
+            drop(reply_rx.await);
+            drop(task.await);
+        }
+        inbox.close();
+        let mut replicated = replicated;
+        let journal = loop {
+            match Arc::try_unwrap(replicated) {
+                Ok(replicated) => break replicated.into_journal(),
+                Err(still_used) => {
+                    replicated = still_used;
+                    tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
+                }
+            }
+        };
+        close_journal(journal).await;
+    }
+}
+
+/// Closes a journal on a blocking thread.
+pub(crate) async fn close_journal(journal: Box<dyn JournalStore>) {
+    let closed = task::spawn_blocking(move || journal.close()).await;
+    match closed {
+        Ok(Ok(())) => {}
+        // Records that were waiting for disk space were never confirmed.
+        Ok(Err(error)) if storage::is_resource_exhausted(&error) => {
+            tracing::warn!(%error, "closed a named journal without writing its unconfirmed records: the disk is full");
+        }
+        Ok(Err(error)) => tracing::error!(%error, "failed to close a named journal cleanly"),
+        Err(error) => {
+            tracing::error!(%error, "task closing a named journal panicked or was cancelled")
+        }
+    }
+}

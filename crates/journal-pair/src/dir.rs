@@ -1,0 +1,610 @@
+//! The directory of a named journal: the local copy, its state file and saved copies.
+//!
+//! ```text
+//!  journals/NAME-UID/
+//!    LOCK               held while the node runs a driver for the journal
+//!    activation         the state file
+//!    activation.before  the state of the copy in data/ before it was marked as syncing
+//!    activation.audit   log of operator changes
+//!    declarations       the declarations of the journal's queues
+//!    data/              the copy: a complete journal
+//!    saved/             replaced copies in SEQUENCE-NUMBER/, with their state files
+//! ```
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use admin_api::view::copy::SavedCopy;
+use journal::disk::real::RealDisk;
+use journal::disk::{Disk as _, LockGuard, LockResult};
+use journal::{atomic_file, audit};
+use journal_activation::copy_state::{CopyState, StateRecord};
+use journal_activation::file::{self, JournalUid};
+use journal_activation::register::Incarnation;
+use journal_activation::sequence::ActivationSequence;
+
+pub const STATE_FILE: &str = "activation";
+pub const DECLARATIONS_FILE: &str = "declarations";
+const PREVIOUS_STATE_FILE: &str = "activation.before";
+const AUDIT_FILE: &str = "activation.audit";
+
+/// A locked journal directory on the file system. Methods that perform I/O block.
+#[derive(Debug)]
+pub(crate) struct FsJournalDir {
+    journal: JournalUid,
+    /// The node's data directory.
+    pub(super) data_dir: PathBuf,
+    path: PathBuf,
+    _lock: Box<dyn LockGuard>,
+}
+
+/// The result of inspecting a journal directory.
+#[derive(Debug)]
+pub struct DirContents {
+    pub record: StateRecord,
+    /// The decoding error, if the state file is corrupt.
+    pub state_file_error: Option<String>,
+    /// Whether the copy contains no records.
+    pub vacant: bool,
+    pub saved: Vec<SavedCopy>,
+}
+
+impl FsJournalDir {
+    /// Opens and locks the directory, creating it if necessary.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or if another process holds the lock.
+    pub(crate) fn open(data_dir: &Path, name: &str, journal: JournalUid) -> io::Result<Self> {
+        let journals = data_dir.join("journals");
+        let path = journals.join(format!("{name}-{journal}"));
+        RealDisk.create_dir(&path)?;
+        for dir in [data_dir, &journals, &path] {
+            RealDisk.sync_dir(dir)?;
+        }
+        match RealDisk.lock(&atomic_file::lock_file(&path))? {
+            LockResult::Acquired(lock) => {
+                Ok(Self { journal, data_dir: data_dir.into(), path, _lock: lock })
+            }
+            LockResult::Busy(pid) => {
+                Err(io::Error::other(format!("{} is in use by process {pid}", path.display())))
+            }
+        }
+    }
+
+    /// Returns the directory that holds the copy's segments.
+    pub(crate) fn data_path(&self) -> PathBuf {
+        self.path.join("data")
+    }
+
+    /// Reads the state file and lists the saved copies.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn inspect(&self) -> io::Result<DirContents> {
+        let (record, state_file_error) = self.read_state()?;
+        let vacant = self.is_vacant()?;
+        Ok(DirContents { record, state_file_error, vacant, saved: self.saved_copies()? })
+    }
+
+    /// Returns the content of the state file, and the reason if it cannot be decoded.
+    pub(super) fn read_state(&self) -> io::Result<(StateRecord, Option<String>)> {
+        Ok(match atomic_file::open(&RealDisk, &self.path, STATE_FILE)? {
+            None => (StateRecord::NONE, None),
+            Some(bytes) => match file::decode(self.journal, &bytes) {
+                Ok(record) => (record, None),
+                Err(error) => (StateRecord::NONE, Some(error.to_string())),
+            },
+        })
+    }
+
+    /// Returns whether the copy contains no records.
+    fn is_vacant(&self) -> io::Result<bool> {
+        match RealDisk.list(&self.data_path()) {
+            Ok(names) if names.is_empty() => Ok(true),
+            Ok(_) => Ok(journal::inspect::inspect(&RealDisk, &self.data_path(), false)
+                .is_ok_and(|inspection| inspection.report.records == 0)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Durably replaces the state file. If `record` marks the copy as syncing, the previous state
+    /// is kept in a separate file until the copy is set aside.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The file may then hold either the old or the new state.
+    pub(crate) fn write_state(&self, record: &StateRecord) -> io::Result<()> {
+        if record.state == CopyState::Syncing {
+            let state = match atomic_file::peek(&RealDisk, &self.path, STATE_FILE)? {
+                None => StateRecord::NONE,
+                // A copy with a corrupt state file is still worth saving.
+                Some(bytes) => file::decode(self.journal, &bytes).unwrap_or(StateRecord::NONE),
+            };
+            // If the copy is already marked as syncing, keep the state recorded at that time.
+            if state.state != CopyState::Syncing {
+                let state = file::encode(self.journal, &state);
+                atomic_file::replace(&RealDisk, &self.path, PREVIOUS_STATE_FILE, &state)?;
+            }
+        }
+        atomic_file::replace(&RealDisk, &self.path, STATE_FILE, &file::encode(self.journal, record))
+    }
+
+    /// Overrides the copy's activation sequence. Returns a description of the previous state.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String> {
+        let DirContents { record, state_file_error, .. } = self.inspect()?;
+        let before = describe_state(&record, state_file_error.as_ref());
+        let forced = if forced { " forced" } else { "" };
+        self.append_audit(&format!("local sequence from {before} to {to}{forced}"))?;
+        let incarnation = record.incarnation;
+        self.write_state(&StateRecord { state: CopyState::Valid(to), incarnation })?;
+        Ok(before)
+    }
+
+    /// Makes the copy authoritative at `sequence` for an upcoming incarnation of the register.
+    /// Returns a description of the previous state.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn adopt(
+        &self,
+        sequence: ActivationSequence,
+        incarnation: Incarnation,
+    ) -> io::Result<String> {
+        let DirContents { record, state_file_error, .. } = self.inspect()?;
+        let before = describe_state(&record, state_file_error.as_ref());
+        self.append_audit(&format!("adopted: from {before} to {sequence}"))?;
+        let state = CopyState::Valid(sequence);
+        self.write_state(&StateRecord { state, incarnation: Some(incarnation) })?;
+        Ok(before)
+    }
+
+    /// Sets the copy aside regardless of its state. Returns a description of that state.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. A retry resumes the operation.
+    pub(crate) fn discard(&self) -> io::Result<String> {
+        let DirContents { record, state_file_error, .. } = self.inspect()?;
+        let before = describe_state(&record, state_file_error.as_ref());
+        self.append_audit(&format!("discarded: {before}"))?;
+        // Clear the state file first, so that it never vouches for missing data.
+        self.write_state(&StateRecord::NONE)?;
+        self.set_aside(&record)?;
+        Ok(before)
+    }
+
+    /// Replaces the current copy with a saved copy. Returns a description of the previous state.
+    ///
+    /// # Errors
+    /// Fails if the saved copy is missing or on an I/O error. A retry resumes the operation.
+    pub(crate) fn restore(&self, name: &str) -> io::Result<String> {
+        let matches_name =
+            |path: &Path| path.file_name().is_some_and(|file_name| file_name == name);
+        let entry = self.list_saved()?.into_iter().find(|(_, path)| matches_name(path));
+        let (_, from) = entry.ok_or_else(|| {
+            io::Error::other(format!("no saved copy named {name} exists on this node"))
+        })?;
+        let saved = match atomic_file::peek(&RealDisk, &from, STATE_FILE)? {
+            Some(bytes) => file::decode(self.journal, &bytes).map_err(io::Error::other)?,
+            None => return Err(io::Error::other(format!("copy {name} has no state file"))),
+        };
+        let DirContents { record, state_file_error, .. } = self.inspect()?;
+        let before = describe_state(&record, state_file_error.as_ref());
+        self.append_audit(&format!("restored: {name} in the place of {before}"))?;
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        if from.join("data").exists() {
+            self.write_state(&syncing)?;
+            self.set_aside(&record)?;
+            RealDisk.rename(&from.join("data"), &self.data_path())?;
+            RealDisk.sync_dir(&from)?;
+            RealDisk.sync_dir(&self.path)?;
+        } else if record != syncing && record != saved {
+            return Err(io::Error::other(format!("copy {name} has no data")));
+        }
+        // If the data had already moved, an earlier attempt was interrupted in the last two steps.
+        self.write_state(&saved)?;
+        std::fs::remove_dir_all(&from)?;
+        Ok(before)
+    }
+
+    /// Describes the saved copies, oldest first.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
+        let mut copies = Vec::new();
+        for (_, path) in self.list_saved()? {
+            let record = match atomic_file::peek(&RealDisk, &path, STATE_FILE)? {
+                None => Err("there is no state file".to_owned()),
+                Some(bytes) => {
+                    file::decode(self.journal, &bytes).map_err(|error| error.to_string())
+                }
+            };
+            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let state = record.as_ref().ok();
+            copies.push(SavedCopy {
+                name,
+                sequence: state
+                    .and_then(|record| record.state.sequence())
+                    .map(ActivationSequence::get),
+                standing: record
+                    .as_ref()
+                    .map_or_else(String::clone, |record| record.state.to_string()),
+                incarnation: state
+                    .and_then(|record| record.incarnation)
+                    .map(|incarnation| format!("{:016x}", incarnation.0)),
+                bytes: dir_size(&path.join("data"))?,
+            });
+        }
+        Ok(copies)
+    }
+
+    /// Durably replaces the declarations file.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn write_declarations(&self, text: &str) -> io::Result<()> {
+        atomic_file::replace(&RealDisk, &self.path, DECLARATIONS_FILE, text.as_bytes())
+    }
+
+    /// Logs an operator action before it is carried out.
+    fn append_audit(&self, action: &str) -> io::Result<()> {
+        let line = format!("journal {} {action}", self.journal);
+        audit::append(&RealDisk, &self.path, AUDIT_FILE, &line)
+    }
+
+    /// Moves the copy and its last known state to `saved/`. The state file must already have
+    /// invalidated the copy.
+    ///
+    /// A retry resumes an interrupted call, because the previous state is removed only after the
+    /// data has moved.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn set_aside(&self, state: &StateRecord) -> io::Result<()> {
+        let previous = atomic_file::peek(&RealDisk, &self.path, PREVIOUS_STATE_FILE)?;
+        let previous = previous.map(|bytes| file::decode(self.journal, &bytes));
+        let state = match &previous {
+            // Save the data even if its previous state cannot be decoded.
+            Some(before) if state.state == CopyState::Syncing => {
+                before.unwrap_or(StateRecord::NONE)
+            }
+            // Any recorded previous state is stale: the copy was not marked as syncing after all.
+            _ => *state,
+        };
+        self.move_aside(&state)?;
+        if previous.is_some() {
+            RealDisk.remove(&self.path.join(PREVIOUS_STATE_FILE))?;
+            RealDisk.sync_dir(&self.path)?;
+        }
+        Ok(())
+    }
+
+    fn move_aside(&self, state: &StateRecord) -> io::Result<()> {
+        let data = self.data_path();
+        if !data.exists() {
+            return Ok(());
+        }
+        if state.state == CopyState::Syncing || self.is_vacant()? {
+            // A partial or empty copy is useless and must not displace useful saved copies.
+            std::fs::remove_dir_all(&data)?;
+            return RealDisk.sync_dir(&self.path);
+        }
+        let saved = self.path.join("saved");
+        RealDisk.create_dir(&saved)?;
+        let sequence =
+            state.state.sequence().map_or("none".to_owned(), |sequence| sequence.get().to_string());
+        let number = self.list_saved()?.last().map_or(1, |(number, _)| number + 1);
+        let target = saved.join(format!("{sequence}-{number}"));
+        RealDisk.create_dir(&target)?;
+        atomic_file::replace(&RealDisk, &target, STATE_FILE, &file::encode(self.journal, state))?;
+        RealDisk.rename(&data, &target.join("data"))?;
+        for dir in [&target, &saved, &self.path] {
+            RealDisk.sync_dir(dir)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the oldest saved copies in excess of `max_copies`. `None` keeps all.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub(crate) fn prune(&self, max_copies: Option<u64>) -> io::Result<()> {
+        let Some(max_copies) = max_copies else { return Ok(()) };
+        let saved = self.list_saved()?;
+        let surplus = saved.len().saturating_sub(usize::try_from(max_copies).unwrap_or(usize::MAX));
+        for (_, path) in &saved[..surplus] {
+            std::fs::remove_dir_all(path)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number and path of each saved copy, oldest first.
+    fn list_saved(&self) -> io::Result<Vec<(u64, PathBuf)>> {
+        let saved = self.path.join("saved");
+        let names = match std::fs::read_dir(&saved) {
+            Ok(names) => names,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        let mut copies = Vec::new();
+        for name in names {
+            let name = name?.file_name();
+            let number = name.to_str().and_then(|name| name.rsplit_once('-')?.1.parse().ok());
+            if let Some(number) = number {
+                copies.push((number, saved.join(name)));
+            }
+        }
+        copies.sort();
+        Ok(copies)
+    }
+}
+
+/// Returns the total size in bytes of the files in `dir`, or 0 if it does not exist.
+fn dir_size(dir: &Path) -> io::Result<u64> {
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        Err(error) => return Err(error),
+    };
+    let mut bytes = 0;
+    for entry in entries {
+        bytes += entry?.metadata()?.len();
+    }
+    Ok(bytes)
+}
+
+fn describe_state(record: &StateRecord, state_file_error: Option<&String>) -> String {
+    state_file_error.map_or_else(|| record.state.to_string(), |_| "a damaged state file".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JOURNAL: JournalUid = JournalUid(7);
+
+    fn record(sequence: u64) -> StateRecord {
+        StateRecord {
+            state: CopyState::Valid(ActivationSequence::new(sequence).unwrap()),
+            incarnation: None,
+        }
+    }
+
+    #[test]
+    fn state_file_round_trips_and_corruption_is_reported() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        let contents = dir.inspect().unwrap();
+        assert_eq!((contents.record, contents.vacant), (StateRecord::NONE, true));
+        dir.write_state(&record(5)).unwrap();
+        assert_eq!(dir.inspect().unwrap().record, record(5));
+        std::fs::write(dir.path.join(STATE_FILE), b"nonsense").unwrap();
+        assert!(dir.inspect().unwrap().state_file_error.is_some());
+        let error = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap_err();
+        assert!(error.to_string().contains("in use by process"), "{error}");
+    }
+
+    #[test]
+    fn saved_copies_keep_their_sequence_and_oldest_are_pruned() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        for sequence in 1..=4 {
+            std::fs::create_dir(dir.data_path()).unwrap();
+            std::fs::write(dir.data_path().join("segment"), sequence.to_string()).unwrap();
+            dir.set_aside(&record(sequence)).unwrap();
+        }
+        // A partial copy is not saved.
+        std::fs::create_dir(dir.data_path()).unwrap();
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        dir.set_aside(&syncing).unwrap();
+        assert_eq!(dir.list_saved().unwrap().len(), 4);
+        for limit in [None, Some(9)] {
+            dir.prune(limit).unwrap();
+            assert_eq!(dir.list_saved().unwrap().len(), 4);
+        }
+        dir.prune(Some(2)).unwrap();
+        let saved = dir.list_saved().unwrap();
+        let kept: Vec<_> =
+            saved.iter().map(|(_, path)| path.file_name().unwrap().to_owned()).collect();
+        assert_eq!(kept, ["3-3", "4-4"]);
+        let bytes = atomic_file::peek(&RealDisk, &saved[1].1, STATE_FILE).unwrap().unwrap();
+        assert_eq!(file::decode(JOURNAL, &bytes), Ok(record(4)));
+        assert_eq!(std::fs::read(saved[1].1.join("data/segment")).unwrap(), b"4");
+        dir.prune(Some(0)).unwrap();
+        assert_eq!(dir.list_saved().unwrap(), []);
+    }
+
+    fn fill(dir: &FsJournalDir, text: &str) {
+        std::fs::create_dir_all(dir.data_path()).unwrap();
+        std::fs::write(dir.data_path().join("segment"), text).unwrap();
+    }
+
+    fn content(dir: &FsJournalDir) -> String {
+        std::fs::read_to_string(dir.data_path().join("segment")).unwrap()
+    }
+
+    #[test]
+    fn restore_swaps_saved_and_current_copy() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        fill(&dir, "old");
+        dir.set_aside(&record(3)).unwrap();
+        fill(&dir, "new");
+        dir.write_state(&record(5)).unwrap();
+        let saved = dir.saved_copies().unwrap();
+        assert_eq!((saved.len(), &*saved[0].name, saved[0].sequence), (1, "3-1", Some(3)));
+        assert_eq!(saved[0].bytes, 3);
+        for other in ["4-1", "", "saved/3-1"] {
+            let error = dir.restore(other).unwrap_err();
+            assert!(error.to_string().contains("no saved copy named"), "{other}: {error}");
+        }
+        assert_eq!(dir.restore("3-1").unwrap(), "5");
+        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        let saved = dir.saved_copies().unwrap();
+        assert_eq!((saved.len(), saved[0].sequence), (1, Some(5)));
+        // A partial copy is replaced without being saved.
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        dir.write_state(&syncing).unwrap();
+        dir.set_aside(&syncing).unwrap();
+        fill(&dir, "half");
+        dir.restore(&saved[0].name).unwrap();
+        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(5), "new".to_owned()));
+        let saved = dir.saved_copies().unwrap();
+        assert_eq!((saved.len(), saved[0].sequence), (1, Some(3)));
+        let audit = std::fs::read_to_string(dir.path.join(AUDIT_FILE)).unwrap();
+        assert_eq!(audit.lines().filter(|line| line.contains(" restored: ")).count(), 2, "{audit}");
+    }
+
+    #[test]
+    fn interrupted_restore_resumes() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        fill(&dir, "old");
+        dir.set_aside(&record(3)).unwrap();
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        // The restore replaces a partial copy.
+        dir.write_state(&syncing).unwrap();
+        dir.set_aside(&syncing).unwrap();
+        fill(&dir, "half");
+        dir.restore("3-1").unwrap();
+        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        // Interrupted after moving the data.
+        dir.set_aside(&record(3)).unwrap();
+        dir.write_state(&syncing).unwrap();
+        let saved = dir.path.join("saved/3-1");
+        std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
+        dir.restore("3-1").unwrap();
+        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        assert!(!saved.exists());
+        // Interrupted before removing the saved directory.
+        dir.set_aside(&record(3)).unwrap();
+        std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
+        dir.restore("3-1").unwrap();
+        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        assert!(!saved.exists());
+        // The saved copy has lost its data and is not the current copy.
+        dir.set_aside(&record(3)).unwrap();
+        std::fs::remove_dir_all(saved.join("data")).unwrap();
+        dir.write_state(&record(5)).unwrap();
+        let error = dir.restore("3-1").unwrap_err();
+        assert!(error.to_string().contains("has no data"), "{error}");
+    }
+
+    /// The session or the node fails after the copy is marked as syncing but before it is
+    /// overwritten. The next attempt saves the intact copy, even after repeated failures.
+    #[test]
+    fn copy_marked_as_syncing_is_saved_after_restart() {
+        let tmp = tempfile::tempdir().unwrap();
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        for (number, has_state_file) in [(1, true), (2, false)] {
+            let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+            fill(&dir, "whole");
+            if has_state_file {
+                dir.write_state(&record(5)).unwrap();
+            } else {
+                std::fs::remove_file(dir.path.join(STATE_FILE)).unwrap();
+            }
+            dir.write_state(&syncing).unwrap();
+            drop(dir);
+            let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+            let state = dir.inspect().unwrap().record;
+            assert_eq!(state, syncing);
+            dir.write_state(&syncing).unwrap();
+            dir.set_aside(&state).unwrap();
+            let saved = dir.saved_copies().unwrap();
+            assert_eq!(saved.len(), number, "{saved:?}");
+            let kept = dir.path.join("saved").join(&saved[number - 1].name).join("data/segment");
+            assert_eq!(std::fs::read_to_string(kept).unwrap(), "whole");
+            assert_eq!(saved[number - 1].sequence, has_state_file.then_some(5));
+            // The partial copy that follows is not saved.
+            fill(&dir, "half");
+            dir.write_state(&syncing).unwrap();
+            dir.set_aside(&syncing).unwrap();
+            assert_eq!(dir.saved_copies().unwrap().len(), number);
+            assert!(!dir.data_path().exists());
+        }
+    }
+
+    #[test]
+    fn interrupted_set_aside_resumes() {
+        let tmp = tempfile::tempdir().unwrap();
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        fill(&dir, "whole");
+        dir.write_state(&record(5)).unwrap();
+        // Interrupted after recording the previous state. The state file is unchanged, so the copy
+        // stays in use.
+        atomic_file::replace(
+            &RealDisk,
+            &dir.path,
+            PREVIOUS_STATE_FILE,
+            &file::encode(JOURNAL, &record(5)),
+        )
+        .unwrap();
+        dir.write_state(&record(7)).unwrap();
+        dir.discard().unwrap();
+        let saved = dir.saved_copies().unwrap();
+        assert_eq!((saved.len(), saved[0].sequence), (1, Some(7)));
+        assert!(!dir.path.join(PREVIOUS_STATE_FILE).exists());
+        dir.restore(&saved[0].name).unwrap();
+        dir.write_state(&syncing).unwrap();
+        // Interrupted after moving the data, before removing the previous state.
+        let before = std::fs::read(dir.path.join(PREVIOUS_STATE_FILE)).unwrap();
+        dir.set_aside(&syncing).unwrap();
+        std::fs::write(dir.path.join(PREVIOUS_STATE_FILE), before).unwrap();
+        dir.set_aside(&syncing).unwrap();
+        let saved = dir.saved_copies().unwrap();
+        assert_eq!((saved.len(), saved[0].sequence), (1, Some(7)));
+        assert!(!dir.path.join(PREVIOUS_STATE_FILE).exists());
+        // Interrupted after creating the target directory.
+        fill(&dir, "next");
+        dir.write_state(&record(9)).unwrap();
+        dir.write_state(&syncing).unwrap();
+        std::fs::create_dir(dir.path.join("saved/9-7")).unwrap();
+        dir.set_aside(&syncing).unwrap();
+        assert_eq!(
+            std::fs::read_to_string(dir.path.join("saved/9-8/data/segment")).unwrap(),
+            "next"
+        );
+    }
+
+    #[test]
+    fn interrupted_restore_saves_replaced_copy() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        fill(&dir, "old");
+        dir.set_aside(&record(3)).unwrap();
+        fill(&dir, "new");
+        dir.write_state(&record(5)).unwrap();
+        dir.write_state(&StateRecord { state: CopyState::Syncing, incarnation: None }).unwrap();
+        dir.restore("3-1").unwrap();
+        assert_eq!(content(&dir), "old");
+        let saved = dir.saved_copies().unwrap();
+        assert_eq!((saved.len(), saved[0].sequence), (1, Some(5)));
+    }
+
+    #[test]
+    fn adopt_and_discard_update_state_file() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        fill(&dir, "data");
+        std::fs::write(dir.path.join(STATE_FILE), b"nonsense").unwrap();
+        assert_eq!(
+            dir.adopt(ActivationSequence::new(6).unwrap(), Incarnation(9)).unwrap(),
+            "a damaged state file"
+        );
+        let adopted = dir.inspect().unwrap().record;
+        assert_eq!(adopted, StateRecord { incarnation: Some(Incarnation(9)), ..record(6) });
+        assert_eq!(dir.set_sequence(ActivationSequence::new(4).unwrap(), true).unwrap(), "6");
+        assert_eq!(dir.discard().unwrap(), "4");
+        let contents = dir.inspect().unwrap();
+        assert_eq!(
+            (contents.record, contents.vacant, contents.saved.len()),
+            (StateRecord::NONE, true, 1)
+        );
+        assert_eq!(contents.saved[0].sequence, Some(4));
+    }
+}

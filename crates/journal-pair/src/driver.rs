@@ -1,0 +1,680 @@
+//! The driver of one journal on this node: feeds events to the activation state machine and
+//! executes its outputs.
+//!
+//! All inputs arrive on one channel and are handled in order. Anything that can block or wait runs
+//! in a separate task and reports back as an input. Responses to superseded lock and register
+//! requests are ignored, except that a lock granted too late is released.
+
+pub mod amend;
+mod backup;
+mod outputs;
+pub mod report;
+pub mod switchover;
+mod watchdog;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::view::copy::{CopyAmendment, CopyCounters, SavedCopy};
+use bytes::Bytes;
+use journal::op::Lsn;
+use journal_activation::class::CopyClass;
+use journal_activation::copy_state::{LocalState, StateRecord};
+use journal_activation::diagnostic::Diagnostic;
+use journal_activation::event::{Event, Timer};
+use journal_activation::file::JournalUid;
+use journal_activation::lease::Lease;
+use journal_activation::machine::{ActivationMachine, ActiveMode, PassivePhase, Phase, Settings};
+use journal_activation::register::FencingToken;
+use journal_replication::message::{ActiveMessage, BackupMessage};
+use journal_replication::sender::Limits;
+use journal_replication::wire;
+use metadata::objects::Name;
+use metadata::objects::journal::Journal as JournalEntry;
+use model::id::{NodeId, QueueId, Seq};
+use model::time::Millis;
+use queue_shard::command;
+use runtime::{lease_clock, task};
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::MissedTickBehavior;
+
+use crate::active::{ActiveJournal, PairContext};
+use crate::backup_session::BackupSession;
+use crate::config::JournalConfig;
+use crate::dir::DirContents;
+use crate::driver::backup::ResetResult;
+use crate::driver::switchover::DeclarationsState;
+use crate::driver::watchdog::DiskWatchdog;
+use crate::io_progress::IoProgress;
+use crate::lease_deadline::LeaseDeadline;
+use crate::listener::JournalListener;
+use crate::lock_client::LockClient;
+use crate::replicated_journal::ReplicationEvent;
+use crate::storage::{self, JournalDir, OpenFailure};
+use crate::transport::{PairSession, PairTransport};
+
+pub use amend::AmendResult;
+pub use report::CopyReport;
+pub use switchover::SwitchoverResult;
+
+/// How often deadlines are checked.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for the active node to accept this node as its backup.
+const REGISTRATION_TIMEOUT: Millis = Millis(2000);
+
+/// How long registrations are refused after a read error during initial sync.
+const READ_RETRY_DELAY: Millis = Millis(10_000);
+
+/// Delay before retrying a write that failed because the disk was full.
+const WRITE_RETRY_DELAY: Millis = Millis(1000);
+
+/// How long a stopping driver waits for the lock release to complete.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A message to a [`Driver`].
+#[derive(Debug)]
+pub enum Input {
+    /// An event for the activation state machine.
+    Event(Event),
+    /// The response to the register request with this ID.
+    LockResponse(u64, Event),
+    /// The response to the lock request with this ID, and the time the request was sent.
+    AcquireResponse(u64, Event, Millis),
+    /// The outcome of a lease renewal sent at this time, or `None` if there was no response.
+    RenewResponse(FencingToken, Millis, Option<bool>),
+    /// The outcome of recording this node as active: the generation, and the term or an error.
+    ServeResponse(u64, Result<u64, String>),
+    /// `Driver::load_task` of this generation has finished.
+    Loaded(u64),
+    /// `Driver::reset_task` of this generation has finished.
+    CopyReset(u64),
+    /// The backup copy of this generation is durable up to the LSN.
+    Durable(u64, Lsn),
+    /// A message from the other node. An empty message ends the session.
+    PeerMessage(PairSession, Bytes),
+    /// An event from the replication stream to the backup.
+    Replication(PairSession, ReplicationEvent),
+    NodeUp,
+    NodeDown(NodeId),
+    /// The timer armed with this ID has expired.
+    Timer(Timer, u64),
+    /// The journal's metadata entry may have changed.
+    MetadataChanged,
+    /// An operator request to change the local copy.
+    Amend(CopyAmendment, oneshot::Sender<AmendResult>),
+    /// A request to switch the journal over to its backup.
+    SwitchOver(oneshot::Sender<SwitchoverResult>),
+    /// The current list of saved copies.
+    SavedCopies(Vec<SavedCopy>),
+    ConfigReloaded(JournalConfig),
+    /// The queues or bindings of a named journal have changed.
+    DeclarationsChanged,
+    /// The outcome of writing the declarations file, with the text written.
+    DeclarationsWritten(io::Result<String>),
+    /// This record could not be written to the state file because the disk is full.
+    StateWriteDeferred(StateRecord),
+    /// The directory contents after an attempted amendment.
+    Amended(Result<DirContents, String>),
+    /// The node is stopping or no longer hosts the journal. The reply is sent once the journal is
+    /// closed.
+    Stop(oneshot::Sender<()>),
+}
+
+/// Arguments of [`Driver::new`].
+pub(crate) struct DriverParams {
+    pub(crate) cx: PairContext,
+    pub(crate) transport: Arc<dyn PairTransport>,
+    pub(crate) dir: Arc<dyn JournalDir>,
+    pub(crate) entry: Arc<JournalEntry>,
+    pub(crate) uid: JournalUid,
+    pub(crate) local_state: LocalState,
+    /// The decoding error, if the state file is corrupt.
+    pub(crate) state_file_error: Option<String>,
+    pub(crate) saved: Vec<SavedCopy>,
+}
+
+/// Runs the activation state machine of one journal and owns the local copy.
+pub(crate) struct Driver {
+    cx: PairContext,
+    transport: Arc<dyn PairTransport>,
+    name: Name,
+    uid: JournalUid,
+    local_id: NodeId,
+    dir: Arc<dyn JournalDir>,
+    state_file_error: Option<String>,
+    lock_client: Arc<LockClient>,
+    machine: ActivationMachine,
+    limits: Limits,
+    lease_duration: Millis,
+    /// The current lock grant and its lease.
+    lease: Option<(FencingToken, Lease)>,
+    /// Whether `lease` has been published to `deadline`.
+    is_lease_published: bool,
+    renewal_sent_at: Millis,
+    deadline: Arc<LeaseDeadline>,
+    sender: UnboundedSender<Input>,
+    /// ID of the latest lock or register request. Responses to earlier requests are stale.
+    request_id: u64,
+    /// Incremented whenever the journal is opened or closed, to detect stale task results.
+    generation: u64,
+    load_task: Option<JoinHandle<Result<ActiveJournal, OpenFailure>>>,
+    /// Sets the old copy aside and opens an empty journal.
+    reset_task: Option<JoinHandle<ResetResult>>,
+    active: Option<ActiveJournal>,
+    serve_task: Option<JoinHandle<()>>,
+    backup: Option<BackupSession>,
+    registration_deadline: Option<Millis>,
+    /// Forwards the durable watermark of the backup copy.
+    durable_watcher: Option<JoinHandle<()>>,
+    /// Closes the journal. The next open waits for this task.
+    close_task: Option<JoinHandle<()>>,
+    /// The content of the state file before the copy was marked as syncing.
+    previous_record: StateRecord,
+    /// A backup's registration that the state machine has yet to accept or decline.
+    pending_registration: Option<PairSession>,
+    /// The backup that takes over in a switchover.
+    successor: Option<PairSession>,
+    /// The successor, once only the lock release remains.
+    successor_to_notify: Option<PairSession>,
+    timers: BTreeMap<Timer, u64>,
+    last_timer_id: u64,
+    release_task: Option<JoinHandle<()>>,
+    no_quorum_since: Option<Millis>,
+    /// The retry time and description of the last read error during initial sync.
+    read_failure: Option<(Millis, String)>,
+    /// No initial sync is requested before this time, because the disk was full.
+    disk_full_until: Option<Millis>,
+    /// The listener of the copy being received.
+    backup_listener: Option<Arc<JournalListener>>,
+    /// A state file record that could not be written to a full disk, and the retry time.
+    deferred_state_write: Option<(StateRecord, Millis)>,
+    watchdog: DiskWatchdog,
+    /// Counts completed disk operations while the journal is being opened.
+    io_progress: IoProgress,
+    /// The reason for stopping the node, if other than a failed state file write.
+    failure: Option<String>,
+    stop_waiters: Vec<oneshot::Sender<()>>,
+    last_report: Option<CopyReport>,
+    last_diagnostic: Option<Diagnostic>,
+    /// The classification of the copy when it became a candidate.
+    candidate: Option<CopyClass>,
+    counts: CopyCounters,
+    saved: Vec<SavedCopy>,
+    switchover_waiters: Vec<oneshot::Sender<SwitchoverResult>>,
+    /// Since when the preferred node has been eligible for failback.
+    failback_since: Option<Millis>,
+    declarations: DeclarationsState,
+}
+
+impl Driver {
+    /// Creates a driver and the receiver to pass to [`Self::run`].
+    pub(crate) fn new(params: DriverParams) -> (Self, UnboundedReceiver<Input>) {
+        let DriverParams { cx, transport, dir, entry, uid, local_state, state_file_error, saved } =
+            params;
+        let (sender, inputs) = mpsc::unbounded_channel();
+        let local = cx.local;
+        let lease_duration = to_millis(cx.settings.lease);
+        let limits =
+            Limits { replica_timeout: to_millis(cx.settings.replica_timeout), ..Limits::DEFAULT };
+        let id = Name::clone(&entry.uid);
+        let lock_client =
+            Arc::new(LockClient::new(Arc::clone(&cx.metadata), id, local, lease_duration));
+        let settings = settings(&cx, &entry);
+        let driver = Self {
+            cx,
+            transport,
+            name: Name::clone(&entry.name),
+            uid,
+            local_id: local.node,
+            dir,
+            state_file_error,
+            lock_client,
+            machine: ActivationMachine::new(settings, local_state),
+            limits,
+            lease_duration,
+            lease: None,
+            is_lease_published: false,
+            renewal_sent_at: Millis(0),
+            deadline: Arc::default(),
+            sender,
+            request_id: 0,
+            generation: 0,
+            load_task: None,
+            reset_task: None,
+            active: None,
+            serve_task: None,
+            backup: None,
+            registration_deadline: None,
+            durable_watcher: None,
+            close_task: None,
+            previous_record: local_state.record,
+            pending_registration: None,
+            successor: None,
+            successor_to_notify: None,
+            timers: BTreeMap::new(),
+            last_timer_id: 0,
+            release_task: None,
+            no_quorum_since: None,
+            read_failure: None,
+            disk_full_until: None,
+            backup_listener: None,
+            deferred_state_write: None,
+            watchdog: DiskWatchdog::default(),
+            io_progress: IoProgress::default(),
+            failure: None,
+            stop_waiters: Vec::new(),
+            last_report: None,
+            last_diagnostic: None,
+            candidate: None,
+            counts: CopyCounters::default(),
+            saved,
+            switchover_waiters: Vec::new(),
+            failback_since: None,
+            declarations: DeclarationsState::default(),
+        };
+        (driver, inputs)
+    }
+
+    pub(crate) fn sender(&self) -> UnboundedSender<Input> {
+        self.sender.clone()
+    }
+
+    /// Handles inputs until [`Input::Stop`] has closed the journal.
+    pub(crate) async fn run(mut self, mut inputs: UnboundedReceiver<Input>) {
+        self.declarations.mark_dirty();
+        self.start();
+        let mut tick = tokio::time::interval(TICK_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                _ = tick.tick() => self.tick(),
+                input = inputs.recv() => match input {
+                    Some(input) => self.handle_input(input).await,
+                    None => return,
+                },
+            }
+            if !self.stop_waiters.is_empty() && self.is_stopped() {
+                break;
+            }
+        }
+        if let Some(close_task) = self.close_task.take() {
+            drop(close_task.await);
+        }
+        if let Some(release_task) = self.release_task.take() {
+            // If the release times out, the lease expires anyway.
+            drop(tokio::time::timeout(LOCK_RELEASE_TIMEOUT, release_task).await);
+        }
+        self.flush_declarations().await;
+        self.cx.pairs.unregister(self.uid);
+        for reply_tx in self.stop_waiters {
+            command::send_reply(reply_tx, ());
+        }
+    }
+
+    /// Writes pending declaration changes before the driver exits.
+    async fn flush_declarations(&mut self) {
+        let is_dirty = self.declarations.is_dirty() || self.declarations.is_writing;
+        let text = self
+            .encode_declarations()
+            .filter(|text| is_dirty && *text != self.declarations.last_written);
+        let Some(text) = text else { return };
+        let dir = Arc::clone(&self.dir);
+        let result = task::spawn_blocking(move || dir.write_declarations(&text)).await;
+        if let Ok(Err(error)) = result {
+            tracing::error!(journal = %self.name, %error, "failed to write the journal's declarations file");
+        }
+    }
+
+    fn start(&mut self) {
+        if let Some(state_file_error) = &self.state_file_error {
+            tracing::error!(journal = %self.name, %state_file_error, "failed to decode the state file of the local copy");
+            self.step(Event::Unreadable);
+        } else {
+            self.step(Event::Start);
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        matches!(self.machine.phase(), Phase::Stopped | Phase::Failed) && self.load_task.is_none()
+    }
+
+    async fn handle_input(&mut self, received: Input) {
+        match received {
+            Input::Event(event) => self.step(event),
+            Input::LockResponse(request_id, event) if request_id == self.request_id => {
+                self.step(event)
+            }
+            Input::LockResponse(..) => {}
+            Input::AcquireResponse(request_id, event, sent_at) => {
+                self.on_acquire_response(request_id, event, sent_at)
+            }
+            Input::RenewResponse(token, sent_at, result) => {
+                self.on_renew_response(token, sent_at, result)
+            }
+            Input::ServeResponse(generation, result) => self.on_serve_response(generation, result),
+            Input::Loaded(generation) => self.on_loaded(generation).await,
+            Input::CopyReset(generation) => self.on_copy_reset(generation).await,
+            Input::Durable(generation, lsn) if generation == self.generation => {
+                self.with_backup(|backup, effects| backup.on_durable(lsn, effects));
+            }
+            Input::Durable(..) => {}
+            Input::PeerMessage(session, message) => self.on_peer_message(session, message),
+            Input::Replication(session, event) => self.on_replication_event(session, event),
+            Input::NodeUp => self.retry_seek(),
+            Input::NodeDown(node) => self.on_node_down(node),
+            Input::Timer(timer, timer_id) => {
+                if self.timers.get(&timer) == Some(&timer_id) {
+                    self.timers.remove(&timer);
+                    self.step(Event::Timer(timer));
+                }
+            }
+            Input::MetadataChanged => self.on_metadata_changed(),
+            Input::Amend(amendment, reply_tx) => self.amend(amendment, reply_tx),
+            Input::Amended(contents) => self.on_amended(contents),
+            Input::SwitchOver(reply_tx) => self.switch_over(reply_tx),
+            Input::SavedCopies(saved) => {
+                self.saved = saved;
+                self.publish_report();
+            }
+            Input::ConfigReloaded(settings) => self.on_config_reloaded(settings),
+            Input::DeclarationsChanged => self.declarations.mark_dirty(),
+            Input::DeclarationsWritten(result) => {
+                self.declarations.is_writing = false;
+                match result {
+                    Ok(text) => self.declarations.last_written = text,
+                    Err(error) if storage::is_resource_exhausted(&error) => {
+                        tracing::warn!(journal = %self.name, %error, "failed to write the declarations file; will retry");
+                        self.declarations
+                            .mark_dirty_at(Millis(lease_clock::now().0 + WRITE_RETRY_DELAY.0));
+                    }
+                    // Any other write error is fatal.
+                    Err(error) => {
+                        let reason = format!(
+                            "failed to write the declarations file of journal {}: {error}",
+                            self.name
+                        );
+                        tracing::error!(%reason, "stopping the node after a journal failure");
+                        self.cx.failed.send_replace(Some(reason));
+                    }
+                }
+            }
+            Input::StateWriteDeferred(record) => self.defer_state_write(record),
+            Input::Stop(reply_tx) => {
+                self.stop_waiters.push(reply_tx);
+                self.step(Event::Stop);
+            }
+        }
+    }
+
+    /// Feeds an event to the state machine and executes its outputs.
+    fn step(&mut self, machine_event: Event) {
+        let mut outputs = Vec::new();
+        self.machine.step(machine_event, &mut outputs);
+        let mut follow_ups = Vec::new();
+        for output in outputs {
+            self.execute(output, &mut follow_ups);
+        }
+        self.after_step();
+        for event in follow_ups {
+            self.step(event);
+        }
+    }
+
+    fn on_config_reloaded(&mut self, settings: JournalConfig) {
+        self.cx.settings = self.cx.settings.with_reloadable_from(settings);
+        self.limits.replica_timeout = to_millis(self.cx.settings.replica_timeout);
+        self.machine.set_allow_failback(self.cx.settings.allow_failback);
+        if let Some(active) = &self.active {
+            active.replicated.set_replica_timeout(self.limits.replica_timeout);
+        }
+    }
+
+    /// Returns the journal's entry in the local metadata state.
+    fn entry(&self) -> Option<Arc<JournalEntry>> {
+        self.cx.router.state().journal(&self.name).map(Arc::clone)
+    }
+
+    fn settings(&self, entry: &JournalEntry) -> Settings {
+        settings(&self.cx, entry)
+    }
+
+    /// Returns the other node of the pair.
+    fn peer(&self) -> Option<NodeId> {
+        self.entry()?.peer_of(self.local_id)
+    }
+
+    fn on_acquire_response(&mut self, request_id: u64, event: Event, sent_at: Millis) {
+        if let Event::Acquired(token) = event {
+            if request_id != self.request_id {
+                // The request was superseded.
+                return self.lock_client.release(token);
+            }
+            self.lease = Some((token, Lease::new(self.lease_duration, sent_at)));
+            self.is_lease_published = false;
+            self.renewal_sent_at = sent_at;
+        }
+        if request_id == self.request_id {
+            self.step(event);
+        }
+    }
+
+    fn on_renew_response(&mut self, token: FencingToken, sent_at: Millis, result: Option<bool>) {
+        let Some((_, lease)) = self.lease.as_mut().filter(|(current, _)| *current == token) else {
+            return;
+        };
+        match result {
+            Some(true) => {
+                let now = lease_clock::now();
+                // If the lease has already expired, the next tick reports that.
+                if lease.on_renewed(sent_at, now) {
+                    self.deadline.extend(lease.expires_at(), now);
+                }
+            }
+            Some(false) => {
+                self.deadline.expire();
+                self.step(Event::LeaseExpired);
+            }
+            None => {}
+        }
+    }
+
+    fn tick(&mut self) {
+        let now = lease_clock::now();
+        self.check_watchdog(now);
+        if let Some((record, retry_at)) = &mut self.deferred_state_write
+            && *retry_at <= now
+        {
+            *retry_at = Millis(u64::MAX);
+            let record = *record;
+            self.spawn_state_write(record);
+        }
+        if let Some((token, lease)) = &self.lease {
+            let token = *token;
+            if !lease.is_usable(now) {
+                self.lease = None;
+                self.deadline.expire();
+                self.step(Event::LeaseExpired);
+            } else if self.renewal_sent_at.0 + self.lease_duration.0 / 4 <= now.0
+                && !self.watchdog.is_hung
+            {
+                self.renewal_sent_at = now;
+                self.renew_lease(token);
+            }
+        }
+        if let Some(active) = &self.active {
+            active.replicated.tick();
+        }
+        self.check_disk_stall(now);
+        if self.registration_deadline.is_some_and(|until| until <= now)
+            && *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
+        {
+            self.end_backup_session();
+            self.step(Event::NotAccepted);
+        }
+        self.check_quorum(now);
+        self.check_failback(now);
+        self.check_declarations(now);
+        self.publish_report();
+    }
+
+    /// Gives up the lease if the local disk lags behind the backup for longer than
+    /// `replica_timeout` plus `sync_delay`. Does nothing if both disks are slow.
+    fn check_disk_stall(&mut self, now: Millis) {
+        let is_replicated = matches!(
+            self.machine.phase(),
+            Phase::Active { mode: ActiveMode::Replicated { .. }, .. }
+        );
+        let since = self.active.as_ref().and_then(|active| active.replicated.stalled_since());
+        let Some(since) = since.filter(|_| is_replicated) else { return };
+        let max_stall_ms = self.limits.replica_timeout.0 + to_millis(self.cx.settings.sync_delay).0;
+        if since.0 + max_stall_ms <= now.0 {
+            // Stop renewing and let the lease expire.
+            self.lease = None;
+            self.deadline.expire();
+            self.step(Event::DiskStalled);
+        }
+    }
+
+    /// Makes an in-sync backup leave the pair after one lease duration without a metadata quorum.
+    fn check_quorum(&mut self, now: Millis) {
+        if self.transport.has_quorum() {
+            self.no_quorum_since = None;
+            return;
+        }
+        let since = *self.no_quorum_since.get_or_insert(now);
+        if since.0 + self.lease_duration.0 <= now.0
+            && *self.machine.phase() == Phase::Passive(PassivePhase::InSync)
+        {
+            self.step(Event::QuorumLost);
+        }
+    }
+
+    fn on_peer_message(&mut self, session: PairSession, message: Bytes) {
+        if let Some(active) = &self.active
+            && active.replicated.session() == Some(session)
+        {
+            if message.is_empty() {
+                return active.replicated.on_closed();
+            }
+            match wire::decode_backup_message(message) {
+                Ok(message) => active.replicated.on_message(&message),
+                Err(error) => {
+                    tracing::error!(journal = %self.name, ?error, "failed to decode a message from the backup; closing the session");
+                    active.replicated.on_closed();
+                }
+            }
+            return;
+        }
+        if self.backup.as_ref().is_some_and(|backup| backup.session() == session) {
+            return self.with_backup(|backup, effects| backup.on_message(message, effects));
+        }
+        if let Ok(BackupMessage::Register { .. }) = wire::decode_backup_message(message) {
+            self.on_registration(session);
+        }
+    }
+
+    /// Handles a node's request to become the backup.
+    fn on_registration(&mut self, session: PairSession) {
+        let is_backing_off =
+            self.read_failure.as_ref().is_some_and(|(until, _)| lease_clock::now() < *until);
+        if self.peer() != Some(session.peer) || self.active.is_none() || is_backing_off {
+            let refused = ActiveMessage::Refused;
+            self.transport.send(session.peer, session.encode_to_backup(&refused));
+            return;
+        }
+        if let Some(active) = &self.active
+            && active.replicated.session().is_some_and(|current| current.peer == session.peer)
+        {
+            // The backup opened a new session before this node noticed the end of the old session.
+            active.replicated.on_closed();
+        }
+        self.pending_registration = Some(session);
+        self.step(Event::Registration { preferred: self.is_preferred(session.peer) });
+    }
+
+    fn on_replication_event(&mut self, session: PairSession, stream_event: ReplicationEvent) {
+        if self.active.as_ref().and_then(|active| active.replicated.session()) != Some(session) {
+            return;
+        }
+        match stream_event {
+            ReplicationEvent::Unreadable(queue, seq) => self.on_unreadable_message(queue, seq),
+            ReplicationEvent::SyncSent => self.step(Event::CopySent),
+            ReplicationEvent::InSync => {
+                self.read_failure = None;
+                self.step(Event::ReplicaInSync);
+            }
+            ReplicationEvent::BackupLost(loss) => {
+                tracing::warn!(journal = %self.name, ?loss, "lost the backup");
+                self.step(Event::ReplicaLost);
+            }
+        }
+    }
+
+    /// Postpones initial sync, which cannot complete without the message. The read error may be
+    /// transient, or an operator may remove the message.
+    fn on_unreadable_message(&mut self, queue: QueueId, seq: Seq) {
+        let state = self.cx.router.state();
+        let name = state
+            .queue_by_id(queue)
+            .map_or_else(|| queue.to_string(), |entry| entry.name.to_string());
+        let reason = format!(
+            "message {seq} of queue {name} cannot be read; the backup cannot sync until the \
+             message is readable or removed"
+        );
+        tracing::error!(journal = %self.name, %reason, "initial sync failed");
+        self.read_failure = Some((Millis(lease_clock::now().0 + READ_RETRY_DELAY.0), reason));
+    }
+
+    fn on_node_down(&mut self, node: NodeId) {
+        if let Some(active) = &self.active
+            && active.replicated.session().is_some_and(|session| session.peer == node)
+        {
+            active.replicated.on_closed();
+        }
+        if self.backup.as_ref().is_some_and(|backup| backup.session().peer == node) {
+            self.with_backup(BackupSession::on_closed);
+        }
+    }
+
+    fn on_metadata_changed(&mut self) {
+        let Some(entry) = self.entry() else { return };
+        let is_single = *self.machine.phase() == (Phase::Unpaired { serving: true });
+        if is_single && !entry.paired && entry.backup.0 != 0 {
+            self.step(Event::Pair);
+        }
+        if let Some(active) = &self.active
+            && active.replicated.session().is_some_and(|current| Some(current.peer) != self.peer())
+        {
+            // An operator removed the backup from the pair.
+            active.replicated.on_closed();
+        }
+        self.retry_seek();
+    }
+
+    /// Fires the seek timer early, because an active node may have become available.
+    fn retry_seek(&mut self) {
+        if self.backup.is_none()
+            && self.timers.contains_key(&Timer::Discovery)
+            && *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
+        {
+            self.timers.remove(&Timer::Discovery);
+            self.step(Event::Timer(Timer::Discovery));
+        }
+    }
+}
+
+fn settings(cx: &PairContext, entry: &JournalEntry) -> Settings {
+    Settings { paired: entry.paired, allow_failback: cx.settings.allow_failback }
+}
+
+fn to_millis(duration: Duration) -> Millis {
+    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests;

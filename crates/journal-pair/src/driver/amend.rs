@@ -1,0 +1,118 @@
+//! Operator changes to a copy that is not in use.
+//!
+//! The state machine is stopped, the files are changed, and a new state machine starts from the
+//! resulting directory contents, as it does at boot.
+
+use std::sync::Arc;
+
+use admin_api::view::copy::CopyAmendment;
+use journal_activation::event::Event;
+use journal_activation::machine::{ActivationMachine, PassivePhase, Phase};
+use journal_activation::register::Incarnation;
+use journal_activation::sequence::ActivationSequence;
+use queue_shard::command;
+use runtime::task;
+use tokio::sync::oneshot;
+
+use crate::dir::DirContents;
+use crate::driver::{Driver, Input};
+use crate::storage::JournalDir;
+use crate::supervisor;
+
+/// A description of the copy's previous state, or an error message.
+pub type AmendResult = Result<String, String>;
+
+impl Driver {
+    /// Applies an amendment, unless the copy is active, activating or being replicated to.
+    pub(super) fn amend(
+        &mut self,
+        amendment: CopyAmendment,
+        reply_tx: oneshot::Sender<AmendResult>,
+    ) {
+        let is_idle = matches!(
+            self.machine.phase(),
+            Phase::Blocked(_)
+                | Phase::AwaitingQuorum
+                | Phase::Backoff
+                | Phase::Passive(PassivePhase::Discovering)
+        );
+        if !is_idle || !self.stop_waiters.is_empty() {
+            let state = self.last_report.as_ref().map_or("stopping", |report| report.state);
+            return command::send_reply(reply_tx, Err(format!("the copy is in use ({state})")));
+        }
+        self.restart_after(Some((amendment, reply_tx)));
+    }
+
+    /// Stops the idle machine, applies the amendment if there is one, and starts a new machine from
+    /// the state file.
+    pub(super) fn restart_after(
+        &mut self,
+        request: Option<(CopyAmendment, oneshot::Sender<AmendResult>)>,
+    ) {
+        let (amendment, reply_tx) = request.unzip();
+        // Outstanding lock and register requests refer to the old copy.
+        self.request_id += 1;
+        self.timers.clear();
+        self.step(Event::Stop);
+        let close_task = self.close_task.take();
+        let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
+        // Stored as the close task so that shutdown waits for the amendment.
+        self.close_task = Some(task::spawn(async move {
+            if let Some(close_task) = close_task {
+                drop(close_task.await);
+            }
+            let change = move || {
+                let amended = amendment.map(|amendment| apply_amendment(&*dir, &amendment));
+                (amended, dir.inspect())
+            };
+            let result = task::spawn_blocking(change).await;
+            let (amended, contents) = result.unwrap_or_else(|error| {
+                (Some(Err(error.to_string())), Err(std::io::Error::other(error)))
+            });
+            if let Some((reply_tx, amended)) = reply_tx.zip(amended) {
+                command::send_reply(reply_tx, amended);
+            }
+            drop(sender.send(Input::Amended(contents.map_err(|error| error.to_string()))));
+        }));
+    }
+
+    /// Starts a new state machine from the directory contents.
+    pub(super) fn on_amended(&mut self, contents: Result<DirContents, String>) {
+        if !self.stop_waiters.is_empty() {
+            return;
+        }
+        let (contents, entry) = match (contents, self.entry()) {
+            (Ok(contents), Some(entry)) => (contents, entry),
+            // The journal is being removed from this node.
+            (Ok(_), None) => return,
+            (Err(reason), _) => {
+                tracing::error!(journal = %self.name, %reason, "failed to inspect the journal directory");
+                return self.step(Event::Unreadable);
+            }
+        };
+        let local_state =
+            supervisor::local_state(&self.cx.router.state(), &entry, self.local_id, &contents);
+        self.machine = ActivationMachine::new(self.settings(&entry), local_state);
+        self.state_file_error = contents.state_file_error;
+        self.previous_record = local_state.record;
+        self.saved = contents.saved;
+        self.start();
+    }
+}
+
+fn apply_amendment(dir: &dyn JournalDir, amendment: &CopyAmendment) -> AmendResult {
+    let result = match *amendment {
+        CopyAmendment::SetSequence { to, forced } => dir.set_sequence(parse_sequence(to)?, forced),
+        CopyAmendment::Adopt { sequence, incarnation } => {
+            dir.adopt(parse_sequence(sequence)?, Incarnation(incarnation))
+        }
+        CopyAmendment::Discard => dir.discard(),
+        CopyAmendment::Restore { ref name } => dir.restore(name),
+    };
+    result.map_err(|error| error.to_string())
+}
+
+fn parse_sequence(number: u64) -> Result<ActivationSequence, String> {
+    ActivationSequence::new(number)
+        .ok_or_else(|| "the activation sequence is out of range".to_owned())
+}

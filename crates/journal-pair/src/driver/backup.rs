@@ -1,0 +1,203 @@
+//! The driver's backup role: registering with the active node and receiving its journal.
+
+use std::sync::Arc;
+
+use journal::op::Lsn;
+use journal_activation::event::Event;
+use journal_activation::machine::{PassivePhase, Phase};
+use journal_replication::receiver::Effect;
+use model::time::Millis;
+use runtime::{lease_clock, task};
+use tokio::sync::watch;
+
+use crate::active;
+use crate::backup_session::BackupSession;
+use crate::driver::{Driver, Input, REGISTRATION_TIMEOUT};
+use crate::listener::JournalListener;
+use crate::storage::{JournalStore, OpenFailure};
+use crate::transport::PairSession;
+
+/// Delay before requesting another initial sync after the disk was full.
+const DISK_FULL_RETRY_DELAY: Millis = Millis(5000);
+
+/// The outcome of opening an empty journal for initial sync.
+pub(super) type ResetResult = Result<(Box<dyn JournalStore>, Arc<JournalListener>), OpenFailure>;
+
+impl Driver {
+    /// Registers with the other node as its backup.
+    pub(super) fn seek(&mut self, follow_ups: &mut Vec<Event>) {
+        self.end_backup_session();
+        let may_register = self.disk_full_until.is_none_or(|until| until <= lease_clock::now());
+        let reachable_peer = self.peer().filter(|node| may_register && self.transport.is_up(*node));
+        let Some(peer) = reachable_peer else {
+            follow_ups.push(Event::NotAccepted);
+            return;
+        };
+        let session = PairSession { journal: self.uid, peer, id: task::random() };
+        let mut effects = Vec::new();
+        self.backup =
+            Some(BackupSession::register(session, Arc::clone(&self.transport), &mut effects));
+        self.set_registration_timeout(REGISTRATION_TIMEOUT);
+        self.execute_backup_effects(effects, follow_ups);
+    }
+
+    /// Ends the session with the active node and closes the copy, including a copy that is still
+    /// being reset. The next open waits for the close.
+    pub(super) fn end_backup_session(&mut self) {
+        self.registration_deadline = None;
+        if let Some(watcher) = self.durable_watcher.take() {
+            watcher.abort();
+        }
+        if self.backup_listener.take().is_some_and(|listener| listener.is_full()) {
+            // An immediate retry would fill the disk again.
+            tracing::warn!(journal = %self.name, "not enough disk space for the backup copy; will retry");
+            self.disk_full_until = Some(Millis(lease_clock::now().0 + DISK_FULL_RETRY_DELAY.0));
+        }
+        let (backup, reset_task) = (self.backup.take(), self.reset_task.take());
+        if backup.is_none() && reset_task.is_none() {
+            return;
+        }
+        self.generation += 1;
+        let journal = backup.and_then(BackupSession::end);
+        if journal.is_none() && reset_task.is_none() {
+            return;
+        }
+        let previous = self.close_task.take();
+        self.close_task = Some(task::spawn(async move {
+            if let Some(previous) = previous {
+                drop(previous.await);
+            }
+            let reset = match reset_task {
+                Some(reset_task) => reset_task.await.ok().and_then(Result::ok),
+                None => None,
+            };
+            for journal in journal.into_iter().chain(reset.map(|(journal, _)| journal)) {
+                active::close_journal(journal).await;
+            }
+        }));
+    }
+
+    pub(super) fn with_backup(&mut self, f: impl FnOnce(&mut BackupSession, &mut Vec<Effect>)) {
+        let mut effects = Vec::new();
+        if let Some(backup) = &mut self.backup {
+            f(backup, &mut effects);
+        }
+        let mut follow_ups = Vec::new();
+        self.execute_backup_effects(effects, &mut follow_ups);
+        for event in follow_ups {
+            self.step(event);
+        }
+    }
+
+    fn execute_backup_effects(&mut self, effects: Vec<Effect>, follow_ups: &mut Vec<Event>) {
+        let Some(backup) = &mut self.backup else { return };
+        for effect in backup.execute(effects) {
+            follow_ups.extend(match effect {
+                Effect::Accepted => {
+                    self.registration_deadline = None;
+                    Some(Event::Accepted)
+                }
+                Effect::NotAccepted => Some(Event::NotAccepted),
+                Effect::SyncDone(sequence) => Some(Event::SyncDone { sequence }),
+                Effect::Stopping => Some(Event::ActiveStopping),
+                Effect::SwitchedOver => Some(Event::SwitchedOver),
+                // No active node had accepted the registration, so none was lost.
+                Effect::Ended(_) if *self.machine.phase() == Phase::Passive(PassivePhase::Discovering) => {
+                    Some(Event::NotAccepted)
+                }
+                Effect::Ended(reason) => {
+                    tracing::warn!(journal = %self.name, ?reason, "replication session with the active node ended");
+                    Some(Event::ActiveLost)
+                }
+                Effect::Send(_) | Effect::Store(..) => None,
+            });
+        }
+        if follow_ups.contains(&Event::NotAccepted) {
+            self.end_backup_session();
+        }
+    }
+
+    /// Sets the old copy aside and opens an empty journal.
+    pub(super) fn reset_copy(&mut self) {
+        self.generation += 1;
+        let (generation, sender, close_task) =
+            (self.generation, self.sender.clone(), self.close_task.take());
+        let (cx, name, dir) = (self.cx.clone(), self.name.clone(), Arc::clone(&self.dir));
+        let previous = self.previous_record;
+        let (saved_tx, io_progress) = (self.sender.clone(), self.io_progress.clone());
+        self.reset_task = Some(task::spawn(async move {
+            if let Some(close_task) = close_task {
+                drop(close_task.await);
+            }
+            let open = move || {
+                let result = dir.set_aside(&previous);
+                result.map_err(|error| OpenFailure::io(&error, error.to_string()))?;
+                if let Ok(saved) = dir.saved_copies() {
+                    drop(saved_tx.send(Input::SavedCopies(saved)));
+                }
+                let (journal, recovery, listener) = dir.open(&cx, &name, &io_progress)?;
+                drop(recovery);
+                Ok((journal, listener))
+            };
+            let result = task::spawn_blocking(open).await;
+            drop(sender.send(Input::CopyReset(generation)));
+            result.unwrap_or_else(|error| Err(OpenFailure::other(error)))
+        }));
+    }
+
+    pub(super) async fn on_copy_reset(&mut self, generation: u64) {
+        if generation != self.generation {
+            // The session has ended, and `end_backup_session` closes the copy.
+            return;
+        }
+        let Some(reset_task) = self.reset_task.take() else { return };
+        match reset_task.await.unwrap_or_else(|error| Err(OpenFailure::other(error))) {
+            Ok((journal, listener)) => {
+                self.disk_full_until = None;
+                self.watch_durable(listener.watch_durable());
+                self.backup_listener = Some(listener);
+                self.with_backup(|backup, effects| backup.start_sync(journal, effects));
+            }
+            Err(OpenFailure { reason, disk_full: true, .. }) => {
+                tracing::error!(journal = %self.name, %reason, "not enough disk space to start the initial sync; will retry");
+                self.disk_full_until = Some(Millis(lease_clock::now().0 + DISK_FULL_RETRY_DELAY.0));
+                // End the session so that the active node does not wait for this node.
+                self.step(Event::ActiveLost);
+            }
+            Err(OpenFailure { reason, .. }) => {
+                tracing::error!(journal = %self.name, %reason, "failed to replace the local copy for the initial sync");
+                let reason =
+                    format!("journal {}: failed to replace the local copy: {reason}", self.name);
+                self.failure = Some(reason);
+                self.step(Event::WriteFailed);
+            }
+        }
+    }
+
+    /// Forwards the copy's durable watermark to the driver.
+    fn watch_durable(&mut self, mut durable: watch::Receiver<Lsn>) {
+        let (generation, sender) = (self.generation, self.sender.clone());
+        self.durable_watcher = Some(task::spawn(async move {
+            while durable.changed().await.is_ok() {
+                let lsn = *durable.borrow_and_update();
+                if sender.send(Input::Durable(generation, lsn)).is_err() {
+                    return;
+                }
+            }
+        }));
+    }
+
+    /// Removes the oldest saved copies. Called once the new copy is complete.
+    pub(super) fn prune_saved_copies(&self) {
+        let (dir, name) = (Arc::clone(&self.dir), self.name.clone());
+        let (sender, max_copies) = (self.sender.clone(), self.cx.settings.max_saved_copies);
+        task::spawn_blocking(move || {
+            if let Err(error) = dir.prune(max_copies) {
+                tracing::warn!(journal = %name, %error, "failed to remove a saved copy");
+            }
+            if let Ok(saved) = dir.saved_copies() {
+                drop(sender.send(Input::SavedCopies(saved)));
+            }
+        });
+    }
+}

@@ -1,0 +1,375 @@
+//! Executes the outputs of the activation state machine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use journal_activation::copy_state::{CopyState, StateRecord};
+use journal_activation::event::{Event, Timer};
+use journal_activation::output::Output;
+use journal_activation::register::FencingToken;
+use journal_replication::message::ActiveMessage;
+use metadata::declarations::Declarations;
+use model::time::Millis;
+use runtime::{lease_clock, task};
+
+use crate::active::ActiveJournal;
+use crate::driver::{Driver, Input, WRITE_RETRY_DELAY};
+use crate::replicated_journal::ReplicatedJournal;
+use crate::storage::{self, OpenFailure};
+
+/// Delay between attempts to record this node as active while the metadata group is unavailable.
+const SERVE_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How long to wait for the lock release before notifying the successor anyway.
+const SUCCESSOR_NOTIFY_TIMEOUT: Duration = Duration::from_millis(200);
+
+impl Driver {
+    pub(super) fn execute(&mut self, output: Output, follow_ups: &mut Vec<Event>) {
+        match output {
+            Output::Read { linearizable } => {
+                let lock_client = Arc::clone(&self.lock_client);
+                self.spawn_request(async move { lock_client.read(linearizable).await });
+            }
+            Output::Acquire => self.acquire_lock(),
+            Output::Release(token) => {
+                self.lease = None;
+                let lock_client = Arc::clone(&self.lock_client);
+                let notification = self.successor_to_notify.take().map(|session| {
+                    let frame = session.encode_to_backup(&ActiveMessage::SwitchedOver);
+                    (Arc::clone(&self.transport), session.peer, frame)
+                });
+                self.release_task = Some(task::spawn(async move {
+                    let mut release = std::pin::pin!(lock_client.release_and_wait(token));
+                    let mut is_released = false;
+                    if let Some((transport, to, frame)) = notification {
+                        // If notified earlier, the successor would find the lock busy and back off.
+                        is_released = tokio::time::timeout(SUCCESSOR_NOTIFY_TIMEOUT, &mut release)
+                            .await
+                            .is_ok();
+                        transport.send(to, frame);
+                    }
+                    if !is_released {
+                        release.await;
+                    }
+                }));
+            }
+            Output::Swap { from, to, incarnation, token } => {
+                let lock_client = Arc::clone(&self.lock_client);
+                self.spawn_request(
+                    async move { lock_client.swap(from, to, incarnation, token).await },
+                );
+            }
+            Output::CreateRegister => {
+                let lock_client = Arc::clone(&self.lock_client);
+                self.spawn_request(async move { lock_client.create_register().await });
+            }
+            Output::Write(record) => self.write_state(record),
+            Output::Load => self.load(),
+            Output::Close => self.close(),
+            Output::SetGate(gate) => {
+                if let Some(active) = &self.active {
+                    active.replicated.set_gate(gate);
+                }
+            }
+            Output::Serve => self.serve(),
+            Output::Accept => {
+                if let (Some(session), Some(active)) =
+                    (self.pending_registration.take(), &self.active)
+                {
+                    active.attach(&self.cx, &self.name, session, self.limits);
+                }
+            }
+            Output::Decline => {
+                if let Some(session) = self.pending_registration.take() {
+                    let refused = ActiveMessage::Refused;
+                    self.transport.send(session.peer, session.encode_to_backup(&refused));
+                }
+            }
+            Output::SendSyncDone(sequence) => {
+                self.with_replicated(|replicated| replicated.send_sync_done(sequence))
+            }
+            Output::DropReplica => self.with_replicated(|replicated| replicated.detach()),
+            Output::SendStopping => self.with_replicated(ReplicatedJournal::send_stopping),
+            Output::SendSwitchover => {
+                // The successor is notified when the lock is released.
+                self.successor_to_notify = self.successor.take();
+                self.counts.hand_overs += u64::from(self.successor_to_notify.is_some());
+            }
+            Output::DiscoverActive => self.seek(follow_ups),
+            Output::ReceiveCopy => self.reset_copy(),
+            Output::SendInSync => {
+                self.prune_saved_copies();
+                self.with_backup(crate::backup_session::BackupSession::send_in_sync);
+            }
+            Output::Disconnect => self.end_backup_session(),
+            Output::SetTimer(timer) => self.arm_timer(timer),
+            Output::Report(diagnostic) => self.log_diagnostic(diagnostic),
+            Output::Fail => {
+                let reason = self.failure.take().unwrap_or_else(|| {
+                    format!("failed to write the state file of journal {}", self.name)
+                });
+                tracing::error!(%reason, "stopping the node after a journal failure");
+                self.cx.failed.send_replace(Some(reason));
+            }
+        }
+    }
+
+    fn with_replicated(&self, f: impl FnOnce(&Arc<ReplicatedJournal>)) {
+        if let Some(active) = &self.active {
+            f(&active.replicated);
+        }
+    }
+
+    /// Runs a request to the metadata group, superseding any earlier request.
+    fn spawn_request(&mut self, request: impl Future<Output = Event> + Send + 'static) {
+        self.request_id += 1;
+        let (request_id, sender) = (self.request_id, self.sender.clone());
+        task::spawn(async move {
+            // The driver may have stopped.
+            drop(sender.send(Input::LockResponse(request_id, request.await)));
+        });
+    }
+
+    fn acquire_lock(&mut self) {
+        self.request_id += 1;
+        let (request_id, sender) = (self.request_id, self.sender.clone());
+        let lock_client = Arc::clone(&self.lock_client);
+        task::spawn(async move {
+            let (event, sent_at) = lock_client.acquire().await;
+            if let (Err(_), Event::Acquired(token)) =
+                (sender.send(Input::AcquireResponse(request_id, event, sent_at)), event)
+            {
+                lock_client.release(token);
+            }
+        });
+    }
+
+    pub(super) fn renew_lease(&self, token: FencingToken) {
+        let (sender, lock_client) = (self.sender.clone(), Arc::clone(&self.lock_client));
+        let sent_at = lease_clock::now();
+        task::spawn(async move {
+            let result = lock_client.renew(token).await;
+            drop(sender.send(Input::RenewResponse(token, sent_at, result)));
+        });
+    }
+
+    fn write_state(&mut self, record: StateRecord) {
+        if record.state == CopyState::Syncing {
+            self.previous_record = self.machine.local().record;
+        }
+        self.spawn_state_write(record);
+    }
+
+    /// Writes the state file on a blocking thread.
+    ///
+    /// If the disk is full, the state machine waits as it would for a slow disk. The file then
+    /// holds either the old or the new content until a retry succeeds.
+    pub(super) fn spawn_state_write(&self, record: StateRecord) {
+        let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
+        let name = self.name.clone();
+        task::spawn_blocking(move || {
+            let input = match dir.write_state(&record) {
+                Ok(()) => Input::Event(Event::Written(record)),
+                Err(error) if storage::is_resource_exhausted(&error) => {
+                    Input::StateWriteDeferred(record)
+                }
+                Err(error) => {
+                    tracing::error!(journal = %name, %error, "failed to write the state file");
+                    Input::Event(Event::WriteFailed)
+                }
+            };
+            drop(sender.send(input));
+        });
+    }
+
+    /// Schedules a retry of a state file write that failed because the disk was full.
+    pub(super) fn defer_state_write(&mut self, record: StateRecord) {
+        if self.deferred_state_write.is_none_or(|(deferred, _)| deferred != record) {
+            tracing::warn!(journal = %self.name, %record.state, "failed to write the state file: out of disk space or file descriptors; will \
+                 retry");
+        }
+        self.deferred_state_write =
+            Some((record, Millis(lease_clock::now().0 + WRITE_RETRY_DELAY.0)));
+    }
+
+    fn load(&mut self) {
+        self.generation += 1;
+        let (generation, sender, close_task) =
+            (self.generation, self.sender.clone(), self.close_task.take());
+        let (cx, name, uid) = (self.cx.clone(), self.name.clone(), self.uid);
+        let (deadline, transport, driver) =
+            (Arc::clone(&self.deadline), Arc::clone(&self.transport), self.sender.clone());
+        let (dir, io_progress) = (Arc::clone(&self.dir), self.io_progress.clone());
+        self.load_task = Some(task::spawn(async move {
+            if let Some(close_task) = close_task {
+                drop(close_task.await);
+            }
+            let open = move || {
+                ActiveJournal::open(
+                    &cx,
+                    uid,
+                    &name,
+                    (&*dir, &io_progress),
+                    &deadline,
+                    transport,
+                    driver,
+                )
+            };
+            let active = task::spawn_blocking(open).await;
+            drop(sender.send(Input::Loaded(generation)));
+            active.unwrap_or_else(|error| Err(OpenFailure::other(error)))
+        }));
+    }
+
+    pub(super) async fn on_loaded(&mut self, generation: u64) {
+        if generation != self.generation {
+            return;
+        }
+        let Some(load_task) = self.load_task.take() else { return };
+        match load_task.await.unwrap_or_else(|error| Err(OpenFailure::other(error))) {
+            Ok(active) => {
+                self.active = Some(active);
+                self.step(Event::Loaded);
+            }
+            Err(OpenFailure { reason, disk_full, incomplete }) => {
+                self.cx.pairs.unregister_inbox(self.uid);
+                tracing::error!(journal = %self.name, %reason, "failed to open the local copy");
+                self.step(if disk_full { Event::DiskFull } else { Event::LoadFailed });
+                if incomplete {
+                    self.restart_after(None);
+                }
+            }
+        }
+    }
+
+    fn close(&mut self) {
+        self.generation += 1;
+        if let Some(serve_task) = self.serve_task.take() {
+            serve_task.abort();
+        }
+        let (active, load_task, pairs) =
+            (self.active.take(), self.load_task.take(), Arc::clone(&self.cx.pairs));
+        self.successor = active.as_ref().and_then(|active| active.replicated.session());
+        let (sender, previous_close) = (self.sender.clone(), self.close_task.take());
+        self.close_task = Some(task::spawn(async move {
+            if let Some(previous_close) = previous_close {
+                drop(previous_close.await);
+            }
+            let loaded = match load_task {
+                Some(load_task) => load_task.await.ok().and_then(Result::ok),
+                None => None,
+            };
+            for active in active.into_iter().chain(loaded) {
+                active.close(&pairs).await;
+            }
+            drop(sender.send(Input::Event(Event::Closed)));
+        }));
+    }
+
+    fn serve(&mut self) {
+        let (generation, sender, lock_client) =
+            (self.generation, self.sender.clone(), Arc::clone(&self.lock_client));
+        let token = self.machine.token();
+        self.serve_task = Some(task::spawn(async move {
+            let result = loop {
+                match lock_client.serve(token).await {
+                    Ok(Some(term)) => break Ok(term),
+                    Ok(None) => tokio::time::sleep(SERVE_RETRY_DELAY).await,
+                    Err(reason) => break Err(reason),
+                }
+            };
+            drop(sender.send(Input::ServeResponse(generation, result)));
+        }));
+    }
+
+    pub(super) fn on_serve_response(&mut self, generation: u64, result: Result<u64, String>) {
+        if generation != self.generation {
+            return;
+        }
+        match result {
+            Ok(term) => {
+                self.machine.mark_non_empty();
+                if let Some(active) = &mut self.active {
+                    active.serve(&self.cx, &self.deadline, term);
+                    tracing::info!(journal = %self.name, term, "journal is active on this node");
+                }
+                // A backup may have been assigned before the journal became active.
+                self.sender.send(Input::MetadataChanged).expect("the driver owns the receiver");
+            }
+            Err(reason) => {
+                tracing::warn!(journal = %self.name, %reason, "failed to activate the journal on this node");
+                self.deadline.expire();
+                self.step(Event::LeaseExpired);
+            }
+        }
+    }
+
+    fn arm_timer(&mut self, timer: Timer) {
+        self.last_timer_id += 1;
+        let timer_id = self.last_timer_id;
+        self.timers.insert(timer, timer_id);
+        let (sender, delay) = (self.sender.clone(), Duration::from_millis(timer.default_ms()));
+        task::spawn(async move {
+            tokio::time::sleep(delay).await;
+            drop(sender.send(Input::Timer(timer, timer_id)));
+        });
+    }
+
+    /// Updates the lease deadline, confirms and status report from the new state of the state
+    /// machine.
+    pub(super) fn after_step(&mut self) {
+        let gate = self.machine.gate();
+        match &self.lease {
+            _ if !self.machine.needs_lease() => {
+                self.is_lease_published = false;
+                if gate.is_open() {
+                    self.deadline.set_unlimited();
+                } else {
+                    self.deadline.expire();
+                }
+            }
+            Some((token, lease)) if self.machine.token() == Some(*token) => {
+                if !self.is_lease_published {
+                    self.is_lease_published = true;
+                    self.deadline.grant(lease.expires_at());
+                }
+            }
+            _ => {
+                self.is_lease_published = false;
+                self.deadline.expire();
+            }
+        }
+        self.check_watchdog(lease_clock::now());
+        if let Some(observer) = &self.cx.observer {
+            observer.on_step(&self.machine, &self.deadline);
+        }
+        self.with_replicated(|replicated| replicated.recheck_lease());
+        self.check_switchover();
+        self.publish_report();
+    }
+
+    /// Writes the declarations file if its content has changed.
+    pub(super) fn write_declarations(&mut self) {
+        self.declarations.clear_dirty();
+        let Some(text) =
+            self.encode_declarations().filter(|text| *text != self.declarations.last_written)
+        else {
+            return;
+        };
+        self.declarations.is_writing = true;
+        let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
+        task::spawn_blocking(move || {
+            let result = dir.write_declarations(&text).map(|()| text);
+            drop(sender.send(Input::DeclarationsWritten(result)));
+        });
+    }
+
+    pub(super) fn encode_declarations(&self) -> Option<String> {
+        Declarations::from_state(&self.cx.router.state(), &self.name)
+            .map(|declarations| declarations.encode())
+    }
+
+    pub(super) fn set_registration_timeout(&mut self, timeout: Millis) {
+        self.registration_deadline = Some(Millis(lease_clock::now().0 + timeout.0));
+    }
+}

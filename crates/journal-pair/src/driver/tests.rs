@@ -1,0 +1,461 @@
+//! Step-by-step tests of the driver's background tasks.
+
+use std::io;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use journal::error::ReadError;
+use journal::op::{Lsn, Op};
+use journal_activation::copy_state::{CopyState, StateRecord};
+use journal_activation::register::{Incarnation, Register, RegisterView};
+use journal_activation::sequence::ActivationSequence;
+use model::id::{Seq, StreamId};
+use model::sequencing::NodeBoot;
+use parking_lot::Mutex;
+
+use super::*;
+use crate::fixture::isolated_pair_context;
+use crate::io_progress::IoProgress;
+use crate::listener::JournalListener;
+use crate::storage::{JournalDirs, JournalStore, OpenFailure, OpenedJournal};
+
+const LOCAL: NodeId = NodeId(2);
+const PEER: NodeId = NodeId(1);
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A transport that discards all frames.
+#[derive(Debug)]
+struct Stub;
+
+impl PairTransport for Stub {
+    fn send(&self, _: NodeId, _: Bytes) -> bool {
+        true
+    }
+
+    fn is_up(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn has_quorum(&self) -> bool {
+        true
+    }
+}
+
+impl JournalDirs for Stub {
+    fn open_dir(&self, _: &str, _: JournalUid) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
+        unreachable!("the test supplies the directory")
+    }
+}
+
+/// An operation on the journal directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    SetAside,
+    Open,
+    Close,
+    Inspect,
+}
+
+/// A directory that reports each [`Step`] and blocks until the test resumes it.
+#[derive(Debug)]
+struct SteppedDir {
+    steps: mpsc::Sender<Step>,
+    resume: Arc<Mutex<mpsc::Receiver<()>>>,
+    /// The error injected when opening the journal.
+    open_error: Arc<Mutex<Option<io::ErrorKind>>>,
+    /// The error injected when writing the state or declarations file.
+    write_error: Arc<Mutex<Option<io::ErrorKind>>>,
+}
+
+impl SteppedDir {
+    fn write_file(&self) -> io::Result<()> {
+        self.write_error.lock().map_or(Ok(()), |kind| Err(kind.into()))
+    }
+
+    fn step(&self, step: Step) {
+        self.steps.send(step).unwrap();
+        self.resume.lock().recv().unwrap();
+    }
+}
+
+impl JournalDir for SteppedDir {
+    fn inspect(&self) -> io::Result<DirContents> {
+        self.step(Step::Inspect);
+        Ok(DirContents {
+            record: StateRecord::NONE,
+            state_file_error: None,
+            vacant: true,
+            saved: Vec::new(),
+        })
+    }
+
+    fn set_sequence(&self, _: ActivationSequence, _: bool) -> io::Result<String> {
+        unreachable!("not used by these tests")
+    }
+
+    fn write_state(&self, _: &StateRecord) -> io::Result<()> {
+        self.write_file()
+    }
+
+    fn set_aside(&self, _: &StateRecord) -> io::Result<()> {
+        self.step(Step::SetAside);
+        Ok(())
+    }
+
+    fn prune(&self, _: Option<u64>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn adopt(&self, _: ActivationSequence, _: Incarnation) -> io::Result<String> {
+        unreachable!("not used by these tests")
+    }
+
+    fn discard(&self) -> io::Result<String> {
+        Ok(String::new())
+    }
+
+    fn restore(&self, _: &str) -> io::Result<String> {
+        unreachable!("not used by these tests")
+    }
+
+    fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
+        Ok(Vec::new())
+    }
+
+    fn write_declarations(&self, _: &str) -> io::Result<()> {
+        self.write_file()
+    }
+
+    fn open(
+        &self,
+        cx: &PairContext,
+        name: &str,
+        _: &IoProgress,
+    ) -> Result<OpenedJournal, OpenFailure> {
+        self.step(Step::Open);
+        if let Some(kind) = *self.open_error.lock() {
+            return Err(OpenFailure::io(&kind.into(), kind.to_string()));
+        }
+        let (_, recovery) = journal::inline::InlineJournal::open(
+            journal::options::Options::new("/copy"),
+            Arc::new(journal::sim::SimDisk::new(0)),
+        )
+        .unwrap();
+        let listener = JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms));
+        let listener = Arc::new(listener);
+        let store = SteppedStore { steps: self.steps.clone(), resume: Arc::clone(&self.resume) };
+        Ok((Box::new(store), recovery, listener))
+    }
+}
+
+/// A journal that reports [`Step::Close`] and blocks until resumed.
+#[derive(Debug)]
+struct SteppedStore {
+    steps: mpsc::Sender<Step>,
+    resume: Arc<Mutex<mpsc::Receiver<()>>>,
+}
+
+impl JournalStore for SteppedStore {
+    fn submit(&self, _: Vec<Op>) -> Lsn {
+        Lsn(0)
+    }
+
+    fn request_sync(&self) {}
+
+    fn read(&self, _: StreamId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
+
+    fn close(self: Box<Self>) -> io::Result<()> {
+        self.steps.send(Step::Close).unwrap();
+        self.resume.lock().recv().unwrap();
+        Ok(())
+    }
+}
+
+/// A driver that has not been started, and the controls of its directory.
+struct Fixture {
+    driver: Driver,
+    inputs: UnboundedReceiver<Input>,
+    steps: mpsc::Receiver<Step>,
+    resume: mpsc::Sender<()>,
+    open_error: Arc<Mutex<Option<io::ErrorKind>>>,
+    write_error: Arc<Mutex<Option<io::ErrorKind>>>,
+}
+
+impl Fixture {
+    fn new(local_state: LocalState) -> Self {
+        let (steps_tx, steps) = mpsc::channel();
+        let (resume, resume_rx) = mpsc::channel();
+        let open_error = Arc::<Mutex<_>>::default();
+        let shared_rx = Arc::new(Mutex::new(resume_rx));
+        let write_error = Arc::<Mutex<_>>::default();
+        let (dir_open_error, dir_write_error) = (Arc::clone(&open_error), Arc::clone(&write_error));
+        let dir = SteppedDir {
+            steps: steps_tx,
+            resume: shared_rx,
+            open_error: dir_open_error,
+            write_error: dir_write_error,
+        };
+        let local = NodeBoot { node: LOCAL, boot: 1 };
+        let uid = JournalUid(7);
+        let (driver, inputs) = Driver::new(DriverParams {
+            cx: isolated_pair_context(local, Arc::new(Stub), Arc::new(Stub)),
+            transport: Arc::new(Stub),
+            dir: Arc::new(dir),
+            entry: Arc::new(JournalEntry {
+                name: "orders".into(),
+                uid: uid.to_string().into(),
+                node: PEER,
+                backup: LOCAL,
+                paired: true,
+                active: None,
+                term: 0,
+            }),
+            uid,
+            local_state,
+            state_file_error: None,
+            saved: Vec::new(),
+        });
+        Self { driver, inputs, steps, resume, open_error, write_error }
+    }
+
+    /// Starts a session with the active node.
+    fn register(&mut self, id: u64) {
+        let session = PairSession { journal: JournalUid(7), peer: PEER, id };
+        let transport = Arc::new(Stub);
+        self.driver.backup = Some(BackupSession::register(session, transport, &mut Vec::new()));
+    }
+
+    /// Feeds events to the state machine and discards its outputs.
+    fn step_machine(&mut self, events: &[Event]) {
+        for event in events {
+            self.driver.machine.step(*event, &mut Vec::new());
+        }
+    }
+
+    fn expect(&self, step: Step) {
+        assert_eq!(self.steps.recv_timeout(TIMEOUT).unwrap(), step);
+    }
+
+    /// Resumes the blocked step.
+    fn resume(&self) {
+        self.resume.send(()).unwrap();
+    }
+
+    /// Checks the next input and passes it to the driver.
+    async fn handle_next_input(&mut self, is_expected: impl Fn(&Input) -> bool) {
+        let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
+        assert!(is_expected(&input), "{input:?}");
+        self.driver.handle_input(input).await;
+    }
+
+    /// Waits for the reset task and passes its result to the driver.
+    async fn wait_for_reset(&mut self) {
+        while self.driver.reset_task.is_some() {
+            let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
+            if let Input::CopyReset(generation) = input {
+                self.driver.on_copy_reset(generation).await;
+            }
+        }
+    }
+}
+
+fn stale_state() -> LocalState {
+    let state = CopyState::Valid(ActivationSequence::new(5).unwrap());
+    LocalState {
+        record: StateRecord { state, incarnation: None },
+        is_empty: false,
+        is_initial_member: false,
+    }
+}
+
+/// The session is lost while the old copy is being set aside, and a new session is accepted
+/// immediately. Only one task may use the directory at a time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_resets_are_serialized() {
+    let mut fixture = Fixture::new(stale_state());
+    fixture.register(1);
+    fixture.driver.reset_copy();
+    fixture.expect(Step::SetAside);
+    fixture.driver.end_backup_session();
+    fixture.register(2);
+    fixture.driver.reset_copy();
+    // All steps up to the close belong to the first reset.
+    fixture.resume();
+    fixture.expect(Step::Open);
+    fixture.resume();
+    fixture.expect(Step::Close);
+    fixture.resume();
+    fixture.expect(Step::SetAside);
+    fixture.resume();
+    fixture.expect(Step::Open);
+    fixture.resume();
+    fixture.wait_for_reset().await;
+    assert!(fixture.steps.try_recv().is_err(), "the second copy stays open");
+}
+
+/// Amendments and shutdown are serialized with a reset in the same way.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn amendment_waits_for_copy_reset() {
+    let mut fixture = Fixture::new(stale_state());
+    fixture.register(1);
+    fixture.driver.reset_copy();
+    fixture.expect(Step::SetAside);
+    fixture.driver.end_backup_session();
+    fixture.driver.machine.step(Event::Unreadable, &mut Vec::new());
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    fixture.driver.amend(CopyAmendment::Discard, reply_tx);
+    for step in [Step::Open, Step::Close, Step::Inspect] {
+        fixture.resume();
+        fixture.expect(step);
+    }
+    assert!(reply_rx.try_recv().is_err());
+    let close_task = fixture.driver.close_task.take().unwrap();
+    assert!(!close_task.is_finished(), "shutdown waits for the amendment");
+    fixture.resume();
+    reply_rx.await.unwrap().unwrap();
+    close_task.await.unwrap();
+}
+
+fn view() -> RegisterView {
+    let register = Some(Register::Committed(ActivationSequence::new(6).unwrap()));
+    RegisterView { register, incarnation: Incarnation(1), adopted: None, holder: None }
+}
+
+/// Returns a driver that has just started to reset its copy.
+fn syncing_fixture() -> Fixture {
+    let local_state = LocalState {
+        record: StateRecord { incarnation: Some(Incarnation(1)), ..stale_state().record },
+        ..stale_state()
+    };
+    let mut fixture = Fixture::new(local_state);
+    let marked = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
+    let read = Event::Read(view());
+    fixture.step_machine(&[Event::Start, read, Event::Accepted, read, Event::Written(marked)]);
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
+    fixture.register(1);
+    fixture.driver.reset_copy();
+    fixture
+}
+
+/// A full disk does not stop the node, because space may be freed later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disk_postpones_initial_sync() {
+    let mut fixture = syncing_fixture();
+    *fixture.open_error.lock() = Some(io::ErrorKind::StorageFull);
+    for step in [Step::SetAside, Step::Open] {
+        fixture.expect(step);
+        fixture.resume();
+    }
+    fixture.wait_for_reset().await;
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
+    assert!(fixture.driver.backup.is_none(), "the session has ended");
+    fixture.driver.step(Event::Read(view()));
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Discovering));
+    assert!(
+        fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
+    );
+    let report = fixture.driver.last_report.as_ref().unwrap();
+    assert_eq!(report.reason.as_deref(), Some("not enough disk space for a copy"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_copy_reset_stops_node() {
+    let mut fixture = syncing_fixture();
+    *fixture.open_error.lock() = Some(io::ErrorKind::PermissionDenied);
+    for step in [Step::SetAside, Step::Open] {
+        fixture.expect(step);
+        fixture.resume();
+    }
+    fixture.wait_for_reset().await;
+    let failed = fixture.driver.cx.failed.borrow().clone().unwrap();
+    assert_eq!(failed, "journal orders: failed to replace the local copy: permission denied");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disk_filling_during_sync_delays_retry() {
+    let mut fixture = syncing_fixture();
+    for step in [Step::SetAside, Step::Open] {
+        fixture.expect(step);
+        fixture.resume();
+    }
+    fixture.wait_for_reset().await;
+    let listener = fixture.driver.backup_listener.clone().unwrap();
+    journal::listener::Listener::on_full(&*listener, true);
+    assert!(!fixture.driver.cx.alarms.is_blocked(), "a full backup does not block publishers");
+    // The active node times out the backup.
+    fixture.driver.step(Event::ActiveLost);
+    fixture.expect(Step::Close);
+    fixture.resume();
+    fixture.driver.step(Event::Read(view()));
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Discovering));
+    assert!(
+        fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
+    );
+    let report = fixture.driver.last_report.as_ref().unwrap();
+    assert_eq!(report.reason.as_deref(), Some("not enough disk space for a copy"));
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
+}
+
+/// Returns a driver that is about to mark its copy as syncing.
+fn accepted_fixture() -> Fixture {
+    let local_state = LocalState {
+        record: StateRecord { incarnation: Some(Incarnation(1)), ..stale_state().record },
+        ..stale_state()
+    };
+    let mut fixture = Fixture::new(local_state);
+    let read = Event::Read(view());
+    fixture.step_machine(&[Event::Start, read, Event::Accepted]);
+    fixture.register(1);
+    fixture
+}
+
+/// The state machine does not advance until the write succeeds.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn state_write_is_retried_on_full_disk() {
+    let mut fixture = accepted_fixture();
+    *fixture.write_error.lock() = Some(io::ErrorKind::QuotaExceeded);
+    fixture.driver.step(Event::Read(view()));
+    let phase = *fixture.driver.machine.phase();
+    for _ in 0..2 {
+        fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
+        assert_eq!(*fixture.driver.machine.phase(), phase, "the state machine waits");
+        fixture.driver.tick();
+        let (_, retry_at) = fixture.driver.deferred_state_write.unwrap();
+        assert!(retry_at > lease_clock::now() && retry_at.0 < u64::MAX, "the retry is delayed");
+        fixture.driver.deferred_state_write =
+            fixture.driver.deferred_state_write.map(|(record, _)| (record, Millis(0)));
+        fixture.driver.tick();
+    }
+    fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
+    *fixture.write_error.lock() = None;
+    fixture.driver.deferred_state_write =
+        fixture.driver.deferred_state_write.map(|(record, _)| (record, Millis(0)));
+    fixture.driver.tick();
+    fixture.handle_next_input(|input| matches!(input, Input::Event(Event::Written(_)))).await;
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
+    for step in [Step::SetAside, Step::Open] {
+        fixture.expect(step);
+        fixture.resume();
+    }
+    fixture.wait_for_reset().await;
+}
+
+/// A full disk does not stop the node, but other write errors do.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn declarations_write_is_retried_on_full_disk() {
+    let mut fixture = Fixture::new(stale_state());
+    fixture
+        .driver
+        .handle_input(Input::DeclarationsWritten(Err(io::ErrorKind::StorageFull.into())))
+        .await;
+    assert_eq!(*fixture.driver.cx.failed.borrow(), None);
+    assert!(fixture.driver.declarations.is_dirty(), "the write is still pending");
+    fixture
+        .driver
+        .handle_input(Input::DeclarationsWritten(Err(io::ErrorKind::PermissionDenied.into())))
+        .await;
+    let failed = fixture.driver.cx.failed.borrow().clone().unwrap();
+    assert!(failed.contains("permission denied"), "{failed}");
+}

@@ -1,0 +1,136 @@
+//! A pair context for unit tests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
+use cluster::observer::MetadataObserver;
+use cluster::proposer::Proposer;
+use journal::journal::Journal;
+use journal::listener::NoopListener;
+use journal::op::Lsn;
+use journal::options::Options;
+use journal::sim::SimDisk;
+use journal_activation::file::JournalUid;
+use metadata::outcome::Outcome;
+use metadata::state::State;
+use metadata::store::MemoryStore;
+use model::id::{NodeId, QueueId};
+use model::sequencing::NodeBoot;
+use model::time::Millis;
+use queue_rpc::response::QueueResponse;
+use queue_rpc::transport::QueueTransport;
+use queue_shard::body_cache::MemoryUsage;
+use queue_shard::cluster_status::ClusterStatus;
+use queue_shard::router::Router;
+use queue_shard::shards::Shards;
+use queue_shard::spec::QueueSpec;
+use tokio::sync::{mpsc, watch};
+
+use crate::active::PairContext;
+use crate::config::JournalConfig;
+use crate::registry::PairRegistry;
+use crate::storage::JournalDirs;
+use crate::transport::PairTransport;
+
+/// Creates a context for testing a pair driver or shard without a cluster. Its proposals are never
+/// answered.
+pub(super) fn isolated_pair_context(
+    local: NodeBoot,
+    dirs: Arc<dyn JournalDirs>,
+    transport: Arc<dyn PairTransport>,
+) -> PairContext {
+    let disk = Arc::new(SimDisk::new(0));
+    let idle_journal = Journal::open(Options::new("/idle"), disk, Arc::new(NoopListener));
+    let (idle_journal, recovery) = idle_journal.expect("journal opens on an empty disk");
+    drop(recovery);
+    let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
+    let router = Arc::new(Router::new(State::new()));
+    let local_node = LocalNode {
+        local,
+        default_group_size: 3,
+        consumer_timeout: None,
+        capacity: usize::MAX,
+        proposer: Some(Arc::new(Proposer::new(local))),
+    };
+    let parts = MetadataStoreDeps {
+        published: Arc::clone(&router.state),
+        journal: Arc::new(idle_journal),
+        observer: Box::new(NoopObserver),
+        kv: Arc::new(MemoryStore::new()),
+        durable: watch::channel(Lsn(0)).1,
+        local_node,
+    };
+    PairContext {
+        local,
+        transport,
+        cluster: Arc::new(NoPeers(local)),
+        dirs,
+        observer: None,
+        metadata: Arc::new(MetadataStore::new(parts, State::new(), 0, 0)),
+        router,
+        shards,
+        pairs,
+        totals: Arc::default(),
+        delete_requests: mpsc::unbounded_channel().0,
+        failed: watch::channel(None).0,
+        alarms: Arc::default(),
+        body_budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+        consumer_window: 1 << 20,
+        memory: memory_budget::MemoryBudget::default(),
+        publish_timeout: Millis(10_000),
+        settings: JournalConfig {
+            segment_size: 1 << 20,
+            reserve_segments: 2,
+            sync_delay: Duration::from_millis(20),
+            write_delay: Duration::from_millis(2),
+            lease: Duration::from_millis(500),
+            replica_timeout: Duration::from_millis(300),
+            allow_failback: false,
+            max_saved_copies: Some(2),
+        },
+    }
+}
+
+struct NoopObserver;
+
+impl MetadataObserver for NoopObserver {
+    fn before_publish(&self, _: &LocalNode, _: &State, _: &Outcome, _: bool) {}
+
+    fn after_publish(&self) {}
+}
+
+/// A cluster in which no other node is reachable.
+#[derive(Debug)]
+struct NoPeers(NodeBoot);
+
+impl ClusterStatus for NoPeers {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for NoPeers {
+    fn local_boot(&self) -> NodeBoot {
+        self.0
+    }
+
+    fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
+        (node == self.0.node).then_some(self.0)
+    }
+
+    fn is_disk_full(&self, _: NodeId) -> bool {
+        false
+    }
+
+    fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
+
+    fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
+
+    fn send_response(&self, _: NodeId, _: &QueueResponse) {}
+}

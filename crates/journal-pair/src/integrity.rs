@@ -1,0 +1,75 @@
+//! Named journals with missing or truncated segments.
+//!
+//! A copy of a pair is marked in its state file and is replaced from the other node. A journal that
+//! never had a backup continues with its remaining records, like the node's own journal.
+
+use std::io;
+
+use journal::disk::real::RealDisk;
+use journal::error::OpenError;
+use journal::loss;
+use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
+use journal_activation::sequence::ActivationSequence;
+
+use crate::dir::FsJournalDir;
+use crate::loss_log;
+
+impl FsJournalDir {
+    /// Marks a copy as damaged if it lacks data that its state file vouches for. Returns whether
+    /// it has that mark, from now or earlier. Blocks.
+    pub(super) fn mark_if_incomplete(&self) -> io::Result<bool> {
+        let (record, _) = self.read_state()?;
+        let CopyState::Valid(sequence) = record.state else {
+            return Ok(matches!(record.state, CopyState::Marked(CopyMark::Damaged, _)));
+        };
+        // Sequence 0 is written before the journal is created.
+        let Some(loss) = self.find_loss(sequence > ActivationSequence::ZERO)? else {
+            return Ok(false);
+        };
+        tracing::error!(
+            "journal {} has lost data: {loss}; this copy is not served and will be replaced from \
+             the other node; if that copy is gone too, use `leveretctl journal adopt`",
+            self.data_path().display()
+        );
+        self.write_state(&StateRecord {
+            state: CopyState::Marked(CopyMark::Damaged, Some(sequence)),
+            ..record
+        })?;
+        Ok(true)
+    }
+
+    /// Records any loss, and makes the journal open with what remains. Blocks.
+    pub(super) fn accept_loss(&self, must_exist: bool) -> io::Result<()> {
+        if let Some(loss) = self.find_loss(must_exist)? {
+            loss_log::record(&self.data_dir, &self.data_path(), &loss)?;
+            loss::accept(&RealDisk, &self.data_path()).map_err(into_io)?;
+        }
+        Ok(())
+    }
+
+    /// Prepares a copy that an operator declares valid. An already valid copy is left unchanged,
+    /// because the operator has not been warned of any loss in it. Blocks.
+    pub(super) fn prepare_adoption(&self) -> io::Result<()> {
+        match self.read_state()?.0.state {
+            CopyState::Valid(_) => Ok(()),
+            _ => self.accept_loss(true),
+        }
+    }
+
+    fn find_loss(&self, must_exist: bool) -> io::Result<Option<String>> {
+        match loss::check(&RealDisk, &self.data_path()) {
+            Ok(None) => Ok(must_exist.then(|| "the directory is missing or empty".to_owned())),
+            Ok(Some(report)) if report.losses.is_empty() => Ok(None),
+            Ok(Some(report)) => Ok(Some(loss::describe(&report.losses))),
+            Err(OpenError::NotAJournal { reason, .. }) => Ok(Some(reason)),
+            Err(error) => Err(into_io(error)),
+        }
+    }
+}
+
+fn into_io(error: OpenError) -> io::Error {
+    match error {
+        OpenError::Io { source, .. } => source,
+        other => io::Error::other(other),
+    }
+}

@@ -1,0 +1,159 @@
+//! Counts completed disk operations.
+//!
+//! The time to open a journal grows with its size, so a fixed timeout cannot distinguish a hung
+//! disk from a busy disk. A count that stops increasing can.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use journal::disk::{Access, Disk, File, LockResult};
+
+/// A shared counter of completed disk operations.
+#[derive(Debug, Clone, Default)]
+pub struct IoProgress(Arc<AtomicU64>);
+
+impl IoProgress {
+    pub fn count(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn increment(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// A disk that counts every completed operation.
+#[derive(Debug)]
+pub(crate) struct MonitoredDisk<D> {
+    pub(crate) disk: D,
+    pub(crate) io_progress: IoProgress,
+}
+
+impl<D: Disk> MonitoredDisk<D> {
+    fn wrap_file(&self, file: Arc<dyn File>) -> Arc<dyn File> {
+        self.io_progress.increment();
+        Arc::new(MonitoredFile { file, io_progress: self.io_progress.clone() })
+    }
+
+    fn track<T>(&self, result: T) -> T {
+        self.io_progress.increment();
+        result
+    }
+}
+
+impl<D: Disk> Disk for MonitoredDisk<D> {
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        self.track(self.disk.create_dir(dir))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.track(self.disk.list(dir))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.disk.create(path).map(|file| self.wrap_file(file))
+    }
+
+    fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn File>> {
+        self.disk.open(path, access).map(|file| self.wrap_file(file))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.track(self.disk.rename(from, to))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.track(self.disk.remove(path))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.track(self.disk.sync_dir(dir))
+    }
+
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+        self.track(self.disk.free_bytes(dir))
+    }
+
+    fn random(&self) -> u64 {
+        self.disk.random()
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<LockResult> {
+        self.track(self.disk.lock(path))
+    }
+
+    fn lock_holder(&self, path: &Path) -> io::Result<Option<u32>> {
+        self.track(self.disk.lock_holder(path))
+    }
+}
+
+#[derive(Debug)]
+struct MonitoredFile {
+    file: Arc<dyn File>,
+    io_progress: IoProgress,
+}
+
+impl MonitoredFile {
+    fn track<T>(&self, result: T) -> T {
+        self.io_progress.increment();
+        result
+    }
+}
+
+impl File for MonitoredFile {
+    fn length(&self) -> io::Result<u64> {
+        self.track(self.file.length())
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.track(self.file.read_at(buffer, offset))
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.track(self.file.write_at(bytes, offset))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.track(self.file.sync())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use journal::journal::Journal;
+    use journal::listener::NoopListener;
+    use journal::op::{Op, Payload, PutClass, RecordMeta};
+    use journal::options::Options;
+    use journal::sim::SimDisk;
+    use model::id::{Seq, StreamId};
+
+    use super::*;
+
+    #[test]
+    fn open_and_recovery_report_progress() {
+        let (disk, io_progress) = (SimDisk::new(1), IoProgress::default());
+        let open = || {
+            let disk = MonitoredDisk { disk: disk.clone(), io_progress: io_progress.clone() };
+            Journal::open(Options::new("/data"), Arc::new(disk), Arc::new(NoopListener)).unwrap()
+        };
+        let (journal, recovery) = open();
+        drop(recovery);
+        let put = |seq| {
+            let payload = Payload::Bytes(bytes::Bytes::from(vec![1; 1000]));
+            let (stream, class, meta) = (StreamId(1), PutClass::Bulk, RecordMeta::default());
+            Op::Put { stream, seq: Seq(seq), class, meta, payload }
+        };
+        journal.submit((1..=100).map(put).collect());
+        journal.close().unwrap();
+        let closed = io_progress.count();
+        let (journal, recovery) = open();
+        let opened = io_progress.count();
+        assert!(closed < opened);
+        let mut seen = 0;
+        recovery.for_each(|_, _, _, _| seen += 1).unwrap();
+        assert!(seen == 100 && opened < io_progress.count());
+        journal.close().unwrap();
+    }
+}

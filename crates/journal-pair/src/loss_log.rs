@@ -1,0 +1,31 @@
+//! The file `journal-losses` in the data directory: one line for each loss of journal data that the
+//! node has continued without. The loss is reported until an operator deletes the file.
+
+use std::io;
+use std::path::Path;
+
+use journal::disk::real::RealDisk;
+
+const FILE_NAME: &str = "journal-losses";
+
+/// Logs and durably records that `journal` has lost data. Blocks.
+///
+/// # Errors
+/// If the file cannot be written. The loss must not be accepted then.
+pub fn record(data_dir: &Path, journal: &Path, description: &str) -> io::Result<()> {
+    let line = format!("journal {} has lost data: {description}", journal.display());
+    tracing::error!("{line}; confirmed messages that have no copy on another node may be lost");
+    journal::audit::append(&RealDisk, data_dir, FILE_NAME, &line)
+}
+
+/// Returns the text for logs and health checks if there is an unacknowledged loss.
+pub fn unacknowledged(data_dir: &Path) -> Option<String> {
+    let path = data_dir.join(FILE_NAME);
+    path.exists().then(|| {
+        format!(
+            "a journal on this node has lost data; see {}, and delete that file to acknowledge \
+             the loss",
+            path.display()
+        )
+    })
+}

@@ -1,0 +1,855 @@
+//! Shard storage that writes to the local journal and the backup, and decides what may be
+//! confirmed.
+//!
+//! ```text
+//!  shard ─ submit ─► position ─┬─► local journal ─ durable ─┐
+//!                              └─► sender ─ acknowledged ───┴─► gate and lease ─► durable() ─► shard
+//! ```
+//!
+//! Each batch gets a position, which the shard treats as an LSN, and `durable` returns the last
+//! position that the shard may confirm. A single mutex orders local appends, sends and initial sync
+//! progress.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use journal::error::ReadError;
+use journal::handle::{JournalHandle, ReadCallback};
+use journal::op::{Lsn, Op, RecordMeta};
+use journal_activation::gate::ConfirmGate;
+use journal_activation::sequence::ActivationSequence;
+use journal_replication::confirms::ConfirmTracker;
+use journal_replication::message::BackupMessage;
+use journal_replication::sender::{Effect, Limits, LossReason, Sender};
+use model::id::{QueueId, Seq, StreamId};
+use model::time::Millis;
+use parking_lot::Mutex;
+use queue_classic::local_queues::{ClassicEvent, ScanCallback};
+use queue_classic::persistence::MessageScan;
+use queue_core::meta::MessageMeta as MessageHead;
+use queue_shard::command::{Batch, Command};
+use queue_shard::inbox::Inbox;
+use queue_shard::storage::ShardStorage;
+use runtime::{lease_clock, task};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::watch;
+
+use crate::driver::Input;
+use crate::initial_sync::InitialSync;
+use crate::lease_deadline::LeaseDeadline;
+use crate::observer::PairObserver;
+use crate::ops;
+use crate::storage::JournalStore;
+use crate::transport::{PairSession, PairTransport};
+
+/// A submission is split into requests of about this size. Operations are never split.
+const TARGET_REQUEST_BYTES: usize = 1 << 20;
+/// Approximate payload size of one initial sync chunk.
+const TARGET_CHUNK_BYTES: usize = 1 << 20;
+/// Maximum number of records per queue scan.
+const MAX_CHUNK_RECORDS: usize = 1024;
+/// Maximum number of records per journal read.
+const MAX_READ_RECORDS: usize = 64;
+
+/// The storage of an active journal's shard: the local journal and an optional stream to the
+/// backup.
+#[derive(Debug)]
+pub(crate) struct ReplicatedJournal {
+    journal: Box<dyn JournalStore>,
+    durable: watch::Receiver<Lsn>,
+    state: Mutex<ReplicationState>,
+    confirmed: AtomicU64,
+    deadline: Arc<LeaseDeadline>,
+    inbox: Arc<Inbox>,
+    transport: Arc<dyn PairTransport>,
+    driver: UnboundedSender<Input>,
+    observer: Option<Arc<dyn PairObserver>>,
+}
+
+#[derive(Debug)]
+struct ReplicationState {
+    gate: ConfirmGate,
+    confirms: ConfirmTracker,
+    /// Local LSN, position and submission time of each batch that is not yet durable locally.
+    unsynced: VecDeque<(Lsn, u64, Millis)>,
+    last_lsn: Lsn,
+    stream: Option<BackupStream>,
+}
+
+/// The replication stream to the backup.
+#[derive(Debug)]
+struct BackupStream {
+    session: PairSession,
+    sender: Sender,
+    initial_sync: InitialSync,
+    is_live: bool,
+    /// Whether confirms are withheld until the backup's backlog shrinks. This is the only
+    /// backpressure from a backup that is not yet in sync.
+    is_throttled: bool,
+}
+
+/// A change in the replication stream, reported to the driver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplicationEvent {
+    /// All initial sync data has been sent.
+    SyncSent,
+    InSync,
+    BackupLost(LossReason),
+    /// Initial sync failed to read this message locally.
+    Unreadable(QueueId, Seq),
+}
+
+/// Replication lag, for status reports.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Backlog {
+    /// Number of unconfirmed batches.
+    pub(crate) unconfirmed: u64,
+    pub(crate) unacked_bytes: usize,
+    /// When the oldest unacknowledged request was sent, on [`clock`].
+    pub(crate) unacked_since: Option<Millis>,
+}
+
+impl ReplicatedJournal {
+    /// Wraps a newly opened journal. Submissions are dropped until the gate opens.
+    pub(crate) fn new(
+        journal: Box<dyn JournalStore>,
+        durable: watch::Receiver<Lsn>,
+        deadline: Arc<LeaseDeadline>,
+        inbox: Arc<Inbox>,
+        transport: Arc<dyn PairTransport>,
+        driver: UnboundedSender<Input>,
+        observer: Option<Arc<dyn PairObserver>>,
+    ) -> Self {
+        let state = ReplicationState {
+            gate: ConfirmGate::Closed,
+            confirms: ConfirmTracker::new(0),
+            unsynced: VecDeque::new(),
+            last_lsn: Lsn::default(),
+            stream: None,
+        };
+        let (state, confirmed) = (Mutex::new(state), AtomicU64::new(0));
+        Self { journal, durable, state, confirmed, deadline, inbox, transport, driver, observer }
+    }
+
+    pub(crate) fn into_journal(self) -> Box<dyn JournalStore> {
+        self.journal
+    }
+
+    /// Sets the rule that decides which batches may be confirmed.
+    pub(crate) fn set_gate(&self, gate: ConfirmGate) {
+        let mut state = self.state.lock();
+        state.gate = gate;
+        state.confirms.set_gate(gate);
+        if !gate.is_open() {
+            state.unsynced.clear();
+        }
+        self.release_confirms(&mut state);
+    }
+
+    /// Releases confirms that were waiting for a valid lease.
+    pub(crate) fn recheck_lease(&self) {
+        self.release_confirms(&mut self.state.lock());
+    }
+
+    /// Records that the local journal is durable up to `lsn`.
+    pub(crate) fn on_durable(&self, lsn: Lsn) {
+        self.advance_durable(&mut self.state.lock(), lsn);
+    }
+
+    fn advance_durable(&self, state: &mut ReplicationState, lsn: Lsn) {
+        let mut through = None;
+        while let Some((_, position, _)) =
+            state.unsynced.pop_front_if(|(batch_lsn, ..)| *batch_lsn <= lsn)
+        {
+            through = Some(position);
+        }
+        if let Some(position) = through {
+            state.confirms.on_durable(position);
+            self.release_confirms(state);
+        }
+    }
+
+    fn release_confirms(&self, state: &mut ReplicationState) {
+        let is_throttled = state.stream.as_ref().is_some_and(|stream| stream.is_throttled);
+        if is_throttled && state.gate == ConfirmGate::LocalOnly {
+            return;
+        }
+        if let Some(released) = state.confirms.release(self.deadline.is_valid(lease_clock::now())) {
+            if let Some(observer) = &self.observer {
+                observer.on_released(&released, state.gate);
+            }
+            self.confirmed.store(released.through, Ordering::Release);
+            self.inbox.wake();
+        }
+    }
+
+    /// Starts replication to an accepted backup. `streams` lists the streams for initial sync and
+    /// is called while submissions are locked out.
+    pub(crate) fn attach(
+        self: &Arc<Self>,
+        session: PairSession,
+        limits: Limits,
+        streams: impl FnOnce() -> Vec<StreamId>,
+    ) {
+        let mut effects = Vec::new();
+        let mut state = self.state.lock();
+        let streams = streams();
+        let sender = Sender::new(limits, &mut effects);
+        let last = state.confirms.last_appended();
+        state.confirms.on_attached(last);
+        let initial_sync = InitialSync::new(streams);
+        state.stream = Some(BackupStream {
+            session,
+            sender,
+            initial_sync,
+            is_live: false,
+            is_throttled: false,
+        });
+        self.execute(&mut state, effects);
+    }
+
+    /// Returns the session of the attached backup.
+    pub(crate) fn session(&self) -> Option<PairSession> {
+        self.state.lock().stream.as_ref().map(|stream| stream.session)
+    }
+
+    /// Notifies the backup that initial sync is complete.
+    pub(crate) fn send_sync_done(self: &Arc<Self>, sequence: ActivationSequence) {
+        self.with_sender(|sender, effects| {
+            sender.send_sync_done(lease_clock::now(), sequence, effects)
+        });
+    }
+
+    /// Notifies the backup that this node is stopping.
+    pub(crate) fn send_stopping(self: &Arc<Self>) {
+        self.with_sender(Sender::send_stopping);
+    }
+
+    /// Handles a message from the backup.
+    pub(crate) fn on_message(self: &Arc<Self>, message: &BackupMessage) {
+        self.with_sender(|sender, effects| sender.on_message(message, effects));
+    }
+
+    /// Handles the end of the session.
+    pub(crate) fn on_closed(self: &Arc<Self>) {
+        self.with_sender(Sender::on_closed);
+    }
+
+    /// Sets how long a request may remain unacknowledged.
+    pub(crate) fn set_replica_timeout(self: &Arc<Self>, timeout: Millis) {
+        self.with_sender(|sender, _| sender.set_replica_timeout(timeout));
+    }
+
+    /// Checks the replication timeouts.
+    pub(crate) fn tick(self: &Arc<Self>) {
+        self.with_sender(|sender, effects| sender.tick(lease_clock::now(), effects));
+    }
+
+    /// Returns the submission time of the oldest batch that is durable on the backup but not
+    /// locally.
+    pub(crate) fn stalled_since(&self) -> Option<Millis> {
+        let state = self.state.lock();
+        let (_, position, since) = state.unsynced.front()?;
+        (state.gate == ConfirmGate::Replicated && state.confirms.is_acked(*position))
+            .then_some(*since)
+    }
+
+    /// Ends the stream and notifies the backup.
+    pub(crate) fn detach(&self) {
+        let mut state = self.state.lock();
+        if let Some(BackupStream { session, .. }) = state.stream.take() {
+            self.transport.send(session.peer, session.encode_end());
+            self.release_confirms(&mut state);
+        }
+    }
+
+    pub(crate) fn backlog(&self) -> Backlog {
+        let state = self.state.lock();
+        let sender = state.stream.as_ref().map(|stream| &stream.sender);
+        Backlog {
+            unconfirmed: state.confirms.unconfirmed(),
+            unacked_bytes: sender.map_or(0, Sender::unacked_bytes),
+            unacked_since: sender.and_then(Sender::unacked_since),
+        }
+    }
+
+    fn with_sender(self: &Arc<Self>, f: impl FnOnce(&mut Sender, &mut Vec<Effect>)) {
+        let mut state = self.state.lock();
+        let mut effects = Vec::new();
+        if let Some(stream) = &mut state.stream {
+            f(&mut stream.sender, &mut effects);
+        }
+        self.execute(&mut state, effects);
+    }
+
+    fn execute(self: &Arc<Self>, state: &mut ReplicationState, effects: Vec<Effect>) {
+        let mut effects = VecDeque::from(effects);
+        while let Some(effect) = effects.pop_front() {
+            let Some(stream) = &mut state.stream else { return };
+            match effect {
+                Effect::Send(message) => {
+                    let session = stream.session;
+                    if !self.transport.send(session.peer, session.encode_to_backup(&message)) {
+                        let mut follow_ups = Vec::new();
+                        stream.sender.on_closed(&mut follow_ups);
+                        effects.extend(follow_ups);
+                    }
+                }
+                Effect::ReadChunk => self.request_chunk(stream, &mut effects),
+                // Withholding confirms stops writers once their windows are full.
+                Effect::Throttle(throttled) => {
+                    stream.is_throttled = throttled;
+                    self.release_confirms(state);
+                }
+                Effect::SyncSent => self.notify_driver(ReplicationEvent::SyncSent, stream.session),
+                Effect::InSync => self.notify_driver(ReplicationEvent::InSync, stream.session),
+                Effect::Acked(position) => {
+                    state.confirms.on_acked(position);
+                    self.release_confirms(state);
+                }
+                Effect::Lost(reason) => {
+                    self.notify_driver(ReplicationEvent::BackupLost(reason), stream.session)
+                }
+            }
+        }
+    }
+
+    fn notify_driver(&self, event: ReplicationEvent, session: PairSession) {
+        // The driver outlives the journal, except during node shutdown.
+        drop(self.driver.send(Input::Replication(session, event)));
+    }
+
+    /// Asks the shard to scan the next chunk, or finishes the sync if no streams remain.
+    fn request_chunk(self: &Arc<Self>, stream: &mut BackupStream, effects: &mut VecDeque<Effect>) {
+        let Some((stream_id, from)) = stream.initial_sync.next_scan() else {
+            stream.is_live = true;
+            let mut follow_ups = Vec::new();
+            stream.sender.send_chunk(lease_clock::now(), None, &mut follow_ups);
+            effects.extend(follow_ups);
+            return;
+        };
+        let (replicated, session) = (Arc::clone(self), stream.session);
+        let callback =
+            ScanCallback(Box::new(move |scan| replicated.on_scanned(session, stream_id, scan)));
+        let queue = QueueId(stream_id.0);
+        self.inbox.post(Batch::single(Command::internal(
+            queue,
+            ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback },
+        )));
+    }
+
+    /// Reads and sends the scanned records. Called by the shard between two submissions.
+    fn on_scanned(self: Arc<Self>, session: PairSession, stream_id: StreamId, scan: MessageScan) {
+        let mut state = self.state.lock();
+        let last_lsn = state.last_lsn;
+        let Some(stream) = state.stream.as_mut().filter(|stream| stream.session == session) else {
+            return;
+        };
+        let records = stream.initial_sync.on_scanned(stream_id, scan);
+        drop(state);
+        let mut durable = self.durable.clone();
+        self.journal.request_sync();
+        // The wait below lasts as long as the disk is full and must not delay closing the journal.
+        let replicated = Arc::downgrade(&self);
+        task::spawn(async move {
+            if durable.wait_for(|durable| *durable >= last_lsn).await.is_err() {
+                return;
+            }
+            let read = task::spawn_blocking(move || {
+                let Some(replicated) = replicated.upgrade() else { return };
+                match read_chunk(&*replicated.journal, stream_id, &records) {
+                    Ok((payloads, up_to)) => {
+                        replicated.send_chunk(session, stream_id, payloads, up_to)
+                    }
+                    Err((seq, error)) => {
+                        tracing::error!(
+                            queue = stream_id.0, %seq, %error,
+                            "failed to read a message for the initial sync"
+                        );
+                        replicated.on_read_failed(session, stream_id, seq);
+                    }
+                }
+            });
+            drop(read.await);
+        });
+    }
+
+    /// Aborts the initial sync, because a copy with a missing message is invalid.
+    fn on_read_failed(self: &Arc<Self>, session: PairSession, stream_id: StreamId, seq: Seq) {
+        let mut state = self.state.lock();
+        let Some(stream) = state.stream.as_mut().filter(|stream| stream.session == session) else {
+            return;
+        };
+        self.notify_driver(ReplicationEvent::Unreadable(QueueId(stream_id.0), seq), session);
+        let mut effects = Vec::new();
+        stream.sender.on_read_failed(&mut effects);
+        self.execute(&mut state, effects);
+    }
+
+    fn send_chunk(
+        self: &Arc<Self>,
+        session: PairSession,
+        stream_id: StreamId,
+        payloads: Vec<(Seq, Bytes)>,
+        up_to: Option<Seq>,
+    ) {
+        let mut state = self.state.lock();
+        let Some(stream) = state.stream.as_mut().filter(|stream| stream.session == session) else {
+            return;
+        };
+        let offset = payloads.first().map_or(0, |(seq, _)| seq.0);
+        let mut out = BytesMut::new();
+        for op in stream.initial_sync.on_read(payloads, up_to) {
+            ops::encode(&op, &mut out);
+        }
+        let mut effects = Vec::new();
+        stream.sender.send_chunk(
+            lease_clock::now(),
+            Some((stream_id.0, offset, out.freeze())),
+            &mut effects,
+        );
+        self.execute(&mut state, effects);
+    }
+
+    fn append_batch(&self, state: &mut ReplicationState, ops: Vec<Op>) -> u64 {
+        let bytes = match &mut state.stream {
+            None => None,
+            Some(stream) if stream.is_live => Some(encode_ops(ops.iter())),
+            Some(stream) => Some(encode_ops(stream.initial_sync.filter_live(ops.clone()).iter())),
+        };
+        let position = state.confirms.append();
+        if let Some(observer) = &self.observer {
+            observer.on_submitted(position, &ops);
+        }
+        let lsn = self.journal.submit(ops);
+        state.last_lsn = lsn;
+        state.unsynced.push_back((lsn, position, lease_clock::now()));
+        // A batch that wrote nothing may already be durable, in which case no callback follows.
+        let durable = *self.durable.borrow();
+        if lsn <= durable {
+            self.advance_durable(state, durable);
+        }
+        if let (Some(bytes), Some(stream)) = (bytes, &mut state.stream) {
+            let mut effects = Vec::new();
+            stream.sender.send_batch(lease_clock::now(), position, bytes, &mut effects);
+            let mut is_sent = true;
+            for effect in effects {
+                // Sending a batch produces only these two effects.
+                match effect {
+                    Effect::Send(message) => {
+                        let session = stream.session;
+                        is_sent &=
+                            self.transport.send(session.peer, session.encode_to_backup(&message));
+                    }
+                    Effect::Throttle(throttled) => stream.is_throttled = throttled,
+                    _ => {}
+                }
+            }
+            if !is_sent {
+                let mut follow_ups = Vec::new();
+                stream.sender.on_closed(&mut follow_ups);
+                for effect in follow_ups {
+                    match effect {
+                        Effect::Lost(reason) => {
+                            self.notify_driver(ReplicationEvent::BackupLost(reason), stream.session)
+                        }
+                        Effect::Throttle(throttled) => stream.is_throttled = throttled,
+                        _ => {}
+                    }
+                }
+            }
+        }
+        position
+    }
+}
+
+/// The payloads read, and the last sequence number covered if the read stopped early.
+type ChunkPayloads = (Vec<(Seq, Bytes)>, Option<Seq>);
+
+/// Reads about [`TARGET_CHUNK_BYTES`] of payloads, or a single larger payload. Skips records that
+/// have been released or were never stored.
+///
+/// # Errors
+/// Returns the sequence number and error of the first unreadable record.
+fn read_chunk(
+    journal: &dyn JournalStore,
+    stream_id: StreamId,
+    records: &[(Seq, RecordMeta)],
+) -> Result<ChunkPayloads, (Seq, ReadError)> {
+    let (mut payloads, mut bytes, mut done) = (Vec::new(), 0, 0);
+    let (mut seqs, mut read) = (Vec::new(), Vec::new());
+    while done < records.len() && bytes < TARGET_CHUNK_BYTES {
+        let count = count_fitting(&records[done..], TARGET_CHUNK_BYTES - bytes);
+        seqs.clear();
+        seqs.extend(records[done..done + count].iter().map(|(seq, _)| *seq));
+        done += count;
+        read.clear();
+        journal.read(stream_id, &seqs, &mut read);
+        for (seq, result) in seqs.iter().zip(read.drain(..)) {
+            match result {
+                Ok(payload) => {
+                    bytes += payload.len();
+                    payloads.push((*seq, payload));
+                }
+                Err(ReadError::Missing) => {}
+                Err(error) => return Err((*seq, error)),
+            }
+        }
+    }
+    let up_to = if done < records.len() { seqs.last().copied() } else { None };
+    Ok((payloads, up_to))
+}
+
+/// Returns how many records fit into one read, judging by the body sizes in their metadata. The
+/// first record always fits.
+fn count_fitting(records: &[(Seq, RecordMeta)], max_bytes: usize) -> usize {
+    let mut bytes = 0;
+    let fits = |(_, meta): &&(Seq, RecordMeta)| {
+        let is_first = bytes == 0;
+        let header = meta.as_slice().get(..MessageHead::LEN);
+        let header = header.and_then(|encoded| MessageHead::decode(encoded).ok());
+        // Assume that a record of unknown size is large.
+        bytes += 1 + header.map_or(TARGET_CHUNK_BYTES, |header| header.bytes as usize);
+        is_first || bytes <= max_bytes
+    };
+    records.iter().take(MAX_READ_RECORDS).take_while(fits).count()
+}
+
+fn encode_ops<'o>(batch: impl Iterator<Item = &'o Op> + Clone) -> Bytes {
+    let mut out = BytesMut::with_capacity(batch.clone().map(ops::estimated_size).sum());
+    batch.for_each(|op| ops::encode(op, &mut out));
+    out.freeze()
+}
+
+impl JournalHandle for ReplicatedJournal {
+    /// Drops `ops` while the gate is closed, and returns an LSN that never becomes durable.
+    fn submit(&self, ops: Vec<Op>) -> Lsn {
+        let mut state = self.state.lock();
+        if !state.gate.is_open() {
+            return Lsn(u64::MAX);
+        }
+        if state.stream.is_none() {
+            return Lsn(self.append_batch(&mut state, ops));
+        }
+        let mut last = state.confirms.last_appended();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for op in ops {
+            bytes += ops::estimated_size(&op);
+            batch.push(op);
+            if bytes >= TARGET_REQUEST_BYTES {
+                last = self.append_batch(&mut state, std::mem::take(&mut batch));
+                bytes = 0;
+            }
+        }
+        if !batch.is_empty() {
+            last = self.append_batch(&mut state, batch);
+        }
+        Lsn(last)
+    }
+
+    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        self.journal.read(stream, seqs, out);
+    }
+
+    fn read_in_background(
+        self: Arc<Self>,
+        stream: StreamId,
+        seqs: Vec<Seq>,
+        callback: ReadCallback,
+    ) {
+        drop(task::spawn_blocking(move || {
+            let mut out = Vec::with_capacity(seqs.len());
+            self.read(stream, &seqs, &mut out);
+            callback(out);
+        }));
+    }
+}
+
+impl ShardStorage for ReplicatedJournal {
+    fn durable(&self) -> Lsn {
+        Lsn(self.confirmed.load(Ordering::Acquire))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use journal_activation::file::JournalUid;
+    use model::id::NodeId;
+    use queue_shard::command::QueueOp;
+
+    use super::*;
+
+    /// A journal whose LSN never advances.
+    #[derive(Debug)]
+    struct IdleStore;
+
+    impl JournalStore for IdleStore {
+        fn submit(&self, _: Vec<Op>) -> Lsn {
+            Lsn(7)
+        }
+
+        fn request_sync(&self) {}
+
+        fn read(&self, _: StreamId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
+
+        fn close(self: Box<Self>) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// A journal that records the size of each read and can fail to read one message.
+    #[derive(Debug, Default)]
+    struct RecordingStore {
+        bodies: BTreeMap<Seq, usize>,
+        damaged: Option<Seq>,
+        reads: Mutex<Vec<usize>>,
+    }
+
+    impl JournalStore for RecordingStore {
+        fn submit(&self, _: Vec<Op>) -> Lsn {
+            Lsn(7)
+        }
+
+        fn request_sync(&self) {}
+
+        fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+            let mut bytes = 0;
+            for seq in seqs {
+                out.push(match self.bodies.get(seq) {
+                    _ if self.damaged == Some(*seq) => Err(ReadError::Corrupt),
+                    None => Err(ReadError::Missing),
+                    Some(length) => {
+                        bytes += length;
+                        Ok(Bytes::from(vec![0; *length]))
+                    }
+                });
+            }
+            self.reads.lock().push(bytes);
+        }
+
+        fn close(self: Box<Self>) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn record_meta(bytes: usize) -> RecordMeta {
+        let bytes = u32::try_from(bytes).unwrap();
+        let header = MessageHead {
+            properties: queue_core::meta::SizeClass::default(),
+            bytes,
+            priority: 0,
+            expires_at: None,
+            delivery_count: 0,
+            delivered: false,
+            dead_letter_reason: None,
+        };
+        RecordMeta::new(&header.encode())
+    }
+
+    #[test]
+    fn chunk_reads_are_bounded_by_bytes() {
+        for (length, max_read_bytes) in [(16 << 20, 16 << 20), (600 << 10, 1200 << 10), (100, 6400)]
+        {
+            let seqs = (1..=200).map(Seq);
+            let bodies: BTreeMap<Seq, usize> = seqs.map(|seq| (seq, length)).collect();
+            let records: Vec<_> = bodies.keys().map(|seq| (*seq, record_meta(length))).collect();
+            let store = RecordingStore { bodies, ..RecordingStore::default() };
+            let (mut offset, mut read_seqs) = (0, Vec::new());
+            loop {
+                let (payloads, up_to) =
+                    read_chunk(&store, StreamId(1), &records[offset..]).unwrap();
+                read_seqs.extend(payloads.into_iter().map(|(seq, _)| seq));
+                let Some(up_to) = up_to else { break };
+                offset = usize::try_from(up_to.0).unwrap();
+            }
+            assert_eq!(read_seqs.len(), 200, "each record is read once");
+            let reads = store.reads.lock();
+            assert!(reads.iter().all(|bytes| *bytes <= max_read_bytes), "{length}: {reads:?}");
+        }
+    }
+
+    #[test]
+    fn chunk_skips_released_records() {
+        let store =
+            RecordingStore { bodies: BTreeMap::from([(Seq(2), 5)]), ..RecordingStore::default() };
+        let records =
+            [(Seq(1), record_meta(2 << 20)), (Seq(2), record_meta(5)), (Seq(3), record_meta(5))];
+        let (payloads, up_to) = read_chunk(&store, StreamId(1), &records).unwrap();
+        assert_eq!((payloads.len(), up_to), (1, None));
+        let store = RecordingStore { damaged: Some(Seq(3)), ..store };
+        let (seq, error) = read_chunk(&store, StreamId(1), &records).unwrap_err();
+        assert!(seq == Seq(3) && matches!(error, ReadError::Corrupt));
+    }
+
+    /// An active journal whose initial sync is waiting for a queue scan.
+    struct Fixture {
+        replicated: Arc<ReplicatedJournal>,
+        inbox: Arc<Inbox>,
+        inputs: tokio::sync::mpsc::UnboundedReceiver<Input>,
+        /// The durable watermark of the local journal.
+        durable: watch::Sender<Lsn>,
+    }
+
+    impl Fixture {
+        fn new(store: RecordingStore, limits: Limits) -> Self {
+            let deadline = Arc::<LeaseDeadline>::default();
+            deadline.set_unlimited();
+            let inbox = Arc::<Inbox>::default();
+            let (driver, inputs) = tokio::sync::mpsc::unbounded_channel();
+            let (durable, durable_rx) = watch::channel(Lsn(0));
+            let (shared, transport) = (Arc::clone(&inbox), Arc::new(NullTransport));
+            let replicated = ReplicatedJournal::new(
+                Box::new(store),
+                durable_rx,
+                deadline,
+                shared,
+                transport,
+                driver,
+                None,
+            );
+            let replicated = Arc::new(replicated);
+            replicated.set_gate(ConfirmGate::LocalOnly);
+            replicated.submit(vec![Op::Drop { stream: StreamId(9) }]);
+            let session = PairSession { journal: JournalUid(7), peer: NodeId(2), id: 1 };
+            replicated.attach(session, limits, || vec![StreamId(1)]);
+            Self { replicated, inbox, inputs, durable }
+        }
+
+        /// Replies to the pending scan with `records`.
+        fn complete_scan(&self, records: Vec<(Seq, RecordMeta)>) {
+            let mut batches = VecDeque::new();
+            self.inbox.drain_into(&mut batches);
+            let command = batches.into_iter().flat_map(|batch| batch.commands).next();
+            let Some(Command::Queue(_, QueueOp::Internal(event))) = command else {
+                panic!("{command:?}")
+            };
+            let ClassicEvent::Scan { callback, .. } = *event.downcast().unwrap() else {
+                panic!("expected a scan")
+            };
+            let last_scanned = records.last().map_or(Seq(0), |(seq, _)| *seq);
+            (callback.0)(MessageScan { records, last_scanned, is_last: true });
+        }
+    }
+
+    /// A journal on a full disk makes nothing durable but must still be closable.
+    #[tokio::test]
+    async fn initial_sync_does_not_keep_journal_open() {
+        let Fixture { replicated, inbox, durable, inputs } = {
+            let fixture = Fixture::new(RecordingStore::default(), Limits::DEFAULT);
+            fixture.complete_scan(vec![(Seq(1), record_meta(5))]);
+            fixture
+        };
+        tokio::task::yield_now().await;
+        assert_eq!(Arc::strong_count(&replicated), 1);
+        Arc::try_unwrap(replicated).unwrap().into_journal().close().unwrap();
+        drop((inbox, durable, inputs));
+    }
+
+    #[tokio::test]
+    async fn unreadable_message_fails_initial_sync() {
+        let bodies = BTreeMap::from([(Seq(1), 5), (Seq(2), 5)]);
+        let store = RecordingStore { bodies, damaged: Some(Seq(2)), ..RecordingStore::default() };
+        let mut fixture = Fixture::new(store, Limits::DEFAULT);
+        fixture.complete_scan(vec![(Seq(1), record_meta(5)), (Seq(2), record_meta(5))]);
+        fixture.durable.send_replace(Lsn(7));
+        let mut events = Vec::new();
+        while events.len() < 2 {
+            let input = tokio::time::timeout(Duration::from_secs(20), fixture.inputs.recv());
+            if let Input::Replication(_, event) = input.await.unwrap().unwrap() {
+                events.push(event);
+            }
+        }
+        let unreadable = ReplicationEvent::Unreadable(QueueId(1), Seq(2));
+        assert_eq!(events, [unreadable, ReplicationEvent::BackupLost(LossReason::Unreadable)]);
+        // Late acknowledgements are ignored.
+        fixture
+            .replicated
+            .on_message(&BackupMessage::Durable(journal_replication::message::RequestNumber(1)));
+        fixture.replicated.tick();
+        assert!(fixture.inputs.try_recv().is_err());
+    }
+
+    /// A backup that is not yet in sync slows writers only when it falls behind.
+    #[tokio::test]
+    async fn lagging_backup_throttles_writers() {
+        let limits = Limits { max_backlog: 300, ..Limits::DEFAULT };
+        let fixture = Fixture::new(RecordingStore::default(), limits);
+        let replicated = &fixture.replicated;
+        fixture.durable.send_replace(Lsn(7));
+        let submit = || {
+            // Streams created after the sync began are live from the start.
+            let last = replicated.submit(vec![Op::Drop { stream: StreamId(2) }]);
+            (last, ShardStorage::durable(&**replicated) >= last)
+        };
+        let mut sent = 0;
+        let unconfirmed = loop {
+            sent += 1;
+            let (last, is_confirmed) = submit();
+            if !is_confirmed {
+                break last;
+            }
+            assert!(sent < 100, "writers were never throttled");
+        };
+        assert!(sent > 10, "writers were throttled too early");
+        replicated
+            .on_message(&BackupMessage::Durable(journal_replication::message::RequestNumber(1)));
+        assert!(
+            ShardStorage::durable(&**replicated) < unconfirmed,
+            "half the backlog must be acknowledged"
+        );
+        replicated.on_message(&BackupMessage::Durable(
+            journal_replication::message::RequestNumber(sent - 2),
+        ));
+        assert!(ShardStorage::durable(&**replicated) >= unconfirmed);
+        // Losing the backup ends the throttling.
+        while submit().1 {}
+        replicated.on_closed();
+        replicated.detach();
+        assert!(submit().1);
+    }
+
+    #[derive(Debug)]
+    struct NullTransport;
+
+    impl PairTransport for NullTransport {
+        fn send(&self, _: NodeId, _: Bytes) -> bool {
+            true
+        }
+
+        fn is_up(&self, _: NodeId) -> bool {
+            false
+        }
+
+        fn has_quorum(&self) -> bool {
+            true
+        }
+    }
+
+    /// A batch that writes nothing triggers no sync, so no callback reports it as durable.
+    #[test]
+    fn already_durable_batch_is_confirmed_immediately() {
+        let deadline = Arc::<LeaseDeadline>::default();
+        deadline.set_unlimited();
+        let (driver, _inputs) = tokio::sync::mpsc::unbounded_channel();
+        let durable = watch::channel(Lsn(7)).1;
+        let transport = Arc::new(NullTransport);
+        let replicated = ReplicatedJournal::new(
+            Box::new(IdleStore),
+            durable,
+            deadline,
+            Arc::default(),
+            transport,
+            driver,
+            None,
+        );
+        replicated.set_gate(ConfirmGate::LocalOnly);
+        let lsn = replicated.submit(vec![Op::Drop { stream: StreamId(1) }]);
+        assert_eq!(ShardStorage::durable(&replicated), lsn);
+        assert!(replicated.state.lock().unsynced.is_empty());
+    }
+}

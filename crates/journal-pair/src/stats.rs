@@ -1,0 +1,94 @@
+//! I/O and size statistics of the named journals on this node, active copies and backups alike.
+
+use std::io;
+use std::sync::Arc;
+
+use admin_api::view::node::JournalStats;
+use bytes::Bytes;
+use journal::error::ReadError;
+use journal::journal::Journal;
+use journal::op::{Lsn, Op};
+use journal::stats::Stats;
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+
+use crate::storage::JournalStore;
+
+/// The named journals that are open.
+#[derive(Debug, Clone, Default)]
+pub struct OpenJournals(Arc<Mutex<Inner>>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    open: Vec<Arc<Journal>>,
+    /// The I/O of closed journals, so that the node's counters never fall.
+    closed: JournalStats,
+}
+
+impl OpenJournals {
+    /// Includes a journal in the statistics until the result is closed or dropped.
+    pub fn register(&self, journal: Journal) -> RegisteredJournal {
+        let journal = Arc::new(journal);
+        self.0.lock().open.push(Arc::clone(&journal));
+        RegisteredJournal { journal, registry: self.clone() }
+    }
+
+    /// The sum over the named journals and the node's own.
+    pub fn total_with(&self, node_journal: &Journal) -> JournalStats {
+        let inner = self.0.lock();
+        let mut total = inner.closed;
+        for stats in inner.open.iter().map(|journal| journal.stats()).chain([node_journal.stats()])
+        {
+            add_io(&mut total, &stats);
+            total.segments += stats.segments;
+            total.disk_bytes += stats.disk_bytes;
+            total.live_bytes += stats.live_bytes;
+            total.live_records += stats.live_records;
+        }
+        total
+    }
+}
+
+fn add_io(total: &mut JournalStats, stats: &Stats) {
+    total.writes += stats.writes;
+    total.written_bytes += stats.written_bytes;
+    total.syncs += stats.syncs;
+    total.sync_micros += stats.sync_us;
+    total.reads += stats.reads;
+    total.read_bytes += stats.read_bytes;
+}
+
+/// A journal that is listed in [`OpenJournals`].
+#[derive(Debug)]
+pub struct RegisteredJournal {
+    journal: Arc<Journal>,
+    registry: OpenJournals,
+}
+
+impl Drop for RegisteredJournal {
+    fn drop(&mut self) {
+        let mut inner = self.registry.0.lock();
+        inner.open.retain(|journal| !Arc::ptr_eq(journal, &self.journal));
+        add_io(&mut inner.closed, &self.journal.stats());
+    }
+}
+
+impl JournalStore for RegisteredJournal {
+    fn submit(&self, ops: Vec<Op>) -> Lsn {
+        Journal::submit(&self.journal, ops)
+    }
+
+    fn request_sync(&self) {
+        Journal::request_sync(&self.journal);
+    }
+
+    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        Journal::read(&self.journal, stream, seqs, out);
+    }
+
+    fn close(self: Box<Self>) -> io::Result<()> {
+        let journal = Arc::clone(&self.journal);
+        drop(self);
+        Arc::into_inner(journal).expect("the registry has released the journal").close()
+    }
+}

@@ -1,0 +1,272 @@
+//! Starts and stops a driver for each journal assigned to this node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::{Cluster, channel};
+use journal_activation::copy_state::LocalState;
+use journal_activation::file::JournalUid;
+use metadata::objects::journal::Journal as JournalEntry;
+use metadata::state::State;
+use model::id::NodeId;
+use queue_shard::command;
+use queue_shard::spec::parse_uid;
+use runtime::{critical_task, task};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+
+use crate::active::PairContext;
+use crate::dir::DirContents;
+use crate::driver::{Driver, DriverParams, Input};
+use crate::lock_client::LockClient;
+use crate::transport::PairTransport;
+
+/// Delay before retrying a driver that failed to start.
+const START_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A running driver.
+#[derive(Debug)]
+struct DriverHandle {
+    sender: mpsc::UnboundedSender<Input>,
+    task: JoinHandle<()>,
+}
+
+/// Drivers that are still closing their journals. Tracked separately so that a hung disk does not
+/// delay other journals.
+type StoppingDrivers = BTreeMap<JournalUid, JoinHandle<()>>;
+
+/// Keeps the set of drivers in line with the metadata until `stop` fires.
+pub async fn run(cx: PairContext, mut stop: oneshot::Receiver<oneshot::Sender<()>>) {
+    let mut running: BTreeMap<JournalUid, DriverHandle> = BTreeMap::new();
+    let mut stopping = StoppingDrivers::new();
+    loop {
+        let converged = reconcile(&cx, &mut running, &mut stopping).await;
+        let retry = async {
+            if converged {
+                std::future::pending::<()>().await;
+            }
+            tokio::time::sleep(START_RETRY_DELAY).await;
+        };
+        tokio::select! {
+            biased;
+            request = &mut stop => {
+                stop_drivers(std::mem::take(&mut running)).await;
+                for task in std::mem::take(&mut stopping).into_values() {
+                    drop(task.await);
+                }
+                if let Ok(reply_tx) = request {
+                    command::send_reply(reply_tx, ());
+                }
+                return;
+            }
+            () = cx.pairs.changed.notified() => {}
+            () = retry => {}
+        }
+    }
+}
+
+/// Starts and stops drivers. Returns whether every assigned journal has a driver.
+async fn reconcile(
+    cx: &PairContext,
+    running: &mut BTreeMap<JournalUid, DriverHandle>,
+    stopping: &mut StoppingDrivers,
+) -> bool {
+    stopping.retain(|_, task| !task.is_finished());
+    let local_id = cx.local.node;
+    let state = cx.router.state();
+    let mut assigned = BTreeMap::new();
+    for entry in state.journals().filter(|entry| needs_driver(entry, local_id)) {
+        if let Some(uid) = parse_uid(&entry.uid) {
+            assigned.insert(uid, Arc::clone(entry));
+        }
+    }
+    let removed: Vec<JournalUid> =
+        running.keys().filter(|uid| !assigned.contains_key(uid)).copied().collect();
+    for uid in removed {
+        if let Some(handle) = running.remove(&uid) {
+            stopping.insert(uid, task::spawn(stop_drivers(BTreeMap::from([(uid, handle)]))));
+        }
+    }
+    let mut converged = true;
+    for (uid, entry) in assigned {
+        if stopping.contains_key(&uid) {
+            // Two drivers must not share a directory.
+            converged = false;
+            continue;
+        }
+        if let Some(handle) = running.get(&uid) {
+            drop(handle.sender.send(Input::MetadataChanged));
+            continue;
+        }
+        match start_driver(cx, uid, &entry).await {
+            Ok(handle) => {
+                running.insert(uid, handle);
+            }
+            Err(reason) => {
+                tracing::warn!(journal = %entry.name, %reason, "failed to start the journal driver; will retry");
+                converged = false;
+            }
+        }
+    }
+    converged
+}
+
+/// A backup's driver starts only once the journal has a register.
+fn needs_driver(entry: &JournalEntry, local_id: NodeId) -> bool {
+    entry.is_on(local_id) && (entry.paired || entry.node == local_id)
+}
+
+async fn start_driver(
+    cx: &PairContext,
+    uid: JournalUid,
+    cached: &JournalEntry,
+) -> Result<DriverHandle, String> {
+    // The local metadata may be stale after a restart. Catch up first, because a journal may be
+    // served without the lock only if it has no register.
+    let (id, lease) = (cached.uid.clone(), model::time::Millis(0));
+    let lock_client = LockClient::new(Arc::clone(&cx.metadata), id, cx.local, lease);
+    if lock_client.read(true).await == journal_activation::event::Event::Unavailable {
+        return Err("no majority of the cluster is reachable".into());
+    }
+    let state: Arc<State> = cx.router.state();
+    let local_id = cx.local.node;
+    let entry = state.journal(&cached.name).map(Arc::clone);
+    let entry = entry.filter(|entry| entry.uid == cached.uid && needs_driver(entry, local_id));
+    let entry = entry.ok_or("the journal is no longer assigned to this node")?;
+    let (dirs, name) = (Arc::clone(&cx.dirs), entry.name.clone());
+    let opened = task::spawn_blocking(move || dirs.open_dir(&name, uid));
+    let (dir, contents) = opened
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| format!("failed to open the journal directory: {error}"))?;
+    let local_state = local_state(&state, &entry, local_id, &contents);
+    let (driver, inputs) = Driver::new(DriverParams {
+        cx: cx.clone(),
+        transport: Arc::clone(&cx.transport),
+        dir,
+        entry,
+        uid,
+        local_state,
+        state_file_error: contents.state_file_error,
+        saved: contents.saved,
+    });
+    let sender = driver.sender();
+    cx.pairs.register(uid, sender.clone());
+    let task = critical_task::spawn_critical("journal driver", &cx.failed, driver.run(inputs));
+    Ok(DriverHandle { sender, task })
+}
+
+/// Describes the local copy for the activation state machine.
+pub(crate) fn local_state(
+    state: &State,
+    entry: &JournalEntry,
+    local_id: NodeId,
+    contents: &DirContents,
+) -> LocalState {
+    let is_initial_member = match state.coordination_view(&entry.uid).register {
+        Some(register) => register.initial_node == local_id.0,
+        None => entry.node == local_id,
+    };
+    LocalState { record: contents.record, is_empty: contents.vacant, is_initial_member }
+}
+
+/// Stops drivers, and waits until their journals are closed.
+async fn stop_drivers(running: BTreeMap<JournalUid, DriverHandle>) {
+    let mut waiting = Vec::new();
+    for DriverHandle { sender, task } in running.into_values() {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        drop(sender.send(Input::Stop(reply_tx)));
+        waiting.push((reply_rx, task));
+    }
+    for (reply_rx, task) in waiting {
+        drop(reply_rx.await);
+        drop(task.await);
+    }
+}
+
+impl PairTransport for Cluster {
+    fn send(&self, to: NodeId, frame: Bytes) -> bool {
+        self.send_queues.send(to, channel::PAIRS, frame)
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        self.peers.lock().contains_key(&node)
+    }
+
+    fn has_quorum(&self) -> bool {
+        self.metadata_leader().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use model::sequencing::NodeBoot;
+
+    use super::*;
+    use crate::fixture::isolated_pair_context;
+    use crate::storage::{JournalDir, JournalDirs};
+
+    #[derive(Debug)]
+    struct Stub;
+
+    impl PairTransport for Stub {
+        fn send(&self, _: NodeId, _: Bytes) -> bool {
+            false
+        }
+
+        fn is_up(&self, _: NodeId) -> bool {
+            false
+        }
+
+        fn has_quorum(&self) -> bool {
+            false
+        }
+    }
+
+    impl JournalDirs for Stub {
+        fn open_dir(
+            &self,
+            _: &str,
+            _: JournalUid,
+        ) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
+            unreachable!("no journal is on this node")
+        }
+    }
+
+    /// A driver that hangs while closing its journal does not block other drivers.
+    #[tokio::test]
+    async fn drivers_stop_independently() {
+        let local = NodeBoot { node: NodeId(1), boot: 1 };
+        let cx = isolated_pair_context(local, Arc::new(Stub), Arc::new(Stub));
+        let (mut running, mut stopping) = (BTreeMap::new(), StoppingDrivers::new());
+        let mut receivers = Vec::new();
+        for uid in 1..=2 {
+            let (sender, inputs) = mpsc::unbounded_channel();
+            let task = tokio::spawn(async {});
+            running.insert(JournalUid(uid), DriverHandle { sender, task });
+            receivers.push(inputs);
+        }
+        let reconciled = reconcile(&cx, &mut running, &mut stopping);
+        assert!(tokio::time::timeout(Duration::from_secs(20), reconciled).await.unwrap());
+        assert!(running.is_empty() && stopping.len() == 2);
+        let mut replies = Vec::new();
+        for inputs in &mut receivers {
+            let input = tokio::time::timeout(Duration::from_secs(20), inputs.recv());
+            let Some(Input::Stop(reply_tx)) = input.await.unwrap() else {
+                panic!("expected a stop request")
+            };
+            replies.push(reply_tx);
+        }
+        // The second driver closes its journal.
+        command::send_reply(replies.pop().unwrap(), ());
+        while !stopping[&JournalUid(2)].is_finished() {
+            tokio::task::yield_now().await;
+        }
+        assert!(reconcile(&cx, &mut running, &mut stopping).await);
+        assert_eq!(stopping.keys().collect::<Vec<_>>(), [&JournalUid(1)]);
+    }
+}

@@ -1,0 +1,316 @@
+//! Sends deliveries to clients and reads missing bodies from the journal.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use amq_protocol_types::AMQPValue;
+use bytes::Bytes;
+use client_api::request::{Delivery, Event, Unsettled};
+use journal::error::ReadError;
+use memory_budget::Reservation;
+use model::id::{QueueId, Seq};
+use model::message::Message;
+use queue_core::command::{Command as QueueCommand, Outcome as QueueOutcome};
+use queue_shard::body_cache::CachedBody;
+use queue_shard::command::{Batch, Command, GetResult, Settlement};
+use queue_shard::context::ShardContext;
+use queue_shard::memory::PoolKind;
+use queue_shard::{cc_bcc, dead_letter};
+
+use super::outgoing::{NextDelivery, PendingDelivery};
+use super::{ClassicQueue, IncomingMessage};
+use crate::local_queues::ClassicEvent;
+
+/// Limits for a single journal read.
+const MAX_READ_MESSAGES: usize = 512;
+const MAX_READ_BYTES: u64 = 1024 * 1024;
+
+impl ClassicQueue {
+    pub(crate) fn deliver(
+        &mut self,
+        cx: &mut ShardContext,
+        pending: PendingDelivery,
+        incoming: Option<IncomingMessage<'_>>,
+    ) {
+        let PendingDelivery::Deliver { consumer, seq, .. } = pending else { return };
+        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |entry| entry.id) else {
+            return;
+        };
+        if self.outgoing.is_empty() {
+            let message = match incoming {
+                Some(incoming) if incoming.seq == seq => Some(incoming.message.clone()),
+                _ => self.bodies.get(seq).map(|body| body.message.clone()),
+            };
+            if let Some(message) = message {
+                self.send(cx, &pending, message);
+                return;
+            }
+        }
+        self.outgoing.push(pending, self.consumers[index].view.no_ack);
+        self.start_read(cx);
+    }
+
+    pub fn send(&mut self, cx: &mut ShardContext, pending: &PendingDelivery, message: Message) {
+        let PendingDelivery::Deliver { consumer, seq, redelivered, delivery_count } = *pending
+        else {
+            return;
+        };
+        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |entry| entry.id) else {
+            return;
+        };
+        let recipient = &self.consumers[index];
+        if recipient.view.no_ack {
+            self.counters.delivered_no_ack += 1;
+        } else {
+            self.counters.delivered += 1;
+        }
+        self.counters.redelivered += u64::from(redelivered);
+        let message = self.prepare_for_delivery(message, delivery_count);
+        let delivery = Delivery {
+            channel: recipient.view.channel,
+            consumer: Some(consumer),
+            queue: self.spec.id,
+            seq,
+            redelivered,
+            message,
+        };
+        tracing::trace!(target: "walk", "deliver");
+        cx.outboxes.push(recipient.outbox, Event::Deliver(delivery));
+    }
+
+    /// Strips `BCC` and, if the queue has a delivery limit, adds `x-delivery-count` to a
+    /// redelivery.
+    fn prepare_for_delivery(&self, message: Message, delivery_count: u32) -> Message {
+        let message = cc_bcc::strip_bcc(message);
+        if delivery_count == 0 || self.state_machine.settings().delivery_limit.is_none() {
+            return message;
+        }
+        let count = AMQPValue::LongLongInt(i64::from(delivery_count));
+        dead_letter::with_header(&message, "x-delivery-count", count)
+    }
+
+    /// Sends pending deliveries in order, up to the first whose body is not in memory.
+    pub(super) fn pump_outgoing(&mut self, cx: &mut ShardContext) {
+        loop {
+            let (pending, message, held) = match self.outgoing.pop_ready(&self.bodies) {
+                NextDelivery::Ready { pending, message, retained } => (pending, message, retained),
+                NextDelivery::MissingBody if self.skip_settled() => continue,
+                NextDelivery::MissingBody => {
+                    self.start_read(cx);
+                    break;
+                }
+                NextDelivery::Empty => break,
+            };
+            let seq = pending.seq();
+            match pending {
+                PendingDelivery::Deliver { .. } => self.send(cx, &pending, message),
+                PendingDelivery::Get {
+                    redelivered,
+                    delivery_count,
+                    remaining,
+                    connection,
+                    no_ack,
+                    reply_tx,
+                    ..
+                } => {
+                    let message = self.prepare_for_delivery(message, delivery_count);
+                    let result = GetResult::Message { seq, redelivered, message, remaining };
+                    let sent = reply_tx.send(result).is_ok();
+                    if sent && !no_ack {
+                        self.get_holders.insert(seq.0, connection);
+                    } else if !no_ack {
+                        // The connection has closed and will never settle the message.
+                        let unsettled = Unsettled { queue: self.spec.id, seq, consumer: None };
+                        self.settle(cx, &[unsettled], Settlement::Lost);
+                    }
+                }
+            }
+            if held {
+                self.release(seq, seq);
+            }
+        }
+        self.finish_cancellations(cx);
+    }
+
+    /// Drops the first pending delivery if its message was settled before the body was read.
+    /// `on_read` discards such a body, so the read would otherwise repeat forever.
+    fn skip_settled(&mut self) -> bool {
+        let Some(seq) = self.outgoing.pending_seqs().next() else { return false };
+        let is_removed = self.state_machine.message_meta(seq).is_none()
+            || self.state_machine.dead_letter_reason(seq).is_some();
+        let is_settled = is_removed && !self.outgoing.is_retained(seq);
+        is_settled && !self.outgoing.take(&BTreeSet::from([seq])).is_empty()
+    }
+
+    /// Starts reading the bodies needed by pending deliveries and dead letters, unless a read is
+    /// already in progress.
+    pub(super) fn start_read(&mut self, cx: &mut ShardContext) {
+        if self.reading || cx.memory.is_waiting(PoolKind::Reads, self.spec.id) {
+            return;
+        }
+        let mut seqs: Vec<Seq> = Vec::new();
+        let mut bytes = 0;
+        let needed = self.outgoing.pending_seqs().chain(self.forwarder.missing_bodies());
+        for seq in needed {
+            if seqs.len() >= MAX_READ_MESSAGES || (bytes >= MAX_READ_BYTES && !seqs.is_empty()) {
+                break;
+            }
+            if self.bodies.get(seq).is_none() {
+                seqs.push(seq);
+                bytes += self.state_machine.message_meta(seq).map_or(0, |header| header.size());
+            }
+        }
+        // Read ahead: the next ready messages are usually adjacent in the journal.
+        let read_ahead_bytes = cx.cache_free_bytes().min(MAX_READ_BYTES);
+        if let Some(next) = self.state_machine.oldest_ready() {
+            let ahead = next.0..self.next_seq.0.min(next.0 + MAX_READ_MESSAGES as u64);
+            for seq in ahead.map(Seq) {
+                if seqs.len() >= MAX_READ_MESSAGES || bytes >= read_ahead_bytes {
+                    break;
+                }
+                if self.bodies.get(seq).is_none()
+                    && let Some(header) = self.state_machine.message_meta(seq)
+                    && !seqs.contains(&seq)
+                {
+                    if bytes + header.size() > read_ahead_bytes {
+                        break;
+                    }
+                    seqs.push(seq);
+                    bytes += header.size();
+                }
+            }
+        }
+        if seqs.is_empty() {
+            return;
+        }
+        let Some(memory) = cx.reserve(PoolKind::Reads, self.spec.id, bytes) else { return };
+        self.reading = true;
+        self.counters.disk_reads += seqs.len() as u64;
+        start_read(cx, self.spec.id, seqs, memory);
+    }
+
+    /// Handles a completed journal read. `None` marks an unreadable body.
+    pub fn on_read(&mut self, cx: &mut ShardContext, bodies: Vec<(Seq, Option<Bytes>)>) {
+        self.reading = false;
+        let mut unreadable = BTreeSet::new();
+        for (seq, bytes) in bodies {
+            let message = bytes.and_then(|bytes| Message::decode(bytes).ok());
+            match message {
+                Some(message) => {
+                    let needed = self.state_machine.message_meta(seq).is_some()
+                        || self.outgoing.is_retained(seq);
+                    if needed && self.bodies.get(seq).is_none() {
+                        self.bodies.insert(seq, CachedBody { message, journalled: true });
+                    }
+                }
+                None => {
+                    unreadable.insert(seq);
+                }
+            }
+        }
+        if !unreadable.is_empty() {
+            self.drop_unreadable(cx, &unreadable);
+        }
+        self.resume(cx);
+    }
+
+    /// Continues deliveries and dead-lettering that waited for bodies or for memory.
+    pub fn resume(&mut self, cx: &mut ShardContext) {
+        self.pump_outgoing(cx);
+        self.pump_dead_letters(cx);
+    }
+
+    /// Drops the pending deliveries and dead letters whose bodies are unreadable, so that later
+    /// messages can proceed.
+    pub(super) fn drop_unreadable(&mut self, cx: &mut ShardContext, unreadable: &BTreeSet<Seq>) {
+        let pending = self.outgoing.take(unreadable);
+        let waiting: BTreeSet<Seq> = pending.iter().map(PendingDelivery::seq).collect();
+        let count = waiting.len() + self.forwarder.drop_unreadable(unreadable);
+        self.unreadable += count as u64;
+        if count == 0 {
+            return; // Only read-ahead failed; it is retried on demand.
+        }
+        tracing::error!(
+            queue = %self.spec.name, vhost = %self.spec.vhost, count,
+            "dropping messages that cannot be read from the journal; check the disk for errors"
+        );
+        let queue = self.spec.id;
+        let settled: Vec<Unsettled> = pending
+            .iter()
+            .map(|entry| Unsettled { queue, seq: entry.seq(), consumer: entry.consumer() })
+            .collect();
+        for entry in &settled {
+            self.state_machine.apply(
+                cx.now,
+                QueueCommand::Settle {
+                    consumer: entry.consumer,
+                    first: entry.seq,
+                    last: entry.seq,
+                    outcome: QueueOutcome::Accept,
+                    more: false,
+                },
+                &mut cx.effects,
+            );
+            self.apply_effects(cx, None);
+        }
+        for seq in waiting {
+            self.release(seq, seq);
+        }
+    }
+}
+
+/// Reads bodies on a blocking thread and posts them to the shard's inbox.
+fn start_read(cx: &ShardContext, queue: QueueId, seqs: Vec<Seq>, memory: Reservation) {
+    let inbox = Arc::clone(&cx.inbox);
+    let requested = seqs.clone();
+    let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
+        let bodies = requested
+            .into_iter()
+            .zip(results)
+            .map(|(seq, result)| match result {
+                Ok(bytes) => (seq, Some(bytes)),
+                Err(error) => {
+                    tracing::debug!(%queue, %seq, %error, "failed to read message from the journal");
+                    (seq, None)
+                }
+            })
+            .collect();
+        inbox.post(Batch::single(Command::internal(queue, ClassicEvent::BodiesRead { bodies })));
+        drop(memory);
+    });
+    Arc::clone(&cx.journal).read_in_background(queue.into(), seqs, callback);
+}
+
+#[cfg(test)]
+mod tests {
+    use model::id::{ConsumerId, NodeId, QueueId};
+    use model::time::Timestamp;
+    use queue_core::settings::{QueueType, Settings};
+    use queue_shard::spec::{Placement, QueueSpec};
+
+    use super::*;
+
+    #[test]
+    fn delivery_settled_before_its_body_is_read_is_skipped() {
+        let spec = QueueSpec {
+            id: QueueId(1),
+            vhost: "/".into(),
+            name: "q".into(),
+            durable: true,
+            settings: Settings::new(QueueType::Classic),
+            dead_letter: None,
+            placement: Placement::Home(NodeId(0)),
+        };
+        let mut queue = ClassicQueue::new(spec, Timestamp(1));
+        let consumer = ConsumerId(1);
+        let pending =
+            |seq| PendingDelivery::Deliver { consumer, seq, redelivered: false, delivery_count: 0 };
+        // Neither message is in the state machine, but the second is retained for a `no_ack`
+        // delivery.
+        queue.outgoing.push(pending(Seq(1)), false);
+        queue.outgoing.push(pending(Seq(2)), true);
+        assert!(queue.skip_settled());
+        assert!(!queue.skip_settled());
+        assert_eq!(queue.outgoing.pending_seqs().collect::<Vec<_>>(), [Seq(2)]);
+    }
+}

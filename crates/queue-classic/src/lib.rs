@@ -1,0 +1,527 @@
+//! Classic queues, which are stored in one journal: that of their home node, or a journal pair.
+//!
+//! The shard that hosts a queue runs it in [`local_queues::ClassicQueues`], which also serves the
+//! commands of other nodes. Connections elsewhere use it through a [`remote_queue::RemoteQueue`].
+//!
+//! [`ClassicQueue`] connects the queue state machine to the body cache, the journal and the
+//! consumers. It applies each operation first and persists the result at the end of the batch.
+//!
+//! ```text
+//!  QueueOp ─► state machine ─► effects ─┬─► connection outbox               (body in memory)
+//!                                       ├─► `outgoing`, waits for a read    (body on disk)
+//!                                       ├─► `forwarder` ─► dead-letter exchange
+//!                                       └─► puts, metadata updates, releases ─► journal
+//! ```
+//!
+//! To preserve order, all deliveries go through `outgoing` while it is not empty.
+
+mod dead_lettering;
+mod delivery;
+mod effects;
+mod gaps;
+pub mod local_queues;
+pub mod outgoing;
+pub mod persistence;
+mod remote_clients;
+pub mod remote_queue;
+mod spilled;
+mod subscriptions;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use client_api::request::Unsettled;
+use journal::op::{Op, Payload, RecordMeta};
+use model::id::{ConnectionId, ConsumerId, QueueId, Seq, StreamId};
+use model::message::Message;
+use model::time::Timestamp;
+use queue_core::command::{
+    Command as QueueCommand, NewMessage as QueueArrival, Outcome as QueueOutcome, Reply,
+};
+use queue_core::queue::Queue;
+use queue_shard::body_cache::{BodyCache, MemoryUsage};
+use queue_shard::capacity::ConsumerCapacity;
+use queue_shard::command::{
+    self, Content, DeleteConditions, DeleteResult, Enqueue, GetResult, Settlement,
+};
+use queue_shard::context::ShardContext;
+use queue_shard::discards::DiscardReason;
+use queue_shard::forwarder::Forwarder;
+use queue_shard::head_timestamp::{self, HeadTimestamp};
+use queue_shard::spec::QueueSpec;
+use queue_shard::totals::Counters;
+use queue_shard::view::QueueView;
+use tokio::sync::oneshot;
+
+use crate::gaps::SeqGaps;
+use crate::outgoing::{DeliveryQueue, PendingDelivery};
+use crate::persistence::{decode_record_meta, encode_record_meta};
+use crate::spilled::SpilledSet;
+use crate::subscriptions::Consumer;
+
+/// Cache limit for a deleted queue that is still forwarding dead letters.
+const DELETED_CACHE_BYTES: u64 = 2 << 20;
+
+/// The message being enqueued, which is not in the body cache yet.
+#[derive(Clone, Copy)]
+struct IncomingMessage<'a> {
+    seq: Seq,
+    message: &'a Message,
+    journalled: bool,
+}
+
+/// A classic queue hosted by this shard.
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct ClassicQueue {
+    pub spec: QueueSpec,
+    state_machine: Queue,
+    next_seq: Seq,
+    gaps: SeqGaps,
+    bodies: BodyCache,
+    spilled: SpilledSet,
+    /// The memory usage already included in the shard's total.
+    reported_usage: MemoryUsage,
+    consumers: Vec<Consumer>,
+    /// Number of consumers whose cancellation is waiting for pending deliveries.
+    cancelling_count: usize,
+    /// Whether an auto-delete is deferred until the pending cancellations finish.
+    last_consumer_gone: bool,
+    /// Cancelled consumers that may still hold unsettled messages.
+    cancelled_holders: Vec<(ConsumerId, ConnectionId)>,
+    /// The connection that holds each unsettled `basic.get` message, by sequence number.
+    get_holders: BTreeMap<u64, ConnectionId>,
+    active_consumer: Option<ConsumerId>,
+    /// The highest sequence number that a previous boot may have delivered.
+    delivered_before_restart: Option<Seq>,
+    outgoing: DeliveryQueue,
+    forwarder: Forwarder,
+    /// Dead letters that are not yet marked as such in the journal.
+    unmarked_dead_letters: Vec<Seq>,
+    /// Messages dropped as unreadable since the last report.
+    unreadable: u64,
+    /// Whether a journal read is in progress.
+    reading: bool,
+    /// Records to write at the end of the batch.
+    puts: Vec<(Seq, RecordMeta, Payload)>,
+    releases: Vec<(Seq, Seq)>,
+    meta_updates: Vec<Seq>,
+    /// Whether the journal write being submitted contains puts of this queue.
+    has_flushed_puts: bool,
+    /// Whether the queue has ever written to the journal.
+    in_journal: bool,
+    /// Whether the queue is on the shard's dirty list.
+    dirty: bool,
+    /// The deadline currently registered with the shard.
+    deadline: Option<Timestamp>,
+    counters: Counters,
+    /// The value of `counters` at the last report to the shard.
+    reported_counters: Counters,
+    last_used_at: Timestamp,
+    capacity: ConsumerCapacity,
+    head_timestamp: head_timestamp::Cache,
+}
+
+impl ClassicQueue {
+    pub fn new(spec: QueueSpec, now: Timestamp) -> Self {
+        let state_machine = Queue::new(spec.settings.clone(), now);
+        Self::with_state_machine(spec, state_machine, Seq(1), now)
+    }
+
+    /// Creates a queue to be filled by [`ClassicQueue::restore_message`].
+    ///
+    /// Messages up to `highest_delivered` may have been delivered before the restart. With `None`,
+    /// any message may have been.
+    pub fn for_recovery(
+        spec: QueueSpec,
+        next_seq: Seq,
+        highest_delivered: Option<Seq>,
+        now: Timestamp,
+    ) -> Self {
+        let state_machine = Queue::new(spec.settings.clone(), now);
+        let mut queue = Self::with_state_machine(spec, state_machine, next_seq, now);
+        queue.in_journal = true;
+        queue.delivered_before_restart = Some(highest_delivered.unwrap_or(Seq(next_seq.0 - 1)));
+        queue.bodies.mark_durable(Seq(next_seq.0 - 1));
+        queue
+    }
+
+    /// Ensures that new messages get sequence numbers greater than `seq`.
+    pub fn advance_seq_past(&mut self, seq: Seq) {
+        if self.next_seq <= seq {
+            self.gaps.mark_used(seq);
+            self.next_seq = seq.next();
+        }
+    }
+
+    fn with_state_machine(
+        spec: QueueSpec,
+        state_machine: Queue,
+        next_seq: Seq,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            spec,
+            state_machine,
+            next_seq,
+            gaps: SeqGaps::default(),
+            bodies: BodyCache::default(),
+            spilled: SpilledSet::default(),
+            reported_usage: MemoryUsage::default(),
+            consumers: Vec::new(),
+            cancelling_count: 0,
+            last_consumer_gone: false,
+            cancelled_holders: Vec::new(),
+            get_holders: BTreeMap::new(),
+            active_consumer: None,
+            delivered_before_restart: None,
+            outgoing: DeliveryQueue::default(),
+            forwarder: Forwarder::default(),
+            unmarked_dead_letters: Vec::new(),
+            unreadable: 0,
+            reading: false,
+            puts: Vec::new(),
+            releases: Vec::new(),
+            meta_updates: Vec::new(),
+            has_flushed_puts: false,
+            in_journal: false,
+            dirty: false,
+            deadline: None,
+            counters: Counters::default(),
+            reported_counters: Counters::default(),
+            last_used_at: now,
+            capacity: ConsumerCapacity::default(),
+            head_timestamp: Arc::default(),
+        }
+    }
+
+    /// Restores a message from its journal metadata. Returns `false` if the message was only
+    /// spilled or its header is corrupt; the caller must then release the record.
+    pub fn restore_message(&mut self, seq: Seq, header: &[u8]) -> bool {
+        self.gaps.mark_used(seq);
+        let maybe_delivered = Some(seq) <= self.delivered_before_restart;
+        let Some((header, spilled, arrived_at)) = decode_record_meta(header) else { return false };
+        if spilled {
+            return false;
+        }
+        match self.state_machine.restore_message(seq, header, maybe_delivered) {
+            Ok(()) => {
+                if let Some(reason) = self.state_machine.dead_letter_reason(seq) {
+                    self.forwarder.push(seq, reason);
+                }
+                self.state_machine.record_arrival(seq, arrived_at);
+                true
+            }
+            Err(error) => {
+                self.unreadable += 1;
+                tracing::error!(vhost = %self.spec.vhost, queue = %self.spec.name, %seq, ?error, "dropping stored message with a corrupt header");
+                false
+            }
+        }
+    }
+
+    fn stream(&self) -> StreamId {
+        self.spec.id.into()
+    }
+
+    /// Enqueues a message and returns `(accepted, confirm must wait for a journal sync)`. Spilled
+    /// messages also wait, so that the publisher cannot outrun the disk.
+    pub fn publish(&mut self, cx: &mut ShardContext, enqueue: &Enqueue) -> (bool, bool) {
+        self.last_used_at = cx.now;
+        let message = enqueue.content.message();
+        let seq = self.next_seq;
+        let entry = QueueArrival {
+            seq,
+            bytes: u32::try_from(message.body().len()).unwrap_or(u32::MAX),
+            properties_bytes: message.properties().len(),
+            priority: enqueue.priority,
+            ttl: enqueue.ttl,
+        };
+        let reply = self.state_machine.apply(cx.now, QueueCommand::Enqueue(entry), &mut cx.effects);
+        let accepted = reply != Reply::Rejected;
+        self.counters.refused += u64::from(!accepted);
+        // With `reject-publish-dlx`, a refused message is stored as a pending dead letter.
+        if !accepted && self.state_machine.dead_letter_reason(seq).is_none() {
+            self.apply_effects(cx, None);
+            return (false, false);
+        }
+        tracing::trace!(target: "walk", "turn");
+        self.next_seq = seq.next();
+        self.counters.enqueued += u64::from(accepted);
+        let durable = enqueue.persistent && self.spec.durable;
+        let spilled = !durable && cx.should_spill();
+        let journalled = durable || spilled;
+        if journalled {
+            let header = self.state_machine.initial_meta(cx.now, &entry);
+            let payload = match &enqueue.content {
+                Content::Owned(message) => Payload::Message(message.clone()),
+                Content::Shared(shared) => Payload::Shared(Arc::clone(shared)),
+            };
+            self.puts.push((seq, encode_record_meta(header, spilled, cx.now), payload));
+            if spilled {
+                self.spilled.insert(seq, entry.bytes.into());
+            }
+        }
+        self.apply_effects(cx, Some(IncomingMessage { seq, message, journalled }));
+        (accepted, journalled)
+    }
+
+    /// Settles deliveries, with one state machine command per run of consecutive messages.
+    pub fn settle(
+        &mut self,
+        cx: &mut ShardContext,
+        unsettled: &[Unsettled],
+        settlement: Settlement,
+    ) {
+        self.last_used_at = cx.now;
+        let outcome = match settlement {
+            Settlement::Client(client_api::request::Outcome::Accept) | Settlement::AutoAck => {
+                QueueOutcome::Accept
+            }
+            Settlement::Client(client_api::request::Outcome::Return) => QueueOutcome::Return,
+            Settlement::Client(client_api::request::Outcome::Retry) => QueueOutcome::Retry,
+            Settlement::Client(client_api::request::Outcome::Discard) => QueueOutcome::Discard,
+            Settlement::Lost => QueueOutcome::Lost,
+        };
+        if outcome == QueueOutcome::Accept {
+            self.counters.acknowledged += unsettled.len() as u64;
+        }
+        if !self.get_holders.is_empty() {
+            for delivery in unsettled.iter().filter(|delivery| delivery.consumer.is_none()) {
+                self.get_holders.remove(&delivery.seq.0);
+            }
+        }
+        tracing::trace!(target: "walk", "settle");
+        let mut rest = unsettled;
+        while let Some(&first) = rest.first() {
+            let run = rest
+                .iter()
+                .zip(0..)
+                .take_while(|(delivery, offset)| {
+                    delivery.consumer == first.consumer && delivery.seq.0 == first.seq.0 + offset
+                })
+                .count();
+            let last = rest[run - 1].seq;
+            rest = &rest[run..];
+            let command = QueueCommand::Settle {
+                consumer: first.consumer,
+                first: first.seq,
+                last,
+                outcome,
+                more: !rest.is_empty(),
+            };
+            self.state_machine.apply(cx.now, command, &mut cx.effects);
+            self.apply_effects(cx, None);
+        }
+    }
+
+    /// The highest sequence number that may have been delivered. `None` if the queue is transient
+    /// or has delivered nothing.
+    pub(crate) fn highest_delivered(&self) -> Option<(QueueId, Seq)> {
+        let highest = self.state_machine.highest_delivered().max(self.delivered_before_restart);
+        highest.filter(|_| self.spec.durable).map(|highest| (self.spec.id, highest))
+    }
+
+    /// `basic.get`.
+    pub fn get(
+        &mut self,
+        cx: &mut ShardContext,
+        connection: ConnectionId,
+        no_ack: bool,
+        max_bytes: u64,
+        reply_tx: oneshot::Sender<GetResult>,
+    ) {
+        self.last_used_at = cx.now;
+        let size = self.state_machine.next_size(cx.now, &mut cx.effects);
+        if size > max_bytes {
+            command::send_reply(reply_tx, GetResult::TooLarge(size));
+            return self.apply_effects(cx, None);
+        }
+        let reply = self.state_machine.apply(cx.now, QueueCommand::Get { no_ack }, &mut cx.effects);
+        match reply {
+            Reply::GetOk { seq, redelivered, delivery_count, remaining } => {
+                if no_ack {
+                    self.counters.gets_no_ack += 1;
+                } else {
+                    self.counters.gets += 1;
+                }
+                self.counters.redelivered += u64::from(redelivered);
+                let pending = PendingDelivery::Get {
+                    seq,
+                    redelivered,
+                    delivery_count,
+                    remaining,
+                    connection,
+                    no_ack,
+                    reply_tx,
+                };
+                self.outgoing.push(pending, no_ack);
+            }
+            Reply::SingleActiveConsumer => command::send_reply(reply_tx, GetResult::SingleActive),
+            _ => {
+                self.counters.gets_empty += 1;
+                command::send_reply(reply_tx, GetResult::Empty);
+            }
+        }
+        self.apply_effects(cx, None);
+        self.pump_outgoing(cx);
+    }
+
+    /// Removes ready messages and pending dead letters, and returns how many.
+    pub fn purge(&mut self, cx: &mut ShardContext) -> u64 {
+        self.last_used_at = cx.now;
+        let (forwarder, source) = self.forwarder_and_source();
+        let dead_letters = forwarder.abandon(cx, source, DiscardReason::Purged);
+        let reply = self.state_machine.apply(cx.now, QueueCommand::Purge, &mut cx.effects);
+        self.apply_effects(cx, None);
+        match reply {
+            Reply::Count(count) => count + dead_letters,
+            _ => 0,
+        }
+    }
+
+    /// Stops the queue if the conditions hold. The caller drops the queue once
+    /// [`ClassicQueue::try_finish_delete`] returns `true`.
+    pub fn delete(&mut self, cx: &mut ShardContext, conditions: DeleteConditions) -> DeleteResult {
+        // The state machine has already removed pending `no_ack` deliveries, but clients have not
+        // received them.
+        if conditions.empty && self.outgoing.has_retained() {
+            return DeleteResult::NotEmpty;
+        }
+        // Cancelled consumers that are still being sent their messages count as users.
+        if conditions.unused && self.cancelling_count > 0 {
+            return DeleteResult::InUse;
+        }
+        if conditions.expired && !self.state_machine.has_expired() {
+            return DeleteResult::InUse;
+        }
+        let reply = self.state_machine.apply(
+            cx.now,
+            QueueCommand::Delete { if_unused: conditions.unused, if_empty: conditions.empty },
+            &mut cx.effects,
+        );
+        let result = match reply {
+            Reply::InUse => DeleteResult::InUse,
+            Reply::NotEmpty => DeleteResult::NotEmpty,
+            Reply::Count(count) => DeleteResult::Deleted(count),
+            _ => DeleteResult::Deleted(0),
+        };
+        self.apply_effects(cx, None);
+        if matches!(result, DeleteResult::Deleted(_)) {
+            for pending in self.outgoing.drain() {
+                if let PendingDelivery::Get { reply_tx, .. } = pending {
+                    command::send_reply(reply_tx, GetResult::Empty);
+                }
+            }
+            for consumer in std::mem::take(&mut self.consumers) {
+                cx.outboxes.release(consumer.outbox);
+                if let Some(reply_tx) = consumer.cancel_reply {
+                    command::send_reply(reply_tx, false);
+                }
+            }
+            self.puts.clear();
+            self.releases.clear();
+            self.meta_updates.clear();
+            self.cancelling_count = 0;
+        }
+        result
+    }
+
+    /// Drops a deleted queue's journal stream and returns `true` once all dead letters are
+    /// forwarded. Until then the shard must keep calling [`ClassicQueue::on_read`] and
+    /// [`ClassicQueue::on_dead_lettered`].
+    pub(crate) fn try_finish_delete(&mut self, cx: &mut ShardContext) -> bool {
+        self.unmarked_dead_letters.clear();
+        self.flush_dead_letters(cx);
+        self.releases.clear();
+        let done = self.forwarder.is_idle();
+        if done {
+            self.bodies = BodyCache::default();
+        } else {
+            self.evict_synced(cx.journal.durable(), DELETED_CACHE_BYTES);
+        }
+        self.report_stats(cx);
+        if done && std::mem::take(&mut self.in_journal) {
+            cx.ops.push(Op::Drop { stream: self.stream() });
+        }
+        done
+    }
+
+    /// Applies changed settings or a new dead-letter target.
+    pub fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
+        let settings = spec.settings.clone();
+        self.spec = spec;
+        if *self.state_machine.settings() != settings {
+            self.apply(cx, QueueCommand::Configure(settings));
+        }
+    }
+
+    /// Resets the idle timer after a redeclaration.
+    pub(crate) fn touch(&mut self, cx: &mut ShardContext) {
+        self.last_used_at = cx.now;
+        self.apply(cx, QueueCommand::Touch);
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        let marking = (!self.unmarked_dead_letters.is_empty()).then_some(Timestamp(0));
+        [self.state_machine.next_deadline(), self.forwarder.deadline(), marking]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    pub fn ready(&self) -> u64 {
+        self.state_machine.ready_count()
+    }
+
+    pub(crate) fn consumer_count(&self) -> u64 {
+        self.consumers.len() as u64
+    }
+
+    fn apply(&mut self, cx: &mut ShardContext, command: QueueCommand) {
+        self.state_machine.apply(cx.now, command, &mut cx.effects);
+        self.apply_effects(cx, None);
+    }
+
+    /// Adds the changes in counters, memory usage and pinned buffers to the shard's totals.
+    pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
+        if let Some(removals) = self.state_machine.take_removals() {
+            cx.discards.add_removals(self.state_machine.settings(), &removals);
+        }
+        cx.discards.add(DiscardReason::Unreadable, std::mem::take(&mut self.unreadable));
+        let usage = self.bodies.usage();
+        cx.usage.apply_change(self.reported_usage, usage);
+        self.reported_usage = usage;
+        let id = self.spec.id;
+        cx.pinned_buffers.extend(std::iter::repeat_n(id, self.bodies.take_new_pins()));
+        cx.pending_counters.add_difference(&self.counters, &self.reported_counters);
+        self.reported_counters = self.counters;
+        self.capacity.observe(cx.now, &self.state_machine);
+    }
+
+    pub fn view(&self, cx: &ShardContext) -> QueueView {
+        let consumers = self.consumers.iter().map(|consumer| consumer.view.clone()).collect();
+        let (mut transient, spilled) = (self.bodies.memory_only(), self.spilled.totals());
+        transient.add(spilled.messages, spilled.bytes);
+        let head_timestamp =
+            match self.state_machine.oldest().map(|seq| (seq, self.bodies.get(seq))) {
+                None => HeadTimestamp::Known(None),
+                Some((_, Some(body))) => HeadTimestamp::from_message(&body.message),
+                Some((seq, None)) => HeadTimestamp::on_disk(seq, &cx.journal, &self.head_timestamp),
+            };
+        QueueView {
+            in_memory: self.bodies.len() as u64,
+            in_memory_bytes: self.bodies.bytes(),
+            transient,
+            head_timestamp,
+            capacity: self.capacity,
+            active_consumer: self.active_consumer,
+            counters: self.counters,
+            last_used_at: self.last_used_at.0,
+            ..QueueView::from_state_machine(self.spec.id, &self.state_machine, consumers)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,327 @@
+//! The [`QueueType`] of the classic queues that a shard stores in its own journal.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use journal::op::Lsn;
+use model::id::{ConnectionId, QueueId, Seq};
+use queue_core::command::Command as CoreCommand;
+use queue_rpc::transport::QueueTransport;
+use queue_shard::command::{
+    ConsumeResult, DeleteConditions, DeleteResult, Enqueue, GetResult, InternalEvent, QueueCounts,
+    QueueOp, ShardEvent, send_reply,
+};
+use queue_shard::context::ShardContext;
+use queue_shard::discards::DiscardReason;
+use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
+use queue_shard::spec::QueueSpec;
+use queue_shard::view::QueueView;
+
+use crate::ClassicQueue;
+use crate::persistence::MessageScan;
+use crate::remote_clients::RemoteClients;
+
+/// The [`QueueOp::Internal`] events of a local classic queue.
+#[derive(Debug)]
+pub enum ClassicEvent {
+    /// A journal read has completed. `None` marks an unreadable body.
+    BodiesRead { bodies: Vec<(Seq, Option<Bytes>)> },
+    /// Lists the stored messages starting at `from`. Runs at the end of the batch.
+    Scan { from: Seq, max_records: usize, callback: ScanCallback },
+}
+
+impl InternalEvent for ClassicEvent {}
+
+/// Receives the result of [`ClassicEvent::Scan`]. Runs on the shard task, before the next batch.
+pub struct ScanCallback(pub Box<dyn FnOnce(MessageScan) + Send>);
+
+impl std::fmt::Debug for ScanCallback {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ScanCallback")
+    }
+}
+
+/// The classic queues hosted by one shard. Also answers for queues that do not exist.
+#[derive(Debug)]
+pub struct ClassicQueues {
+    pub(super) queues: HashMap<QueueId, Box<ClassicQueue>>,
+    /// Deleted queues that are still forwarding dead letters.
+    deleted: HashMap<QueueId, Box<ClassicQueue>>,
+    pub(super) transport: Arc<dyn QueueTransport>,
+    pub(super) remote_clients: RemoteClients,
+    /// The highest ID of a classic queue that this shard has hosted. IDs ascend with declaration.
+    pub(super) newest_queue: QueueId,
+    /// Whether the shard serves a paired journal. Such a shard ignores remote commands for unknown
+    /// queues instead of treating the queues as deleted.
+    pub(super) is_paired: bool,
+    /// Scans deferred until the batch has been submitted to the journal.
+    pending_scans: Vec<(QueueId, Seq, usize, ScanCallback)>,
+}
+
+impl ClassicQueues {
+    /// Starts with the queues recovered from the node's journal.
+    pub fn new(
+        cx: &mut ShardContext,
+        transport: Arc<dyn QueueTransport>,
+        mut restored: Vec<ClassicQueue>,
+    ) -> Self {
+        for queue in &mut restored {
+            cx.mark_dirty(queue.spec.id, &mut queue.dirty);
+        }
+        Self {
+            newest_queue: restored.iter().map(|queue| queue.spec.id).max().unwrap_or(QueueId(0)),
+            queues: restored.into_iter().map(|queue| (queue.spec.id, Box::new(queue))).collect(),
+            deleted: HashMap::new(),
+            transport,
+            remote_clients: RemoteClients::default(),
+            is_paired: false,
+            pending_scans: Vec::new(),
+        }
+    }
+
+    /// Makes these the queues of a paired journal that is active on this node.
+    #[must_use]
+    pub fn paired(self) -> Self {
+        Self { is_paired: true, ..self }
+    }
+
+    /// Looks up a queue and schedules it for flushing.
+    pub fn mark_dirty(&mut self, cx: &mut ShardContext, id: QueueId) -> Option<&mut ClassicQueue> {
+        let queue = self.queues.get_mut(&id)?;
+        cx.mark_dirty(id, &mut queue.dirty);
+        Some(queue)
+    }
+
+    /// Runs `action` on a queue, even if it is deleted and only forwarding its remaining dead
+    /// letters.
+    fn with_live_or_deleted(
+        &mut self,
+        cx: &mut ShardContext,
+        id: QueueId,
+        action: impl FnOnce(&mut ClassicQueue, &mut ShardContext),
+    ) {
+        if let Some(queue) = self.deleted.get_mut(&id) {
+            action(queue, cx);
+            if queue.try_finish_delete(cx) {
+                self.deleted.remove(&id);
+            } else {
+                cx.set_deadline(id, &mut None, queue.dead_letter_deadline());
+            }
+        } else if let Some(queue) = self.mark_dirty(cx, id) {
+            action(queue, cx);
+        }
+    }
+
+    fn delete(
+        &mut self,
+        cx: &mut ShardContext,
+        id: QueueId,
+        conditions: DeleteConditions,
+    ) -> DeleteResult {
+        let Some(queue) = self.mark_dirty(cx, id) else { return DeleteResult::NoQueue };
+        let result = queue.delete(cx, conditions);
+        if let DeleteResult::Deleted(_) = result
+            && let Some(removed) = self.queues.remove(&id)
+        {
+            cx.unschedule(id, removed.deadline);
+            self.deleted.insert(id, removed);
+            self.with_live_or_deleted(cx, id, |_, _| ());
+            self.remote_clients.remove_queue(id);
+        }
+        result
+    }
+
+    /// Searches all queues for the connection's consumers and messages. This is rare, because a
+    /// connection that closes cleanly detaches them explicitly.
+    fn on_connection_aborted(&mut self, cx: &mut ShardContext, connection: ConnectionId) {
+        let used = self.queues.values().filter(|queue| queue.is_used_by(connection));
+        let mut ids: Vec<QueueId> = used.map(|queue| queue.spec.id).collect();
+        ids.sort_unstable();
+        for id in ids {
+            if let Some(queue) = self.mark_dirty(cx, id) {
+                queue.detach_connections(cx, |other| other == connection, true);
+            }
+        }
+    }
+}
+
+impl QueueType for ClassicQueues {
+    fn accepts(&self, spec: &QueueSpec) -> bool {
+        self.is_paired || spec.placement.is_local(self.transport.local_boot().node)
+    }
+
+    fn open(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
+        let id = spec.id;
+        self.queues.entry(id).or_insert_with(|| Box::new(ClassicQueue::new(spec, cx.now)));
+        self.newest_queue = self.newest_queue.max(id);
+        self.mark_dirty(cx, id);
+    }
+
+    fn publish(&mut self, cx: &mut ShardContext, _: Publisher<'_>, enqueue: Enqueue) -> Enqueued {
+        let (accepted, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
+            Some(queue) => {
+                let (accepted, needs_sync) = queue.publish(cx, &enqueue);
+                if !accepted && !enqueue.is_dead_letter() {
+                    cx.discards.add_refused(&queue.spec.settings, 1);
+                }
+                (accepted, needs_sync)
+            }
+            // Dropping the receipt makes the source queue route the message again.
+            None if enqueue.is_dead_letter() => return Enqueued::Deferred { bytes: 0 },
+            // The queue was deleted after routing. Confirm as if the publish had come first.
+            None => {
+                cx.discards.add(DiscardReason::QueueDeleted, 1);
+                (true, false)
+            }
+        };
+        Enqueued::Decided { target: enqueue.confirm_target, accepted, needs_sync }
+    }
+
+    fn handle(&mut self, cx: &mut ShardContext, id: QueueId, op: QueueOp) {
+        let mut queue = self.queues.get_mut(&id);
+        let needs_flush = !matches!(
+            op,
+            QueueOp::Count { .. }
+                | QueueOp::View { .. }
+                | QueueOp::Unpin
+                | QueueOp::Remove
+                | QueueOp::RemoteCommands { .. }
+                | QueueOp::Internal(_)
+        );
+        if needs_flush && let Some(queue) = &mut queue {
+            cx.mark_dirty(id, &mut queue.dirty);
+        }
+        match (op, queue) {
+            (QueueOp::Settle { unsettled, outcome }, Some(queue)) => {
+                queue.settle(cx, &unsettled, outcome);
+            }
+            (QueueOp::Sent { consumer, messages, bytes }, Some(queue)) => {
+                queue.apply(cx, CoreCommand::Sent { consumer, messages, bytes });
+            }
+            (QueueOp::Limit { consumer }, Some(queue)) => {
+                queue.apply(cx, CoreCommand::RequireGrants { consumer });
+            }
+            (QueueOp::Grant { consumer, count }, Some(queue)) => {
+                queue.apply(cx, CoreCommand::Grant { consumer, count });
+            }
+            (QueueOp::Credit { consumer, last }, Some(queue)) => {
+                queue.apply(cx, CoreCommand::Credit { consumer, last });
+            }
+            (QueueOp::Detach { connection, detach }, Some(queue)) => {
+                queue.on_channels_closed(cx, connection, *detach);
+            }
+            (QueueOp::Consume(consume), Some(queue)) => queue.consume(cx, *consume),
+            (QueueOp::Consume(consume), None) => {
+                send_reply(consume.reply_tx, ConsumeResult::NoQueue);
+            }
+            (QueueOp::Cancel { consumer, reply_tx }, Some(queue)) => {
+                queue.cancel(cx, consumer, reply_tx);
+            }
+            (QueueOp::Cancel { reply_tx, .. }, None) => send_reply(reply_tx, false),
+            (QueueOp::Get { connection, no_ack, max_bytes, reply_tx }, Some(queue)) => {
+                queue.get(cx, connection, no_ack, max_bytes, reply_tx);
+            }
+            (QueueOp::Get { reply_tx, .. }, None) => send_reply(reply_tx, GetResult::NoQueue),
+            (QueueOp::Purge { reply_tx }, queue) => {
+                send_reply(reply_tx, queue.map(|queue| queue.purge(cx)));
+            }
+            (QueueOp::Configure(spec), Some(queue)) => queue.configure(cx, *spec),
+            (QueueOp::Delete { conditions, reply_tx }, _) => {
+                send_reply(reply_tx, self.delete(cx, id, conditions));
+            }
+            (QueueOp::Touch, Some(queue)) => queue.touch(cx),
+            (QueueOp::Count { reply_tx }, queue) => {
+                let counts = queue.map(|queue| QueueCounts {
+                    ready: queue.ready(),
+                    consumers: queue.consumer_count(),
+                });
+                send_reply(reply_tx, counts);
+            }
+            (QueueOp::View { reply_tx }, _) => send_reply(reply_tx, self.view(cx, id)),
+            (QueueOp::RemoteCommands { batch }, _) => self.on_remote_commands(cx, id, batch),
+            (QueueOp::DeadLettered { result }, _) => {
+                self.with_live_or_deleted(cx, id, |queue, cx| queue.on_dead_lettered(cx, result));
+            }
+            (QueueOp::Tick, Some(queue)) => {
+                queue.deadline = None;
+                queue.apply(cx, CoreCommand::Tick);
+            }
+            (QueueOp::Tick, None) => self.with_live_or_deleted(cx, id, |_, _| ()),
+            (QueueOp::Resume, _) => self.with_live_or_deleted(cx, id, ClassicQueue::resume),
+            (QueueOp::Unpin, Some(queue)) => queue.bodies.detach_oldest(),
+            (QueueOp::Internal(event), _) => match event.downcast().map(|event| *event) {
+                Ok(ClassicEvent::BodiesRead { bodies }) => {
+                    cx.bodies_loaded = true;
+                    self.with_live_or_deleted(cx, id, |queue, cx| queue.on_read(cx, bodies));
+                }
+                Ok(ClassicEvent::Scan { from, max_records, callback }) => {
+                    self.pending_scans.push((id, from, max_records, callback));
+                }
+                // The event is for a removed queue of another type.
+                Err(_) => {}
+            },
+            (QueueOp::Remove, _) | (_, None) => {}
+        }
+    }
+
+    fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
+        match event {
+            ShardEvent::ConnectionAborted(connection) => self.on_connection_aborted(cx, connection),
+            ShardEvent::NodeLost(node) => self.on_remote_node_lost(cx, node),
+            ShardEvent::NodeUp(_) | ShardEvent::NodeExpired(_) => {}
+        }
+    }
+
+    fn flush(&mut self, cx: &mut ShardContext, id: QueueId) -> bool {
+        let Some(queue) = self.queues.get_mut(&id) else { return false };
+        queue.flush_dead_letters(cx);
+        queue.flush(&mut cx.ops)
+    }
+
+    fn on_submitted(&mut self, cx: &mut ShardContext, id: QueueId, lsn: Lsn) {
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        queue.dirty = false;
+        queue.on_submitted(lsn, cx.durable_lsn);
+        queue.report_stats(cx);
+        let deadline = queue.next_deadline();
+        cx.set_deadline(id, &mut queue.deadline, deadline);
+    }
+
+    fn on_batch_end(&mut self) {
+        for (id, from, max_records, callback) in self.pending_scans.drain(..) {
+            (callback.0)(match self.queues.get(&id) {
+                Some(queue) => queue.scan(from, max_records),
+                None => MessageScan {
+                    records: Vec::new(),
+                    last_scanned: Seq(from.0 - 1),
+                    is_last: true,
+                },
+            });
+        }
+    }
+
+    fn evict(&mut self, cx: &mut ShardContext, max_bytes: u64) {
+        #[expect(clippy::iter_over_hash_type, reason = "queues evict independently of each other")]
+        for queue in self.queues.values_mut() {
+            queue.evict_synced(cx.durable_lsn, max_bytes);
+            queue.report_stats(cx);
+        }
+    }
+
+    fn queue_count(&self) -> usize {
+        self.queues.len()
+    }
+
+    fn queue_ids(&self, _include_followers: bool) -> Vec<QueueId> {
+        self.queues.keys().copied().collect()
+    }
+
+    fn view(&self, cx: &ShardContext, id: QueueId) -> Option<QueueView> {
+        self.queues.get(&id).map(|queue| queue.view(cx))
+    }
+
+    fn highest_delivered(&self) -> Vec<(QueueId, Seq)> {
+        self.queues.values().filter_map(|queue| queue.highest_delivered()).collect()
+    }
+}

@@ -1,0 +1,543 @@
+//! The home node's side of queue RPC for classic queues: applies commands from other nodes and
+//! sends the responses.
+//!
+//! A broken link loses the messages in flight, so both sides reset. The home node requeues
+//! everything held by the remote node's connections; the remote node nacks its publishes and
+//! cancels its consumers. If batches arrive out of order on a link, the home node requests a
+//! resend.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use client_api::request::{CreditRequest, Event};
+use model::id::{ConnectionId, NodeId, QueueId};
+use model::sequencing::NodeBoot;
+use queue_rpc::command::{self, ConsumerSpec, PublishedMessage, QueueCommand};
+use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
+use queue_rpc::transport::QueueTransport;
+use queue_shard::command::{
+    ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult, QueueOp,
+};
+use queue_shard::confirms::{PendingConfirms, RemoteResponse};
+use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::context::ShardContext;
+use queue_shard::credit::StandingCredit;
+use queue_shard::discards::DiscardReason;
+use queue_shard::event_sink::{EventSink, RemoteEventSink};
+use queue_shard::queue_type::QueueType;
+use runtime::task;
+use tokio::sync::oneshot;
+
+use crate::local_queues::ClassicQueues;
+
+/// State kept for each remote node that uses a local queue.
+#[derive(Debug, Default)]
+pub(super) struct RemoteClients {
+    /// The [`ConnectionId::node`] of the node's connections, recorded on the first consume or get.
+    connection_prefixes: BTreeMap<(QueueId, NodeId), u16>,
+    /// The number of the last command applied since the node connected.
+    last_applied: BTreeMap<(QueueId, NodeId), u64>,
+}
+
+impl RemoteClients {
+    /// Checks a batch that starts at command `first`. Returns the number of duplicates to skip or,
+    /// after a gap, `Err` with the number to resend from. A sender that has reset may start at any
+    /// number.
+    fn check_sequence(
+        &mut self,
+        sender: NodeBoot,
+        queue: QueueId,
+        first: u64,
+        is_reset: bool,
+    ) -> Result<u64, u64> {
+        let last = self.last_applied.entry((queue, sender.node)).or_insert(first - 1);
+        if is_reset {
+            *last = first - 1;
+        }
+        let expected = *last + 1;
+        if first > expected { Err(expected) } else { Ok(expected - first) }
+    }
+
+    fn mark_applied(&mut self, sender: NodeBoot, queue: QueueId, number: u64) {
+        self.last_applied.insert((queue, sender.node), number);
+    }
+
+    fn register(&mut self, node: NodeId, queue: QueueId, connection: ConnectionId) {
+        self.connection_prefixes.insert((queue, node), connection.node());
+    }
+
+    /// Drops the state of a deleted queue.
+    pub(super) fn remove_queue(&mut self, queue: QueueId) {
+        let range = (queue, NodeId(0))..=(queue, NodeId(u64::MAX));
+        self.connection_prefixes.extract_if(range.clone(), |_, _| true).for_each(drop);
+        self.last_applied.extract_if(range, |_, _| true).for_each(drop);
+    }
+}
+
+/// Sends one queue's events and replies to a remote node.
+#[derive(Debug, Clone)]
+struct RemoteSink {
+    transport: Arc<dyn QueueTransport>,
+    queue: QueueId,
+    to: NodeBoot,
+}
+
+impl RemoteSink {
+    fn send_response(&self, up_to: u64, expected: u64, events: Vec<QueueEvent>) {
+        let term = self.transport.local_boot().boot;
+        let (queue, boot) = (self.queue, self.to.boot);
+        // A classic queue applies and acknowledges commands in order, so `first` is not used.
+        let response = QueueResponse { queue, term, boot, first: 0, up_to, expected, events };
+        self.transport.send_response(self.to.node, &response);
+    }
+
+    fn send(&self, up_to: u64, items: Vec<QueueEvent>) {
+        self.send_response(up_to, 0, items);
+    }
+}
+
+impl RemoteEventSink for RemoteSink {
+    fn post(&self, events: &mut Vec<Event>) {
+        let items = events.drain(..).filter_map(|event| match event {
+            Event::Deliver(delivery) => Some(QueueEvent::Deliver {
+                consumer: delivery.consumer?,
+                seq: delivery.seq,
+                redelivered: delivery.redelivered,
+                resent: false,
+                message: delivery.message,
+            }),
+            Event::ConsumerCancelled { consumer, .. } => Some(QueueEvent::Cancelled { consumer }),
+            Event::ConsumerTimedOut { consumer, error, .. } => {
+                Some(QueueEvent::TimedOut { consumer, code: error.code, text: error.text })
+            }
+            Event::Demand { consumer, .. } => Some(QueueEvent::Demand { consumer }),
+            Event::CreditRequest(CreditRequest { consumer, last, bytes, .. }) => {
+                Some(QueueEvent::CreditRequest { consumer, last, bytes })
+            }
+            Event::GrantUnused { consumer, count, .. } => {
+                Some(QueueEvent::GrantUnused { consumer, count })
+            }
+            // Other events are generated by the connection's own node.
+            _ => None,
+        });
+        let items: Vec<QueueEvent> = items.collect();
+        if !items.is_empty() {
+            self.send(0, items);
+        }
+    }
+}
+
+/// A cumulative response to remote commands, withheld until their messages are durable.
+#[derive(Debug)]
+struct PendingResponse {
+    sink: RemoteSink,
+    up_to: u64,
+    items: Vec<QueueEvent>,
+}
+
+impl RemoteResponse for PendingResponse {
+    fn send(self: Box<Self>) {
+        self.sink.send(self.up_to, self.items);
+    }
+}
+
+impl ClassicQueues {
+    /// Applies encoded commands from another node to a classic queue.
+    pub(super) fn on_remote_commands(
+        &mut self,
+        cx: &mut ShardContext,
+        queue: QueueId,
+        batch: Bytes,
+    ) {
+        if self.is_paired && !self.queues.contains_key(&queue) {
+            // The queue is either not created yet or deleted. The sender retries, or learns of the
+            // deletion from the metadata store.
+            return;
+        }
+        let batches = match command::read_batches(batch) {
+            Ok(batches) => batches,
+            Err(error) => {
+                return self.log_malformed(queue, &error);
+            }
+        };
+        // The sender can apply a declaration before this node does. Treating the queue as deleted
+        // would confirm and drop its messages, so the commands stay unanswered and are sent again.
+        let is_undeclared = queue > self.newest_queue && !self.queues.contains_key(&queue);
+        for mut batch in batches {
+            let sink =
+                RemoteSink { transport: Arc::clone(&self.transport), queue, to: batch.sender };
+            let mut response = PendingResponse { sink, up_to: 0, items: Vec::new() };
+            let mut needs_sync = false;
+            let is_reset = batch.resets_sender();
+            let sequence =
+                self.remote_clients.check_sequence(batch.sender, queue, batch.first, is_reset);
+            if is_undeclared {
+                continue;
+            }
+            let mut duplicates = match sequence {
+                Ok(duplicates) => duplicates,
+                Err(expected) => {
+                    response.sink.send_response(0, expected, Vec::new());
+                    continue;
+                }
+            };
+            loop {
+                let number = batch.first;
+                let command = batch.next_command();
+                if duplicates > 0 && command.is_some() {
+                    duplicates -= 1;
+                    continue;
+                }
+                match command {
+                    None => break,
+                    Some(QueueCommand::Publish(publish)) => {
+                        let (accepted, durable) = self.enqueue_remote(cx, queue, publish);
+                        needs_sync |= durable;
+                        if !accepted {
+                            response.items.push(QueueEvent::Refused { number });
+                        }
+                    }
+                    Some(QueueCommand::Invalid { is_publish, error }) => {
+                        self.log_malformed(queue, &error);
+                        response.items.push(if is_publish {
+                            QueueEvent::Refused { number }
+                        } else {
+                            QueueEvent::Reply { number, reply: Reply::Lost }
+                        });
+                    }
+                    Some(command) => self.apply_remote_command(cx, &response.sink, number, command),
+                }
+                response.up_to = number;
+                self.remote_clients.mark_applied(batch.sender, queue, number);
+            }
+            if response.up_to > 0 {
+                cx.batch_confirms.push((
+                    PendingConfirms {
+                        response: Some(Box::new(response)),
+                        ..PendingConfirms::default()
+                    },
+                    needs_sync,
+                ));
+            }
+        }
+        if !is_undeclared && !self.queues.contains_key(&queue) {
+            self.remote_clients.remove_queue(queue);
+        }
+    }
+
+    fn log_malformed(&self, id: QueueId, error: &dyn std::error::Error) {
+        let spec = self.queues.get(&id).map(|queue| &queue.spec);
+        let (queue, vhost) = spec.map(|spec| (&*spec.name, &*spec.vhost)).unzip();
+        tracing::error!(queue, vhost, %id, %error, "rejected a malformed command from another node");
+    }
+
+    /// Returns `(accepted, response must wait for a journal sync)`.
+    fn enqueue_remote(
+        &mut self,
+        cx: &mut ShardContext,
+        queue: QueueId,
+        publish: PublishedMessage,
+    ) -> (bool, bool) {
+        let PublishedMessage { persistent, priority, ttl, message } = publish;
+        let content = Content::Owned(message);
+        let enqueue = Enqueue {
+            queue,
+            content,
+            persistent,
+            priority,
+            ttl,
+            confirm_target: ConfirmTarget::None,
+        };
+        // If the queue was deleted after routing, confirm as if the publish had come first.
+        let Some(classic) = self.mark_dirty(cx, queue) else {
+            cx.discards.add(DiscardReason::QueueDeleted, 1);
+            return (true, false);
+        };
+        classic.publish(cx, &enqueue)
+    }
+
+    fn apply_remote_command(
+        &mut self,
+        cx: &mut ShardContext,
+        sink: &RemoteSink,
+        number: u64,
+        command: QueueCommand,
+    ) {
+        let (queue, node) = (sink.queue, sink.to.node);
+        let op = match command {
+            QueueCommand::Settle { ranges, outcome } => {
+                let unsettled = command::expand_ranges(queue, &ranges);
+                QueueOp::Settle { unsettled, outcome }
+            }
+            QueueCommand::Sent { consumer, messages, bytes } => {
+                QueueOp::Sent { consumer, messages, bytes }
+            }
+            QueueCommand::Limit { consumer } => QueueOp::Limit { consumer },
+            QueueCommand::Grant { consumer, count } => QueueOp::Grant { consumer, count },
+            QueueCommand::Credit { consumer, last } => QueueOp::Credit { consumer, last },
+            QueueCommand::Detach { connection, detach } => QueueOp::Detach { connection, detach },
+            QueueCommand::Consume(subscription) => {
+                self.remote_clients.register(node, queue, subscription.connection);
+                return self.subscribe_remote(cx, sink, number, *subscription);
+            }
+            QueueCommand::Cancel { consumer } => {
+                let reply_tx = remote_reply_sender(sink, number, Reply::Cancelled);
+                QueueOp::Cancel { consumer, reply_tx }
+            }
+            QueueCommand::Get { connection, acks, max_bytes } => {
+                let no_ack = acks.no_ack();
+                self.remote_clients.register(node, queue, connection);
+                let reply_tx = remote_reply_sender(sink, number, |result| match result {
+                    GetResult::Message { seq, redelivered, message, remaining } => {
+                        Reply::GetOk { seq, redelivered, message, remaining }
+                    }
+                    GetResult::TooLarge(bytes) => Reply::TooLarge(bytes),
+                    GetResult::SingleActive => Reply::SingleActive,
+                    GetResult::Empty | GetResult::NoQueue => Reply::Empty,
+                });
+                QueueOp::Get { connection, no_ack, max_bytes, reply_tx }
+            }
+            QueueCommand::ConnectionLost { connection } => {
+                if let Some(classic) = self.mark_dirty(cx, queue) {
+                    classic.detach_connections(cx, |id| id == connection, true);
+                }
+                return;
+            }
+            QueueCommand::Touch => QueueOp::Touch,
+            QueueCommand::Count => {
+                let reply_tx = remote_reply_sender(sink, number, |counts| match counts {
+                    Some(counts) => Reply::Counted(counts),
+                    None => Reply::Empty,
+                });
+                QueueOp::Count { reply_tx }
+            }
+            QueueCommand::Purge => {
+                let reply_tx = remote_reply_sender(sink, number, |count: Option<u64>| {
+                    Reply::Purged(count.unwrap_or(0))
+                });
+                QueueOp::Purge { reply_tx }
+            }
+            QueueCommand::Delete(conditions) => {
+                let reply_tx = remote_reply_sender(sink, number, Reply::Deleted);
+                QueueOp::Delete { conditions, reply_tx }
+            }
+            // The remote node has reset its state or has just booted.
+            QueueCommand::Hello => return self.detach_node(cx, node, queue),
+            QueueCommand::Attach { .. } => {
+                self.detach_node(cx, node, queue);
+                return sink.send(
+                    0,
+                    vec![QueueEvent::Attaching { number }, QueueEvent::Attached { number }],
+                );
+            }
+            QueueCommand::Publish(_)
+            | QueueCommand::Noop
+            | QueueCommand::Configure(_)
+            | QueueCommand::Tick
+            | QueueCommand::NodeRestarted { .. }
+            | QueueCommand::NodeLost { .. }
+            | QueueCommand::AckDeadLetters { .. }
+            | QueueCommand::Invalid { .. }
+            | QueueCommand::Version(_) => return,
+        };
+        self.handle(cx, queue, op);
+    }
+
+    fn subscribe_remote(
+        &mut self,
+        cx: &mut ShardContext,
+        sink: &RemoteSink,
+        number: u64,
+        subscription: ConsumerSpec,
+    ) {
+        // Only consumers of paired queues resubscribe without a new request from the client.
+        if self.is_paired
+            && let Some(classic) = self.queues.get(&sink.queue)
+            && !cx.cluster.may_consume(&subscription.user, &classic.spec)
+        {
+            let reply = Reply::Consumed(ConsumeResult::NoQueue);
+            return sink.send(0, vec![QueueEvent::Reply { number, reply }]);
+        }
+        let connection = ConnectionHandle {
+            id: subscription.connection,
+            sink: EventSink::Remote(sink.queue, Arc::new(sink.clone())),
+            totals: Arc::clone(&cx.totals),
+            in_flight: InFlightBytes::default(),
+        };
+        let consume = Consume {
+            queue: sink.queue,
+            consumer: subscription.consumer,
+            connection: Arc::new(connection),
+            channel: subscription.channel,
+            tag: subscription.tag,
+            no_ack: subscription.acks.no_ack(),
+            exclusive: subscription.exclusive,
+            priority: subscription.priority,
+            timeout: subscription.timeout,
+            flow: subscription.flow,
+            credit: StandingCredit::remote(subscription.credit),
+            arguments: subscription.arguments,
+            user: subscription.user.into(),
+            reply_tx: remote_reply_sender(sink, number, Reply::Consumed),
+        };
+        self.handle(cx, sink.queue, QueueOp::Consume(Box::new(consume)));
+    }
+
+    /// Removes a node's consumers from a queue and requeues the messages held by its connections.
+    fn detach_node(&mut self, cx: &mut ShardContext, node: NodeId, queue: QueueId) {
+        if let Some(prefix) = self.remote_clients.connection_prefixes.remove(&(queue, node))
+            && let Some(classic) = self.mark_dirty(cx, queue)
+        {
+            classic.detach_connections(cx, |id| id.node() == prefix, false);
+        }
+    }
+
+    /// Detaches a disconnected node from all classic queues.
+    pub(super) fn on_remote_node_lost(&mut self, cx: &mut ShardContext, node: NodeId) {
+        let queues: Vec<QueueId> = self
+            .remote_clients
+            .connection_prefixes
+            .keys()
+            .filter(|(_, peer)| *peer == node)
+            .map(|(queue, _)| *queue)
+            .collect();
+        for queue in queues {
+            self.detach_node(cx, node, queue);
+        }
+        self.remote_clients.last_applied.retain(|(_, peer), _| *peer != node);
+    }
+}
+
+/// Returns a sender whose value is forwarded to the remote node as the reply to command `number`.
+/// If the sender is dropped, as a deleted queue may do, no reply is sent.
+fn remote_reply_sender<T: Send + 'static>(
+    sink: &RemoteSink,
+    number: u64,
+    reply: impl FnOnce(T) -> Reply + Send + 'static,
+) -> oneshot::Sender<T> {
+    let (reply_tx, reply_rx) = oneshot::channel();
+    let sink = sink.clone();
+    task::spawn(async move {
+        if let Ok(value) = reply_rx.await {
+            sink.send(0, vec![QueueEvent::Reply { number, reply: reply(value) }]);
+        }
+    });
+    reply_tx
+}
+
+#[cfg(test)]
+mod tests {
+    use journal::op::Lsn;
+    use queue_shard::command::DeleteConditions;
+    use queue_shard::confirms::ConfirmQueue;
+
+    use super::*;
+    use crate::tests::{RecordingTransport, test_context, test_spec};
+
+    fn send(
+        queues: &mut ClassicQueues,
+        cx: &mut ShardContext,
+        first: u64,
+        commands: &[QueueCommand],
+    ) {
+        let mut batch = bytes::BytesMut::new();
+        command::write_batch(
+            &mut batch,
+            NodeBoot { node: NodeId(2), boot: 1 },
+            first,
+            commands.iter(),
+        );
+        queues.on_remote_commands(cx, test_spec("").id, batch.freeze());
+    }
+
+    #[tokio::test]
+    async fn closed_connections_and_deleted_queues_leave_no_state() {
+        let (mut cx, _) = test_context();
+        let mut queues =
+            ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+        queues.open(&mut cx, test_spec(""));
+        for number in 1..=100 {
+            let connection = ConnectionId::new(2, 1, number);
+            send(
+                &mut queues,
+                &mut cx,
+                number,
+                &[QueueCommand::Get {
+                    connection,
+                    acks: command::AckMode::Untracked,
+                    max_bytes: 1,
+                }],
+            );
+        }
+        assert_eq!(
+            (
+                queues.remote_clients.connection_prefixes.len(),
+                queues.remote_clients.last_applied.len()
+            ),
+            (1, 1)
+        );
+        let (reply_tx, _deleted) = oneshot::channel();
+        queues.handle(
+            &mut cx,
+            test_spec("").id,
+            QueueOp::Delete { conditions: DeleteConditions::default(), reply_tx },
+        );
+        assert!(
+            queues.remote_clients.connection_prefixes.is_empty()
+                && queues.remote_clients.last_applied.is_empty()
+        );
+        send(&mut queues, &mut cx, 101, &[QueueCommand::Touch]);
+        assert!(queues.remote_clients.last_applied.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_publish_that_overtakes_the_declaration_is_confirmed_only_once_stored() {
+        let publish = || {
+            let message = model::message::Message::from_parts("", "q", &[0, 0], b"x");
+            QueueCommand::Publish(PublishedMessage {
+                persistent: true,
+                priority: None,
+                ttl: None,
+                message,
+            })
+        };
+        let (mut cx, _) = test_context();
+        let mut queues =
+            ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+        send(&mut queues, &mut cx, 1, &[QueueCommand::Hello, publish()]);
+        queues.open(&mut cx, test_spec(""));
+        send(&mut queues, &mut cx, 3, &[publish()]);
+        assert!(cx.batch_confirms.is_empty());
+        send(&mut queues, &mut cx, 1, &[QueueCommand::Hello, publish(), publish()]);
+        assert_eq!((cx.batch_confirms.len(), queues.queues[&test_spec("").id].ready()), (1, 2));
+    }
+
+    /// Responses are cumulative, so the response to a command that needs no sync (such as an ack)
+    /// must not confirm an earlier unsynced publish.
+    #[test]
+    fn response_waits_for_earlier_unsynced_commands() {
+        let recorder = Arc::<RecordingTransport>::default();
+        let pending_up_to = |up_to| {
+            let to = NodeBoot { node: NodeId(2), boot: 1 };
+            let sink = RemoteSink { transport: Arc::clone(&recorder) as _, queue: QueueId(16), to };
+            PendingConfirms {
+                response: Some(Box::new(PendingResponse { sink, up_to, items: Vec::new() })),
+                ..PendingConfirms::default()
+            }
+        };
+        let mut confirms = ConfirmQueue::default();
+        confirms.send_or_defer(pending_up_to(1));
+        assert_eq!(*recorder.0.lock(), [1], "no earlier response is pending");
+        confirms.push(Lsn(9), pending_up_to(2));
+        confirms.send_or_defer(pending_up_to(3));
+        confirms.push(Lsn(10), pending_up_to(4));
+        assert_eq!(*recorder.0.lock(), [1]);
+        confirms.on_durable(Lsn(8));
+        assert_eq!(*recorder.0.lock(), [1]);
+        confirms.on_durable(Lsn(9));
+        assert_eq!(*recorder.0.lock(), [1, 2, 3]);
+        confirms.on_durable(Lsn(10));
+        assert_eq!(*recorder.0.lock(), [1, 2, 3, 4]);
+    }
+}

@@ -1,0 +1,191 @@
+//! A classic queue that is hosted elsewhere: on another node, or by the shard of a journal pair.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::id::{ConsumerId, NodeId};
+use model::sequencing::NodeBoot;
+use model::time::Timestamp;
+use queue_rpc::client::Leader;
+use queue_rpc::command::{AckMode, ConsumerSpec};
+use queue_rpc::proxy::QueueProxy;
+use queue_rpc::queues::RpcQueue;
+use queue_rpc::transport::QueueTransport;
+use queue_shard::command::{QueueOp, ShardEvent};
+use queue_shard::context::ShardContext;
+use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
+use queue_shard::view::QueueView;
+
+/// Forwards the operations of local connections to the node that serves a classic queue.
+#[derive(Debug)]
+pub struct RemoteQueue {
+    proxy: QueueProxy,
+    transport: Arc<dyn QueueTransport>,
+    /// Local consumers of a queue in a journal pair, kept to resubscribe them after a failover.
+    subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
+}
+
+impl RemoteQueue {
+    fn journal(&self) -> Option<JournalOwner> {
+        self.proxy.spec.placement.journal()
+    }
+
+    /// The home node or the active node of the journal pair, if it is connected.
+    fn find_leader(&self) -> Option<Leader> {
+        if let Placement::Home(home) = self.proxy.spec.placement {
+            return Some(Leader { node: home, term: self.transport.boot_of(home)?.boot });
+        }
+        let owner = self.journal()?;
+        let active = owner.active_node?;
+        // A different boot of that node has not claimed the journal.
+        let is_connected = self.transport.boot_of(active.node) == Some(active);
+        is_connected.then_some(Leader { node: active.node, term: owner.term })
+    }
+
+    /// Switches to the given active node of the journal pair, or to none, if that is a change.
+    fn fail_over(&mut self, cx: &mut ShardContext, leader: Option<Leader>) {
+        let client = &mut self.proxy.client;
+        if leader == client.leader() {
+            return;
+        }
+        client.fail_requests(&mut cx.outboxes);
+        client.set_leader(cx.now, leader);
+        if leader.is_some() {
+            client.resubscribe(cx.now, self.subscriptions.values());
+        }
+    }
+
+    fn send_to_journal(&self, batch: Bytes) {
+        if let Some(owner) = self.journal() {
+            self.transport.send_to_journal(owner.journal, self.proxy.spec.id, batch);
+        }
+    }
+
+    fn track_subscriptions(&mut self, cx: &ShardContext, op: &QueueOp) {
+        match op {
+            QueueOp::Consume(consume) if self.journal().is_some() => {
+                self.subscriptions.insert(consume.consumer, self.proxy.subscription(cx, consume));
+            }
+            QueueOp::Cancel { consumer, .. } => drop(self.subscriptions.remove(consumer)),
+            QueueOp::Detach { detach, .. } => {
+                for consumer in &detach.consumers {
+                    self.subscriptions.remove(consumer);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_node_up(&mut self, cx: &mut ShardContext, node: NodeBoot) {
+        match self.proxy.spec.placement {
+            Placement::Paired(owner) if owner.active_node == Some(node) => {
+                self.fail_over(cx, Some(Leader { node: node.node, term: owner.term }));
+            }
+            Placement::Home(home) if home == node.node => {
+                self.proxy.client.set_leader(cx.now, Some(Leader { node: home, term: node.boot }));
+            }
+            _ => {}
+        }
+    }
+
+    fn on_node_down(&mut self, cx: &mut ShardContext, node: NodeId) {
+        let was_leader = self.proxy.client.leader().is_some_and(|leader| leader.node == node);
+        match self.proxy.spec.placement {
+            // The other node of the pair is expected to take over.
+            Placement::Paired(_) if was_leader => self.fail_over(cx, None),
+            Placement::Home(home) if home == node => {
+                self.proxy.client.set_leader(cx.now, None);
+                self.proxy.client.fail_all(&mut cx.outboxes);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl RpcQueue for RemoteQueue {
+    type Cluster = dyn QueueTransport;
+
+    fn accepts(placement: &Placement, local_id: NodeId) -> bool {
+        matches!(placement, Placement::Home(_) | Placement::Paired(_))
+            && !placement.is_local(local_id)
+    }
+
+    fn open(cx: &ShardContext, transport: Arc<dyn QueueTransport>, spec: QueueSpec) -> Self {
+        // `no_ack` deliveries need no tracking, because consumers do not outlive the home node.
+        let proxy = QueueProxy::new(spec, transport.local_boot(), AckMode::Untracked, cx.now);
+        let mut queue = Self { proxy, transport, subscriptions: BTreeMap::new() };
+        queue.proxy.client.set_leader(cx.now, queue.find_leader());
+        queue
+    }
+
+    fn proxy(&mut self) -> &mut QueueProxy {
+        &mut self.proxy
+    }
+
+    fn on_dead_letter_deferred(&mut self, _: Timestamp) {}
+
+    fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
+        self.track_subscriptions(cx, &op);
+        match op {
+            QueueOp::Configure(spec) => {
+                self.proxy.spec = *spec;
+                if self.journal().is_some() {
+                    self.fail_over(cx, self.find_leader());
+                }
+            }
+            QueueOp::RemoteCommands { batch } => self.send_to_journal(batch),
+            QueueOp::Tick => {
+                let client = &mut self.proxy.client;
+                if client.leader().is_some_and(|home| self.transport.is_disk_full(home.node)) {
+                    client.on_home_disk_full(cx.now);
+                }
+                self.proxy.tick(cx);
+            }
+            op => self.proxy.handle(cx, op),
+        }
+    }
+
+    fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
+        match event {
+            ShardEvent::ConnectionAborted(connection) => {
+                self.subscriptions.retain(|_, subscription| subscription.connection != connection);
+                self.proxy.on_connection_lost(cx, connection);
+            }
+            ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
+            ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
+            ShardEvent::NodeExpired(_) => {}
+        }
+    }
+
+    fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
+        if self.journal().is_some() {
+            self.proxy.client.fail_requests_if_leaderless(&mut cx.outboxes);
+        } else {
+            self.proxy.client.fail_all_if_leaderless(&mut cx.outboxes);
+        }
+        while let Some((leader, batch)) = self.proxy.client.next_batch() {
+            if leader.node == self.proxy.client.local_boot().node {
+                self.send_to_journal(batch);
+            } else {
+                self.transport.send_commands(leader.node, self.proxy.spec.id, batch);
+            }
+        }
+        cx.discards.add_refused(&self.proxy.spec.settings, self.proxy.client.take_refused());
+        self.proxy.next_deadline(cx)
+    }
+
+    fn evict(&mut self, _: &mut ShardContext, _: u64) {}
+
+    fn close(self, cx: &mut ShardContext) {
+        self.proxy.client.close(&mut cx.outboxes);
+    }
+
+    fn reports_stats(&self) -> bool {
+        false
+    }
+
+    fn view(&self) -> QueueView {
+        self.proxy.view()
+    }
+}

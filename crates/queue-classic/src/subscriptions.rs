@@ -1,0 +1,256 @@
+//! Consumer lifecycle of a classic queue: subscription, cancellation, detachment and timeouts.
+
+use client_api::request::{ChannelId, Error, Event, Unsettled};
+use model::id::{ConnectionId, ConsumerId, Seq};
+use queue_core::command::{Command as QueueCommand, Detach, Reply, Subscription};
+use queue_shard::command::{self, Consume, ConsumeResult, DeleteConditions, Settlement};
+use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::credit::StandingCredit;
+use queue_shard::discards::DiscardReason;
+use queue_shard::outboxes::OutboxId;
+use queue_shard::view::ConsumerView;
+use tokio::sync::oneshot;
+
+use super::ClassicQueue;
+
+/// A consumer of this queue.
+#[derive(Debug)]
+pub(super) struct Consumer {
+    pub(super) id: ConsumerId,
+    pub(super) outbox: OutboxId,
+    pub(super) view: ConsumerView,
+    /// Set while a cancelled consumer still has pending deliveries. The reply says whether the
+    /// queue must be auto-deleted.
+    pub(super) cancel_reply: Option<oneshot::Sender<bool>>,
+    _credit: StandingCredit,
+}
+
+impl ClassicQueue {
+    /// Handles `basic.consume`.
+    pub fn consume(&mut self, cx: &mut ShardContext, consume: Consume) {
+        self.last_used_at = cx.now;
+        let (prefetch, requires_grants) = match consume.flow {
+            client_api::request::Flow::Prefetch(count) => (count, false),
+            client_api::request::Flow::Granted => (0, true),
+        };
+        let subscription = Subscription {
+            consumer: consume.consumer,
+            prefetch,
+            requires_grants,
+            no_ack: consume.no_ack,
+            exclusive: consume.exclusive,
+            priority: consume.priority,
+            timeout: consume.timeout,
+            window_bytes: cx.consumer_window,
+            credit_bytes: consume.credit.bytes,
+        };
+        let reply =
+            self.state_machine.apply(cx.now, QueueCommand::Consume(subscription), &mut cx.effects);
+        if reply == Reply::ExclusiveUse {
+            command::send_reply(consume.reply_tx, ConsumeResult::ExclusiveUse);
+            self.apply_effects(cx, None);
+            return;
+        }
+        let timeout = consume.timeout.or(self.state_machine.settings().consumer_timeout);
+        let view = ConsumerView {
+            id: consume.consumer,
+            connection: consume.connection.id,
+            channel: consume.channel,
+            tag: consume.tag,
+            no_ack: consume.no_ack,
+            exclusive: consume.exclusive,
+            prefetch,
+            arguments: consume.arguments,
+            user: consume.user,
+            timeout: timeout.map(|timeout| timeout.0),
+        };
+        let outbox = cx.outboxes.acquire(&consume.connection);
+        let entry = Consumer {
+            id: consume.consumer,
+            outbox,
+            view,
+            cancel_reply: None,
+            _credit: consume.credit,
+        };
+        let index = self.consumers.partition_point(|existing| existing.id < entry.id);
+        self.consumers.insert(index, entry);
+        // The reply precedes the first deliveries, which are flushed at the end of the batch.
+        if consume.reply_tx.send(ConsumeResult::Subscribed).is_err() {
+            self.detach(cx, &Detach { consumers: [consume.consumer].into(), ..Detach::default() });
+            return;
+        }
+        self.apply_effects(cx, None);
+    }
+
+    /// Handles `basic.cancel`. Assigned but unsent messages are requeued. A `no_ack` consumer
+    /// instead receives them before the reply, because the state machine has already removed them.
+    pub fn cancel(
+        &mut self,
+        cx: &mut ShardContext,
+        consumer: ConsumerId,
+        reply_tx: oneshot::Sender<bool>,
+    ) {
+        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id)
+        else {
+            command::send_reply(reply_tx, false);
+            return;
+        };
+        let mut unsent = Vec::new();
+        if !self.consumers[index].view.no_ack {
+            let queue = self.spec.id;
+            unsent.extend(
+                self.outgoing.remove_consumer(consumer).into_iter().map(|(seq, _)| Unsettled {
+                    queue,
+                    seq,
+                    consumer: Some(consumer),
+                }),
+            );
+        }
+        if self.consumers[index].cancel_reply.is_some() {
+            command::send_reply(reply_tx, false);
+        } else {
+            self.cancelling_count += 1;
+            self.consumers[index].cancel_reply = Some(reply_tx);
+        }
+        self.apply(cx, QueueCommand::Cancel { consumer });
+        if !unsent.is_empty() {
+            self.settle(cx, &unsent, Settlement::Client(client_api::request::Outcome::Return));
+        }
+        self.cancelled_holders.retain(|(id, _)| self.state_machine.unsettled_count_for(*id) > 0);
+        if self.state_machine.unsettled_count_for(consumer) > 0 {
+            self.cancelled_holders.push((consumer, self.consumers[index].view.connection));
+        }
+        self.finish_cancellations(cx);
+    }
+
+    /// Removes the consumers of closed channels and requeues their messages.
+    pub(crate) fn on_channels_closed(
+        &mut self,
+        cx: &mut ShardContext,
+        connection: ConnectionId,
+        mut detach: Detach,
+    ) {
+        // After a failover or a broken link another connection may have fetched the message.
+        detach.gets.retain(|seq| self.get_holders.get(&seq.0) == Some(&connection));
+        self.detach(cx, &detach);
+    }
+
+    fn detach(&mut self, cx: &mut ShardContext, detach: &Detach) {
+        let unsent: Vec<_> =
+            detach.consumers.iter().flat_map(|id| self.outgoing.remove_consumer(*id)).collect();
+        for seq in &detach.gets {
+            self.get_holders.remove(&seq.0);
+        }
+        self.apply(cx, QueueCommand::Detach(Box::new(detach.clone())));
+        self.finish_cancellations(cx);
+        for &consumer in &detach.consumers {
+            self.remove_consumer(cx, consumer);
+        }
+        self.cancelled_holders.retain(|(id, _)| !detach.consumers.contains(id));
+        // Unsent `no_ack` messages are already settled, so they are lost with the channel.
+        for (seq, _) in unsent.into_iter().filter(|(_, retained)| *retained) {
+            cx.discards.add(DiscardReason::ConsumerGone, 1);
+            self.release(seq, seq);
+        }
+    }
+
+    /// Completes the cancellation of consumers that have no pending deliveries left.
+    pub(super) fn finish_cancellations(&mut self, cx: &mut ShardContext) {
+        if self.cancelling_count == 0 {
+            return;
+        }
+        let waiting = self.outgoing.consumers();
+        while let Some(index) = self
+            .consumers
+            .iter()
+            .position(|existing| existing.cancel_reply.is_some() && !waiting.contains(&existing.id))
+        {
+            let consumer = self.consumers[index].id;
+            self.cancelling_count -= 1;
+            let should_delete =
+                self.cancelling_count == 0 && std::mem::take(&mut self.last_consumer_gone);
+            let cancel_reply = self.consumers[index].cancel_reply.take();
+            // Buffered deliveries must reach the connection before the reply.
+            cx.outboxes.flush();
+            let replied = cancel_reply.is_some_and(|reply_tx| reply_tx.send(should_delete).is_ok());
+            if should_delete && !replied {
+                self.request_auto_delete(cx);
+            }
+            self.remove_consumer(cx, consumer);
+        }
+    }
+
+    pub(super) fn request_auto_delete(&self, cx: &ShardContext) {
+        cx.request_delete(DeleteRequest::Queue {
+            queue: self.spec.id,
+            conditions: DeleteConditions::UNUSED,
+        });
+    }
+
+    /// Whether a connection consumes from this queue, or may hold messages of it.
+    pub(crate) fn is_used_by(&self, connection: ConnectionId) -> bool {
+        self.consumers.iter().any(|existing| existing.view.connection == connection)
+            || self.cancelled_holders.iter().any(|(_, holder)| *holder == connection)
+            || self.get_holders.values().any(|holder| *holder == connection)
+    }
+
+    /// Detaches connections that ended without reporting what they held. See [`Detach::failed`].
+    pub(crate) fn detach_connections(
+        &mut self,
+        cx: &mut ShardContext,
+        is_closed: impl Fn(ConnectionId) -> bool,
+        failed: bool,
+    ) {
+        let live = self.consumers.iter().map(|existing| (existing.id, existing.view.connection));
+        let consumers = live.chain(self.cancelled_holders.iter().copied());
+        let consumers =
+            consumers.filter_map(|(id, holder)| is_closed(holder).then_some(id)).collect();
+        let gets = self
+            .get_holders
+            .iter()
+            .filter_map(|(seq, holder)| is_closed(*holder).then_some(Seq(*seq)));
+        let detach = Detach { consumers, gets: gets.collect(), failed };
+        self.detach(cx, &detach);
+    }
+
+    pub(super) fn remove_consumer(&mut self, cx: &mut ShardContext, consumer: ConsumerId) {
+        if let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id) {
+            let removed = self.consumers.remove(index);
+            cx.outboxes.release(removed.outbox);
+        }
+    }
+
+    pub(super) fn notify_consumer(
+        &self,
+        cx: &mut ShardContext,
+        consumer: ConsumerId,
+        event: impl FnOnce(ChannelId) -> Event,
+    ) {
+        if let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id) {
+            let recipient = &self.consumers[index];
+            cx.outboxes.push(recipient.outbox, event(recipient.view.channel));
+        }
+    }
+
+    pub(super) fn on_consumer_timeout(
+        &self,
+        cx: &mut ShardContext,
+        consumer: ConsumerId,
+        returned: u64,
+    ) {
+        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id)
+        else {
+            return;
+        };
+        let recipient = &self.consumers[index];
+        let timeout = recipient.view.timeout.unwrap_or_default();
+        tracing::warn!(
+            queue = %self.spec.name, vhost = %self.spec.vhost, consumer = %recipient.view.tag,
+            returned, timeout_ms = timeout, "consumer did not acknowledge deliveries in time; acknowledge sooner or increase \
+                 the consumer timeout"
+        );
+        let channel = recipient.view.channel;
+        let error = Error::ack_timeout(channel, timeout);
+        cx.outboxes.push(recipient.outbox, Event::ConsumerTimedOut { channel, consumer, error });
+    }
+}

@@ -1,0 +1,266 @@
+//! Tests of a classic queue with a stub journal and cluster.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use amq_protocol_types::FieldTable;
+use bytes::Bytes;
+use journal::error::ReadError;
+use journal::handle::JournalHandle;
+use journal::op::{Lsn, Op};
+use journal_activation::file::JournalUid;
+use metadata::boot::{self, DefaultUser};
+use metadata::command::{Command as MetadataCommand, DeclareQueue};
+use metadata::state::State;
+use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::message::Message;
+use model::sequencing::NodeBoot;
+use model::settings::Overflow;
+use model::time::{Millis, Timestamp};
+use queue_core::settings::{QueueType, Settings};
+use queue_rpc::response::QueueResponse;
+use queue_rpc::transport::QueueTransport;
+use queue_shard::Shard;
+use queue_shard::body_cache::MemoryUsage;
+use queue_shard::cluster_status::ClusterStatus;
+use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
+use queue_shard::context::{ShardConfig, ShardContext};
+use queue_shard::inbox::Inbox;
+use queue_shard::router::Router;
+use queue_shard::shards::Shards;
+use queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
+use queue_shard::storage::ShardStorage;
+
+use super::ClassicQueue;
+use crate::local_queues::ClassicQueues;
+
+/// The length limit of the test queue.
+const MAX_LENGTH: u64 = 2;
+
+#[derive(Debug)]
+struct NoopBackend;
+
+impl JournalHandle for NoopBackend {
+    fn submit(&self, _: Vec<Op>) -> Lsn {
+        Lsn(0)
+    }
+
+    fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        out.extend(seqs.iter().map(|_| Err(ReadError::Missing)));
+    }
+}
+
+impl ShardStorage for NoopBackend {
+    fn durable(&self) -> Lsn {
+        Lsn(0)
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp(1000)
+    }
+}
+
+/// Records the last acknowledged command number of each response.
+#[derive(Debug, Default)]
+pub(super) struct RecordingTransport(pub(super) parking_lot::Mutex<Vec<u64>>);
+
+impl ClusterStatus for RecordingTransport {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for RecordingTransport {
+    fn local_boot(&self) -> NodeBoot {
+        NodeBoot { node: NodeId(1), boot: 1 }
+    }
+
+    fn boot_of(&self, _: NodeId) -> Option<NodeBoot> {
+        None
+    }
+
+    fn is_disk_full(&self, _: NodeId) -> bool {
+        false
+    }
+
+    fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
+
+    fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
+
+    fn send_response(&self, _: NodeId, response: &QueueResponse) {
+        self.0.lock().push(response.up_to);
+    }
+}
+
+/// Creates the context of a single-shard node with one queue, `dlq`. All posted commands arrive in
+/// the returned inbox.
+pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
+    let mut state = State::new();
+    let user = DefaultUser {
+        name: "guest".into(),
+        password_hash: String::new(),
+        tags: vec!["administrator".into()],
+    };
+    let target = DeclareQueue {
+        vhost: "/".into(),
+        name: "dlq".into(),
+        generated: false,
+        durable: true,
+        auto_delete: false,
+        exclusive_owner: None,
+        arguments: FieldTable::default(),
+        user: "guest".into(),
+        home: NodeId(0),
+        members: Vec::new(),
+        offline_members: Vec::new(),
+    };
+    let declare = MetadataCommand::DeclareQueue(target);
+    for command in boot::commands("/", user).into_iter().chain([declare]) {
+        state.apply(command).expect("a valid command");
+    }
+    let shards = Arc::new(Shards::new(1));
+    let inbox = Arc::clone(shards.inbox(0));
+    let cx = ShardContext::new(ShardConfig {
+        totals: Arc::default(),
+        budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+        consumer_window: 0,
+        memory: memory_budget::MemoryBudget::default(),
+        journal: Arc::new(NoopBackend),
+        inbox: Arc::clone(&inbox),
+        shards,
+        router: Arc::new(Router::new(state)),
+        cluster: Arc::<RecordingTransport>::default(),
+        publish_timeout: Millis(1),
+        delete_requests: tokio::sync::mpsc::unbounded_channel().0,
+    });
+    (cx, inbox)
+}
+
+/// A queue that dead-letters its overflow to `exchange`.
+pub(super) fn test_spec(exchange: &str) -> QueueSpec {
+    QueueSpec {
+        id: QueueId(100),
+        vhost: "/".into(),
+        name: "q".into(),
+        durable: true,
+        settings: Settings {
+            max_length: Some(MAX_LENGTH),
+            dead_letter: true,
+            ..Settings::new(QueueType::Classic)
+        },
+        dead_letter: Some(DeadLetterTarget {
+            exchange: exchange.into(),
+            routing_key: Some("dlq".into()),
+        }),
+        placement: Placement::Home(NodeId(1)),
+    }
+}
+
+fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
+    for _ in 0..count {
+        let enqueue = Enqueue {
+            queue: queue.spec.id,
+            content: Content::Owned(Message::from_parts("", "q", &[0, 0], b"x")),
+            persistent: true,
+            priority: None,
+            ttl: None,
+            confirm_target: ConfirmTarget::None,
+        };
+        assert_eq!(queue.publish(cx, &enqueue), (true, true));
+    }
+    queue.flush_dead_letters(cx);
+    let mut ops = Vec::new();
+    queue.flush(&mut ops);
+}
+
+fn scanned_seqs(queue: &ClassicQueue) -> Vec<u64> {
+    queue.scan(Seq(1), 100).records.iter().map(|(seq, _)| seq.0).collect()
+}
+
+#[test]
+fn scan_includes_pending_dead_letters() {
+    let (mut cx, inbox) = test_context();
+    let mut queue = ClassicQueue::new(test_spec(""), cx.now);
+    publish(&mut queue, &mut cx, MAX_LENGTH + 2);
+    let mut batches = VecDeque::new();
+    inbox.drain_into(&mut batches);
+    let posted: Vec<&Command> = batches.iter().flat_map(|batch| &batch.commands).collect();
+    assert!(matches!(posted[..], [Command::Publish(_), Command::Publish(_)]), "{posted:?}");
+    assert_eq!(scanned_seqs(&queue), [1, 2, 3, 4], "both dead letters are in flight");
+    assert_eq!(queue.ready(), MAX_LENGTH);
+    // After a failover or restart, both messages are restored as pending dead letters.
+    let mut copy = ClassicQueue::for_recovery(test_spec(""), Seq(5), None, cx.now);
+    for (seq, meta) in queue.scan(Seq(1), 100).records {
+        assert!(copy.restore_message(seq, meta.as_slice()));
+    }
+    assert_eq!((copy.ready(), copy.view(&cx).dead_letters), (MAX_LENGTH, 2));
+    let first = batches.pop_front().unwrap().commands.remove(0);
+    let Command::Publish(Enqueue { confirm_target: ConfirmTarget::DeadLetter(receipt), .. }) =
+        first
+    else {
+        panic!("{first:?}")
+    };
+    receipt.complete(true);
+    inbox.drain_into(&mut batches);
+    let Command::Queue(_, QueueOp::DeadLettered { result }) = batches[1].commands[0] else {
+        panic!("expected `DeadLettered`")
+    };
+    queue.on_dead_lettered(&cx, result);
+    queue.flush_dead_letters(&mut cx);
+    assert_eq!(scanned_seqs(&queue), [2, 3, 4]);
+    let mut ops = Vec::new();
+    queue.flush(&mut ops);
+    let released = |op: &Op| matches!(op, Op::Release { first: Seq(1), last: Seq(1), .. });
+    assert!(ops.len() == 1 && ops.iter().all(released), "{ops:?}");
+}
+
+#[test]
+fn large_backlog_of_unroutable_dead_letters_is_released() {
+    const MESSAGE_COUNT: u64 = 50_000;
+    let (mut cx, _inbox) = test_context();
+    let mut queue = ClassicQueue::new(test_spec("no such exchange"), cx.now);
+    queue.configure(&mut cx, QueueSpec { settings: no_limit(), ..test_spec("no such exchange") });
+    publish(&mut queue, &mut cx, MESSAGE_COUNT);
+    queue.configure(&mut cx, test_spec("no such exchange"));
+    assert_eq!(queue.ready(), MAX_LENGTH);
+    while queue.next_deadline().is_some() {
+        queue.flush_dead_letters(&mut cx);
+    }
+    assert_eq!(scanned_seqs(&queue), [MESSAGE_COUNT - 1, MESSAGE_COUNT]);
+    let mut ops = Vec::new();
+    queue.flush(&mut ops);
+    let released = |op: &Op| matches!(op, Op::Release { first: Seq(1), last, .. } if last.0 == MESSAGE_COUNT - MAX_LENGTH);
+    assert!(ops.len() == 1 && ops.iter().all(released), "{}", ops.len());
+}
+
+#[test]
+fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
+    let (mut cx, inbox) = test_context();
+    publish(&mut ClassicQueue::new(test_spec(""), cx.now), &mut cx, MAX_LENGTH + 1);
+    let mut batches = VecDeque::new();
+    inbox.drain_into(&mut batches);
+    let Command::Publish(dead_letter) = batches[0].commands.remove(0) else {
+        panic!("expected a dead letter")
+    };
+    let mut target = QueueSpec { id: dead_letter.queue, ..test_spec("") };
+    target.settings.max_length = Some(0);
+    target.settings.overflow = Overflow::RejectPublishDlx;
+    let queues = ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+    let mut shard = Shard::new(cx, queues);
+    shard.apply_commands(Batch::single(Command::Open(Box::new(target))));
+    shard.apply_commands(Batch::single(Command::Publish(Enqueue {
+        persistent: true,
+        ..dead_letter
+    })));
+    assert!(
+        matches!(&shard.cx.batch_confirms[..], [(pending, true)] if pending.dead_letters.len() == 1)
+    );
+}
+
+fn no_limit() -> Settings {
+    Settings { max_length: None, ..test_spec("").settings }
+}

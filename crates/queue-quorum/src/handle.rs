@@ -1,0 +1,373 @@
+//! Implements `ReplicaHost` for the shards and dispatches incoming queue traffic to them.
+//!
+//! ```text
+//!  commands      = queue u64 · batch
+//!  announcements = (queue u64 · leader node u64 · term u64)*
+//! ```
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use cluster::Cluster;
+use cluster::admission::HandshakeInfo;
+use cluster::channel::{self, ChannelHandler};
+use journal_activation::file::JournalUid;
+use metadata::access::Right;
+use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::sequencing::NodeBoot;
+use model::time::Millis;
+use parking_lot::Mutex;
+use queue_rpc::client::Leader;
+use queue_rpc::response::QueueResponse;
+use queue_rpc::transport::QueueTransport;
+use queue_rpc::version;
+use queue_shard::cluster_status::ClusterStatus;
+use queue_shard::command::{Batch, Command, QueueOp};
+use queue_shard::shards::Shards;
+use queue_shard::spec::QueueSpec;
+use raft::api::{Role, StateMachine};
+use raft::group::GroupId;
+
+use crate::body_fetch::{BodyFetch, FetchedBody};
+use crate::local_replicas::LocalReplicas;
+use crate::queue::QuorumEvent;
+use crate::replica_host::{ReplicaHost, ReplicaSpec};
+
+/// Larger responses are split, because frames have a size limit and delay the frames behind them.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+const ANNOUNCEMENT_BYTES: usize = 24;
+const MAX_ANNOUNCEMENTS_PER_MESSAGE: usize = 4096;
+
+/// Follows which quorum queues this node leads. The methods may run under a lock of
+/// [`NodeClusterHandle`], so they must neither block nor call the handle.
+pub trait LeadershipObserver: Send + Sync {
+    fn on_leadership_gained(&self, queue: QueueId);
+
+    /// May also be called for a queue that this node did not lead.
+    fn on_leadership_lost(&self, queue: QueueId);
+}
+
+/// Passes a command batch to a queue of a journal pair that is active on this node.
+pub type PostToPair = Box<dyn Fn(JournalUid, QueueId, Bytes) + Send + Sync>;
+
+/// Connects the shards to the cluster, and tracks the local replicas and the known queue leaders.
+pub struct NodeClusterHandle {
+    cluster: Arc<Cluster>,
+    shards: Arc<Shards>,
+    pub replicas: LocalReplicas,
+    observer: Arc<dyn LeadershipObserver>,
+    post_to_pair: PostToPair,
+    /// Queues that this node leads.
+    led_queues: Mutex<BTreeMap<QueueId, Leader>>,
+    /// Leaders announced by peers. Cached because an announcement can arrive before the queue's
+    /// declaration is applied locally.
+    remote_leaders: Mutex<BTreeMap<QueueId, Leader>>,
+}
+
+impl fmt::Debug for NodeClusterHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeClusterHandle").finish_non_exhaustive()
+    }
+}
+
+impl ClusterStatus for NodeClusterHandle {
+    fn has_alarm(&self) -> bool {
+        self.cluster.alarms.is_blocked()
+    }
+
+    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
+        self.cluster.metadata_group.as_ref().is_none_or(|group| {
+            let access = group.replica.metadata.state().access(user, &queue.vhost);
+            access.is_ok_and(|access| access.check_queue(Right::Read, &queue.name).is_ok())
+        })
+    }
+}
+
+impl QueueTransport for NodeClusterHandle {
+    fn local_boot(&self) -> NodeBoot {
+        self.cluster.local
+    }
+
+    fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
+        self.cluster.boot_of(node)
+    }
+
+    fn is_disk_full(&self, node: NodeId) -> bool {
+        let is_local = node == self.cluster.local.node;
+        let alarms = if is_local {
+            self.cluster.alarms.local_alarms()
+        } else {
+            self.cluster.alarms.remote_alarms(node)
+        };
+        alarms.disk
+    }
+
+    fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
+        if to == self.cluster.local.node {
+            return self.shards.post(
+                queue,
+                Batch::single(Command::Queue(queue, QueueOp::RemoteCommands { batch })),
+            );
+        }
+        let mut out = BytesMut::with_capacity(8 + batch.len());
+        out.put_u64_le(queue.0);
+        out.put_slice(&batch);
+        // A failed send needs no handling: the shards are notified of every disconnect.
+        self.cluster.send_queues.send(to, channel::QUEUE_COMMANDS, out.freeze());
+    }
+
+    fn send_to_journal(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
+        (self.post_to_pair)(journal, queue, batch);
+    }
+
+    fn send_response(&self, to: NodeId, response: &QueueResponse) {
+        // A failed send needs no handling: a disconnected node resets its state and resends its
+        // requests after reconnecting.
+        if response.size_hint() <= MAX_RESPONSE_BYTES {
+            self.cluster.send_queues.send(to, channel::QUEUE_RESPONSES, response.encode());
+            return;
+        }
+        for part in response.split(MAX_RESPONSE_BYTES) {
+            self.cluster.send_queues.send(to, channel::QUEUE_RESPONSES, part.encode());
+        }
+    }
+}
+
+impl ReplicaHost for NodeClusterHandle {
+    fn is_presumed_down(&self, node: NodeId) -> bool {
+        self.cluster.is_presumed_down(node)
+    }
+
+    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
+        if node == self.cluster.local.node {
+            return Some(version::LATEST);
+        }
+        Some(
+            HandshakeInfo::decode(&self.cluster.peers.lock().get(&node)?.handshake_info)?
+                .machine_version,
+        )
+    }
+
+    fn halt_replica(&self, queue: QueueId) {
+        self.led_queues.lock().remove(&queue);
+        self.observer.on_leadership_lost(queue);
+        let host = self.cluster.host.clone();
+        tokio::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
+    }
+
+    fn node_loss_timeout(&self) -> Millis {
+        Millis(u64::try_from(self.cluster.node_grace_period.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
+        self.cluster.send_queues.send(
+            from,
+            channel::BODY_FETCH,
+            BodyFetch::Request(queue, seqs).encode(),
+        );
+    }
+
+    fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
+        self.cluster.send_queues.send(
+            to,
+            channel::BODY_FETCH,
+            BodyFetch::Response(queue, bodies).encode(),
+        );
+    }
+
+    fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
+        self.cluster.host.propose(GroupId::from(queue), entry).is_ok()
+    }
+
+    fn request_leader(&self, queue: QueueId) {
+        self.cluster.host.prioritize_election(GroupId::from(queue));
+    }
+
+    fn announce_leader(&self, queue: QueueId, leader: Leader) {
+        self.led_queues.lock().insert(queue, leader);
+        self.remote_leaders.lock().remove(&queue);
+        self.observer.on_leadership_gained(queue);
+        let bytes = encode_announcements([(queue, leader)].into_iter());
+        for peer in self.cluster.connected_peers() {
+            self.cluster.send_queues.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
+        }
+    }
+
+    fn leader_of(&self, queue: QueueId) -> Option<Leader> {
+        self.remote_leaders.lock().get(&queue).copied()
+    }
+
+    fn start_replica(
+        &self,
+        queue: QueueId,
+        state_machine: Arc<dyn StateMachine>,
+        spec: ReplicaSpec,
+    ) {
+        let bootstrap = spec.bootstrap(|node| self.boot_of(node));
+        self.replicas.start(queue, state_machine, spec, bootstrap);
+    }
+
+    fn change_group(&self, queue: QueueId, spec: ReplicaSpec) {
+        self.replicas.set_address(queue, spec);
+    }
+
+    fn delete_replica(&self, queue: QueueId, stream: StreamId) {
+        self.led_queues.lock().remove(&queue);
+        self.observer.on_leadership_lost(queue);
+        self.replicas.delete(queue, stream);
+    }
+
+    fn forget_queue(&self, queue: QueueId) {
+        self.led_queues.lock().remove(&queue);
+        self.observer.on_leadership_lost(queue);
+        self.remote_leaders.lock().remove(&queue);
+    }
+}
+
+impl ChannelHandler for NodeClusterHandle {
+    fn on_message(&self, from: NodeId, channel: u8, message: Bytes) {
+        match channel {
+            channel::QUEUE_COMMANDS => self.on_queue_commands(from, message),
+            channel::QUEUE_RESPONSES => self.on_queue_response(from, message),
+            channel::BODY_FETCH => self.on_body_fetch(from, message),
+            channel::LEADER_ANNOUNCEMENTS => self.on_announcements(from, message),
+            _ => tracing::warn!(%from, channel, "dropping queue message on unknown channel"),
+        }
+    }
+}
+
+impl NodeClusterHandle {
+    /// The channels for which the handle must be registered.
+    pub const CHANNELS: [u8; 4] = [
+        channel::QUEUE_COMMANDS,
+        channel::QUEUE_RESPONSES,
+        channel::BODY_FETCH,
+        channel::LEADER_ANNOUNCEMENTS,
+    ];
+
+    pub fn new(
+        cluster: Arc<Cluster>,
+        shards: Arc<Shards>,
+        replicas: LocalReplicas,
+        observer: Arc<dyn LeadershipObserver>,
+        post_to_pair: PostToPair,
+    ) -> Self {
+        let (led_queues, remote_leaders) = Default::default();
+        Self { cluster, shards, replicas, observer, post_to_pair, led_queues, remote_leaders }
+    }
+
+    /// Returns the quorum queues whose last known leader is this node, in ascending order.
+    pub fn led_queues(&self) -> Vec<QueueId> {
+        self.led_queues.lock().keys().copied().collect()
+    }
+
+    /// Discards the leader announcements of a disconnected peer.
+    pub fn forget_announcements(&self, node: NodeId) {
+        self.remote_leaders.lock().retain(|_, leader| leader.node != node);
+    }
+
+    fn on_queue_commands(&self, from: NodeId, mut message: Bytes) {
+        let Ok(queue) = message.try_get_u64_le().map(QueueId) else {
+            return tracing::warn!(%from, "dropping queue commands with a truncated header");
+        };
+        self.shards.post(
+            queue,
+            Batch::single(Command::Queue(queue, QueueOp::RemoteCommands { batch: message })),
+        );
+    }
+
+    fn on_queue_response(&self, from: NodeId, message: Bytes) {
+        match QueueResponse::decode(message) {
+            Ok(response) => {
+                let queue = response.queue;
+                self.shards.post(queue, Batch::single(Command::internal(response.queue, response)));
+            }
+            Err(error) => tracing::warn!(%from, %error, "failed to decode queue response"),
+        }
+    }
+
+    /// Forwards a body fetch request or response to the queue's shard.
+    fn on_body_fetch(&self, from: NodeId, message: Bytes) {
+        let command = match BodyFetch::decode(message) {
+            Ok(BodyFetch::Request(queue, seqs)) => {
+                Command::internal(queue, QuorumEvent::ServeBodies { to: from, seqs })
+            }
+            Ok(BodyFetch::Response(queue, bodies)) => {
+                Command::internal(queue, QuorumEvent::BodiesFetched { from, bodies })
+            }
+            Err(error) => {
+                return tracing::warn!(%from, %error, "failed to decode body fetch message");
+            }
+        };
+        if let Command::Queue(queue, _) = command {
+            self.shards.post(queue, Batch::single(command));
+        }
+    }
+
+    /// Records the leaders announced by a peer and notifies the shards.
+    fn on_announcements(&self, from: NodeId, mut message: Bytes) {
+        while message.len() >= ANNOUNCEMENT_BYTES {
+            let queue = QueueId(message.get_u64_le());
+            let leader = Leader { node: NodeId(message.get_u64_le()), term: message.get_u64_le() };
+            if leader.node != from {
+                tracing::warn!(%from, %queue, "ignoring leader announcement that names a node other than the sender");
+                continue;
+            }
+            let mut led_queues = self.led_queues.lock();
+            if led_queues.get(&queue).is_some_and(|local| local.term < leader.term) {
+                led_queues.remove(&queue);
+                self.observer.on_leadership_lost(queue);
+            }
+            drop(led_queues);
+            self.record_remote_leader(queue, leader);
+            self.shards.post(
+                queue,
+                Batch::single(Command::internal(queue, QuorumEvent::LeaderAnnounced { leader })),
+            );
+        }
+    }
+
+    fn record_remote_leader(&self, queue: QueueId, leader: Leader) {
+        let mut leaders = self.remote_leaders.lock();
+        let known = leaders.entry(queue).or_insert(leader);
+        if known.term <= leader.term {
+            *known = leader;
+        }
+    }
+
+    /// Announces all locally led queues to a newly connected peer. Stale entries are pruned first,
+    /// because a replica can step down without learning of a new leader.
+    pub fn announce_all(&self, to: NodeId) {
+        let is_follower = |queue: QueueId| {
+            matches!(self.cluster.host.role(GroupId::from(queue)), Some(Role::Follower { .. }))
+        };
+        self.led_queues.lock().retain(|queue, _| {
+            let is_leader = !is_follower(*queue);
+            if !is_leader {
+                self.observer.on_leadership_lost(*queue);
+            }
+            is_leader
+        });
+        let led_queues: Vec<(QueueId, Leader)> =
+            self.led_queues.lock().iter().map(|(queue, leader)| (*queue, *leader)).collect();
+        for chunk in led_queues.chunks(MAX_ANNOUNCEMENTS_PER_MESSAGE) {
+            self.cluster.send_queues.send(
+                to,
+                channel::LEADER_ANNOUNCEMENTS,
+                encode_announcements(chunk.iter().copied()),
+            );
+        }
+    }
+}
+
+fn encode_announcements(led_queues: impl ExactSizeIterator<Item = (QueueId, Leader)>) -> Bytes {
+    let mut out = BytesMut::with_capacity(led_queues.len() * ANNOUNCEMENT_BYTES);
+    for (queue, leader) in led_queues {
+        out.put_u64_le(queue.0);
+        out.put_u64_le(leader.node.0);
+        out.put_u64_le(leader.term);
+    }
+    out.freeze()
+}

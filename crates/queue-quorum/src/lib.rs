@@ -1,0 +1,28 @@
+//! Quorum queues: queues that are replicated with Raft, with one group per queue.
+//!
+//! ```text
+//!                 ┌──────────────── queue ─────────────────┐
+//!  connections ─► │ client ── batches ──► replica ──► Raft │ ─► other members
+//!  connections ◄─ │    ▲                     │ committed   │
+//!                 │    └── responses ◄── state machine     │ ─► responses to other nodes
+//!                 └────────────────────────────────────────┘
+//! ```
+//!
+//! Every node has a `client` for the queue; only members have a `replica`. The leader batches the
+//! commands of all nodes into log entries and executes the outputs of the state machine.
+//!
+//! [`queue::QuorumQueue`] connects both to the shard. The [`state_machine`] is deterministic and
+//! applies only committed entries, so a publish is confirmed once a majority has stored it. Bodies
+//! stay in the log, where the [`body_index`] locates them. Raft runs outside the shard: queues call
+//! it through [`replica_host::ReplicaHost`] and receive its events through the [`raft_adapter`].
+
+pub mod body_fetch;
+mod body_index;
+pub mod handle;
+pub mod local_replicas;
+pub mod queue;
+mod raft_adapter;
+mod refusals;
+pub mod replica;
+pub mod replica_host;
+pub mod state_machine;

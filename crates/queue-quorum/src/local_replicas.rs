@@ -1,0 +1,230 @@
+//! Starts and deletes the local replicas of quorum queues. Operations on the same queue run in
+//! submission order.
+//!
+//! A replica that is recorded as started but whose data is missing or corrupt is *lost*. It is not
+//! started, because it could vote twice in a term or lack entries that it acknowledged. It is
+//! reported as lost until its member record is removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use journal::handle::JournalHandle;
+use journal::op::Op;
+use metadata::objects::member::MemberStage;
+use metadata::state::State;
+use model::id::{NodeId, QueueId, StreamId};
+use parking_lot::Mutex;
+use raft::api::StateMachine;
+use raft::bootstrap::Bootstrap;
+use raft::group::GroupId;
+use raft::host::{FailureDetection, Host, StartError};
+use raft::recovered::RecoveredLog;
+use tokio::task::JoinHandle;
+
+use crate::replica_host::ReplicaSpec;
+
+/// Shared handle to the quorum queue replicas on this node.
+#[derive(Clone)]
+pub struct LocalReplicas(Arc<Inner>);
+
+struct Inner {
+    host: Host,
+    journal: Arc<dyn JournalHandle>,
+    /// Raft state read from the journal for replicas that have not started yet.
+    recovered: Mutex<BTreeMap<StreamId, RecoveredLog>>,
+    /// Journal streams that belonged to no known queue at startup.
+    orphaned: Mutex<Vec<StreamId>>,
+    tasks: Mutex<TaskChains>,
+    /// Lost replicas, each with the reason why it cannot start.
+    lost: Mutex<BTreeMap<QueueId, String>>,
+}
+
+/// The most recent task of each queue. Each task awaits its predecessor.
+#[derive(Default)]
+struct TaskChains {
+    last: BTreeMap<QueueId, JoinHandle<()>>,
+    /// Size of `last` above which finished tasks are removed.
+    prune_threshold: usize,
+}
+
+impl fmt::Debug for LocalReplicas {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalReplicas")
+            .field("lost", &self.0.lost.lock().len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl LocalReplicas {
+    pub fn new(host: Host, journal: Arc<dyn JournalHandle>) -> Self {
+        let (recovered, orphaned, tasks, lost) = Default::default();
+        Self(Arc::new(Inner { host, journal, recovered, orphaned, tasks, lost }))
+    }
+
+    /// Keeps Raft state read from the journal until the replicas start.
+    pub fn add_recovered(&self, logs: impl IntoIterator<Item = (StreamId, RecoveredLog)>) {
+        self.0.recovered.lock().extend(logs);
+    }
+
+    /// Registers journal streams that belong to no known queue. They are kept for now, because
+    /// the local metadata may be stale.
+    pub fn set_orphaned_streams(&self, streams: Vec<StreamId>) {
+        *self.0.orphaned.lock() = streams;
+    }
+
+    /// Drops the orphaned streams that no queue in `state` uses. `state` must include all commands
+    /// committed before this boot.
+    pub fn drop_orphaned_streams(&self, state: &State, local_id: NodeId) {
+        let mut streams = std::mem::take(&mut *self.0.orphaned.lock());
+        if streams.is_empty() {
+            return;
+        }
+        let used: BTreeSet<StreamId> =
+            state.all_queues().filter_map(|queue| queue.stream(local_id)).collect();
+        streams.retain(|stream| !used.contains(stream));
+        if !streams.is_empty() {
+            tracing::info!(
+                streams = streams.len(),
+                "dropping orphaned journal streams of deleted queues"
+            );
+            let mut recovered = self.0.recovered.lock();
+            for stream in &streams {
+                recovered.remove(stream);
+            }
+            drop(recovered);
+            self.0.journal.submit(streams.into_iter().map(|stream| Op::Drop { stream }).collect());
+        }
+    }
+
+    /// Removes and returns the recovered state of `stream`, or an empty state if there is none.
+    fn take_recovered(&self, stream: StreamId) -> RecoveredLog {
+        self.0.recovered.lock().remove(&stream).unwrap_or_default().with_stream(stream)
+    }
+
+    /// Starts a replica. `bootstrap` provides the initial group state if the journal has none.
+    pub fn start(
+        &self,
+        queue: QueueId,
+        state_machine: Arc<dyn StateMachine>,
+        spec: ReplicaSpec,
+        bootstrap: Bootstrap,
+    ) {
+        let ReplicaSpec { stream, stage, group: address, .. } = spec;
+        let this = self.clone();
+        self.spawn_ordered(queue, async move {
+            let recovered = this
+                .take_recovered(stream)
+                .with_address(address)
+                .with_bootstrap(bootstrap)
+                .with_vote_restored();
+            if matches!(stage, MemberStage::Started | MemberStage::SoleSurvivor)
+                && recovered.is_empty()
+            {
+                return this.mark_lost(queue, &spec, "replica data is missing".into());
+            }
+            if stage == MemberStage::Lost {
+                return this.mark_lost(
+                    queue,
+                    &spec,
+                    "recorded as lost; the leader replaces it automatically".into(),
+                );
+            }
+            let group = GroupId::from(queue);
+            match this
+                .0
+                .host
+                .start(group, FailureDetection::Supervised, state_machine, recovered)
+                .await
+            {
+                Ok(()) => {
+                    if spec.is_sole_survivor() {
+                        this.force_shrink(queue, &spec).await;
+                    }
+                }
+                Err(error @ StartError::ShuttingDown(_)) => tracing::debug!(%queue, %error),
+                Err(error) => this.mark_lost(queue, &spec, error.to_string()),
+            }
+        });
+    }
+
+    /// Changes the group ID that the replicas of `queue` use on the wire. A sole survivor also
+    /// becomes the only member.
+    pub fn set_address(&self, queue: QueueId, spec: ReplicaSpec) {
+        let this = self.clone();
+        self.spawn_ordered(queue, async move {
+            if spec.is_sole_survivor() {
+                this.force_shrink(queue, &spec).await;
+            } else if let Err(error) = this.0.host.set_address(GroupId::from(queue), spec.group) {
+                tracing::info!(queue = %spec.name, vhost = %spec.vhost, %error,
+                    "failed to change the Raft group address");
+            }
+        });
+    }
+
+    async fn force_shrink(&self, queue: QueueId, spec: &ReplicaSpec) {
+        match self.0.host.force_shrink(GroupId::from(queue), spec.group).await {
+            Ok(()) => tracing::warn!(
+                queue = %spec.name, vhost = %spec.vhost,
+                "force-shrank quorum queue to the local member; messages stored only on other \
+                 members are lost"
+            ),
+            Err(error) => {
+                tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
+                    "failed to force-shrink quorum queue to the local member");
+            }
+        }
+    }
+
+    /// Stops a replica and drops its journal stream.
+    pub fn delete(&self, queue: QueueId, stream: StreamId) {
+        let this = self.clone();
+        self.spawn_ordered(queue, async move {
+            let group = GroupId::from(queue);
+            let Inner { host, journal, recovered, lost, .. } = &*this.0;
+            lost.lock().remove(&queue);
+            if host.role(group).is_some() {
+                host.delete(group).await;
+            } else {
+                recovered.lock().remove(&stream);
+                journal.submit(vec![Op::Drop { stream }]);
+            }
+        });
+    }
+
+    /// Returns why the local replica of `queue` cannot start, or `None` if it is not lost.
+    pub fn lost_reason(&self, queue: QueueId) -> Option<String> {
+        self.0.lost.lock().get(&queue).cloned()
+    }
+
+    pub fn lost_queues(&self) -> Vec<QueueId> {
+        self.0.lost.lock().keys().copied().collect()
+    }
+
+    fn mark_lost(&self, queue: QueueId, spec: &ReplicaSpec, reason: String) {
+        tracing::error!(
+            queue = %spec.name, vhost = %spec.vhost, reason,
+            "local quorum queue member is lost and must be replaced; it neither votes nor \
+             serves. Run `leveretctl add_member` to replace it, or delete the queue if it has no \
+             other members"
+        );
+        self.0.lost.lock().insert(queue, reason);
+    }
+
+    fn spawn_ordered(&self, queue: QueueId, work: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = self.0.tasks.lock();
+        let previous = tasks.last.remove(&queue);
+        let task = tokio::spawn(async move {
+            if let Some(previous) = previous {
+                // A join error means that the task was cancelled during shutdown.
+                drop(previous.await);
+            }
+            work.await;
+        });
+        tasks.last.insert(queue, task);
+        if tasks.last.len() > tasks.prune_threshold {
+            tasks.last.retain(|_, task| !task.is_finished());
+            tasks.prune_threshold = (tasks.last.len() * 2).max(1024);
+        }
+    }
+}

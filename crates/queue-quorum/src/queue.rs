@@ -1,0 +1,618 @@
+//! A quorum queue on one node: the proxy for local connections and, on a member, the replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use client_api::request::Flow;
+use metadata::objects::member::{Member, initial_members};
+use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::message::Message;
+use model::sequencing::NodeBoot;
+use model::time::{Millis, Timestamp};
+use queue_rpc::client::{Leader, Waiter};
+use queue_rpc::command::{AckMode, QueueCommand};
+use queue_rpc::proxy::QueueProxy;
+use queue_rpc::queues::RpcQueue;
+use queue_shard::capacity::ConsumerCapacity;
+use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
+use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::spec::{Placement, QueueSpec};
+use queue_shard::view::{ConsumerView, QueueView};
+use raft::api::{BodyRecord, CommittedEntry, Role};
+use raft::group::GroupId;
+use raft::records::GroupRecords;
+use tokio::sync::oneshot;
+
+use crate::body_fetch::FetchedBody;
+use crate::raft_adapter::RaftAdapter;
+use crate::replica::Replica;
+use crate::replica::compaction::Compaction;
+use crate::replica::peek::{PeekError, PeekRequest};
+use crate::replica_host::{ReplicaHost, ReplicaSpec};
+
+/// The [`QueueOp::Internal`] events of a quorum queue.
+#[derive(Debug)]
+pub enum QuorumEvent {
+    /// Input from the Raft host for the local replica identified by `stream`.
+    Raft { stream: StreamId, input: RaftEvent },
+    /// A node has announced that it leads the queue.
+    LeaderAnnounced { leader: Leader },
+    /// A journal read for the queue has completed. With `compact`, the bodies are to be
+    /// rewritten as separate records.
+    BodiesRead { stream: StreamId, bodies: Vec<(Seq, Option<Message>)>, compact: bool },
+    /// The leader of the queue requests bodies from the local replica.
+    ServeBodies { to: NodeId, seqs: Vec<Seq> },
+    /// Another replica's response to `ServeBodies`.
+    BodiesFetched { from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
+    /// Inspects one message of the queue, if this node leads it.
+    Peek { peek: PeekRequest },
+}
+
+impl InternalEvent for QuorumEvent {}
+
+/// An event from the Raft host for the local replica.
+#[derive(Debug)]
+pub enum RaftEvent {
+    /// The replica has started. Carries the handle to its journal records.
+    Started(GroupRecords),
+    Committed(Vec<CommittedEntry>),
+    Role(Role),
+    Snapshot(oneshot::Sender<Bytes>),
+    InstallSnapshot {
+        state: Bytes,
+        records: Vec<BodyRecord>,
+        done: oneshot::Sender<()>,
+    },
+    Purged(u64),
+    /// The messages relocated by a compaction are durable at `positions`.
+    Compacted {
+        compaction: Compaction,
+        positions: Vec<Seq>,
+    },
+    Members {
+        voters: Vec<NodeId>,
+        learners: Vec<NodeId>,
+    },
+    Failed(String),
+}
+
+/// Delay before an entry that the Raft host did not accept is proposed again.
+const PROPOSE_RETRY_DELAY: Millis = Millis(5);
+
+/// Connects the client and the optional local replica of a queue to their shard.
+#[derive(Debug)]
+pub struct QuorumQueue {
+    proxy: QueueProxy,
+    host: Arc<dyn ReplicaHost>,
+    replica: Option<Replica>,
+    records: Option<GroupRecords>,
+    voters: Vec<NodeId>,
+    learners: Vec<NodeId>,
+    capacity: ConsumerCapacity,
+    /// Nodes that exceeded the node loss timeout and have not reconnected.
+    lost_nodes: BTreeSet<NodeId>,
+    /// Nodes with consumers or unsettled messages that were disconnected when this node became
+    /// leader, and when each will be considered lost.
+    reconnect_deadlines: BTreeMap<NodeId, Timestamp>,
+}
+
+impl QuorumQueue {
+    /// Describes the local replica, if this node is a member.
+    fn replica_spec(&self) -> Option<ReplicaSpec> {
+        let (spec, local_id) = (&self.proxy.spec, self.proxy.client.local_boot().node);
+        let Placement::Quorum { members, initial_leader } = &spec.placement else { return None };
+        let member = members.iter().find(|member| member.node == local_id)?;
+        Some(ReplicaSpec {
+            vhost: Arc::clone(&spec.vhost),
+            name: Arc::clone(&spec.name),
+            stream: member.stream,
+            stage: member.stage,
+            group: group_id(spec.id, member),
+            initial_members: initial_members(members),
+            initial_leader: *initial_leader,
+        })
+    }
+
+    /// Starts the local replica if this node is a member.
+    fn start_replica(&mut self, cx: &ShardContext) {
+        let Some(spec) = self.replica_spec() else { return };
+        let (id, stream, body_index) = (self.proxy.spec.id, spec.stream, Arc::default());
+        let adapter = RaftAdapter::new(id, stream, Arc::clone(&cx.shards), Arc::clone(&body_index));
+        self.host.start_replica(id, Arc::new(adapter), spec);
+        self.replica = Some(Replica::new(stream, body_index));
+    }
+
+    fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
+        let spec = &self.proxy.spec;
+        match (event, &mut self.replica) {
+            (QuorumEvent::Raft { stream, input }, _) => {
+                if let Some(leader) = self.on_raft_event(cx, stream, input) {
+                    self.host.announce_leader(self.proxy.spec.id, leader);
+                }
+            }
+            (QuorumEvent::LeaderAnnounced { leader }, _) => {
+                if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
+                    self.proxy.client.set_leader(cx.now, Some(leader));
+                }
+            }
+            (QuorumEvent::BodiesRead { stream, bodies, compact }, _) => {
+                cx.bodies_loaded = true;
+                self.on_bodies(cx, stream, bodies, compact);
+            }
+            (QuorumEvent::ServeBodies { to, seqs }, Some(replica)) => {
+                replica.serve_bodies(cx, Arc::clone(&self.host), spec, to, seqs);
+            }
+            (QuorumEvent::BodiesFetched { from, bodies }, Some(replica)) => {
+                replica.on_bodies_fetched(cx, &*self.host, spec, from, bodies);
+            }
+            // Do not report requested bodies as missing: a replica may still start.
+            (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None) => {}
+            (QuorumEvent::Peek { peek }, Some(replica)) => replica.peek(cx, spec.id, peek),
+            (QuorumEvent::Peek { peek }, None) => peek.reply(Err(PeekError::NotLeader)),
+        }
+    }
+
+    /// Applies changed settings or membership.
+    fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
+        let stream = self.replica.as_ref().map(Replica::stream);
+        let old_group = self.replica_spec().map(|member| member.group);
+        self.proxy.spec = spec;
+        let member = self.replica_spec();
+        if stream != member.as_ref().map(|member| member.stream) {
+            self.remove_replica(cx);
+            self.start_replica(cx);
+        } else if let Some(member) = member
+            && old_group != Some(member.group)
+        {
+            self.host.change_group(self.proxy.spec.id, member);
+        }
+        if let Some(replica) = &mut self.replica {
+            replica.configure(&self.proxy.spec);
+        }
+    }
+
+    /// Stops the local replica and deletes its data from the journal.
+    fn remove_replica(&mut self, cx: &mut ShardContext) {
+        let Some(mut replica) = self.replica.take() else { return };
+        let local = self.proxy.client.local_boot().node;
+        replica.close(cx);
+        self.records = None;
+        (self.voters, self.learners) = (Vec::new(), Vec::new());
+        if self.proxy.client.leader().is_some_and(|leader| leader.node == local) {
+            self.proxy.client.set_leader(cx.now, None);
+        }
+        self.host.delete_replica(self.proxy.spec.id, replica.stream());
+    }
+
+    /// Handles command batches addressed to this node as the leader.
+    fn on_commands(&mut self, batch: Bytes) {
+        if let Some(replica) = &mut self.replica
+            && let Err(error) = replica.on_commands(batch)
+        {
+            tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
+                "dropping a malformed command batch");
+        }
+    }
+
+    /// Handles a node connecting, which may make the queue reachable again.
+    fn on_node_up(&mut self, cx: &mut ShardContext, node: NodeBoot) {
+        self.lost_nodes.remove(&node.node);
+        self.reconnect_deadlines.remove(&node.node);
+        if let Some(replica) = &mut self.replica {
+            replica.on_node_up(node);
+        }
+        self.upgrade_machine_version();
+        // An earlier attempt may have failed because the metadata group had no majority.
+        self.finish_deletion(cx);
+    }
+
+    /// Handles a node disconnecting. If it was the leader, commands wait for the next leader.
+    fn on_node_down(&mut self, cx: &mut ShardContext, node: NodeId) {
+        if self.proxy.client.leader().is_some_and(|leader| leader.node == node) {
+            self.proxy.client.set_leader(cx.now, None);
+        }
+        self.finish_deletion(cx);
+    }
+
+    /// On the leader, removes a deleted queue from the metadata. The deleting node normally does
+    /// this, but may fail first.
+    fn finish_deletion(&self, cx: &mut ShardContext) {
+        let is_leader = |replica: &&Replica| replica.leader_term().is_some();
+        if self.replica.as_ref().filter(is_leader).is_some_and(Replica::is_deleted) {
+            cx.request_delete(DeleteRequest::Queue {
+                queue: self.proxy.spec.id,
+                conditions: DeleteConditions::default(),
+            });
+        }
+    }
+
+    /// Removes the consumers of a node that has been unreachable for too long. The command is
+    /// proposed now, or when this node becomes leader.
+    fn on_node_lost(&mut self, node: NodeId) {
+        self.lost_nodes.insert(node);
+        if let Some(replica) = &mut self.replica {
+            replica.on_node_lost(node);
+        }
+    }
+
+    /// After an election, checks whether nodes with consumers or unsettled messages have restarted
+    /// or disconnected.
+    fn check_holder_nodes(&mut self, cx: &ShardContext) {
+        let Some(replica) = &mut self.replica else { return };
+        self.reconnect_deadlines.clear();
+        for node in replica.nodes() {
+            match self.host.boot_of(node) {
+                Some(boot) => replica.on_node_up(boot),
+                None if self.lost_nodes.contains(&node) || self.host.is_presumed_down(node) => {
+                    replica.on_node_lost(node);
+                }
+                None => {
+                    let deadline = Timestamp(cx.now.0 + self.host.node_loss_timeout().0);
+                    self.reconnect_deadlines.insert(node, deadline);
+                }
+            }
+        }
+    }
+
+    /// On the leader, upgrades to the newest state machine version that all members support.
+    fn upgrade_machine_version(&mut self) {
+        let Some(replica) = self.replica.as_mut().filter(|replica| replica.leader_term().is_some())
+        else {
+            return;
+        };
+        let members = self.voters.iter().chain(&self.learners);
+        let versions: Option<Vec<u8>> =
+            members.map(|node| self.host.max_machine_version(*node)).collect();
+        if let Some(common_version) = versions.and_then(|versions| versions.into_iter().min()) {
+            replica.upgrade_machine_version(common_version);
+        }
+    }
+
+    /// Handles an event from the Raft host. If this node has just become leader, returns the leader
+    /// to announce to all nodes.
+    ///
+    /// Events for an earlier replica, identified by `stream`, are ignored.
+    fn on_raft_event(
+        &mut self,
+        cx: &mut ShardContext,
+        stream: StreamId,
+        event: RaftEvent,
+    ) -> Option<Leader> {
+        let replica = self.replica.as_mut().filter(|replica| replica.stream() == stream)?;
+        match event {
+            RaftEvent::Started(records) => self.records = Some(records),
+            RaftEvent::Committed(entries) => {
+                if replica.stop_reason().is_none()
+                    && let Err(error) = replica.on_committed(cx, &self.proxy.spec, entries)
+                {
+                    tracing::error!(
+                        queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
+                        "failed to apply a committed entry; the quorum queue replica is \
+                         read-only until this node is upgraded"
+                    );
+                    // The state is now stale, so the replica must neither lead nor produce
+                    // snapshots.
+                    self.host.halt_replica(self.proxy.spec.id);
+                }
+            }
+            RaftEvent::Role(Role::Leader { term }) => {
+                replica.become_leader(cx.now, term, &self.proxy.spec);
+                let leader = Leader { node: self.proxy.client.local_boot().node, term };
+                self.proxy.client.set_leader(cx.now, Some(leader));
+                self.check_holder_nodes(cx);
+                self.upgrade_machine_version();
+                self.finish_deletion(cx);
+                return Some(leader);
+            }
+            RaftEvent::Role(Role::Follower { term, leader }) => {
+                replica.step_down();
+                // A leader announces itself when it is ready. The hint covers a lost announcement.
+                self.proxy.client.set_leader_hint(cx.now, leader.map(|node| Leader { node, term }));
+                let local = self.proxy.client.local_boot().node;
+                let is_stale = |current: Leader| {
+                    current.term < term || (current.term == term && current.node == local)
+                };
+                if self.proxy.client.leader().is_some_and(is_stale) {
+                    self.proxy.client.set_leader(cx.now, None);
+                }
+            }
+            RaftEvent::Snapshot(reply_to) => {
+                // Dropping the reply channel stops the group.
+                if let Some(state) = replica.snapshot() {
+                    queue_shard::command::send_reply(reply_to, state);
+                }
+            }
+            RaftEvent::InstallSnapshot { state, records, done } => {
+                match replica.install_snapshot(cx, state, records) {
+                    Ok(()) => queue_shard::command::send_reply(done, ()),
+                    // Dropping the reply channel stops the group.
+                    Err(error) => tracing::error!(
+                        queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
+                        "failed to decode snapshot; stopping the replica"
+                    ),
+                }
+            }
+            RaftEvent::Purged(index) => replica.on_purged(cx, self.proxy.spec.id, index),
+            RaftEvent::Compacted { compaction, positions } => {
+                replica.on_compaction_stored(cx, self.proxy.spec.id, &compaction, &positions);
+            }
+            RaftEvent::Members { voters, learners } => {
+                self.voters = voters;
+                self.learners = learners;
+                self.upgrade_machine_version();
+            }
+            RaftEvent::Failed(error) => {
+                tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, error,
+                    "quorum queue replica failed");
+                replica.step_down();
+            }
+        }
+        None
+    }
+
+    fn on_bodies(
+        &mut self,
+        cx: &mut ShardContext,
+        stream: StreamId,
+        bodies: Vec<(Seq, Option<Message>)>,
+        for_compaction: bool,
+    ) {
+        let current = self.replica.as_mut().filter(|replica| replica.stream() == stream);
+        let Some(replica) = current else { return };
+        if !for_compaction {
+            replica.on_read(cx, &*self.host, &self.proxy.spec, bodies);
+        } else if let Some(records) = &self.records
+            && let Some((compaction, payloads)) =
+                replica.on_compaction_read(&self.proxy.spec, bodies)
+        {
+            let (queue, inbox) = (self.proxy.spec.id, Arc::clone(&cx.inbox));
+            records.relocate(payloads, move |positions| {
+                let event = RaftEvent::Compacted { compaction, positions };
+                inbox.post(Batch::single(Command::internal(
+                    queue,
+                    QuorumEvent::Raft { stream, input: event },
+                )));
+            });
+        }
+    }
+
+    /// When [`Self::tick`] must be called next.
+    fn next_deadline(&self, cx: &ShardContext) -> Option<Timestamp> {
+        let machine = self.replica.as_ref().and_then(Replica::deadline);
+        let refused = self.replica.as_ref().filter(|replica| replica.has_rejected_entry());
+        let proposal_retry =
+            refused.map(|_| Timestamp(self.proxy.used_at.0 + PROPOSE_RETRY_DELAY.0));
+        let reconnect_deadlines = self.reconnect_deadlines.values().copied();
+        let client = self.proxy.next_deadline(cx);
+        let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
+        machine
+            .into_iter()
+            .chain(replica_retry)
+            .chain(proposal_retry)
+            .chain(client)
+            .chain(reconnect_deadlines)
+            .min()
+    }
+
+    /// Runs the timers that are due.
+    fn tick(&mut self, cx: &ShardContext) {
+        let now = cx.now;
+        if let Some(replica) = &mut self.replica
+            && replica.deadline().is_some_and(|deadline| deadline <= now)
+        {
+            replica.tick();
+        }
+        if let Some(replica) = &mut self.replica {
+            replica.expire_retry_timers(now);
+        }
+        while let Some((&node, _)) =
+            self.reconnect_deadlines.iter().find(|(_, deadline)| **deadline <= now)
+        {
+            self.reconnect_deadlines.remove(&node);
+            self.on_node_lost(node);
+        }
+        self.proxy.tick(cx);
+    }
+
+    /// Whether this node's replica has applied entries and knows of no leader.
+    fn is_leaderless(&self) -> bool {
+        let has_state = self.replica.as_ref().is_some_and(|replica| !replica.machine().is_new());
+        has_state && self.proxy.client.leader().is_none()
+    }
+
+    /// The current term if this node is the leader.
+    fn leader_term(&self) -> Option<u64> {
+        self.replica.as_ref().and_then(Replica::leader_term)
+    }
+}
+
+impl RpcQueue for QuorumQueue {
+    type Cluster = dyn ReplicaHost;
+
+    fn accepts(placement: &Placement, _: NodeId) -> bool {
+        matches!(placement, Placement::Quorum { .. })
+    }
+
+    fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
+        let mut queue = Self {
+            proxy: QueueProxy::new(spec, host.local_boot(), AckMode::Node, cx.now),
+            host,
+            replica: None,
+            records: None,
+            voters: Vec::new(),
+            learners: Vec::new(),
+            capacity: ConsumerCapacity::default(),
+            lost_nodes: BTreeSet::new(),
+            reconnect_deadlines: BTreeMap::new(),
+        };
+        queue.start_replica(cx);
+        queue.proxy.client.set_leader(cx.now, queue.host.leader_of(queue.proxy.spec.id));
+        queue
+    }
+
+    fn proxy(&mut self) -> &mut QueueProxy {
+        &mut self.proxy
+    }
+
+    fn on_dead_letter_deferred(&mut self, now: Timestamp) {
+        // Wakes a hibernating group, which elects a leader only for a pending command.
+        if self.proxy.client.leader().is_none() && !self.proxy.client.needs_leader() {
+            self.proxy.client.submit(now, QueueCommand::Noop, Waiter::None);
+        }
+    }
+
+    fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
+        match (op, &mut self.replica) {
+            (QueueOp::Consume(mut consume), _) => {
+                // Quorum queues ignore the exclusive flag, as in RabbitMQ.
+                consume.exclusive = false;
+                self.proxy.handle(cx, QueueOp::Consume(consume));
+            }
+            (QueueOp::Configure(spec), _) => self.configure(cx, *spec),
+            (QueueOp::RemoteCommands { batch }, _) => self.on_commands(batch),
+            (QueueOp::Tick, _) => self.tick(cx),
+            (QueueOp::DeadLettered { result }, Some(replica)) => {
+                replica.on_forward_result(cx, &self.proxy.spec, result);
+            }
+            (QueueOp::Resume, Some(replica)) => {
+                replica.resume(cx, &self.proxy.spec);
+                replica.start_compaction(cx, self.proxy.spec.id);
+            }
+            (QueueOp::Internal(event), _) => match event.downcast::<QuorumEvent>() {
+                Ok(event) => self.on_event(cx, *event),
+                Err(other) => self.proxy.handle(cx, QueueOp::Internal(other)),
+            },
+            (op, _) => self.proxy.handle(cx, op),
+        }
+    }
+
+    fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
+        match event {
+            ShardEvent::ConnectionAborted(id) => self.proxy.on_connection_lost(cx, id),
+            ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
+            ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
+            ShardEvent::NodeExpired(node) => self.on_node_lost(node),
+        }
+    }
+
+    fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
+        if self.proxy.client.needs_leader() {
+            self.host.request_leader(self.proxy.spec.id);
+        }
+        let local = self.proxy.client.local_boot();
+        if let Some(replica) = &mut self.replica {
+            replica.poll(cx, &*self.host, &self.proxy.spec);
+        }
+        loop {
+            let mut progressed = false;
+            while let Some((leader, batch)) = self.proxy.client.next_batch() {
+                progressed = true;
+                if leader.node == local.node {
+                    self.on_commands(batch);
+                } else {
+                    self.host.send_commands(leader.node, self.proxy.spec.id, batch);
+                }
+            }
+            if let Some(replica) = &mut self.replica {
+                while let Some(entry) = replica.next_proposal(cx.now) {
+                    if !self.host.propose(self.proxy.spec.id, entry.clone()) {
+                        replica.on_proposal_rejected(entry);
+                        break;
+                    }
+                }
+                for (sender, response) in replica.take_responses() {
+                    progressed = true;
+                    if sender == local {
+                        self.proxy.client.on_response(cx.now, &mut cx.outboxes, response);
+                    } else {
+                        self.host.send_response(sender.node, &response);
+                    }
+                }
+            }
+            if !progressed {
+                break;
+            }
+        }
+        cx.discards.add_refused(&self.proxy.spec.settings, self.proxy.client.take_refused());
+        if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
+            self.capacity.observe(cx.now, replica.machine().queue());
+            let free = replica.take_free();
+            if !free.is_empty() {
+                records.release(&free);
+            }
+            replica.report_stats(cx);
+        }
+        self.next_deadline(cx)
+    }
+
+    fn evict(&mut self, cx: &mut ShardContext, max_bytes: u64) {
+        if let Some(replica) = &mut self.replica {
+            replica.on_synced(cx.durable_lsn, max_bytes);
+            replica.report_stats(cx);
+        }
+    }
+
+    fn close(mut self, cx: &mut ShardContext) {
+        if let Some(replica) = &mut self.replica {
+            replica.count_deleted(cx, &self.proxy.spec);
+        }
+        self.remove_replica(cx);
+        self.proxy.client.close(&mut cx.outboxes);
+        self.host.forget_queue(self.proxy.spec.id);
+    }
+
+    fn reports_stats(&self) -> bool {
+        self.leader_term().is_some() || self.is_leaderless()
+    }
+
+    fn view(&self) -> QueueView {
+        let Some(replica) = &self.replica else {
+            return self.proxy.view();
+        };
+        let (machine, queue) = (replica.machine(), replica.machine().queue());
+        let (in_memory, in_memory_bytes) = replica.in_memory();
+        let consumers = machine
+            .subscriptions()
+            .values()
+            .map(|subscription| ConsumerView {
+                id: subscription.consumer,
+                connection: subscription.connection,
+                channel: subscription.channel,
+                tag: subscription.tag.clone(),
+                no_ack: subscription.acks.no_ack(),
+                exclusive: subscription.exclusive,
+                prefetch: match subscription.flow {
+                    Flow::Prefetch(count) => count,
+                    Flow::Granted => 0,
+                },
+                arguments: subscription.arguments.clone(),
+                user: subscription.user.as_str().into(),
+                timeout: subscription
+                    .timeout
+                    .or(self.proxy.spec.settings.consumer_timeout)
+                    .map(|timeout| timeout.0),
+            })
+            .collect();
+        QueueView {
+            in_memory,
+            in_memory_bytes,
+            capacity: self.capacity,
+            is_leaderless: self.is_leaderless(),
+            machine_version: Some(machine.version()),
+            commit_latency: replica.commit_latency(),
+            active_consumer: queue.active_consumer(),
+            term: self.leader_term(),
+            voters: self.voters.clone(),
+            learners: self.learners.clone(),
+            counters: replica.counters(),
+            last_used_at: self.proxy.used_at.max(machine.timestamp()).0,
+            ..QueueView::from_state_machine(self.proxy.spec.id, queue, consumers)
+        }
+    }
+}
+
+/// The Raft group ID, which defaults to the queue ID.
+fn group_id(queue: QueueId, member: &Member) -> GroupId {
+    if member.group == 0 { queue.into() } else { GroupId(member.group) }
+}

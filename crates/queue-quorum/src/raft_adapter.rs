@@ -1,0 +1,113 @@
+//! Adapter between the Raft host and the shard that owns a quorum queue.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::id::{NodeId, QueueId, Seq, StreamId};
+use parking_lot::Mutex;
+use queue_shard::command::{Batch, Command};
+use queue_shard::shards::Shards;
+use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
+use raft::records::GroupRecords;
+use tokio::sync::oneshot;
+
+use crate::body_index::BodyIndex;
+use crate::queue::{QuorumEvent, RaftEvent};
+use crate::replica::encode_body_key;
+use crate::replica::snapshot::referenced_containers;
+
+/// Implements the Raft state machine callbacks by posting them to the queue's shard.
+#[derive(Debug)]
+pub(crate) struct RaftAdapter {
+    queue: QueueId,
+    /// Distinguishes this replica from earlier replicas of the same queue on this node.
+    stream: StreamId,
+    shards: Arc<Shards>,
+    /// Shared with the replica in the shard.
+    body_index: Arc<Mutex<BodyIndex>>,
+}
+
+impl RaftAdapter {
+    pub(crate) fn new(
+        queue: QueueId,
+        stream: StreamId,
+        shards: Arc<Shards>,
+        body_index: Arc<Mutex<BodyIndex>>,
+    ) -> Self {
+        Self { queue, stream, shards, body_index }
+    }
+
+    fn post(&self, input: RaftEvent) {
+        let (queue, stream) = (self.queue, self.stream);
+        self.shards.post(
+            queue,
+            Batch::single(Command::internal(queue, QuorumEvent::Raft { stream, input })),
+        );
+    }
+}
+
+impl StateMachine for RaftAdapter {
+    fn on_open(&self, records: GroupRecords) {
+        self.post(RaftEvent::Started(records));
+    }
+
+    fn apply(&self, entries: Vec<CommittedEntry>) {
+        self.post(RaftEvent::Committed(entries));
+    }
+
+    fn on_role_change(&self, role: Role) {
+        self.post(RaftEvent::Role(role));
+    }
+
+    fn snapshot(&self, reply_to: oneshot::Sender<Bytes>) {
+        self.post(RaftEvent::Snapshot(reply_to));
+    }
+
+    fn install_snapshot(
+        &self,
+        _index: u64,
+        state: Bytes,
+        bodies: Vec<BodyRecord>,
+        done: oneshot::Sender<()>,
+    ) {
+        self.post(RaftEvent::InstallSnapshot { state, records: bodies, done });
+    }
+
+    fn body_bytes(&self) -> u64 {
+        self.body_index.lock().body_bytes()
+    }
+
+    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)> {
+        // Export only bodies that are still live. The entries after the snapshot settle the
+        // messages released since, and contain those published since.
+        let referenced = referenced_containers(state);
+        let body_index = self.body_index.lock();
+        let is_referenced = |first: &Seq| referenced.contains(first);
+        let records = body_index.records().filter(|(first, _)| is_referenced(first));
+        let whole_records = records.map(|(first, record)| {
+            (
+                encode_body_key(first, true),
+                BodySource::Record { position: record.position, offset: 0, length: u32::MAX },
+            )
+        });
+        let singles = body_index.singles().map(|(seq, position)| {
+            (
+                encode_body_key(seq, false),
+                BodySource::Record { position, offset: 0, length: u32::MAX },
+            )
+        });
+        whole_records.chain(singles).collect()
+    }
+
+    fn on_purged(&self, up_to: u64) {
+        self.post(RaftEvent::Purged(up_to));
+    }
+
+    fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+        self.post(RaftEvent::Members { voters, learners });
+    }
+
+    fn on_failure(&self, error: String) {
+        self.post(RaftEvent::Failed(error));
+    }
+}

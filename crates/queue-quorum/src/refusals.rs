@@ -1,0 +1,110 @@
+//! Tracks refused commands, so that a resent command is refused again if the first response was
+//! lost with its leader.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use model::sequencing::NodeBoot;
+use queue_rpc::command::{self, Malformed};
+
+/// Maximum number of ranges per sender.
+const MAX_RANGES: usize = 128;
+
+/// The numbers of each sender's refused commands, as inclusive ranges.
+///
+/// Senders do not acknowledge refusals, so the size is bounded by merging the two oldest ranges
+/// beyond [`MAX_RANGES`]. The commands between them were most likely answered long ago. If not, the
+/// sender gets a spurious nack, which loses no data.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RefusedCommands(BTreeMap<NodeBoot, Vec<(u64, u64)>>);
+
+impl RefusedCommands {
+    /// Records a refusal. `number` must be higher than the sender's earlier refusals.
+    pub(crate) fn add(&mut self, sender: NodeBoot, number: u64) {
+        let ranges = self.0.entry(sender).or_default();
+        match ranges.last_mut() {
+            Some((_, last)) if *last + 1 == number => *last = number,
+            _ => ranges.push((number, number)),
+        }
+        if ranges.len() > MAX_RANGES {
+            let (first, _) = ranges.remove(0);
+            ranges[0].0 = first;
+        }
+    }
+
+    /// Whether an already applied command was refused.
+    pub(crate) fn contains(&self, sender: NodeBoot, number: u64) -> bool {
+        self.0.get(&sender).is_some_and(|ranges| {
+            let after = ranges.partition_point(|(first, _)| *first <= number);
+            after.checked_sub(1).is_some_and(|index| number <= ranges[index].1)
+        })
+    }
+
+    /// Removes the earlier boots of the sender's node, which can send no more commands.
+    pub(crate) fn remove_earlier_boots(&mut self, sender: NodeBoot) {
+        self.0.retain(|other, _| other.node != sender.node || other.boot >= sender.boot);
+    }
+
+    pub(crate) fn encode(&self, out: &mut BytesMut) {
+        out.put_u32_le(u32::try_from(self.0.len()).expect("sender count fits in u32"));
+        for (sender, ranges) in &self.0 {
+            command::put_sender(out, *sender);
+            out.put_u8(u8::try_from(ranges.len()).expect("range count fits in u8"));
+            for (first, last) in ranges {
+                out.put_u64_le(*first);
+                out.put_u64_le(*last);
+            }
+        }
+    }
+
+    /// Decodes the output of [`Self::encode`].
+    ///
+    /// # Errors
+    /// Returns an error if the input is truncated.
+    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
+        let mut refusals = BTreeMap::new();
+        for _ in 0..command::take_u32(bytes)? {
+            let sender = command::take_sender(bytes)?;
+            let mut ranges = Vec::new();
+            for _ in 0..command::take_u8(bytes)? {
+                ranges.push((command::take_u64(bytes)?, command::take_u64(bytes)?));
+            }
+            refusals.insert(sender, ranges);
+        }
+        Ok(Self(refusals))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::id::NodeId;
+
+    use super::*;
+
+    const LOCAL: NodeBoot = NodeBoot { node: NodeId(7), boot: 1 };
+
+    #[test]
+    fn keeps_all_refusals_and_only_old_false_positives() {
+        let mut refusals = RefusedCommands::default();
+        let was_refused = |number: u64| number % 7 < 3;
+        for number in (1..=10_000).filter(|number| was_refused(*number)) {
+            refusals.add(LOCAL, number);
+        }
+        let mut out = BytesMut::new();
+        refusals.encode(&mut out);
+        let mut refusals = RefusedCommands::decode(&mut out.freeze()).expect("valid encoding");
+        let oldest = 10_000 - 7 * (MAX_RANGES as u64 - 1);
+        for number in 1..=10_000 {
+            let recorded = refusals.contains(LOCAL, number);
+            assert!(recorded || !was_refused(number), "{number} was refused");
+            assert!(
+                !recorded || was_refused(number) || number < oldest,
+                "{number} was not refused"
+            );
+        }
+        let next = NodeBoot { boot: 2, ..LOCAL };
+        assert!(!refusals.contains(next, 1));
+        refusals.remove_earlier_boots(next);
+        assert_eq!(refusals, RefusedCommands::default());
+    }
+}

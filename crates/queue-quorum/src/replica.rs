@@ -1,0 +1,971 @@
+//! The local replica of a quorum queue: its state machine and the leader's duties.
+//!
+//! ```text
+//!  batches of all nodes ─► proposals ─► Raft ─► committed ─► state machine ─► outputs
+//!
+//!  outputs ─┬─► every replica: release bodies
+//!           ├─► leader: `outgoing`     ─ wait for bodies ─► responses to nodes
+//!           └─► leader: `dead_letters` ─ wait for bodies ─► target queues
+//! ```
+//!
+//! At most [`MAX_IN_FLIGHT_ENTRIES`] proposals are uncommitted at a time. Commands that arrive
+//! meanwhile are batched into the next entry.
+
+pub mod compaction;
+mod dead_letter;
+mod fetch;
+pub mod peek;
+mod read;
+pub(crate) mod snapshot;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use amq_protocol_types::AMQPValue;
+use bytes::{BufMut, Bytes, BytesMut};
+use client_api::request::Error;
+use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
+use model::message::Message;
+use model::sequencing::NodeBoot;
+use model::time::{Millis, Timestamp};
+use parking_lot::Mutex;
+use queue_core::effect::Effect;
+use queue_rpc::command::{
+    self, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
+};
+use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
+use queue_rpc::version::{self, DecodeError};
+use queue_shard::body_cache::{BodyCache, CachedBody, MemoryUsage};
+use queue_shard::cc_bcc;
+use queue_shard::command::{DeleteConditions, Settlement};
+use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::dead_letter::with_header;
+use queue_shard::forwarder::Forwarder;
+use queue_shard::memory::PoolKind;
+use queue_shard::spec::QueueSpec;
+use queue_shard::totals::Counters;
+use raft::api::CommittedEntry;
+
+use crate::body_index::{BodyIndex, BodyLocation};
+use crate::replica_host::ReplicaHost;
+use crate::state_machine::{GetDelivery, Output, QueueStateMachine};
+
+const MAX_IN_FLIGHT_ENTRIES: usize = 2;
+/// No more batches are added to an entry once it reaches this size.
+const TARGET_ENTRY_BYTES: usize = 2 << 20;
+/// Delay before retrying the read of a record that was not yet durable.
+const READ_RETRY_DELAY_MS: u64 = 20;
+const MAX_READ_MESSAGES: usize = 512;
+
+/// An event that waits for its body to be read, or for an earlier event.
+#[derive(Debug)]
+enum Outgoing {
+    Deliver { consumer: ConsumerId, seq: Seq, redelivered: bool, delivery_count: u32, resent: bool },
+    GetDelivery(GetDelivery),
+    Attaching(NodeBoot, u64),
+    Attached(NodeBoot, u64),
+}
+
+impl Outgoing {
+    fn seq(&self) -> Option<Seq> {
+        match self {
+            Self::Deliver { seq, .. } => Some(*seq),
+            Self::GetDelivery(get) => Some(get.seq),
+            Self::Attaching(..) | Self::Attached(..) => None,
+        }
+    }
+}
+
+/// Volatile state of the leader for one term.
+#[derive(Debug, Default)]
+struct LeaderState {
+    term: u64,
+    /// When each uncommitted entry was proposed.
+    in_flight: VecDeque<Instant>,
+    commit_latency: Option<Duration>,
+    /// An entry that the Raft host did not accept and that must be proposed again.
+    rejected_entry: Option<Bytes>,
+    /// Encoded batches for the next entry.
+    pending_batches: VecDeque<Bytes>,
+    /// The leader's internal commands for the next entry.
+    internal_commands: Vec<QueueCommand>,
+    /// The settings of an unused queue, deferred until the first command.
+    initial_configure: Option<QueueCommand>,
+    /// A version upgrade, deferred until the next command.
+    pending_version: Option<u8>,
+    /// Responses to send at the next flush.
+    responses: BTreeMap<NodeBoot, QueueResponse>,
+    outgoing: VecDeque<Outgoing>,
+    dead_letters: Forwarder,
+    /// Messages that the state machine has released but `outgoing` still needs. They are released
+    /// once sent.
+    deferred_releases: BTreeSet<Seq>,
+    /// How far an earlier leader's clock was ahead of the local one. Added to timestamps, so that
+    /// queue time does not stall until the local clock catches up.
+    clock_offset: Millis,
+    /// Whether a tick has been submitted but not yet committed.
+    tick_pending: bool,
+    /// The highest version submitted in this term.
+    proposed_version: u8,
+    /// Nodes whose consumers may have missed deliveries from an earlier leader. To preserve
+    /// ordering, they get no new deliveries until they attach.
+    unattached: BTreeSet<NodeBoot>,
+}
+
+/// Applies committed entries and, on the leader, builds proposals and sends deliveries.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    /// The journal stream that holds the replica's records.
+    stream: StreamId,
+    machine: QueueStateMachine,
+    body_index: Arc<Mutex<BodyIndex>>,
+    bodies: BodyCache,
+    leader: Option<LeaderState>,
+    /// The last term in which this replica was leader since the node booted.
+    last_leader_term: Option<u64>,
+    outputs: Vec<Output>,
+    /// Locations of the consumers that the current entry removes, needed for the outputs that
+    /// precede the removal.
+    removed_consumers: BTreeMap<ConsumerId, (NodeBoot, bool)>,
+    /// The bodies being read, with their locations when the read started.
+    pending_read: Option<Vec<(Seq, BodyLocation)>>,
+    /// All applied entries are durable locally once the journal has synced this LSN.
+    applied_lsn: journal::op::Lsn,
+    /// When to retry a read of records that were not yet durable.
+    read_retry_at: Option<Timestamp>,
+    /// Unreadable bodies to fetch from other replicas.
+    fetch: fetch::FetchState,
+    /// First sequence number of the container being compacted.
+    compacting: Option<Seq>,
+    /// Number of snapshots installed, used to detect stale compactions.
+    snapshot_epoch: u64,
+    /// The error that stopped the replica, if any.
+    stop_reason: Option<String>,
+    reported_memory: MemoryUsage,
+    counters: Counters,
+    reported: Counters,
+}
+
+impl Replica {
+    /// Creates an empty replica that stores its records in `stream`.
+    pub(crate) fn new(stream: StreamId, body_index: Arc<Mutex<BodyIndex>>) -> Self {
+        Self {
+            stream,
+            machine: QueueStateMachine::new(version::LATEST),
+            body_index,
+            bodies: BodyCache::default(),
+            leader: None,
+            last_leader_term: None,
+            outputs: Vec::new(),
+            removed_consumers: BTreeMap::new(),
+            pending_read: None,
+            applied_lsn: journal::op::Lsn(0),
+            read_retry_at: None,
+            fetch: fetch::FetchState::default(),
+            compacting: None,
+            snapshot_epoch: 0,
+            stop_reason: None,
+            reported_memory: MemoryUsage::default(),
+            counters: Counters::default(),
+            reported: Counters::default(),
+        }
+    }
+
+    pub(crate) fn stream(&self) -> StreamId {
+        self.stream
+    }
+
+    /// Frees cached bodies when the replica is removed or the queue is deleted.
+    pub(crate) fn close(&mut self, cx: &mut ShardContext) {
+        self.step_down();
+        self.bodies = BodyCache::default();
+        self.report_stats(cx);
+    }
+
+    pub(crate) fn machine(&self) -> &QueueStateMachine {
+        &self.machine
+    }
+
+    /// The current term if this replica is the leader.
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        self.leader.as_ref().map(|leader| leader.term)
+    }
+
+    /// The error that stopped the replica and made it read-only, if any.
+    pub(crate) fn stop_reason(&self) -> Option<&str> {
+        self.stop_reason.as_deref()
+    }
+
+    pub(crate) fn counters(&self) -> Counters {
+        self.machine.stats().merge(&self.counters)
+    }
+
+    /// Time from proposal to commit of this leader's last entry.
+    pub(crate) fn commit_latency(&self) -> Option<Duration> {
+        self.leader.as_ref()?.commit_latency
+    }
+
+    /// Number and total size in bytes of the cached bodies.
+    pub(crate) fn in_memory(&self) -> (u64, u64) {
+        (self.bodies.len() as u64, self.bodies.bytes())
+    }
+
+    /// Takes over as leader for `term`.
+    pub(crate) fn become_leader(&mut self, now: Timestamp, term: u64, spec: &QueueSpec) {
+        self.step_down();
+        // Earlier entries are counted in the totals of the node that was leader then.
+        self.reported = self.counters();
+        let mut leader = LeaderState { term, ..LeaderState::default() };
+        let configure = QueueCommand::Configure(spec.settings.encode().into());
+        if self.machine.is_new() && spec.settings.expires.is_none() {
+            leader.initial_configure = Some(configure);
+        } else if self.machine.is_new() || *self.machine.queue().settings() != spec.settings {
+            leader.internal_commands.push(configure);
+        }
+        if spec.settings.expires.is_some() {
+            // Restart the expiry timer: this clock may be ahead of the previous leader's, and
+            // clients could not use the queue during the election.
+            leader.internal_commands.push(QueueCommand::Touch);
+        }
+        let consumers = self.machine.subscriptions().values();
+        leader.unattached = consumers.map(|subscription| subscription.node_boot).collect();
+        for (seq, reason) in self.machine.queue().dead_letters() {
+            leader.dead_letters.push(seq, reason);
+        }
+        self.last_leader_term = Some(term);
+        leader.clock_offset = self.machine.ahead_of(now);
+        self.leader = Some(leader);
+    }
+
+    /// Drops the leader state. Clients resend their pending commands to the next leader.
+    pub(crate) fn step_down(&mut self) {
+        let Some(leader) = self.leader.take() else { return };
+        self.fetch = fetch::FetchState::default();
+        let waiting = leader.outgoing.iter().filter_map(Outgoing::seq);
+        let released: BTreeSet<Seq> =
+            waiting.filter(|seq| leader.deferred_releases.contains(seq)).collect();
+        for seq in released {
+            self.release(seq, seq);
+        }
+    }
+
+    /// Queues command batches for the next entry. Does nothing on a follower.
+    ///
+    /// # Errors
+    /// Returns an error if the batches are invalid. They are dropped without a response.
+    pub(crate) fn on_commands(&mut self, batches: Bytes) -> Result<(), Malformed> {
+        if let Some(leader) = &mut self.leader {
+            command::check_batches(&batches)?;
+            leader.pending_batches.push_back(batches);
+        }
+        Ok(())
+    }
+
+    /// Queues an internal command at the front of the next entry. Does nothing on a follower.
+    pub(crate) fn submit_internal(&mut self, command: QueueCommand) {
+        if let Some(leader) = &mut self.leader {
+            leader.internal_commands.push(command);
+        }
+    }
+
+    /// Queues an internal command that must be applied after all pending batches.
+    fn submit_internal_last(&mut self, command: &QueueCommand) {
+        if let Some(leader) = &mut self.leader {
+            let mut batch = BytesMut::new();
+            command::write_batch(&mut batch, LEADER_SENDER, 0, std::iter::once(command));
+            leader.pending_batches.push_back(batch.freeze());
+        }
+    }
+
+    /// Whether accepted batches or proposals are not yet reflected in the state machine.
+    fn has_unapplied_commands(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| {
+            !leader.in_flight.is_empty()
+                || leader.rejected_entry.is_some()
+                || !leader.pending_batches.is_empty()
+        })
+    }
+
+    /// Proposes to requeue the messages of a lost node, if it may hold any.
+    pub(crate) fn on_node_lost(&mut self, node: NodeId) {
+        if self.leader.is_some()
+            && (self.has_unapplied_commands() || self.machine.nodes().contains(&node))
+        {
+            self.submit_internal_last(&QueueCommand::NodeLost { node });
+        }
+    }
+
+    /// Proposes the queue's settings if they may have changed.
+    pub(crate) fn configure(&mut self, spec: &QueueSpec) {
+        // An earlier change may be uncommitted, and this one may revert it.
+        let may_change = self.has_unapplied_commands()
+            || self.leader.as_ref().is_some_and(|leader| !leader.internal_commands.is_empty());
+        let has_initial =
+            self.leader.as_ref().is_some_and(|leader| leader.initial_configure.is_some());
+        if has_initial && let Some(leader) = &mut self.leader {
+            leader.initial_configure = Some(QueueCommand::Configure(spec.settings.encode().into()));
+            if spec.settings.expires.is_some() {
+                leader.internal_commands.push(QueueCommand::Touch);
+            }
+        } else if may_change || *self.machine.queue().settings() != spec.settings {
+            self.submit_internal(QueueCommand::Configure(spec.settings.encode().into()));
+        }
+    }
+
+    /// On the leader, schedules an upgrade to `common_version`, which all members support.
+    pub(crate) fn upgrade_machine_version(&mut self, common_version: u8) {
+        let next = common_version.min(self.machine.max_version());
+        let Some(leader) = &mut self.leader else { return };
+        if next > self.machine.version() && leader.proposed_version < next {
+            leader.proposed_version = next;
+            leader.pending_version = Some(next);
+        }
+    }
+
+    /// Whether the queue was deleted and awaits removal from the metadata.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.machine.is_deleted()
+    }
+
+    /// When the state machine needs its next tick, by the local clock.
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+        let leader = self.leader.as_ref()?;
+        let deadline = self.machine.queue().next_deadline().filter(|_| !leader.tick_pending);
+        deadline.map(|deadline| Timestamp(deadline.0.saturating_sub(leader.clock_offset.0)))
+    }
+
+    /// Submits a tick unless one is pending.
+    pub(crate) fn tick(&mut self) {
+        if let Some(leader) = &mut self.leader
+            && !leader.tick_pending
+        {
+            leader.tick_pending = true;
+            leader.internal_commands.push(QueueCommand::Tick);
+        }
+    }
+
+    /// Builds the next entry, if commands are pending and the in-flight limit allows it.
+    pub(crate) fn next_proposal(&mut self, now: Timestamp) -> Option<Bytes> {
+        let leader = self.leader.as_mut()?;
+        if leader.in_flight.len() >= MAX_IN_FLIGHT_ENTRIES || self.stop_reason.is_some() {
+            return None;
+        }
+        if let Some(rejected_entry) = leader.rejected_entry.take() {
+            leader.in_flight.push_back(Instant::now());
+            return Some(rejected_entry);
+        }
+        leader.ack_dead_letters();
+        if leader.pending_batches.is_empty() && leader.internal_commands.is_empty() {
+            return None;
+        }
+        let version = leader.pending_version.take().map(QueueCommand::Version);
+        leader
+            .internal_commands
+            .splice(0..0, leader.initial_configure.take().into_iter().chain(version));
+        let size: usize = leader.pending_batches.iter().map(Bytes::len).sum();
+        let mut entry =
+            BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size.min(TARGET_ENTRY_BYTES) + 64);
+        leader.clock_offset = leader.clock_offset.max(self.machine.ahead_of(now));
+        command::begin_entry(&mut entry, self.machine.version(), now + leader.clock_offset);
+        if !leader.internal_commands.is_empty() {
+            command::write_batch(&mut entry, LEADER_SENDER, 0, leader.internal_commands.iter());
+            leader.internal_commands.clear();
+        }
+        while entry.len() < TARGET_ENTRY_BYTES
+            && let Some(batch) = leader.pending_batches.pop_front()
+        {
+            entry.put_slice(&batch);
+        }
+        leader.in_flight.push_back(Instant::now());
+        Some(entry.freeze())
+    }
+
+    /// Keeps an entry that the Raft host did not accept, to retry it within this term.
+    pub(crate) fn on_proposal_rejected(&mut self, entry: Bytes) {
+        if let Some(leader) = &mut self.leader {
+            leader.rejected_entry = Some(entry);
+            leader.in_flight.pop_back();
+        }
+    }
+
+    /// Whether an entry must be proposed again.
+    pub(crate) fn has_rejected_entry(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.rejected_entry.is_some())
+    }
+
+    /// Applies committed entries and executes their outputs.
+    ///
+    /// # Errors
+    /// Returns an error and stops the replica if an entry needs a newer version.
+    pub(crate) fn on_committed(
+        &mut self,
+        cx: &mut ShardContext,
+        spec: &QueueSpec,
+        entries: Vec<CommittedEntry>,
+    ) -> Result<(), DecodeError> {
+        for CommittedEntry { index, term, position, payload } in entries {
+            let first = self.machine.last_seq().next();
+            if payload.is_empty() {
+                self.body_index.lock().add_entry(index, position, first, 0);
+                continue;
+            }
+            if let Some(leader) = &mut self.leader
+                && leader.term == term
+            {
+                leader.commit_latency =
+                    leader.in_flight.pop_front().map(|proposed_at| proposed_at.elapsed());
+                leader.tick_pending = leader
+                    .internal_commands
+                    .iter()
+                    .any(|command| matches!(command, QueueCommand::Tick));
+            }
+            let mut outputs = std::mem::take(&mut self.outputs);
+            let count = self.machine.apply(payload, &mut outputs).inspect_err(|error| {
+                self.stop_reason = Some(error.to_string());
+            })?;
+            self.body_index.lock().add_entry(index, position, first, count);
+            // Only the node that proposed an entry counts it: not followers, and not a replay.
+            if let Some(removals) = self.machine.take_removals()
+                && self.last_leader_term == Some(term)
+            {
+                cx.discards.add_removals(self.machine.queue().settings(), &removals);
+            }
+            self.execute_outputs(cx, spec, &mut outputs);
+            self.outputs = outputs;
+        }
+        // An empty submission returns an LSN that covers all applied entries.
+        let lsn = cx.journal.submit(Vec::new());
+        self.bodies.on_submitted(lsn, self.machine.last_seq());
+        self.applied_lsn = lsn;
+        Ok(())
+    }
+
+    fn execute_outputs(
+        &mut self,
+        cx: &mut ShardContext,
+        spec: &QueueSpec,
+        outputs: &mut Vec<Output>,
+    ) {
+        // The state machine has applied the whole entry and has already removed these consumers.
+        self.removed_consumers.extend(outputs.iter().filter_map(|output| match output {
+            Output::Unsubscribed { consumer, previous } => Some((*consumer, (*previous)?)),
+            _ => None,
+        }));
+        let mut purged_dead_letters = 0;
+        for output in outputs.drain(..) {
+            match output {
+                Output::Malformed(error) => {
+                    tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error, "rejected a malformed command");
+                }
+                Output::Stored { seq, publish: PublishedMessage { message, .. } } => {
+                    if self.leader.is_some() {
+                        self.bodies.insert(seq, CachedBody { message, journalled: true });
+                    }
+                }
+                Output::Dropped { seq } => self.release(seq, seq),
+                Output::Effect(Effect::DeadLettersPurged) => {
+                    purged_dead_letters = self.purge_dead_letters(cx, spec);
+                }
+                Output::Effect(effect) => self.execute_effect(cx, spec, effect),
+                Output::Refused { sender, number } => {
+                    self.counters.refused += 1;
+                    self.push_event(spec.id, sender, QueueEvent::Refused { number });
+                }
+                Output::Reply { sender, number, mut reply } => {
+                    if let Reply::Purged(count) = &mut reply {
+                        *count += std::mem::take(&mut purged_dead_letters);
+                    }
+                    self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
+                }
+                Output::GetDelivery(get) => {
+                    self.send(cx, spec, Outgoing::GetDelivery(get));
+                }
+                Output::Attaching { sender, number } => {
+                    self.cancel_forbidden_consumers(cx, spec, sender);
+                    self.send(cx, spec, Outgoing::Attaching(sender, number));
+                }
+                Output::Resend { consumer, seq, redelivered, delivery_count } => {
+                    let resent = true;
+                    let deliver =
+                        Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent };
+                    self.send(cx, spec, deliver);
+                }
+                Output::Attached { sender, number, unknown } => {
+                    if let Some(leader) = &mut self.leader {
+                        leader.unattached.remove(&sender);
+                    }
+                    for consumer in unknown {
+                        self.push_event(spec.id, sender, QueueEvent::Cancelled { consumer });
+                    }
+                    self.send(cx, spec, Outgoing::Attached(sender, number));
+                }
+                Output::Unsubscribed { consumer, .. } => {
+                    self.removed_consumers.remove(&consumer);
+                    self.cancel_outgoing(consumer);
+                }
+                Output::Applied { sender, first, last } => {
+                    if let Some(response) = self.response_for(spec.id, sender) {
+                        response.add_applied(first, last);
+                    }
+                }
+                Output::Gap { sender, expected } => {
+                    if let Some(response) = self.response_for(spec.id, sender) {
+                        response.expected = expected;
+                    }
+                }
+            }
+        }
+        self.forward_dead_letters(cx, spec);
+    }
+
+    fn execute_effect(&mut self, cx: &mut ShardContext, spec: &QueueSpec, queue_effect: Effect) {
+        let queue = spec.id;
+        match queue_effect {
+            Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
+                if self.can_deliver(consumer) {
+                    let resent = false;
+                    let deliver =
+                        Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent };
+                    self.send(cx, spec, deliver);
+                }
+            }
+            Effect::Release { first, last } => self.release(first, last),
+            Effect::DeadLetter { seq, reason } => {
+                if let Some(leader) = &mut self.leader {
+                    leader.dead_letters.push(seq, reason);
+                }
+            }
+            // Message metadata is persisted as part of the replicated state.
+            Effect::MetaChanged { .. } => {}
+            Effect::Demand { consumer } => {
+                self.notify_consumer(queue, consumer, QueueEvent::Demand { consumer });
+            }
+            Effect::CreditRequest { consumer, last, bytes } => {
+                self.notify_consumer(
+                    queue,
+                    consumer,
+                    QueueEvent::CreditRequest { consumer, last, bytes },
+                );
+            }
+            Effect::GrantUnused { consumer, count } => {
+                self.notify_consumer(queue, consumer, QueueEvent::GrantUnused { consumer, count });
+            }
+            Effect::ConsumerCancelled { consumer } => {
+                self.notify_consumer(queue, consumer, QueueEvent::Cancelled { consumer });
+            }
+            Effect::TimedOut { consumer, returned } => {
+                let Some(subscription) = self.machine.subscriptions().get(&consumer) else {
+                    return;
+                };
+                let timeout = subscription.timeout.or(spec.settings.consumer_timeout);
+                let timeout = timeout.map_or(0, |timeout| timeout.0);
+                let channel = subscription.channel;
+                if self.leader.is_some() {
+                    tracing::warn!(
+                        queue = %spec.name, vhost = %spec.vhost, consumer = %subscription.tag,
+                        returned, timeout_ms = timeout, "consumer did not acknowledge deliveries in time; acknowledge sooner \
+                             or increase the consumer timeout"
+                    );
+                }
+                let Error { code, text } = Error::ack_timeout(channel, timeout);
+                self.notify_consumer(
+                    queue,
+                    consumer,
+                    QueueEvent::TimedOut { consumer, code, text },
+                );
+            }
+            Effect::ActiveChanged { .. } | Effect::LastConsumerGone | Effect::DeadLettersPurged => {
+            }
+            Effect::Expired => {
+                if self.leader.is_some() {
+                    cx.request_delete(DeleteRequest::Queue {
+                        queue,
+                        conditions: DeleteConditions::EXPIRED,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Cancels the consumers of a reconnecting node whose users have lost read permission. The node
+    /// learns of this before any redelivery, so it requeues those messages.
+    fn cancel_forbidden_consumers(&mut self, cx: &ShardContext, spec: &QueueSpec, node: NodeBoot) {
+        let consumers = self.machine.subscriptions().values();
+        let forbidden: Vec<ConsumerId> = consumers
+            .filter(|subscription| {
+                subscription.node_boot == node && !cx.cluster.may_consume(&subscription.user, spec)
+            })
+            .map(|subscription| subscription.consumer)
+            .collect();
+        for consumer in forbidden {
+            self.push_event(spec.id, node, QueueEvent::Cancelled { consumer });
+            self.submit_internal(QueueCommand::Cancel { consumer });
+        }
+    }
+
+    /// Whether new deliveries may be sent to a consumer.
+    fn can_deliver(&self, consumer: ConsumerId) -> bool {
+        let Some(leader) = &self.leader else { return false };
+        let subscribed =
+            self.machine.subscriptions().get(&consumer).map(|subscription| subscription.node_boot);
+        let location =
+            subscribed.or_else(|| self.removed_consumers.get(&consumer).map(|(boot, _)| *boot));
+        location.is_some_and(|boot| !leader.unattached.contains(&boot))
+    }
+
+    /// The response being built for `sender`; `None` on a follower.
+    fn response_for(&mut self, queue: QueueId, sender: NodeBoot) -> Option<&mut QueueResponse> {
+        let leader = self.leader.as_mut()?;
+        let term = leader.term;
+        Some(leader.responses.entry(sender).or_insert_with(|| QueueResponse {
+            queue,
+            term,
+            boot: sender.boot,
+            first: 0,
+            up_to: 0,
+            expected: 0,
+            events: Vec::new(),
+        }))
+    }
+
+    fn push_event(&mut self, queue: QueueId, sender: NodeBoot, event: QueueEvent) {
+        if let Some(response) = self.response_for(queue, sender) {
+            response.events.push(event);
+        }
+    }
+
+    fn notify_consumer(&mut self, queue: QueueId, consumer: ConsumerId, event: QueueEvent) {
+        if let Some(boot) =
+            self.machine.subscriptions().get(&consumer).map(|subscription| subscription.node_boot)
+        {
+            self.push_event(queue, boot, event);
+        }
+    }
+
+    pub(crate) fn take_responses(&mut self) -> BTreeMap<NodeBoot, QueueResponse> {
+        self.leader.as_mut().map(|leader| std::mem::take(&mut leader.responses)).unwrap_or_default()
+    }
+
+    /// Sends an event after those already queued.
+    fn send(&mut self, cx: &mut ShardContext, spec: &QueueSpec, outgoing: Outgoing) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.outgoing.push_back(outgoing);
+        if leader.outgoing.len() == 1 {
+            self.drain_outgoing(cx, spec);
+        }
+    }
+
+    /// Sends queued events in order, and starts a read at the first body that is not cached.
+    fn drain_outgoing(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        loop {
+            let Some(leader) = &mut self.leader else { return };
+            let Some(front) = leader.outgoing.front() else { return };
+            let message = match front.seq() {
+                None => None,
+                Some(seq) => match self.bodies.get(seq) {
+                    Some(body) => Some(body.message.clone()),
+                    None => return self.read_bodies(cx, spec),
+                },
+            };
+            let Some(front) = leader.outgoing.pop_front() else { return };
+            let seq = front.seq();
+            self.send_now(spec, front, message);
+            let Some(leader) = &mut self.leader else { return };
+            if let Some(seq) = seq
+                && leader.deferred_releases.remove(&seq)
+            {
+                self.release(seq, seq);
+            }
+        }
+    }
+
+    fn send_now(&mut self, spec: &QueueSpec, outgoing: Outgoing, message: Option<Message>) {
+        match (outgoing, message) {
+            (Outgoing::Attaching(sender, number), _) => {
+                self.push_event(spec.id, sender, QueueEvent::Attaching { number });
+            }
+            (Outgoing::Attached(sender, number), _) => {
+                self.push_event(spec.id, sender, QueueEvent::Attached { number });
+            }
+            (
+                Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent },
+                Some(message),
+            ) => {
+                tracing::trace!(target: "walk", "deliver");
+                let removed = self.removed_consumers.get(&consumer).copied();
+                let Some((boot, _)) = removed.or_else(|| self.machine.consumer_location(consumer))
+                else {
+                    return;
+                };
+                let message = self.prepare_delivery(
+                    message,
+                    Some(consumer),
+                    seq,
+                    redelivered,
+                    delivery_count,
+                );
+                self.push_event(
+                    spec.id,
+                    boot,
+                    QueueEvent::Deliver { consumer, seq, redelivered, resent, message },
+                );
+            }
+            (Outgoing::GetDelivery(get), Some(message)) => {
+                let reply = Reply::GetOk {
+                    seq: get.seq,
+                    redelivered: get.redelivered,
+                    message: self.prepare_delivery(
+                        message,
+                        None,
+                        get.seq,
+                        get.redelivered,
+                        get.delivery_count,
+                    ),
+                    remaining: get.remaining,
+                };
+                self.push_event(
+                    spec.id,
+                    get.sender,
+                    QueueEvent::Reply { number: get.number, reply },
+                );
+            }
+            _ => {}
+        }
+    }
+
+    /// The message as its consumer sees it: a redelivery carries its non-zero counters as headers.
+    fn prepare_delivery(
+        &self,
+        message: Message,
+        holder: Option<ConsumerId>,
+        seq: Seq,
+        redelivered: bool,
+        failures: u32,
+    ) -> Message {
+        let mut message = cc_bcc::strip_bcc(message);
+        if redelivered {
+            let acquired = self.machine.queue().acquired_count(holder, seq);
+            for (name, count) in [("x-acquired-count", acquired), ("x-delivery-count", failures)] {
+                if count > 0 {
+                    let count = AMQPValue::LongLongInt(count.into());
+                    message = with_header(&message, name, count);
+                }
+            }
+        }
+        message
+    }
+
+    /// Drops and requeues the queued deliveries of a removed consumer, except those it may already
+    /// have received.
+    fn cancel_outgoing(&mut self, consumer: ConsumerId) {
+        let Some(leader) = &mut self.leader else { return };
+        let has_unsettled = self.machine.consumer_location(consumer).is_some();
+        let mut unsent = Vec::new();
+        leader.outgoing.retain(|outgoing| match outgoing {
+            Outgoing::Deliver { consumer: target, seq, resent, .. }
+                if *target == consumer && !(*resent && has_unsettled) =>
+            {
+                unsent.push(*seq);
+                false
+            }
+            _ => true,
+        });
+        let mut ranges = Vec::new();
+        let mut released = Vec::new();
+        for seq in unsent {
+            if leader.deferred_releases.remove(&seq) {
+                released.push(seq);
+            } else {
+                ranges.push(SeqRange { holder: Some(consumer), first: seq, last: seq });
+            }
+        }
+        for seq in released {
+            self.release(seq, seq);
+        }
+        if !ranges.is_empty() {
+            // The client never saw these messages. This is a no-op if they are already requeued.
+            let outcome = Settlement::Client(client_api::request::Outcome::Return);
+            self.submit_internal(QueueCommand::Settle { ranges, outcome });
+        }
+    }
+
+    /// Reads the bodies that queued deliveries and dead letters need, with read-ahead.
+    fn read_bodies(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        let Some(leader) = &self.leader else { return };
+        if self.pending_read.is_some()
+            || self.read_retry_at.is_some()
+            || cx.memory.is_waiting(PoolKind::Reads, spec.id)
+        {
+            return;
+        }
+        let body_index = self.body_index.lock();
+        let waiting = leader.outgoing.iter().filter_map(Outgoing::seq);
+        let dead_letters = leader.dead_letters.missing_bodies();
+        let ahead = self.machine.queue().oldest_ready().map_or(0..0, |next| {
+            next.0..(next.0 + MAX_READ_MESSAGES as u64).min(self.machine.last_seq().0 + 1)
+        });
+        let ahead = ahead.map(Seq).filter(|seq| self.machine.queue().message_meta(*seq).is_some());
+        let needed = waiting.chain(dead_letters).map(|seq| (seq, None));
+        let read_ahead_limit = cx.cache_free_bytes().min(read::MAX_READ_BYTES);
+        let mut batch = read::ReadBatch::default();
+        for (seq, read_ahead_limit) in needed.chain(ahead.map(|seq| (seq, Some(read_ahead_limit))))
+        {
+            if self.bodies.get(seq).is_some() || self.fetch.contains(seq) {
+                continue;
+            }
+            let size = self.machine.queue().message_meta(seq).map_or(0, |head| head.size());
+            let only_ahead = read_ahead_limit.is_some() && batch.is_empty();
+            if only_ahead
+                || !batch.add(
+                    &body_index,
+                    seq,
+                    size,
+                    read_ahead_limit.unwrap_or(read::MAX_READ_BYTES),
+                )
+            {
+                break;
+            }
+        }
+        drop(body_index);
+        if batch.is_empty() {
+            return;
+        }
+        let (locations, bytes) = batch.finish();
+        let Some(memory) = cx.reserve(PoolKind::Reads, spec.id, bytes) else { return };
+        self.pending_read = Some(locations.clone());
+        self.counters.disk_reads += locations.len() as u64;
+        self.start_read(cx, spec.id, locations, false, memory);
+    }
+
+    /// Handles a completed journal read. `None` marks a body that could not be read.
+    pub(crate) fn on_read(
+        &mut self,
+        cx: &mut ShardContext,
+        host: &dyn ReplicaHost,
+        spec: &QueueSpec,
+        bodies: Vec<(Seq, Option<Message>)>,
+    ) {
+        let requested: BTreeMap<Seq, BodyLocation> =
+            self.pending_read.take().into_iter().flatten().collect();
+        if self.leader.is_none() {
+            return;
+        }
+        let body_index = self.body_index.lock();
+        let mut unreadable = BTreeSet::new();
+        for (seq, message) in bodies {
+            match message {
+                Some(message) if self.bodies.get(seq).is_none() => {
+                    self.bodies.insert(seq, CachedBody { message, journalled: true });
+                }
+                Some(_) => {}
+                // Compaction moved the body during the read; it will be read again.
+                None if body_index.locate(seq) != requested.get(&seq).copied() => {}
+                None => {
+                    unreadable.insert(seq);
+                }
+            }
+        }
+        drop(body_index);
+        if !unreadable.is_empty() && cx.journal.durable() < self.applied_lsn {
+            // A new leader may have applied entries that are durable on a majority but not yet
+            // locally.
+            self.read_retry_at = Some(Timestamp(cx.now.0 + READ_RETRY_DELAY_MS));
+            return;
+        }
+        self.fetch_unreadable(cx, host, spec, unreadable);
+        self.resume(cx, spec);
+    }
+
+    /// Continues deliveries and dead-lettering that waited for bodies or for memory.
+    pub(crate) fn resume(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        self.drain_outgoing(cx, spec);
+        self.forward_dead_letters(cx, spec);
+    }
+
+    /// Records that the log has been purged up to `index`, and starts a compaction if needed.
+    pub(crate) fn on_purged(&mut self, cx: &mut ShardContext, queue: QueueId, index: u64) {
+        self.body_index.lock().on_purged(index);
+        self.start_compaction(cx, queue);
+    }
+
+    /// Removes messages from the body cache and the body index.
+    fn release(&mut self, first: Seq, last: Seq) {
+        if let Some(leader) = &mut self.leader
+            && !leader.outgoing.is_empty()
+        {
+            let needed: Vec<Seq> = leader
+                .outgoing
+                .iter()
+                .filter_map(Outgoing::seq)
+                .filter(|seq| (first..=last).contains(seq))
+                .collect();
+            if !needed.is_empty() {
+                // Defer the bodies that queued deliveries still need, and release the rest.
+                leader.deferred_releases.extend(&needed);
+                let deferred_releases: BTreeSet<Seq> = needed.into_iter().collect();
+                for seq in
+                    (first.0..=last.0).map(Seq).filter(|seq| !deferred_releases.contains(seq))
+                {
+                    self.bodies.remove(seq);
+                    self.body_index.lock().release(seq, seq);
+                }
+                return;
+            }
+        }
+        self.bodies.remove_range(first, last);
+        self.body_index.lock().release(first, last);
+    }
+
+    /// Takes the positions of the journal records that can be released.
+    pub(crate) fn take_free(&mut self) -> Vec<Seq> {
+        self.body_index.lock().take_free()
+    }
+
+    /// Evicts cached bodies that are durable up to `lsn`, down to `cache_bytes`.
+    pub(crate) fn on_synced(&mut self, lsn: journal::op::Lsn, cache_bytes: u64) {
+        self.bodies.on_synced(lsn);
+        self.bodies
+            .evict(cache_bytes, self.machine.queue().oldest_ready().unwrap_or(Seq(u64::MAX)));
+    }
+
+    /// Adds the changes in memory usage and counters since the last call to the shard's totals.
+    pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
+        let before = std::mem::replace(&mut self.reported_memory, self.bodies.usage());
+        cx.usage.apply_change(before, self.reported_memory);
+        self.body_index.lock().set_body_bytes(self.machine.queue().body_bytes());
+        if self.leader.is_some() {
+            cx.pending_counters.add_difference(&self.counters(), &self.reported);
+        }
+        self.reported = self.counters();
+    }
+
+    /// Proposes to requeue the messages of a node's boots before `current`, if they may hold any.
+    pub(crate) fn on_node_up(&mut self, current: NodeBoot) {
+        let is_earlier = |boot: NodeBoot| boot.node == current.node && boot.boot < current.boot;
+        let may_hold = || {
+            self.has_unapplied_commands()
+                || self.machine.holders().any(|(boot, _)| is_earlier(boot))
+        };
+        if self.leader.is_some() && may_hold() {
+            self.submit_internal_last(&QueueCommand::NodeRestarted { current });
+        }
+    }
+
+    /// The nodes that have consumers or unsettled messages.
+    pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
+        self.machine.nodes()
+    }
+}
+
+/// Encodes the key that identifies a body record in compaction and snapshot transfer. The lowest
+/// bit distinguishes a container from a single message.
+pub(crate) fn encode_body_key(first: Seq, whole_record: bool) -> u64 {
+    (first.0 << 1) | u64::from(whole_record)
+}
+
+fn decode_body_key(key: u64) -> (Seq, bool) {
+    (Seq(key >> 1), key & 1 == 1)
+}

@@ -1,0 +1,117 @@
+//! Compaction: moves the remaining messages out of mostly released records, so that the journal can
+//! reclaim them.
+//!
+//! ```text
+//!  log purged ─► pick a container ─► read live bodies ─► store each in its own record
+//!                     ▲                  │ unreadable:           │ durable:
+//!                     │                  │ keep the container    │ release the container
+//!                     └──────────────────┴───────────────────────┘
+//! ```
+
+use std::collections::BTreeMap;
+
+use journal::op::Payload;
+use model::id::{QueueId, Seq};
+use model::message::Message;
+use queue_shard::context::ShardContext;
+use queue_shard::memory::PoolKind;
+use queue_shard::spec::QueueSpec;
+
+use super::read::MAX_READ_BYTES;
+use super::{LeaderState, Replica, encode_body_key};
+use crate::body_index::BodyLocation;
+
+/// Messages being relocated from a container to single-message records.
+#[derive(Debug)]
+pub struct Compaction {
+    /// First sequence number of the container.
+    first: Seq,
+    /// The replica's snapshot epoch when the messages were read.
+    snapshot_epoch: u64,
+    messages: Vec<Seq>,
+}
+
+impl Replica {
+    /// Starts compacting the next candidate, unless a compaction is already running.
+    pub(crate) fn start_compaction(&mut self, cx: &mut ShardContext, queue: QueueId) {
+        if self.compacting.is_some() {
+            return;
+        }
+        let body_index = self.body_index.lock();
+        let Some(&(first, count)) = body_index.compaction_candidates(1).first() else { return };
+        let locations = self.live_messages(first, count);
+        let locations: Vec<(Seq, BodyLocation)> = locations
+            .filter_map(|seq| body_index.locate(seq).map(|location| (seq, location)))
+            .collect();
+        drop(body_index);
+        let Some(memory) = cx.reserve(PoolKind::Reads, queue, MAX_READ_BYTES) else { return };
+        self.compacting = Some(first);
+        self.start_read(cx, queue, locations, true, memory);
+    }
+
+    fn live_messages(&self, first: Seq, count: u32) -> impl Iterator<Item = Seq> + '_ {
+        (first.0..first.0 + u64::from(count)).map(Seq).filter(|seq| self.is_live(*seq))
+    }
+
+    pub(super) fn is_live(&self, seq: Seq) -> bool {
+        let is_deferred = |leader: &LeaderState| leader.deferred_releases.contains(&seq);
+        self.machine.queue().message_meta(seq).is_some()
+            || self.leader.as_ref().is_some_and(is_deferred)
+    }
+
+    /// Handles the bodies read from a container. Returns the state for
+    /// [`Replica::on_compaction_stored`] and the keyed payloads to store.
+    pub(crate) fn on_compaction_read(
+        &mut self,
+        spec: &QueueSpec,
+        bodies: Vec<(Seq, Option<Message>)>,
+    ) -> Option<(Compaction, Vec<(u64, Payload)>)> {
+        let first = self.compacting?;
+        let mut messages: BTreeMap<Seq, Message> =
+            bodies.into_iter().filter_map(|(seq, message)| Some((seq, message?))).collect();
+        messages.retain(|seq, _| self.is_live(*seq));
+        let is_complete = match self.body_index.lock().count(first) {
+            Some(count) => self.live_messages(first, count).all(|seq| messages.contains_key(&seq)),
+            None => true,
+        };
+        if !is_complete {
+            tracing::error!(queue = %spec.name, vhost = %spec.vhost, %first,
+                "failed to read a quorum queue record; skipping its compaction");
+            self.body_index.lock().mark_unreadable(first);
+            self.compacting = None;
+            return None;
+        }
+        let compaction = Compaction {
+            first,
+            snapshot_epoch: self.snapshot_epoch,
+            messages: messages.keys().copied().collect(),
+        };
+        let payload = |(seq, message)| (encode_body_key(seq, false), Payload::Message(message));
+        Some((compaction, messages.into_iter().map(payload).collect()))
+    }
+
+    /// Updates the index once the relocated bodies are durable.
+    pub(crate) fn on_compaction_stored(
+        &mut self,
+        cx: &mut ShardContext,
+        queue: QueueId,
+        compaction: &Compaction,
+        positions: &[Seq],
+    ) {
+        let mut body_index = self.body_index.lock();
+        if compaction.snapshot_epoch != self.snapshot_epoch {
+            // A snapshot was installed in the meantime, so the new records are unreferenced.
+            body_index.free_records(positions);
+            return;
+        }
+        let live_messages: Vec<(Seq, Seq)> =
+            compaction.messages.iter().copied().zip(positions.iter().copied()).collect();
+        body_index.on_compacted(compaction.first, &live_messages);
+        for seq in compaction.messages.iter().filter(|seq| !self.is_live(**seq)) {
+            body_index.release(*seq, *seq);
+        }
+        drop(body_index);
+        self.compacting = None;
+        self.start_compaction(cx, queue);
+    }
+}

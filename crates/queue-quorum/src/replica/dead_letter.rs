@@ -1,0 +1,92 @@
+//! Connects a quorum queue's leader to its dead-letter [`Forwarder`].
+//!
+//! Pending dead letters are replicated state. An [`QueueCommand::AckDeadLetters`] removes them once they are
+//! forwarded, so a new leader continues where the last one stopped.
+
+use model::time::Timestamp;
+use queue_rpc::command::QueueCommand;
+use queue_shard::context::ShardContext;
+use queue_shard::discards::DiscardReason;
+use queue_shard::forwarder::{ForwardResult, Forwarder, SourceQueue};
+use queue_shard::spec::QueueSpec;
+
+use super::{LeaderState, Replica};
+use crate::replica_host::ReplicaHost;
+
+impl Replica {
+    /// When the next read, body fetch or dead letter is due for a retry.
+    pub(crate) fn retry_deadline(&self) -> Option<Timestamp> {
+        let leader = self.leader.as_ref()?;
+        let forward_deadline = leader.dead_letters.deadline();
+        self.read_retry_at.into_iter().chain(forward_deadline).chain(self.fetch.deadline()).min()
+    }
+
+    /// Clears the retry timers that are due. [`Replica::poll`] then performs the retries.
+    pub(crate) fn expire_retry_timers(&mut self, now: Timestamp) {
+        if self.read_retry_at.is_some_and(|due| due <= now) {
+            self.read_retry_at = None;
+        }
+        self.expire_fetch_timer(now);
+    }
+
+    /// Advances body fetches, deliveries and dead-lettering.
+    pub(crate) fn poll(&mut self, cx: &mut ShardContext, host: &dyn ReplicaHost, spec: &QueueSpec) {
+        self.poll_fetch(cx, host, spec);
+        self.drain_outgoing(cx, spec);
+        self.forward_dead_letters(cx, spec);
+    }
+
+    fn forwarder<'a>(
+        &'a mut self,
+        spec: &'a QueueSpec,
+    ) -> Option<(&'a mut Forwarder, SourceQueue<'a>)> {
+        let source = SourceQueue { spec, queue: self.machine.queue(), bodies: &self.bodies };
+        Some((&mut self.leader.as_mut()?.dead_letters, source))
+    }
+
+    pub(crate) fn forward_dead_letters(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        if let Some((forwarder, source)) = self.forwarder(spec)
+            && forwarder.pump(cx, source)
+        {
+            self.read_bodies(cx, spec);
+        }
+    }
+
+    pub(crate) fn on_forward_result(
+        &mut self,
+        cx: &ShardContext,
+        spec: &QueueSpec,
+        result: ForwardResult,
+    ) {
+        if let Some((forwarder, source)) = self.forwarder(spec) {
+            forwarder.on_result(cx, source, result);
+        }
+    }
+
+    /// Stops forwarding after a purge, and returns how many dead letters that removed.
+    pub(super) fn purge_dead_letters(&mut self, cx: &mut ShardContext, spec: &QueueSpec) -> u64 {
+        let Some((forwarder, source)) = self.forwarder(spec) else { return 0 };
+        forwarder.abandon(cx, source, DiscardReason::Purged)
+    }
+
+    /// On the leader, counts the remaining messages as discarded when the queue is removed from the
+    /// metadata.
+    pub(crate) fn count_deleted(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+        let Some((forwarder, source)) = self.forwarder(spec) else { return };
+        forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
+        let live = source.queue.ready_count()
+            + source.queue.delayed_count()
+            + source.queue.unsettled_count();
+        cx.discards.add(DiscardReason::QueueDeleted, live);
+    }
+}
+
+impl LeaderState {
+    /// Adds the finished dead letters to the next log entry.
+    pub(super) fn ack_dead_letters(&mut self) {
+        let seqs = self.dead_letters.take_finished();
+        if !seqs.is_empty() {
+            self.internal_commands.push(QueueCommand::AckDeadLetters { seqs });
+        }
+    }
+}

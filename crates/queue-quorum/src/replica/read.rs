@@ -1,0 +1,171 @@
+//! Reads the bodies of a quorum queue from the journal in bounded batches.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use journal::error::ReadError;
+use memory_budget::Reservation;
+use model::id::{QueueId, Seq};
+use model::message::Message;
+use queue_rpc::command;
+use queue_shard::command::{Batch, Command};
+use queue_shard::context::ShardContext;
+
+use super::{MAX_READ_MESSAGES, Replica, TARGET_ENTRY_BYTES};
+use crate::body_index::{BodyIndex, BodyLocation};
+use crate::queue::QuorumEvent;
+
+/// Bytes of messages in one batch, unless a single message is larger.
+pub(super) const MAX_READ_BYTES: u64 = TARGET_ENTRY_BYTES as u64;
+/// A record is read whole even if one message of it is needed. At most this many such records
+/// are in a batch.
+const MAX_PARTIAL_RECORDS: usize = 4;
+
+/// A batch that is bounded in messages and bytes.
+#[derive(Debug, Default)]
+pub(super) struct ReadBatch {
+    locations: Vec<(Seq, BodyLocation)>,
+    bytes: u64,
+    /// For each partly selected record, the number of its other messages.
+    partial: BTreeMap<Seq, u32>,
+}
+
+impl ReadBatch {
+    /// Adds a message of `size` bytes unless the batch would exceed `limit` or is full; returns
+    /// whether more may be added. The first message always fits.
+    pub(super) fn add(&mut self, body_index: &BodyIndex, seq: Seq, size: u64, limit: u64) -> bool {
+        let Some(location) = body_index.locate(seq) else { return true };
+        let is_full = self.locations.len() >= MAX_READ_MESSAGES
+            || self.bytes + size > limit
+            || (self.partial.len() >= MAX_PARTIAL_RECORDS
+                && !self.partial.contains_key(&location.position));
+        if is_full && !self.locations.is_empty() {
+            return false;
+        }
+        let others = self.partial.entry(location.position).or_insert_with(|| {
+            let first = location.ordinal.map(|ordinal| Seq(seq.0 - u64::from(ordinal)));
+            first.and_then(|first| body_index.count(first)).unwrap_or(1)
+        });
+        *others = others.saturating_sub(1);
+        if *others == 0 {
+            self.partial.remove(&location.position);
+        }
+        self.bytes += size;
+        self.locations.push((seq, location));
+        true
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.locations.is_empty()
+    }
+
+    /// Returns the locations in journal order, and an estimate of the memory needed to read them.
+    pub(super) fn finish(mut self) -> (Vec<(Seq, BodyLocation)>, u64) {
+        self.locations.sort_unstable_by_key(|(_, location)| *location);
+        self.locations.dedup();
+        (self.locations, self.bytes + self.partial.len() as u64 * MAX_READ_BYTES)
+    }
+}
+
+impl Replica {
+    /// Reads bodies in the background and posts them to the shard's inbox.
+    pub(super) fn start_read(
+        &self,
+        cx: &ShardContext,
+        queue: QueueId,
+        locations: Vec<(Seq, BodyLocation)>,
+        compact: bool,
+        memory: Reservation,
+    ) {
+        let (inbox, stream) = (Arc::clone(&cx.inbox), self.stream);
+        self.read_in_background(cx, queue, locations, move |bodies| {
+            let event = QuorumEvent::BodiesRead { stream, bodies, compact };
+            inbox.post(Batch::single(Command::internal(queue, event)));
+            drop(memory);
+        });
+    }
+
+    /// Reads bodies on a blocking thread and passes them to `callback`. `locations` must be sorted
+    /// by location.
+    pub(super) fn read_in_background(
+        &self,
+        cx: &ShardContext,
+        queue: QueueId,
+        locations: Vec<(Seq, BodyLocation)>,
+        callback: impl FnOnce(Vec<(Seq, Option<Message>)>) + Send + 'static,
+    ) {
+        let mut positions: Vec<Seq> =
+            locations.iter().map(|(_, location)| location.position).collect();
+        positions.dedup();
+        let requested = positions.clone();
+        let on_read =
+            move |results| callback(extract_bodies(&positions, results, &locations, queue));
+        Arc::clone(&cx.journal).read_in_background(self.stream, requested, Box::new(on_read));
+    }
+}
+
+/// Extracts the bodies at the sorted `locations` from the records read at `positions`. An
+/// unreadable record yields `None` for each of its bodies.
+fn extract_bodies(
+    positions: &[Seq],
+    results: Vec<Result<Bytes, ReadError>>,
+    locations: &[(Seq, BodyLocation)],
+    queue: QueueId,
+) -> Vec<(Seq, Option<Message>)> {
+    let mut bodies = Vec::with_capacity(locations.len());
+    let mut rest = locations;
+    for (position, record) in positions.iter().zip(results) {
+        let count = rest.iter().take_while(|(_, location)| location.position == *position).count();
+        let (in_record, tail) = rest.split_at(count);
+        rest = tail;
+        let messages = record.ok().and_then(|bytes| decode_messages(bytes, in_record));
+        if messages.is_none() {
+            tracing::debug!(%queue, %position, "failed to read message bodies from a journal record");
+        }
+        let mut messages = messages.into_iter().flatten();
+        bodies.extend(in_record.iter().map(|(seq, _)| (*seq, messages.next())));
+    }
+    bodies
+}
+
+/// Decodes the messages at `locations`, which must all be in `record`.
+fn decode_messages(record: Bytes, locations: &[(Seq, BodyLocation)]) -> Option<Vec<Message>> {
+    let ordinals: Option<Vec<u32>> =
+        locations.iter().map(|(_, location)| location.ordinal).collect();
+    match ordinals {
+        Some(ordinals) => {
+            let record_len = record.len();
+            let messages = command::messages_at(record, &ordinals).ok()?;
+            // The cache counts only the messages, so a few must not keep a large record alive.
+            let is_sparse =
+                messages.iter().map(Message::encoded_len).sum::<usize>() < record_len / 2;
+            Some(if is_sparse { messages.iter().map(Message::detach).collect() } else { messages })
+        }
+        None => Message::decode(record).ok().map(|message| vec![message]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many messages fit if every `step`th one is needed from records of two.
+    fn count_selected(size: u64, step: usize) -> usize {
+        let mut body_index = BodyIndex::default();
+        for index in 1..=1_000 {
+            body_index.add_entry(index, Seq(index), Seq(2 * index - 1), 2);
+        }
+        let mut batch = ReadBatch::default();
+        let seqs = (1..=2_000).step_by(step).map(Seq);
+        seqs.take_while(|seq| batch.add(&body_index, *seq, size, MAX_READ_BYTES)).count()
+    }
+
+    #[test]
+    fn read_is_bounded_in_bytes_and_records() {
+        assert_eq!(count_selected(100, 1), MAX_READ_MESSAGES);
+        assert_eq!(count_selected(MAX_READ_BYTES / 8, 1), 8);
+        assert_eq!(count_selected(16 << 20, 1), 1);
+        assert_eq!(count_selected(100, 2), MAX_PARTIAL_RECORDS);
+    }
+}

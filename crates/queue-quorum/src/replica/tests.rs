@@ -1,0 +1,309 @@
+use client_api::request::Flow;
+use model::id::ConnectionId;
+use model::time::Millis;
+use queue_core::settings::{QueueType, Settings};
+use queue_rpc::command::{AckMode, ConsumerSpec};
+use queue_rpc::version::LATEST;
+use queue_shard::spec::Placement;
+
+use super::*;
+
+const LOST_BOOT: NodeBoot = NodeBoot { node: NodeId(7), boot: 3 };
+
+fn consume(node_boot: NodeBoot, consumer: u64) -> QueueCommand {
+    QueueCommand::Consume(Box::new(ConsumerSpec {
+        node_boot,
+        connection: ConnectionId(1),
+        channel: 1,
+        consumer: ConsumerId(consumer),
+        tag: "tag".into(),
+        acks: AckMode::Client,
+        exclusive: false,
+        priority: 0,
+        timeout: None,
+        flow: Flow::Prefetch(1),
+        window: 1 << 20,
+        credit: 0,
+        arguments: amq_protocol_types::FieldTable::default(),
+        user: "guest".into(),
+    }))
+}
+
+fn batch(from: NodeBoot, command: &QueueCommand) -> Bytes {
+    let mut out = BytesMut::new();
+    command::write_batch(&mut out, from, 1, std::iter::once(command));
+    out.freeze()
+}
+
+/// Runs `setup` on a leader, applies all its proposals and returns the nodes that have consumers.
+fn holders_after(setup: impl Fn(&mut Replica)) -> BTreeSet<NodeId> {
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    setup(&mut replica);
+    let mut machine = QueueStateMachine::new(LATEST);
+    while let Some(entry) = replica.next_proposal(Timestamp(1)) {
+        machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    }
+    machine.nodes()
+}
+
+#[test]
+fn node_loss_is_ordered_after_pending_commands() {
+    let next_boot = NodeBoot { node: LOST_BOOT.node, boot: 4 };
+    let subscribe = |replica: &mut Replica| {
+        // The leader has accepted the subscription but not applied it yet.
+        replica.on_commands(batch(LOST_BOOT, &consume(LOST_BOOT, 1))).expect("valid batch");
+    };
+    assert_eq!(holders_after(subscribe), BTreeSet::from([LOST_BOOT.node]));
+    let lost = |replica: &mut Replica| {
+        subscribe(replica);
+        replica.on_node_lost(LOST_BOOT.node);
+    };
+    assert_eq!(holders_after(lost), BTreeSet::new());
+    let restarted = |replica: &mut Replica| {
+        subscribe(replica);
+        replica.on_node_up(next_boot);
+    };
+    assert_eq!(holders_after(restarted), BTreeSet::new());
+    let resubscribed = |replica: &mut Replica| {
+        lost(replica);
+        replica.on_commands(batch(next_boot, &consume(next_boot, 2))).expect("valid batch");
+    };
+    assert_eq!(
+        holders_after(resubscribed),
+        BTreeSet::from([LOST_BOOT.node]),
+        "the next boot is unaffected"
+    );
+}
+
+#[test]
+fn loss_of_uninvolved_node_is_not_proposed() {
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.on_node_lost(LOST_BOOT.node);
+    replica.on_node_up(LOST_BOOT);
+    assert!(replica.next_proposal(Timestamp(1)).is_none());
+}
+
+#[test]
+fn node_loss_is_proposed_while_entry_is_in_flight() {
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.on_commands(batch(LOST_BOOT, &consume(LOST_BOOT, 1))).expect("valid batch");
+    let mut machine = QueueStateMachine::new(LATEST);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+    machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    replica.on_node_lost(LOST_BOOT.node);
+    let entry = replica.next_proposal(Timestamp(1)).expect("the node loss is proposed");
+    machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    assert_eq!(machine.nodes(), BTreeSet::new());
+}
+
+#[test]
+fn new_leader_restarts_queue_expiry() {
+    let expires = Some(Millis(1500));
+    let spec = QueueSpec {
+        id: QueueId(9),
+        vhost: "/".into(),
+        name: "q".into(),
+        durable: true,
+        settings: Settings { expires, ..Settings::new(QueueType::Quorum) },
+        dead_letter: None,
+        placement: Placement::Quorum {
+            members: vec![metadata::objects::member::Member::initial(QueueId(1), NodeId(1))],
+            initial_leader: None,
+        },
+    };
+    let mut machine = QueueStateMachine::new(LATEST);
+    let mut expired = |term: u64, now: u64| {
+        let mut replica = Replica::new(StreamId(1), Arc::default());
+        replica.become_leader(Timestamp(now), term, &spec);
+        replica.tick();
+        let entry = replica.next_proposal(Timestamp(now)).expect("a command is pending");
+        let mut outputs = Vec::new();
+        machine.apply(entry, &mut outputs).expect("valid entry");
+        let has_expired =
+            outputs.iter().any(|output| matches!(output, Output::Effect(Effect::Expired)));
+        (has_expired, machine.queue().next_deadline())
+    };
+    assert_eq!(expired(1, 1000), (false, Some(Timestamp(2500))));
+    // A long election, or a new leader whose clock is ahead.
+    assert_eq!(expired(2, 9000), (false, Some(Timestamp(10_500))));
+}
+
+fn at_least_once_spec() -> QueueSpec {
+    QueueSpec {
+        id: QueueId(9),
+        vhost: "/".into(),
+        name: "q".into(),
+        durable: true,
+        settings: Settings {
+            dead_letter: true,
+            at_least_once: true,
+            overflow: model::settings::Overflow::RejectPublish,
+            ..Settings::new(QueueType::Quorum)
+        },
+        dead_letter: None,
+        placement: Placement::Quorum {
+            members: vec![metadata::objects::member::Member::initial(QueueId(9), NodeId(1))],
+            initial_leader: None,
+        },
+    }
+}
+
+#[test]
+fn new_leader_takes_over_pending_dead_letters() {
+    let spec = QueueSpec {
+        settings: Settings { at_least_once: false, ..at_least_once_spec().settings },
+        ..at_least_once_spec()
+    };
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let message = Message::from_parts("", "key", &[0, 0], b"body");
+    let discarded = SeqRange { holder: Some(ConsumerId(1)), first: Seq(1), last: Seq(1) };
+    let commands = [
+        consume(LOST_BOOT, 1),
+        QueueCommand::Publish(PublishedMessage {
+            persistent: true,
+            priority: None,
+            ttl: None,
+            message,
+        }),
+        QueueCommand::Settle {
+            ranges: vec![discarded],
+            outcome: Settlement::Client(client_api::request::Outcome::Discard),
+        },
+    ];
+    let mut entry = BytesMut::new();
+    command::begin_entry(&mut entry, LATEST, Timestamp(1));
+    let settings = QueueCommand::Configure(spec.settings.encode().into());
+    command::write_batch(&mut entry, LEADER_SENDER, 0, std::iter::once(&settings));
+    command::write_batch(&mut entry, LOST_BOOT, 1, commands.iter());
+    replica.machine.apply(entry.freeze(), &mut Vec::new()).expect("valid entry");
+    replica.become_leader(Timestamp(1), 2, &spec);
+    replica.step_down();
+    assert!(replica.is_live(Seq(1)));
+    replica.become_leader(Timestamp(1), 3, &spec);
+    let leader = replica.leader.as_mut().expect("the replica is leader");
+    assert_eq!(leader.dead_letters.drop_unreadable(&[Seq(1)].into()), 1);
+    let entry = replica.next_proposal(Timestamp(2)).expect("a command is pending");
+    let mut outputs = Vec::new();
+    replica.machine.apply(entry, &mut outputs).expect("valid entry");
+    assert!(!replica.is_live(Seq(1)));
+    let released =
+        |output: &Output| matches!(output, Output::Effect(Effect::Release { first: Seq(1), .. }));
+    assert!(outputs.iter().any(released), "{outputs:?}");
+}
+
+/// Otherwise nothing would expire until the new leader's clock has caught up.
+#[test]
+fn time_advances_after_leader_with_fast_clock() {
+    const HOUR: u64 = 3_600_000;
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    replica.machine = QueueStateMachine::new(LATEST);
+    let mut late = BytesMut::new();
+    command::begin_entry(&mut late, LATEST, Timestamp(1000 + HOUR));
+    replica.machine.apply(late.freeze(), &mut Vec::new()).expect("valid entry");
+    replica.leader = Some(LeaderState {
+        clock_offset: replica.machine.ahead_of(Timestamp(1000)),
+        ..LeaderState::default()
+    });
+    let expires = Some(Millis(500));
+    let settings = Settings { expires, ..Settings::new(QueueType::Quorum) };
+    replica.submit_internal(QueueCommand::Configure(settings.encode().into()));
+    let entry = replica.next_proposal(Timestamp(1200)).expect("a command is pending");
+    replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    assert_eq!(replica.deadline(), Some(Timestamp(1700)));
+}
+
+#[test]
+fn leader_proposes_common_version_once() {
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    replica.machine = QueueStateMachine::new(3);
+    replica.upgrade_machine_version(3);
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "a follower schedules no upgrade");
+    for common_version in [1, 2, 2, 1] {
+        replica.upgrade_machine_version(common_version);
+    }
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the upgrade waits for the next command");
+    replica.submit_internal(QueueCommand::Touch);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+    assert_eq!(entry[0], 1, "the new version is not effective yet");
+    replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    assert_eq!(replica.machine.version(), 2);
+    replica.leader.as_mut().expect("the replica is leader").in_flight.clear();
+    replica.upgrade_machine_version(2);
+    assert_eq!(replica.next_proposal(Timestamp(1)), None);
+    // The upgrade is capped at the version that the leader supports.
+    replica.upgrade_machine_version(9);
+    replica.submit_internal(QueueCommand::Touch);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+    assert_eq!(entry[0], 2);
+    replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    assert_eq!(replica.machine.version(), 3);
+}
+
+#[test]
+fn stopped_replica_produces_no_snapshot() {
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    assert!(replica.snapshot().is_some());
+    replica.stop_reason = Some("unsupported version".into());
+    assert_eq!(replica.snapshot(), None);
+}
+
+#[test]
+fn leader_of_unused_queue_proposes_nothing() {
+    let plain = QueueSpec {
+        settings: Settings { max_length: Some(7), ..Settings::new(QueueType::Quorum) },
+        ..at_least_once_spec()
+    };
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    replica.become_leader(Timestamp(1), 1, &plain);
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the queue is unused");
+    let shorter = Settings { max_length: Some(5), ..plain.settings.clone() };
+    replica.configure(&QueueSpec { settings: shorter, ..plain.clone() });
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "a policy change does not count as use");
+    replica.submit_internal(QueueCommand::Tick);
+    let mut machine = QueueStateMachine::new(LATEST);
+    let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+    machine.apply(entry, &mut Vec::new()).expect("valid entry");
+    assert_eq!(
+        machine.queue().settings().max_length,
+        Some(5),
+        "the first entry has the latest settings"
+    );
+}
+
+/// A policy can change while the queue has no leader, or the leader can fail before committing the
+/// change.
+#[test]
+fn new_leader_proposes_missed_settings() {
+    let with_max_length = |max_length| QueueSpec {
+        settings: Settings { max_length: Some(max_length), ..Settings::new(QueueType::Quorum) },
+        ..at_least_once_spec()
+    };
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let apply = |replica: &mut Replica| {
+        if let Some(entry) = replica.next_proposal(Timestamp(1)) {
+            replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+        }
+        replica.machine.queue().settings().max_length
+    };
+    replica.become_leader(Timestamp(1), 1, &with_max_length(7));
+    replica.submit_internal(QueueCommand::Tick);
+    assert_eq!(apply(&mut replica), Some(7));
+    replica.step_down();
+    replica.configure(&with_max_length(5));
+    assert_eq!(apply(&mut replica), Some(7), "there is no leader");
+    replica.become_leader(Timestamp(1), 2, &with_max_length(5));
+    assert_eq!(apply(&mut replica), Some(5));
+    replica.configure(&with_max_length(3));
+    assert!(
+        replica.next_proposal(Timestamp(1)).is_some(),
+        "the change is proposed but never committed"
+    );
+    replica.become_leader(Timestamp(1), 4, &with_max_length(3));
+    assert_eq!(apply(&mut replica), Some(3));
+    replica.become_leader(Timestamp(1), 5, &with_max_length(3));
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the settings are up to date");
+}

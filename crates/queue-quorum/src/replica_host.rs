@@ -1,0 +1,147 @@
+//! The interface from quorum queues to the local Raft groups.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use metadata::objects::Name;
+use metadata::objects::member::MemberStage;
+use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::sequencing::NodeBoot;
+use model::time::Millis;
+use queue_rpc::client::Leader;
+use queue_rpc::transport::QueueTransport;
+use raft::api::StateMachine;
+use raft::bootstrap::Bootstrap;
+use raft::group::GroupId;
+
+use crate::body_fetch::FetchedBody;
+
+/// Runs this node's replicas and connects them to the other members. No method blocks.
+pub trait ReplicaHost: QueueTransport {
+    /// Whether a disconnected node is known to have stopped, or has been unreachable for too long.
+    fn is_presumed_down(&self, node: NodeId) -> bool;
+
+    /// The newest queue state machine version that a connected node supports.
+    fn max_machine_version(&self, node: NodeId) -> Option<u8>;
+
+    /// Stops the local replica of a queue after a fatal error, until the node restarts.
+    fn halt_replica(&self, queue: QueueId);
+
+    /// How long the consumers of an unreachable node keep their unsettled messages.
+    fn node_loss_timeout(&self) -> Millis;
+
+    /// Requests bodies from the replica on another node. A response is not guaranteed.
+    fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>);
+
+    /// Responds to [`Self::fetch_bodies`].
+    fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>);
+
+    /// Proposes a log entry. Returns `false` if it was not accepted, for example because this node
+    /// is not the leader.
+    fn propose(&self, queue: QueueId, entry: Bytes) -> bool;
+
+    /// Signals that local commands are waiting for the queue to have a leader.
+    fn request_leader(&self, queue: QueueId);
+
+    /// Announces this node as a queue's leader to all other nodes, including those that connect
+    /// later.
+    fn announce_leader(&self, queue: QueueId, leader: Leader);
+
+    /// The last announced leader of a queue. The announcement may predate the queue's creation on
+    /// this node.
+    fn leader_of(&self, queue: QueueId) -> Option<Leader>;
+
+    /// Starts the local replica of a queue, once earlier operations on that queue have completed.
+    fn start_replica(
+        &self,
+        queue: QueueId,
+        state_machine: Arc<dyn StateMachine>,
+        replica_spec: ReplicaSpec,
+    );
+
+    /// Changes the Raft group ID of a queue. A sole survivor also becomes the only member.
+    fn change_group(&self, queue: QueueId, spec: ReplicaSpec);
+
+    /// Drops the state kept for a deleted queue.
+    fn forget_queue(&self, queue: QueueId);
+
+    /// Stops the local replica permanently and drops its journal stream.
+    fn delete_replica(&self, queue: QueueId, stream: StreamId);
+}
+
+impl ReplicaSpec {
+    /// Whether the group must be force-shrunk to this replica.
+    pub fn is_sole_survivor(&self) -> bool {
+        self.stage == MemberStage::SoleSurvivor
+    }
+
+    /// The bootstrap configuration, used if the journal has no data for the group. `boot_of`
+    /// behaves like [`QueueTransport::boot_of`].
+    pub fn bootstrap(&self, boot_of: impl Fn(NodeId) -> Option<NodeBoot>) -> Bootstrap {
+        let first = self.initial_members.first();
+        let is_valid_leader =
+            |boot: &NodeBoot| first == Some(&boot.node) && boot_of(boot.node) == Some(*boot);
+        Bootstrap {
+            members: self.initial_members.clone(),
+            has_leader: self.initial_leader.as_ref().is_some_and(is_valid_leader),
+        }
+    }
+}
+
+/// Parameters for starting a local replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaSpec {
+    pub vhost: Name,
+    pub name: Name,
+    /// The journal stream that holds the replica's records.
+    pub stream: StreamId,
+    /// Lifecycle stage of the member. A replica that has run before must not start without its
+    /// data.
+    pub stage: MemberStage,
+    /// The Raft group ID that members use to address each other.
+    pub group: GroupId,
+    /// The members to bootstrap with if the journal has no data for the group.
+    pub initial_members: Vec<NodeId>,
+    /// The boot that leads a newly bootstrapped group without an election.
+    pub initial_leader: Option<NodeBoot>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: NodeBoot = NodeBoot { node: NodeId(1), boot: 4 };
+
+    fn has_initial_leader(initial_leader: Option<NodeBoot>, connected: Option<NodeBoot>) -> bool {
+        let (stream, group, stage) = (StreamId(9), GroupId(9), MemberStage::Initial);
+        let initial_members = vec![NodeId(1), NodeId(2)];
+        let replica_spec = ReplicaSpec {
+            vhost: "/".into(),
+            name: "q".into(),
+            stream,
+            stage,
+            group,
+            initial_members,
+            initial_leader,
+        };
+        let bootstrap = replica_spec.bootstrap(|node| connected.filter(|boot| boot.node == node));
+        assert_eq!(bootstrap.members, [NodeId(1), NodeId(2)]);
+        bootstrap.has_leader
+    }
+
+    #[test]
+    fn initial_leader_must_be_the_connected_boot_of_the_first_member() {
+        assert!(has_initial_leader(Some(FIRST), Some(FIRST)));
+        assert!(
+            !has_initial_leader(Some(FIRST), Some(NodeBoot { boot: 5, ..FIRST })),
+            "the node has restarted"
+        );
+        assert!(!has_initial_leader(Some(FIRST), None), "the node is not connected");
+        assert!(!has_initial_leader(None, Some(FIRST)), "the queue is not newly declared");
+        let second = NodeBoot { node: NodeId(2), ..FIRST };
+        assert!(
+            !has_initial_leader(Some(second), Some(second)),
+            "the node is not the first member"
+        );
+    }
+}

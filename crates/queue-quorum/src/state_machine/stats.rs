@@ -1,0 +1,63 @@
+//! Message counters of a quorum queue. They are replicated, so they survive a change of leader.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use queue_rpc::command::{self, Malformed};
+use queue_shard::totals::Counters;
+
+/// Counts since the queue was created. See [`Counters`] for the fields.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Stats {
+    pub(super) enqueued: u64,
+    pub(super) delivered: u64,
+    pub(super) delivered_no_ack: u64,
+    pub(super) gets: u64,
+    pub(super) gets_no_ack: u64,
+    pub(super) gets_empty: u64,
+    pub(super) redelivered: u64,
+    pub(super) acknowledged: u64,
+}
+
+impl Stats {
+    /// Combines the replicated counters with a replica's local ones.
+    pub fn merge(&self, local: &Counters) -> Counters {
+        Counters {
+            enqueued: self.enqueued,
+            disk_writes: self.enqueued,
+            delivered: self.delivered,
+            delivered_no_ack: self.delivered_no_ack,
+            gets: self.gets,
+            gets_no_ack: self.gets_no_ack,
+            gets_empty: self.gets_empty,
+            redelivered: self.redelivered,
+            acknowledged: self.acknowledged,
+            ..*local
+        }
+    }
+
+    fn fields_mut(&mut self) -> [&mut u64; 8] {
+        [
+            &mut self.enqueued,
+            &mut self.delivered,
+            &mut self.delivered_no_ack,
+            &mut self.gets,
+            &mut self.gets_no_ack,
+            &mut self.gets_empty,
+            &mut self.redelivered,
+            &mut self.acknowledged,
+        ]
+    }
+
+    pub fn encode(mut self, out: &mut BytesMut) {
+        for field in self.fields_mut() {
+            out.put_u64_le(*field);
+        }
+    }
+
+    pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
+        let mut stats = Self::default();
+        for field in stats.fields_mut() {
+            *field = command::take_u64(bytes)?;
+        }
+        Ok(stats)
+    }
+}

@@ -1,0 +1,436 @@
+//! Tests of the state machine under node failures, resends and leader changes.
+
+use bytes::BytesMut;
+use model::message::Message;
+use queue_rpc::version::{INITIAL, LATEST};
+
+use super::*;
+
+const A: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
+const B: NodeBoot = NodeBoot { node: NodeId(2), boot: 1 };
+
+/// A state machine and the last command number of each sender.
+struct Fixture {
+    machine: QueueStateMachine,
+    last: BTreeMap<NodeBoot, u64>,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        Self::with_settings(&Settings::new(QueueType::Quorum))
+    }
+
+    fn with_settings(settings: &Settings) -> Self {
+        let mut fixture = Self { machine: QueueStateMachine::new(LATEST), last: BTreeMap::new() };
+        fixture.apply_internal(QueueCommand::Version(LATEST));
+        fixture.apply_internal(QueueCommand::Configure(settings.encode().into()));
+        fixture
+    }
+
+    fn apply(&mut self, sender: NodeBoot, first: u64, commands: &[QueueCommand]) -> Vec<Output> {
+        let mut entry = BytesMut::new();
+        command::begin_entry(&mut entry, LATEST, Timestamp(1));
+        command::write_batch(&mut entry, sender, first, commands.iter());
+        let mut outputs = Vec::new();
+        self.machine.apply(entry.freeze(), &mut outputs).expect("valid entry");
+        outputs
+    }
+
+    fn apply_internal(&mut self, command: QueueCommand) -> Vec<Output> {
+        self.apply(LEADER_SENDER, 0, &[command])
+    }
+
+    /// Applies commands with the sender's next numbers.
+    fn apply_next(&mut self, sender: NodeBoot, commands: &[QueueCommand]) -> Vec<Output> {
+        let last = self.last.entry(sender).or_default();
+        let first = *last + 1;
+        *last += commands.len() as u64;
+        self.apply(sender, first, commands)
+    }
+}
+
+fn publish() -> QueueCommand {
+    let message = Message::from_parts("", "key", &[0, 0], b"body");
+    QueueCommand::Publish(PublishedMessage { persistent: true, priority: None, ttl: None, message })
+}
+
+fn consume(node_boot: NodeBoot, consumer: u64, prefetch: u16) -> QueueCommand {
+    QueueCommand::Consume(Box::new(ConsumerSpec {
+        node_boot,
+        connection: ConnectionId(node_boot.node.0),
+        channel: 1,
+        consumer: ConsumerId(consumer),
+        tag: "tag".into(),
+        acks: AckMode::Client,
+        exclusive: false,
+        priority: 0,
+        timeout: None,
+        flow: Flow::Prefetch(prefetch),
+        window: 0,
+        credit: 0,
+        arguments: amq_protocol_types::FieldTable::default(),
+        user: "guest".into(),
+    }))
+}
+
+fn settle(holder: Option<u64>, seq: u64, outcome: Outcome) -> QueueCommand {
+    let range = SeqRange { holder: holder.map(ConsumerId), first: Seq(seq), last: Seq(seq) };
+    QueueCommand::Settle { ranges: vec![range], outcome: Settlement::Client(outcome) }
+}
+
+/// The sequence numbers resent by an attach. Also checks the start and end markers.
+fn resent_seqs(outputs: &[Output]) -> Vec<u64> {
+    assert!(matches!(outputs.first(), Some(Output::Attaching { .. })), "{outputs:?}");
+    let seq = |output: &Output| match output {
+        Output::Resend { seq, .. } => Some(seq.0),
+        _ => None,
+    };
+    assert!(outputs.iter().any(|output| matches!(output, Output::Attached { .. })));
+    outputs.iter().filter_map(seq).collect()
+}
+
+#[test]
+fn late_settle_ignores_message_fetched_by_another_node() {
+    let mut fixture = Fixture::new();
+    let get = || QueueCommand::Get {
+        connection: ConnectionId(9),
+        acks: AckMode::Client,
+        max_bytes: u64::MAX,
+    };
+    fixture.apply_next(A, &[publish(), get()]);
+    fixture.apply_internal(QueueCommand::NodeLost { node: A.node });
+    fixture.apply_next(B, &[get()]);
+    assert_eq!(fixture.machine.queue().unsettled_count(), 1);
+    let outputs = fixture.apply_next(A, &[settle(None, 1, Outcome::Return)]);
+    assert_eq!(
+        fixture.machine.queue().unsettled_count(),
+        1,
+        "B still holds the message: {outputs:?}"
+    );
+    fixture.apply_next(B, &[settle(None, 1, Outcome::Accept)]);
+    assert_eq!(
+        (fixture.machine.queue().unsettled_count(), fixture.machine.holders().count()),
+        (0, 0)
+    );
+}
+
+#[test]
+fn late_detach_ignores_message_fetched_by_another_node() {
+    let mut fixture = Fixture::new();
+    let connection = ConnectionId(9);
+    fixture.apply_next(A, &[publish(), QueueCommand::get(connection, AckMode::Client, u64::MAX)]);
+    fixture.apply_internal(QueueCommand::NodeLost { node: A.node });
+    fixture.apply_next(B, &[QueueCommand::get(ConnectionId(10), AckMode::Client, u64::MAX)]);
+    let detach = Box::new(Detach { gets: [Seq(1)].into(), ..Detach::default() });
+    fixture.apply_next(A, &[QueueCommand::Detach { connection, detach }]);
+    assert_eq!(fixture.machine.queue().unsettled_count(), 1);
+}
+
+#[test]
+fn restarts_of_consumer_nodes_do_not_use_up_the_delivery_limit() {
+    let mut fixture = Fixture::with_settings(&Settings {
+        delivery_limit: Some(0),
+        ..Settings::new(QueueType::Quorum)
+    });
+    fixture.apply_next(A, &[consume(A, 1, 0), consume(A, 2, 0)]);
+    fixture.apply_next(B, &[consume(B, 3, 0), consume(B, 4, 0)]);
+    fixture.apply_next(A, &vec![publish(); 8]);
+    fixture.apply_internal(QueueCommand::NodeRestarted { current: NodeBoot { boot: 2, ..A } });
+    fixture.apply_next(NodeBoot { boot: 2, ..B }, &[QueueCommand::Hello]);
+    let ready = (0..).map_while(|position| fixture.machine.queue().peek(position));
+    assert_eq!(ready.map(|(seq, _)| seq.0).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6, 7, 8]);
+}
+
+#[test]
+fn every_attach_resends_unsettled_deliveries() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &[consume(A, 1, 2), consume(A, 2, 1)]);
+    fixture.apply_next(A, &[publish(), publish(), publish()]);
+    fixture.apply_next(A, &[QueueCommand::Cancel { consumer: ConsumerId(2) }]);
+    let received = Vec::new();
+    let attach = QueueCommand::Attach { consumers: vec![ConsumerId(1), ConsumerId(7)], received };
+    let outputs = fixture.apply_next(A, std::slice::from_ref(&attach));
+    let mut seqs = resent_seqs(&outputs);
+    seqs.sort_unstable();
+    assert_eq!(seqs, [1, 2, 3], "includes the cancelled consumer's message");
+    assert!(outputs.iter().any(|output| matches!(
+        output,
+        Output::Attached { unknown, .. } if unknown == &[ConsumerId(7)]
+    )));
+    let number = *fixture.last.get(&A).expect("A has sent commands");
+    assert_eq!(
+        resent_seqs(&fixture.apply(A, number, &[attach])).len(),
+        3,
+        "a duplicate attach is answered again"
+    );
+}
+
+#[test]
+fn attach_skips_received_deliveries() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &[consume(A, 1, 0), consume(A, 2, 0)]);
+    fixture.apply_next(A, &vec![publish(); 8]);
+    let held = |fixture: &Fixture, consumer: u64| -> Vec<Seq> {
+        fixture
+            .machine
+            .queue()
+            .unsettled_deliveries(ConsumerId(consumer))
+            .map(|held| held.seq)
+            .collect()
+    };
+    let (first, second) = (held(&fixture, 1), held(&fixture, 2));
+    assert_eq!((first.len(), second.len()), (4, 4));
+    let range = |consumer: u64, seq: Seq| SeqRange {
+        holder: Some(ConsumerId(consumer)),
+        first: seq,
+        last: seq,
+    };
+    let received = vec![range(1, first[0]), range(1, first[2]), range(2, second[3])];
+    let consumers = vec![ConsumerId(1), ConsumerId(2)];
+    let outputs = fixture.apply_next(A, &[QueueCommand::Attach { consumers, received }]);
+    let missing = [first[1], first[3], second[0], second[1], second[2]].map(|seq| seq.0);
+    assert_eq!(resent_seqs(&outputs), missing);
+}
+
+#[test]
+fn attach_repeats_demand() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &[consume(A, 1, 0), QueueCommand::Limit { consumer: ConsumerId(1) }]);
+    let demands = |outputs: &[Output]| {
+        let demand = |output: &&Output| matches!(output, Output::Effect(Effect::Demand { .. }));
+        outputs.iter().filter(demand).count()
+    };
+    assert_eq!(demands(&fixture.apply_next(A, &[publish(), publish()])), 1);
+    let attach = || QueueCommand::Attach { consumers: vec![ConsumerId(1)], received: Vec::new() };
+    assert_eq!(demands(&fixture.apply_next(A, &[attach()])), 1);
+    fixture.apply_next(A, &[QueueCommand::Grant { consumer: ConsumerId(1), count: 2 }]);
+    assert_eq!(demands(&fixture.apply_next(A, &[attach()])), 0);
+}
+
+/// A timed-out consumer gets no deliveries until it settles the overdue messages, so it must be
+/// notified.
+#[test]
+fn attach_repeats_consumer_timeout() {
+    let consumer_timeout = Some(Millis(100));
+    let mut fixture =
+        Fixture::with_settings(&Settings { consumer_timeout, ..Settings::new(QueueType::Quorum) });
+    fixture.apply_next(A, &[consume(A, 1, 0), publish()]);
+    let timed_out = |outputs: &[Output]| {
+        let is_timeout = |output: &&Output| {
+            matches!(output, Output::Effect(Effect::TimedOut { returned: 1, .. }))
+        };
+        outputs.iter().filter(is_timeout).count()
+    };
+    let mut tick = BytesMut::new();
+    command::begin_entry(&mut tick, LATEST, Timestamp(10_000));
+    command::write_batch(&mut tick, LEADER_SENDER, 0, std::iter::once(&QueueCommand::Tick));
+    let mut outputs = Vec::new();
+    fixture.machine.apply(tick.freeze(), &mut outputs).expect("valid entry");
+    assert_eq!(timed_out(&outputs), 1);
+    let attach = || QueueCommand::Attach { consumers: vec![ConsumerId(1)], received: Vec::new() };
+    assert_eq!(timed_out(&fixture.apply_next(A, &[attach()])), 1);
+    fixture.apply_next(A, &[settle(Some(1), 1, Outcome::Accept)]);
+    assert_eq!(timed_out(&fixture.apply_next(A, &[attach()])), 0);
+}
+
+#[test]
+fn deletion_survives_snapshot() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &[consume(A, 1, 1), publish()]);
+    fixture.apply_next(A, &[QueueCommand::Delete(DeleteConditions::default())]);
+    let state = Bytes::from(fixture.machine.encode());
+    fixture.machine = QueueStateMachine::decode(state, LATEST).expect("valid snapshot");
+    assert!(fixture.machine.is_deleted());
+    let reply = |outputs: Vec<Output>| {
+        let reply = outputs.into_iter().find_map(|output| match output {
+            Output::Reply { reply, .. } => Some(reply),
+            _ => None,
+        });
+        format!("{:?}", reply.expect("a reply is emitted"))
+    };
+    assert_eq!(
+        reply(fixture.apply_next(A, &[QueueCommand::Count])),
+        "Empty",
+        "a declare must create a new queue"
+    );
+    assert_eq!(reply(fixture.apply_next(A, &[consume(A, 2, 1)])), "Consumed(NoQueue)");
+    let conditions = DeleteConditions { unused: true, empty: true, expired: true };
+    assert_eq!(
+        reply(fixture.apply_next(A, &[QueueCommand::Delete(conditions)])),
+        "Deleted(Deleted(0))"
+    );
+}
+
+#[test]
+fn redeclared_queue_does_not_expire() {
+    let expires = Some(Millis(100));
+    let mut fixture =
+        Fixture::with_settings(&Settings { expires, ..Settings::new(QueueType::Quorum) });
+    let apply_at = |fixture: &mut Fixture, now: u64, command: QueueCommand| {
+        let mut entry = BytesMut::new();
+        command::begin_entry(&mut entry, LATEST, Timestamp(now));
+        command::write_batch(&mut entry, LEADER_SENDER, 0, std::iter::once(&command));
+        let mut outputs = Vec::new();
+        fixture.machine.apply(entry.freeze(), &mut outputs).expect("valid entry");
+        outputs
+    };
+    let outputs = apply_at(&mut fixture, 200, QueueCommand::Tick);
+    assert!(outputs.iter().any(|output| matches!(output, Output::Effect(Effect::Expired))));
+    apply_at(&mut fixture, 201, QueueCommand::Touch);
+    apply_at(&mut fixture, 202, QueueCommand::Delete(DeleteConditions::EXPIRED));
+    assert!(!fixture.machine.is_deleted(), "the queue was redeclared");
+    apply_at(&mut fixture, 400, QueueCommand::Tick);
+    apply_at(&mut fixture, 401, QueueCommand::Delete(DeleteConditions::EXPIRED));
+    assert!(fixture.machine.is_deleted());
+}
+
+/// The applied range and the numbers of the refused publishes.
+fn applied_and_refused(outputs: &[Output]) -> ((u64, u64), Vec<u64>) {
+    let applied = outputs.iter().find_map(|output| match output {
+        Output::Applied { first, last, .. } => Some((*first, *last)),
+        _ => None,
+    });
+    let refused = outputs.iter().filter_map(|output| match output {
+        Output::Refused { number, .. } => Some(*number),
+        _ => None,
+    });
+    (applied.expect("an applied range is emitted"), refused.collect())
+}
+
+#[test]
+fn refused_publish_is_refused_again_on_resend() {
+    let settings = Settings {
+        max_length: Some(1),
+        overflow: model::settings::Overflow::RejectPublish,
+        ..Settings::new(QueueType::Quorum)
+    };
+    let mut fixture = Fixture::with_settings(&settings);
+    let publishes = [publish(), publish(), publish(), publish()];
+    assert_eq!(applied_and_refused(&fixture.apply_next(A, &publishes)), ((1, 4), vec![2, 3, 4]));
+    // Remove the length limit.
+    fixture
+        .apply_internal(QueueCommand::Configure(Settings::new(QueueType::Quorum).encode().into()));
+    let state = Bytes::from(fixture.machine.encode());
+    fixture.machine = QueueStateMachine::decode(state, LATEST).expect("valid snapshot");
+    assert_eq!(applied_and_refused(&fixture.apply(A, 1, &publishes)), ((1, 4), vec![2, 3, 4]));
+    assert_eq!(fixture.machine.queue().ready_count(), 1);
+    // The applied range must not include commands whose refusals are not repeated.
+    assert_eq!(applied_and_refused(&fixture.apply(A, 1, &publishes[..2])), ((1, 2), vec![2]));
+}
+
+#[test]
+fn refused_delete_is_reevaluated_on_resend() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &[publish()]);
+    let deleted = |outputs: &[Output]| {
+        outputs.iter().find_map(|output| match output {
+            Output::Reply { reply: Reply::Deleted(deleted), .. } => Some(*deleted),
+            _ => None,
+        })
+    };
+    let delete =
+        [QueueCommand::Delete(DeleteConditions { empty: true, ..DeleteConditions::default() })];
+    assert_eq!(deleted(&fixture.apply_next(A, &delete)), Some(DeleteResult::NotEmpty));
+    assert_eq!(deleted(&fixture.apply(A, 2, &delete)), Some(DeleteResult::NotEmpty));
+    assert_eq!(fixture.machine.queue().ready_count(), 1);
+    fixture.apply_next(B, &[QueueCommand::Purge]);
+    assert_eq!(deleted(&fixture.apply(A, 2, &delete)), Some(DeleteResult::Deleted(0)));
+}
+
+/// Encodes an entry with one internal command.
+fn entry(version: u8, command: &QueueCommand) -> Bytes {
+    let mut entry = BytesMut::new();
+    command::begin_entry(&mut entry, version, Timestamp(1));
+    command::write_batch(&mut entry, LEADER_SENDER, 0, std::iter::once(command));
+    entry.freeze()
+}
+
+#[test]
+fn version_is_upgraded_by_entry_and_never_decreases() {
+    let next = LATEST + 1;
+    let mut machine = QueueStateMachine::new(next);
+    let mut outputs = Vec::new();
+    assert_eq!(machine.version(), INITIAL);
+    machine
+        .apply(entry(INITIAL, &QueueCommand::Version(next)), &mut outputs)
+        .expect("supported version");
+    assert_eq!(machine.version(), next);
+    // An entry in flight during the upgrade, and a proposal from a leader that had not seen it.
+    for late in [QueueCommand::Tick, QueueCommand::Version(INITIAL)] {
+        machine.apply(entry(INITIAL, &late), &mut outputs).expect("supported version");
+    }
+    machine.apply(entry(next, &QueueCommand::Tick), &mut outputs).expect("supported version");
+    let state = Bytes::from(machine.encode());
+    assert_eq!(
+        QueueStateMachine::decode(state.clone(), next).expect("supported version").version(),
+        next
+    );
+    let newer = DecodeError::UnsupportedVersion { found: next, max_version: LATEST };
+    assert_eq!(QueueStateMachine::decode(state, LATEST).err(), Some(newer));
+}
+
+#[test]
+fn unsupported_version_leaves_state_unchanged() {
+    let mut fixture = Fixture::new();
+    let before = fixture.machine.encode();
+    let next = LATEST + 1;
+    let newer = DecodeError::UnsupportedVersion { found: next, max_version: LATEST };
+    for bytes in [entry(next, &QueueCommand::Tick), entry(LATEST, &QueueCommand::Version(next))] {
+        assert_eq!(fixture.machine.apply(bytes, &mut Vec::new()), Err(newer));
+    }
+    assert_eq!(fixture.machine.encode(), before);
+}
+
+#[test]
+fn malformed_entries_change_nothing() {
+    let mut fixture = Fixture::new();
+    let before = fixture.machine.encode();
+    let valid = entry(LATEST, &publish());
+    for bytes in [entry(0, &QueueCommand::Tick), valid.slice(..3), valid.slice(..valid.len() - 1)] {
+        let mut outputs = Vec::new();
+        assert_eq!(fixture.machine.apply(bytes, &mut outputs), Ok(0));
+        assert!(matches!(outputs[..], [Output::Malformed(_)]), "{outputs:?}");
+    }
+    assert_eq!(fixture.machine.encode(), before);
+}
+
+#[test]
+fn malformed_commands_are_rejected_and_rest_of_entry_is_applied() {
+    let mut fixture = Fixture::new();
+    let invalid = |is_publish| QueueCommand::Invalid { is_publish, error: Malformed("") };
+    let commands = [invalid(true), invalid(false), publish()];
+    let first = fixture.apply(A, 1, &commands);
+    // Bodies are found by their position among the publishes, so the rejected one counts.
+    assert!(first.iter().any(|output| matches!(output, Output::Stored { seq: Seq(2), .. })));
+    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
+    for outputs in [first, fixture.apply(A, 1, &commands)] {
+        assert!(outputs.iter().any(|output| matches!(output, Output::Refused { number: 1, .. })));
+        assert!(outputs.iter().any(|output| matches!(output, Output::Reply { number: 2, .. })));
+        assert!(matches!(outputs.last(), Some(Output::Applied { last: 3, .. })));
+    }
+}
+
+/// A delete is evaluated at its position in the log. Later publishes are not stored, even though
+/// the queue stays in the metadata for a while.
+#[test]
+fn delete_is_ordered_with_publishes() {
+    let mut fixture = Fixture::new();
+    let delete =
+        |empty| QueueCommand::Delete(DeleteConditions { empty, ..DeleteConditions::default() });
+    let outputs =
+        fixture.apply_next(A, &[publish(), delete(true), publish(), delete(false), publish()]);
+    let seen = outputs.iter().filter_map(|output| match output {
+        Output::Stored { seq, .. } => Some(format!("stored {}", seq.0)),
+        Output::Reply { number, reply, .. } => Some(format!("{number}: {reply:?}")),
+        Output::Refused { number, .. } => Some(format!("{number}: refused")),
+        _ => None,
+    });
+    let expected = [
+        "stored 1",
+        "2: Deleted(NotEmpty)",
+        "stored 2",
+        "4: Deleted(Deleted(2))",
+        "5: Deleted(NoQueue)",
+    ];
+    assert_eq!(seen.collect::<Vec<_>>(), expected);
+}

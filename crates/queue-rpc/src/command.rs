@@ -1,0 +1,831 @@
+//! Queue commands and their encoding, which is used both between nodes and in the Raft log.
+//!
+//! ```text
+//! entry   = effective version u8 · timestamp u64 · batch*
+//! batch   = node u64 · boot u64 · first command number u64 · count u32 · command*
+//! command = length of the rest u32 · kind u8 · fields
+//! ```
+//!
+//! Integers are little-endian. A batch from node 0 holds the leader's internal commands, which are
+//! not numbered. The timestamp is the leader's clock in milliseconds, so that every replica applies
+//! the entry at the same logical time.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use model::message::Message;
+use model::sequencing::NodeBoot;
+use model::time::{Millis, Timestamp};
+use queue_core::command::Detach;
+use queue_shard::command::{DeleteConditions, Settlement};
+
+use crate::version::{self, DecodeError};
+
+/// Bytes before the first batch of an entry.
+pub const ENTRY_HEADER_LEN: usize = 9;
+
+/// The sender of the leader's internal commands.
+pub const LEADER_SENDER: NodeBoot = NodeBoot { node: NodeId(0), boot: 0 };
+
+/// An operation on a quorum queue or a remote classic queue.
+#[derive(Debug, Clone)]
+pub enum QueueCommand {
+    Publish(PublishedMessage),
+    /// Settles messages in the given order.
+    Settle {
+        ranges: Vec<SeqRange>,
+        outcome: Settlement,
+    },
+    /// Deliveries have reached the socket.
+    Sent {
+        consumer: ConsumerId,
+        messages: u32,
+        bytes: u64,
+    },
+    /// Switches a consumer to grant-based flow control.
+    Limit {
+        consumer: ConsumerId,
+    },
+    /// Grants a consumer `count` more deliveries.
+    Grant {
+        consumer: ConsumerId,
+        count: u32,
+    },
+    /// A consumer's connection has reserved memory for its deliveries up to `last`.
+    Credit {
+        consumer: ConsumerId,
+        last: Seq,
+    },
+    /// Channels of a connection have closed: removes their consumers and requeues their messages.
+    Detach {
+        connection: ConnectionId,
+        detach: Box<Detach>,
+    },
+    Consume(Box<ConsumerSpec>),
+    /// Cancels a consumer, which keeps its unsettled messages.
+    Cancel {
+        consumer: ConsumerId,
+    },
+    /// `basic.get`, for a message of at most `max_bytes`.
+    Get {
+        connection: ConnectionId,
+        acks: AckMode,
+        max_bytes: u64,
+    },
+    /// A connection ended abruptly: removes its consumers and requeues its messages.
+    ConnectionLost {
+        connection: ConnectionId,
+    },
+    /// Requests the message and consumer counts.
+    Count,
+    /// Removes ready messages.
+    Purge,
+    /// The queue was redeclared, which resets its expiry timer.
+    Touch,
+    Delete(DeleteConditions),
+    /// The first command of every boot. Removes the consumers of the node's earlier boots and
+    /// requeues their messages.
+    Hello,
+    /// Asks a new leader to resend the sender's unsettled deliveries, except for `received`, which
+    /// is sorted by holder and sequence number.
+    Attach {
+        consumers: Vec<ConsumerId>,
+        received: Vec<SeqRange>,
+    },
+    /// Does nothing. Replaces an abandoned command to preserve the numbering.
+    Noop,
+    /// Leader only: applies new encoded queue settings.
+    Configure(Bytes),
+    /// Leader only: advances time when a deadline is due.
+    Tick,
+    /// Leader only: a node has reconnected. Requeues the messages of its boots before `current`.
+    NodeRestarted {
+        current: NodeBoot,
+    },
+    /// Leader only: a node has been unreachable for too long. Removes its consumers.
+    NodeLost {
+        node: NodeId,
+    },
+    /// Leader only: removes pending dead letters that have been forwarded.
+    AckDeadLetters {
+        seqs: Vec<Seq>,
+    },
+    /// Leader only: upgrades the effective state machine version.
+    Version(u8),
+    /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
+    Invalid {
+        is_publish: bool,
+        error: Malformed,
+    },
+}
+
+/// An inclusive range of sequence numbers with one holder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SeqRange {
+    /// `None` for messages fetched with [`QueueCommand::Get`].
+    pub holder: Option<ConsumerId>,
+    pub first: Seq,
+    pub last: Seq,
+}
+
+/// How deliveries are acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AckMode {
+    /// The AMQP client acknowledges.
+    Client,
+    /// The consumer's node acknowledges on receipt, on behalf of a `no_ack` client, so that
+    /// messages in transit survive a leader failure.
+    Node,
+    /// The queue removes the message when it delivers it.
+    Untracked,
+}
+
+impl AckMode {
+    /// Whether the client requested `no_ack`.
+    pub fn no_ack(self) -> bool {
+        self != Self::Client
+    }
+
+    fn bits(self) -> u8 {
+        match self {
+            Self::Client => 0,
+            Self::Untracked => 1,
+            Self::Node => 16,
+        }
+    }
+
+    fn from_bits(bits: u8) -> Self {
+        match (bits & 1 != 0, bits & 16 != 0) {
+            (_, true) => Self::Node,
+            (true, _) => Self::Untracked,
+            _ => Self::Client,
+        }
+    }
+}
+
+/// A message to enqueue, with its delivery options.
+#[derive(Debug, Clone)]
+pub struct PublishedMessage {
+    /// Whether a classic queue persists the message. Quorum queues persist all messages.
+    pub persistent: bool,
+    pub priority: Option<u8>,
+    pub ttl: Option<Millis>,
+    pub message: Message,
+}
+
+/// A subscription. Every replica stores it, so that any of them can take over as leader.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ConsumerSpec {
+    /// The boot of the node that hosts the connection.
+    pub node_boot: NodeBoot,
+    pub connection: ConnectionId,
+    pub channel: ChannelId,
+    pub consumer: ConsumerId,
+    pub tag: String,
+    pub acks: AckMode,
+    pub exclusive: bool,
+    pub priority: i32,
+    pub timeout: Option<Millis>,
+    pub flow: Flow,
+    /// Maximum bytes in transit to the consumer's socket.
+    pub window: u32,
+    /// Standing credit in bytes; 0 is unlimited.
+    pub credit: u32,
+    pub arguments: amq_protocol_types::FieldTable,
+    pub user: String,
+}
+
+/// Error returned when a command, response or snapshot cannot be decoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("malformed queue data: {0}")]
+pub struct Malformed(pub &'static str);
+
+/// Consecutive commands of one sender, decoded on demand.
+#[derive(Debug, Clone)]
+pub struct CommandBatch {
+    pub sender: NodeBoot,
+    /// Number of the first remaining command.
+    pub first: u64,
+    pub count: u32,
+    rest: Bytes,
+}
+
+impl CommandBatch {
+    /// Whether the batch starts with `Hello` or `Attach`, meaning that the sender has abandoned all
+    /// earlier commands.
+    pub fn resets_sender(&self) -> bool {
+        let first = take_frame(&mut self.rest.clone());
+        first.is_ok_and(|body| matches!(body.first(), Some(&kind::HELLO | &kind::ATTACH)))
+    }
+
+    /// Decodes the next command. Yields [`QueueCommand::Invalid`] if its fields are malformed.
+    pub fn next_command(&mut self) -> Option<QueueCommand> {
+        self.count = self.count.checked_sub(1)?;
+        self.first += 1;
+        // `read_batches` has checked the framing.
+        let body = take_frame(&mut self.rest).ok()?;
+        let is_publish = body.first() == Some(&kind::PUBLISH);
+        Some(
+            QueueCommand::decode(body)
+                .unwrap_or_else(|error| QueueCommand::Invalid { is_publish, error }),
+        )
+    }
+}
+
+/// Writes an entry header with the effective `version`.
+pub fn begin_entry(out: &mut BytesMut, version: u8, timestamp: Timestamp) {
+    out.put_u8(version);
+    out.put_u64_le(timestamp.0);
+}
+
+/// Splits an entry into its timestamp and batches.
+///
+/// # Errors
+/// Returns an error if the entry is malformed or its version exceeds `max_version`.
+pub fn read_entry(
+    mut bytes: Bytes,
+    max_version: u8,
+) -> Result<(Timestamp, Vec<CommandBatch>), DecodeError> {
+    if bytes.len() < ENTRY_HEADER_LEN {
+        return Err(Malformed("truncated entry header").into());
+    }
+    version::check(bytes.get_u8(), max_version)?;
+    let timestamp = Timestamp(bytes.get_u64_le());
+    Ok((timestamp, read_batches(bytes)?))
+}
+
+/// Splits concatenated batches.
+///
+/// # Errors
+/// Returns an error if the framing is invalid.
+pub fn read_batches(mut bytes: Bytes) -> Result<Vec<CommandBatch>, Malformed> {
+    let mut batches = Vec::new();
+    while bytes.has_remaining() {
+        if bytes.len() < 28 {
+            return Err(Malformed("truncated batch header"));
+        }
+        let sender = NodeBoot { node: NodeId(bytes.get_u64_le()), boot: bytes.get_u64_le() };
+        let (first, count) = (bytes.get_u64_le(), bytes.get_u32_le());
+        first.checked_add(u64::from(count) + 1).ok_or(Malformed("command number overflow"))?;
+        let mut remaining = bytes.clone();
+        for _ in 0..count {
+            take_frame(&mut remaining)?;
+        }
+        let length = bytes.len() - remaining.len();
+        batches.push(CommandBatch { sender, first, count, rest: bytes.split_to(length) });
+    }
+    Ok(batches)
+}
+
+pub fn write_batch<'a>(
+    out: &mut BytesMut,
+    sender: NodeBoot,
+    first: u64,
+    commands: impl ExactSizeIterator<Item = &'a QueueCommand>,
+) {
+    out.put_u64_le(sender.node.0);
+    out.put_u64_le(sender.boot);
+    out.put_u64_le(first);
+    out.put_u32_le(u32::try_from(commands.len()).expect("command count fits in u32"));
+    for command in commands {
+        command.encode(out);
+    }
+}
+
+/// Validates a node's batches before they are proposed, because broken framing would invalidate the
+/// other batches of the entry. Command fields are not checked.
+///
+/// # Errors
+/// Returns an error for invalid framing, an unknown command kind, or a sender or command reserved
+/// for the leader.
+pub fn check_batches(mut bytes: &[u8]) -> Result<(), Malformed> {
+    while !bytes.is_empty() {
+        let header = bytes.split_off(..28).ok_or(Malformed("truncated batch header"))?;
+        if header[..16] == [0; 16] {
+            return Err(Malformed("batch sender is reserved for the leader"));
+        }
+        let count = u32::from_le_bytes([header[24], header[25], header[26], header[27]]);
+        for _ in 0..count {
+            let length = bytes.split_off(..4).ok_or(Malformed("truncated command length"))?;
+            let length = u32::from_le_bytes([length[0], length[1], length[2], length[3]]);
+            let command =
+                bytes.split_off(..length as usize).ok_or(Malformed("truncated command"))?;
+            match command.first() {
+                Some(
+                    &(kind::PUBLISH..=kind::DETACH
+                    | kind::CONSUME..=kind::HELLO
+                    | kind::NOOP..=kind::COUNT
+                    | kind::TOUCH
+                    | kind::CREDIT
+                    | kind::ATTACH),
+                ) => {}
+                _ => return Err(Malformed("unknown or leader-only command")),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Extracts messages from an entry by their ascending `ordinals` among its publishes.
+///
+/// # Errors
+/// Returns an error if the entry cannot be decoded or an ordinal is out of range.
+pub fn messages_at(entry: Bytes, ordinals: &[u32]) -> Result<Vec<Message>, DecodeError> {
+    let mut found = Vec::with_capacity(ordinals.len());
+    let mut wanted = ordinals.iter().copied().peekable();
+    let mut ordinal = 0;
+    for mut batch in read_entry(entry, version::LATEST)?.1 {
+        while batch.count > 0 && wanted.peek().is_some() {
+            batch.count -= 1;
+            let body = take_frame(&mut batch.rest)?;
+            if body.first() != Some(&kind::PUBLISH) {
+                continue;
+            }
+            if wanted.next_if_eq(&ordinal).is_some() {
+                match QueueCommand::decode(body)? {
+                    QueueCommand::Publish(publish) => found.push(publish.message),
+                    _ => return Err(Malformed("not a publish").into()),
+                }
+            }
+            ordinal += 1;
+        }
+    }
+    if wanted.peek().is_some() {
+        return Err(Malformed("message not found in entry").into());
+    }
+    Ok(found)
+}
+
+fn take_frame(bytes: &mut Bytes) -> Result<Bytes, Malformed> {
+    if bytes.len() < 4 {
+        return Err(Malformed("truncated command length"));
+    }
+    let length = bytes.get_u32_le() as usize;
+    if length == 0 || bytes.len() < length {
+        return Err(Malformed("truncated command"));
+    }
+    Ok(bytes.split_to(length))
+}
+
+mod kind {
+    pub(super) const PUBLISH: u8 = 1;
+    pub(super) const SETTLE: u8 = 2;
+    pub(super) const SENT: u8 = 3;
+    pub(super) const GRANT: u8 = 4;
+    pub(super) const DETACH: u8 = 5;
+    pub(super) const CONSUME: u8 = 7;
+    pub(super) const CANCEL: u8 = 8;
+    pub(super) const GET: u8 = 9;
+    pub(super) const PURGE: u8 = 10;
+    pub(super) const DELETE: u8 = 11;
+    pub(super) const HELLO: u8 = 12;
+    pub(super) const CONFIGURE: u8 = 14;
+    pub(super) const TICK: u8 = 15;
+    pub(super) const NODE_LOST: u8 = 16;
+    pub(super) const NOOP: u8 = 17;
+    pub(super) const LIMIT: u8 = 18;
+    pub(super) const CONNECTION_LOST: u8 = 19;
+    pub(super) const COUNT: u8 = 20;
+    pub(super) const NODE_RESTARTED: u8 = 21;
+    pub(super) const TOUCH: u8 = 22;
+    pub(super) const ACK_DEAD_LETTERS: u8 = 23;
+    pub(super) const VERSION: u8 = 24;
+    pub(super) const ATTACH: u8 = 25;
+    pub(super) const CREDIT: u8 = 26;
+}
+
+impl QueueCommand {
+    pub fn get(connection: ConnectionId, acks: AckMode, max_bytes: u64) -> Self {
+        Self::Get { connection, acks, max_bytes }
+    }
+
+    /// Whether this is a publish, valid or not.
+    pub fn is_publish(&self) -> bool {
+        matches!(self, Self::Publish(_) | Self::Invalid { is_publish: true, .. })
+    }
+
+    /// Approximate encoded size in bytes.
+    pub fn size_hint(&self) -> usize {
+        match self {
+            Self::Publish(publish) => publish.message.encoded_len() + 32,
+            Self::Settle { ranges, .. } => 32 + ranges.len() * 24,
+            Self::Attach { consumers, received } => 32 + consumers.len() * 8 + received.len() * 24,
+            Self::Detach { detach, .. } => 32 + (detach.consumers.len() + detach.gets.len()) * 8,
+            _ => 64,
+        }
+    }
+
+    /// Encodes the command with a length prefix.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let start = out.len();
+        out.put_u32_le(0);
+        self.encode_body(out);
+        let length = u32::try_from(out.len() - start - 4).expect("messages are below 4 GiB");
+        out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    }
+
+    fn encode_body(&self, out: &mut BytesMut) {
+        match self {
+            Self::Publish(PublishedMessage { persistent, priority, ttl, message }) => {
+                out.put_u8(kind::PUBLISH);
+                out.put_u8(
+                    u8::from(priority.is_some())
+                        | (u8::from(ttl.is_some()) << 1)
+                        | (u8::from(*persistent) << 2),
+                );
+                if let Some(priority) = priority {
+                    out.put_u8(*priority);
+                }
+                if let Some(ttl) = ttl {
+                    out.put_u64_le(ttl.0);
+                }
+                message.encode_into(out);
+            }
+            Self::Settle { ranges, outcome } => {
+                out.put_u8(kind::SETTLE);
+                out.put_u8(match outcome {
+                    Settlement::Client(Outcome::Accept) => 0,
+                    Settlement::AutoAck => 8,
+                    Settlement::Client(Outcome::Return) => 1,
+                    Settlement::Client(Outcome::Retry) => 2,
+                    Settlement::Client(Outcome::Discard) => 3,
+                    Settlement::Lost => 4,
+                });
+                put_ranges(out, ranges);
+            }
+            Self::Sent { consumer, messages, bytes } => {
+                out.put_u8(kind::SENT);
+                out.put_u64_le(consumer.0);
+                out.put_u32_le(*messages);
+                out.put_u64_le(*bytes);
+            }
+            Self::Grant { consumer, count } => {
+                out.put_u8(kind::GRANT);
+                out.put_u64_le(consumer.0);
+                out.put_u32_le(*count);
+            }
+            Self::Credit { consumer, last } => {
+                put_consumer(out, kind::CREDIT, *consumer);
+                out.put_u64_le(last.0);
+            }
+            Self::Detach { connection, detach } => {
+                out.put_u8(kind::DETACH);
+                out.put_u64_le(connection.0);
+                put_detach(out, detach);
+            }
+            Self::Cancel { consumer } => put_consumer(out, kind::CANCEL, *consumer),
+            Self::Consume(subscription) => {
+                out.put_u8(kind::CONSUME);
+                subscription.encode(out);
+            }
+            Self::Limit { consumer } => put_consumer(out, kind::LIMIT, *consumer),
+            Self::ConnectionLost { connection } => {
+                out.put_u8(kind::CONNECTION_LOST);
+                out.put_u64_le(connection.0);
+            }
+            Self::Get { connection, acks, max_bytes } => {
+                out.put_u8(kind::GET);
+                out.put_u64_le(connection.0);
+                out.put_u8(acks.bits());
+                out.put_u64_le(*max_bytes);
+            }
+            Self::Count => out.put_u8(kind::COUNT),
+            Self::Purge => out.put_u8(kind::PURGE),
+            Self::Touch => out.put_u8(kind::TOUCH),
+            Self::Delete(conditions) => {
+                out.put_u8(kind::DELETE);
+                let DeleteConditions { unused, empty, expired } = *conditions;
+                out.put_u8(u8::from(unused) | (u8::from(empty) << 1) | (u8::from(expired) << 2));
+            }
+            Self::Hello => out.put_u8(kind::HELLO),
+            Self::Attach { consumers, received } => {
+                out.put_u8(kind::ATTACH);
+                out.put_u32_le(u32::try_from(consumers.len()).expect("consumer count fits in u32"));
+                for consumer in consumers {
+                    out.put_u64_le(consumer.0);
+                }
+                put_ranges(out, received);
+            }
+            // A kind without its fields decodes as `Invalid` again.
+            Self::Invalid { is_publish: true, .. } => out.put_u8(kind::PUBLISH),
+            Self::Invalid { is_publish: false, .. } => out.put_u8(kind::CONSUME),
+            Self::Noop => out.put_u8(kind::NOOP),
+            Self::Configure(settings) => {
+                out.put_u8(kind::CONFIGURE);
+                out.put_slice(settings);
+            }
+            Self::Tick => out.put_u8(kind::TICK),
+            Self::NodeRestarted { current } => {
+                out.put_u8(kind::NODE_RESTARTED);
+                out.put_u64_le(current.node.0);
+                out.put_u64_le(current.boot);
+            }
+            Self::NodeLost { node } => {
+                out.put_u8(kind::NODE_LOST);
+                out.put_u64_le(node.0);
+            }
+            Self::AckDeadLetters { seqs } => {
+                out.put_u8(kind::ACK_DEAD_LETTERS);
+                for seq in seqs {
+                    out.put_u64_le(seq.0);
+                }
+            }
+            Self::Version(version) => {
+                out.put_u8(kind::VERSION);
+                out.put_u8(*version);
+            }
+        }
+    }
+
+    /// Decodes a command whose length prefix has been removed.
+    ///
+    /// # Errors
+    /// Returns an error if the input is truncated, invalid or has trailing bytes.
+    pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+        let kind = take_u8(&mut bytes)?;
+        let command = match kind {
+            kind::PUBLISH => {
+                let flags = take_u8(&mut bytes)?;
+                let priority = (flags & 1 != 0).then(|| take_u8(&mut bytes)).transpose()?;
+                let ttl = (flags & 2 != 0).then(|| take_u64(&mut bytes)).transpose()?.map(Millis);
+                let message = Message::decode(bytes).map_err(|_| Malformed("invalid message"))?;
+                let persistent = flags & 4 != 0;
+                return Ok(Self::Publish(PublishedMessage { persistent, priority, ttl, message }));
+            }
+            kind::SETTLE => {
+                let outcome = match take_u8(&mut bytes)? {
+                    0 => Settlement::Client(Outcome::Accept),
+                    8 => Settlement::AutoAck,
+                    1 => Settlement::Client(Outcome::Return),
+                    2 => Settlement::Client(Outcome::Retry),
+                    3 => Settlement::Client(Outcome::Discard),
+                    4 => Settlement::Lost,
+                    _ => return Err(Malformed("unknown settlement outcome")),
+                };
+                Self::Settle { ranges: take_ranges(&mut bytes)?, outcome }
+            }
+            kind::SENT => Self::Sent {
+                consumer: ConsumerId(take_u64(&mut bytes)?),
+                messages: take_u32(&mut bytes)?,
+                bytes: take_u64(&mut bytes)?,
+            },
+            kind::GRANT => Self::Grant {
+                consumer: ConsumerId(take_u64(&mut bytes)?),
+                count: take_u32(&mut bytes)?,
+            },
+            kind::CREDIT => Self::Credit {
+                consumer: ConsumerId(take_u64(&mut bytes)?),
+                last: Seq(take_u64(&mut bytes)?),
+            },
+            kind::DETACH => Self::Detach {
+                connection: ConnectionId(take_u64(&mut bytes)?),
+                detach: Box::new(take_detach(&mut bytes)?),
+            },
+            kind::CANCEL => Self::Cancel { consumer: ConsumerId(take_u64(&mut bytes)?) },
+            kind::CONSUME => Self::Consume(Box::new(ConsumerSpec::decode(&mut bytes)?)),
+            kind::LIMIT => Self::Limit { consumer: ConsumerId(take_u64(&mut bytes)?) },
+            kind::CONNECTION_LOST => {
+                Self::ConnectionLost { connection: ConnectionId(take_u64(&mut bytes)?) }
+            }
+            kind::GET => Self::Get {
+                connection: ConnectionId(take_u64(&mut bytes)?),
+                acks: AckMode::from_bits(take_u8(&mut bytes)?),
+                max_bytes: take_u64(&mut bytes)?,
+            },
+            kind::COUNT => Self::Count,
+            kind::PURGE => Self::Purge,
+            kind::TOUCH => Self::Touch,
+            kind::DELETE => {
+                let flags = take_u8(&mut bytes)?;
+                let has = |flag| flags & flag != 0;
+                Self::Delete(DeleteConditions { unused: has(1), empty: has(2), expired: has(4) })
+            }
+            kind::HELLO => Self::Hello,
+            kind::ATTACH => {
+                let mut consumers = Vec::new();
+                for _ in 0..take_u32(&mut bytes)? {
+                    consumers.push(ConsumerId(take_u64(&mut bytes)?));
+                }
+                Self::Attach { consumers, received: take_ranges(&mut bytes)? }
+            }
+            kind::NOOP => Self::Noop,
+            kind::CONFIGURE => Self::Configure(std::mem::take(&mut bytes)),
+            kind::TICK => Self::Tick,
+            kind::NODE_RESTARTED => {
+                let node = NodeId(take_u64(&mut bytes)?);
+                Self::NodeRestarted { current: NodeBoot { node, boot: take_u64(&mut bytes)? } }
+            }
+            kind::NODE_LOST => Self::NodeLost { node: NodeId(take_u64(&mut bytes)?) },
+            kind::ACK_DEAD_LETTERS => {
+                let mut seqs = Vec::with_capacity(bytes.len() / 8);
+                while bytes.has_remaining() {
+                    seqs.push(Seq(take_u64(&mut bytes)?));
+                }
+                Self::AckDeadLetters { seqs }
+            }
+            kind::VERSION => Self::Version(take_u8(&mut bytes)?),
+            _ => return Err(Malformed("unknown command kind")),
+        };
+        if bytes.has_remaining() {
+            return Err(Malformed("trailing bytes after command"));
+        }
+        Ok(command)
+    }
+}
+
+impl ConsumerSpec {
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.node_boot.node.0);
+        out.put_u64_le(self.node_boot.boot);
+        out.put_u64_le(self.connection.0);
+        out.put_u16_le(self.channel);
+        out.put_u64_le(self.consumer.0);
+        out.put_u8(
+            self.acks.bits()
+                | (u8::from(self.exclusive) << 1)
+                | (u8::from(self.flow == Flow::Granted) << 2)
+                | (u8::from(self.timeout.is_some()) << 3),
+        );
+        out.put_i32_le(self.priority);
+        out.put_u64_le(self.timeout.map_or(0, |timeout| timeout.0));
+        out.put_u16_le(match self.flow {
+            Flow::Prefetch(count) => count,
+            Flow::Granted => 0,
+        });
+        out.put_u32_le(self.window);
+        out.put_u32_le(self.credit);
+        put_bytes(out, self.tag.as_bytes());
+        put_bytes(out, self.user.as_bytes());
+        // Skip the table's own big-endian length prefix.
+        put_bytes(out, &amqp_codec::table::encode(&self.arguments)[4..]);
+    }
+
+    /// Decodes the output of [`Self::encode`].
+    ///
+    /// # Errors
+    /// Returns an error if the input is truncated or invalid.
+    pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
+        let node_boot = NodeBoot { node: NodeId(take_u64(bytes)?), boot: take_u64(bytes)? };
+        let connection = ConnectionId(take_u64(bytes)?);
+        let channel = take_u16(bytes)?;
+        let consumer = ConsumerId(take_u64(bytes)?);
+        let flags = take_u8(bytes)?;
+        let priority = take_u32(bytes)?.cast_signed();
+        let timeout = take_u64(bytes)?;
+        let prefetch = take_u16(bytes)?;
+        let window = take_u32(bytes)?;
+        let credit = take_u32(bytes)?;
+        let (tag, user, table) = (take_string(bytes)?, take_string(bytes)?, take_bytes(bytes)?);
+        let arguments = amqp_codec::table::parse(&table)
+            .map_err(|_| Malformed("invalid consumer arguments"))?;
+        Ok(Self {
+            node_boot,
+            connection,
+            channel,
+            consumer,
+            tag,
+            acks: AckMode::from_bits(flags),
+            exclusive: flags & 2 != 0,
+            priority,
+            timeout: (flags & 8 != 0).then_some(Millis(timeout)),
+            flow: if flags & 4 != 0 { Flow::Granted } else { Flow::Prefetch(prefetch) },
+            window,
+            credit,
+            arguments,
+            user,
+        })
+    }
+}
+
+/// Coalesces deliveries of one queue into ranges, preserving their order.
+pub(crate) fn to_ranges(unsettled: &[Unsettled]) -> Vec<SeqRange> {
+    let mut ranges: Vec<SeqRange> = Vec::new();
+    for delivery in unsettled {
+        push_seq(&mut ranges, delivery.consumer, delivery.seq);
+    }
+    ranges
+}
+
+/// Appends `seq`, extending the last range if possible.
+pub(crate) fn push_seq(ranges: &mut Vec<SeqRange>, holder: Option<ConsumerId>, seq: Seq) {
+    match ranges.last_mut() {
+        Some(range) if range.holder == holder && range.last.next() == seq => range.last = seq,
+        _ => ranges.push(SeqRange { holder, first: seq, last: seq }),
+    }
+}
+
+/// The inverse of [`to_ranges`].
+pub fn expand_ranges(queue: QueueId, ranges: &[SeqRange]) -> Vec<Unsettled> {
+    let deliveries = ranges
+        .iter()
+        .flat_map(|range| (range.first.0..=range.last.0).map(move |seq| (Seq(seq), range.holder)));
+    deliveries.map(|(seq, consumer)| Unsettled { queue, seq, consumer }).collect()
+}
+
+pub fn put_sender(out: &mut BytesMut, sender: NodeBoot) {
+    out.put_u64_le(sender.node.0);
+    out.put_u64_le(sender.boot);
+}
+
+pub fn take_sender(bytes: &mut Bytes) -> Result<NodeBoot, Malformed> {
+    Ok(NodeBoot { node: NodeId(take_u64(bytes)?), boot: take_u64(bytes)? })
+}
+
+fn put_ranges(out: &mut BytesMut, ranges: &[SeqRange]) {
+    for range in ranges {
+        out.put_u64_le(range.holder.map_or(0, |holder| holder.0));
+        out.put_u64_le(range.first.0);
+        out.put_u64_le(range.last.0);
+    }
+}
+
+/// Consumes the rest of `bytes`.
+fn take_ranges(bytes: &mut Bytes) -> Result<Vec<SeqRange>, Malformed> {
+    let mut ranges = Vec::with_capacity(bytes.len() / 24);
+    while bytes.has_remaining() {
+        let holder = take_u64(bytes)?;
+        ranges.push(SeqRange {
+            holder: (holder != 0).then_some(ConsumerId(holder)),
+            first: Seq(take_u64(bytes)?),
+            last: Seq(take_u64(bytes)?),
+        });
+    }
+    Ok(ranges)
+}
+
+fn put_detach(out: &mut BytesMut, detach: &Detach) {
+    out.put_u8(u8::from(detach.failed));
+    out.put_u32_le(u32::try_from(detach.consumers.len()).expect("consumer count fits in u32"));
+    for consumer in &detach.consumers {
+        out.put_u64_le(consumer.0);
+    }
+    for seq in &detach.gets {
+        out.put_u64_le(seq.0);
+    }
+}
+
+/// Consumes the rest of `bytes`.
+fn take_detach(bytes: &mut Bytes) -> Result<Detach, Malformed> {
+    let mut detach = Detach { failed: take_u8(bytes)? != 0, ..Detach::default() };
+    for _ in 0..take_u32(bytes)? {
+        detach.consumers.insert(ConsumerId(take_u64(bytes)?));
+    }
+    while bytes.has_remaining() {
+        detach.gets.insert(Seq(take_u64(bytes)?));
+    }
+    Ok(detach)
+}
+
+fn put_consumer(out: &mut BytesMut, kind: u8, consumer: ConsumerId) {
+    out.put_u8(kind);
+    out.put_u64_le(consumer.0);
+}
+
+/// Writes `bytes` with a `u32` length prefix.
+pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+    out.put_u32_le(u32::try_from(bytes.len()).expect("length fits in u32"));
+    out.put_slice(bytes);
+}
+
+/// Reads the output of [`put_bytes`].
+///
+/// # Errors
+/// Returns an error if the input is truncated.
+pub fn take_bytes(bytes: &mut Bytes) -> Result<Bytes, Malformed> {
+    let length = take_u32(bytes)? as usize;
+    if bytes.len() < length {
+        return Err(Malformed("truncated byte string"));
+    }
+    Ok(bytes.split_to(length))
+}
+
+/// Reads a length-prefixed string.
+///
+/// # Errors
+/// Returns an error if the input is truncated or is not UTF-8.
+pub(crate) fn take_string(bytes: &mut Bytes) -> Result<String, Malformed> {
+    String::from_utf8(take_bytes(bytes)?.to_vec()).map_err(|_| Malformed("invalid UTF-8"))
+}
+
+macro_rules! number {
+    ($name:ident, $type:ty, $get:ident) => {
+        /// Reads a little-endian integer.
+        ///
+        /// # Errors
+        /// Returns an error if the input is truncated.
+        pub fn $name(bytes: &mut Bytes) -> Result<$type, Malformed> {
+            if bytes.len() < size_of::<$type>() {
+                return Err(Malformed("truncated integer"));
+            }
+            Ok(bytes.$get())
+        }
+    };
+}
+
+number!(take_u8, u8, get_u8);
+number!(take_u16, u16, get_u16_le);
+number!(take_u32, u32, get_u32_le);
+number!(take_u64, u64, get_u64_le);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,168 @@
+//! Translates the operations of local connections into commands for a queue's leader.
+
+use model::id::ConnectionId;
+use model::sequencing::NodeBoot;
+use model::time::Timestamp;
+use queue_shard::command::{Consume, QueueOp};
+use queue_shard::context::ShardContext;
+use queue_shard::spec::QueueSpec;
+use queue_shard::view::QueueView;
+
+use crate::client::{QueueClient, Waiter};
+use crate::command::{self, AckMode, ConsumerSpec, QueueCommand};
+use crate::response::QueueResponse;
+
+/// Represents a queue on a node whose connections use it. The owner sets the client's leader and
+/// sends its batches.
+#[derive(Debug)]
+pub struct QueueProxy {
+    pub spec: QueueSpec,
+    pub client: QueueClient,
+    pub used_at: Timestamp,
+    /// Whether the queue is on the shard's dirty list.
+    pub(super) dirty: bool,
+    /// The deadline currently registered with the shard.
+    pub(super) deadline: Option<Timestamp>,
+    no_ack_mode: AckMode,
+}
+
+impl QueueProxy {
+    /// Creates a proxy without a leader. `no_ack_mode` applies to `no_ack` consumers and gets.
+    pub fn new(spec: QueueSpec, local: NodeBoot, no_ack_mode: AckMode, now: Timestamp) -> Self {
+        let client = QueueClient::new(spec.id, local);
+        Self { spec, client, used_at: now, dirty: false, deadline: None, no_ack_mode }
+    }
+
+    /// Submits the command for a client operation, or handles a response from the leader.
+    pub fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
+        let (command, waiter) = match op {
+            QueueOp::Settle { unsettled, outcome } => {
+                self.used_at = cx.now;
+                let ranges = command::to_ranges(&unsettled);
+                (QueueCommand::Settle { ranges, outcome }, Waiter::None)
+            }
+            QueueOp::Sent { consumer, messages, bytes } => {
+                (QueueCommand::Sent { consumer, messages, bytes }, Waiter::None)
+            }
+            QueueOp::Limit { consumer } => (QueueCommand::Limit { consumer }, Waiter::None),
+            QueueOp::Grant { consumer, count } => {
+                (QueueCommand::Grant { consumer, count }, Waiter::None)
+            }
+            QueueOp::Credit { consumer, last } => {
+                (QueueCommand::Credit { consumer, last }, Waiter::None)
+            }
+            QueueOp::Detach { connection, detach } => {
+                for &consumer in &detach.consumers {
+                    self.client.remove_consumer(&mut cx.outboxes, consumer);
+                }
+                (QueueCommand::Detach { connection, detach }, Waiter::None)
+            }
+            QueueOp::Consume(consume) => {
+                self.used_at = cx.now;
+                let subscription = Box::new(self.subscription(cx, &consume));
+                let Consume { consumer, connection, channel, credit, reply_tx, .. } = *consume;
+                let (outboxes, acks) = (&mut cx.outboxes, subscription.acks);
+                self.client.add_consumer(outboxes, consumer, &connection, channel, acks, credit);
+                (QueueCommand::Consume(subscription), Waiter::Consume(consumer, reply_tx))
+            }
+            QueueOp::Cancel { consumer, reply_tx } => {
+                (QueueCommand::Cancel { consumer }, Waiter::Cancel(consumer, reply_tx))
+            }
+            QueueOp::Get { connection, no_ack, max_bytes, reply_tx } => {
+                self.used_at = cx.now;
+                let acks = self.ack_mode(no_ack);
+                let waiter = Waiter::Get { connection, acks, max_bytes, reply_to: reply_tx };
+                (QueueCommand::get(connection, acks, max_bytes), waiter)
+            }
+            QueueOp::Purge { reply_tx } => (QueueCommand::Purge, Waiter::Purge(reply_tx)),
+            QueueOp::Count { reply_tx } => (QueueCommand::Count, Waiter::Count(reply_tx)),
+            QueueOp::Delete { conditions, reply_tx } => {
+                (QueueCommand::Delete(conditions), Waiter::Delete(conditions, reply_tx))
+            }
+            QueueOp::Touch => {
+                self.used_at = cx.now;
+                if self.spec.settings.expires.is_none() {
+                    return;
+                }
+                (QueueCommand::Touch, Waiter::None)
+            }
+            QueueOp::Internal(event) => {
+                if let Ok(response) = event.downcast::<QueueResponse>() {
+                    self.client.on_response(cx.now, &mut cx.outboxes, *response);
+                }
+                return;
+            }
+            // The owner handles these if they apply to its queue type.
+            QueueOp::Configure(_)
+            | QueueOp::Remove
+            | QueueOp::View { .. }
+            | QueueOp::RemoteCommands { .. }
+            | QueueOp::DeadLettered { .. }
+            | QueueOp::Tick
+            | QueueOp::Resume
+            | QueueOp::Unpin => return,
+        };
+        self.client.submit(cx.now, command, waiter);
+    }
+
+    /// The description of a local consumer that is sent to the leader.
+    pub fn subscription(&self, cx: &ShardContext, consume: &Consume) -> ConsumerSpec {
+        ConsumerSpec {
+            node_boot: self.client.local_boot(),
+            connection: consume.connection.id,
+            channel: consume.channel,
+            consumer: consume.consumer,
+            tag: consume.tag.clone(),
+            acks: self.ack_mode(consume.no_ack),
+            exclusive: consume.exclusive,
+            priority: consume.priority,
+            timeout: consume.timeout,
+            flow: consume.flow,
+            window: cx.consumer_window,
+            credit: consume.credit.bytes,
+            arguments: consume.arguments.clone(),
+            user: consume.user.to_string(),
+        }
+    }
+
+    fn ack_mode(&self, no_ack: bool) -> AckMode {
+        if no_ack { self.no_ack_mode } else { AckMode::Client }
+    }
+
+    /// Cleans up after a local connection that ended abruptly.
+    pub fn on_connection_lost(&mut self, cx: &mut ShardContext, connection: ConnectionId) {
+        if self.client.remove_connection(&mut cx.outboxes, connection) {
+            self.client.submit(cx.now, QueueCommand::ConnectionLost { connection }, Waiter::None);
+        }
+    }
+
+    /// When [`Self::tick`] must be called next.
+    pub fn next_deadline(&self, cx: &ShardContext) -> Option<Timestamp> {
+        let expiry = |since: Timestamp| Timestamp(since.0 + cx.publish_timeout.0 + 1);
+        self.client.oldest_publish().map(expiry).into_iter().chain(self.client.deadline()).min()
+    }
+
+    /// Resends overdue commands and nacks the publishes that have timed out.
+    pub fn tick(&mut self, cx: &ShardContext) {
+        self.deadline = None;
+        self.used_at = cx.now;
+        self.client.tick(cx.now);
+        let cutoff = Timestamp(cx.now.0.saturating_sub(cx.publish_timeout.0));
+        let refused = self.client.expire_publishes(cutoff);
+        if refused > 0 {
+            let reason = match self.client.leader() {
+                None => "timed out waiting for the queue to have a leader",
+                Some(_) => "timed out waiting for the queue leader to respond",
+            };
+            tracing::warn!(
+                queue = %self.spec.name, vhost = %self.spec.vhost, refused,
+                "publishes were refused: {reason}"
+            );
+        }
+    }
+
+    /// The statistics known to a node that stores none of the queue's messages.
+    pub fn view(&self) -> QueueView {
+        QueueView { last_used_at: self.used_at.0, ..QueueView::empty(self.spec.id) }
+    }
+}

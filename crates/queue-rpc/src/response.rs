@@ -1,0 +1,462 @@
+//! Responses from a queue's leader to a node: command results and consumer deliveries.
+//!
+//! ```text
+//! response = queue u64 · term u64 · boot u64 · first u64 · up_to u64 · expected u64 · event*
+//! event    = length of the rest u32 · kind u8 · fields
+//! ```
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::id::{ConsumerId, QueueId, Seq};
+use model::message::Message;
+use queue_shard::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCounts};
+
+use crate::command::{
+    Malformed, put_bytes, take_bytes, take_string, take_u8, take_u16, take_u32, take_u64,
+};
+
+/// A message from a queue's leader to the client on one node.
+#[derive(Debug, Clone)]
+pub struct QueueResponse {
+    pub queue: QueueId,
+    /// The leader's term. Responses from older terms are ignored.
+    pub term: u64,
+    /// The boot of the receiving node that the response is addressed to.
+    pub boot: u64,
+    /// Number of the first applied command.
+    pub first: u64,
+    /// Number of the last applied command; 0 if none is reported.
+    pub up_to: u64,
+    /// The command number to resend from after a gap; 0 if there is no gap.
+    pub expected: u64,
+    pub events: Vec<QueueEvent>,
+}
+
+/// One element of a [`QueueResponse`].
+#[derive(Debug, Clone)]
+pub enum QueueEvent {
+    /// The publish with this number was refused.
+    Refused { number: u64 },
+    /// The reply to the request with this number.
+    Reply { number: u64, reply: Reply },
+    /// A delivery. If `resent` is set, the consumer may already have received it.
+    Deliver { consumer: ConsumerId, seq: Seq, redelivered: bool, resent: bool, message: Message },
+    /// Start of the attach with this command number. From here on deliveries are complete and in
+    /// order: first the unsettled ones, then new ones.
+    Attaching { number: u64 },
+    /// End of the attach with this command number. All unsettled deliveries have been resent.
+    Attached { number: u64 },
+    /// The queue cancelled a consumer.
+    Cancelled { consumer: ConsumerId },
+    /// A consumer exceeded its acknowledgement timeout. Carries the AMQP reply code and text.
+    TimedOut { consumer: ConsumerId, code: u16, text: String },
+    /// Messages are ready for a consumer that has no grant left.
+    Demand { consumer: ConsumerId },
+    /// Deliveries up to `last` wait for this many bytes of credit.
+    CreditRequest { consumer: ConsumerId, last: Seq, bytes: u64 },
+    /// A grant was not used.
+    GrantUnused { consumer: ConsumerId, count: u32 },
+}
+
+/// The result of a command that has a waiting caller.
+#[derive(Debug, Clone)]
+pub enum Reply {
+    Consumed(ConsumeResult),
+    /// Holds `true` if the last consumer left and the queue must be auto-deleted.
+    Cancelled(bool),
+    Counted(QueueCounts),
+    GetOk {
+        seq: Seq,
+        redelivered: bool,
+        message: Message,
+        remaining: u64,
+    },
+    Empty,
+    /// The next message has this size, which exceeds the limit of the get.
+    TooLarge(u64),
+    /// The request was already applied or was malformed, and no result is available.
+    Lost,
+    SingleActive,
+    Purged(u64),
+    Deleted(DeleteResult),
+}
+
+mod kind {
+    pub(super) const REFUSED: u8 = 1;
+    pub(super) const DELIVER: u8 = 2;
+    pub(super) const ATTACHED: u8 = 3;
+    pub(super) const CONSUMER_CANCELLED: u8 = 4;
+    pub(super) const TIMED_OUT: u8 = 5;
+    pub(super) const DEMAND: u8 = 6;
+    pub(super) const GRANT_UNUSED: u8 = 7;
+    pub(super) const ATTACHING: u8 = 8;
+    pub(super) const CREDIT_REQUEST: u8 = 9;
+    pub(super) const CONSUMED: u8 = 16;
+    pub(super) const CANCELLED: u8 = 17;
+    pub(super) const GET_OK: u8 = 18;
+    pub(super) const EMPTY: u8 = 19;
+    pub(super) const SINGLE_ACTIVE: u8 = 20;
+    pub(super) const PURGED: u8 = 21;
+    pub(super) const DELETED: u8 = 22;
+    pub(super) const COUNTED: u8 = 23;
+    pub(super) const LOST: u8 = 24;
+    pub(super) const TOO_LARGE: u8 = 25;
+}
+
+impl InternalEvent for QueueResponse {}
+
+impl QueueResponse {
+    /// Approximate encoded size of the events in bytes.
+    pub fn size_hint(&self) -> usize {
+        self.events.iter().map(QueueEvent::size_hint).sum()
+    }
+
+    /// Splits the response into parts of at most `max_bytes`; a single event may exceed the limit.
+    /// The first part holds the applied range and all refusals, which must arrive together.
+    pub fn split(&self, max_bytes: usize) -> Vec<Self> {
+        let (refusals, rest): (Vec<QueueEvent>, Vec<QueueEvent>) = self
+            .events
+            .iter()
+            .cloned()
+            .partition(|event| matches!(event, QueueEvent::Refused { .. }));
+        let Self { queue, term, boot, first, up_to, expected, .. } = *self;
+        let mut parts = vec![Self { queue, term, boot, first, up_to, expected, events: refusals }];
+        let mut size = max_bytes;
+        for event in rest {
+            size += event.size_hint();
+            match parts.last_mut() {
+                Some(part) if size <= max_bytes => part.events.push(event),
+                _ => {
+                    size = event.size_hint();
+                    let events = vec![event];
+                    parts.push(Self { queue, term, boot, first: 0, up_to: 0, expected: 0, events });
+                }
+            }
+        }
+        parts
+    }
+
+    /// Extends the applied range with `first..=last`. A range after a gap is ignored; its commands
+    /// will be resent.
+    pub fn add_applied(&mut self, first: u64, last: u64) {
+        if self.up_to == 0 {
+            (self.first, self.up_to) = (first, last);
+        } else if first <= self.up_to + 1 {
+            (self.first, self.up_to) = (self.first.min(first), self.up_to.max(last));
+        }
+    }
+
+    pub fn encode(&self) -> Bytes {
+        let size_hint = self.size_hint();
+        let mut out = BytesMut::with_capacity(48 + size_hint);
+        let Self { queue, term, boot, first, up_to, expected, .. } = *self;
+        for number in [queue.0, term, boot, first, up_to, expected] {
+            out.put_u64_le(number);
+        }
+        for event in &self.events {
+            let start = out.len();
+            out.put_u32_le(0);
+            event.encode(&mut out);
+            let length = u32::try_from(out.len() - start - 4).expect("messages are below 4 GiB");
+            out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+        }
+        out.freeze()
+    }
+
+    /// Decodes the output of [`Self::encode`].
+    ///
+    /// # Errors
+    /// Returns an error if the input is truncated or invalid.
+    pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+        let mut response = Self {
+            queue: QueueId(take_u64(&mut bytes)?),
+            term: take_u64(&mut bytes)?,
+            boot: take_u64(&mut bytes)?,
+            first: take_u64(&mut bytes)?,
+            up_to: take_u64(&mut bytes)?,
+            expected: take_u64(&mut bytes)?,
+            events: Vec::new(),
+        };
+        while bytes.has_remaining() {
+            let event = take_bytes(&mut bytes)?;
+            response.events.push(QueueEvent::decode(event)?);
+        }
+        Ok(response)
+    }
+}
+
+impl QueueEvent {
+    /// Approximate encoded size in bytes.
+    pub fn size_hint(&self) -> usize {
+        match self {
+            Self::Deliver { message, .. }
+            | Self::Reply { reply: Reply::GetOk { message, .. }, .. } => message.encoded_len() + 40,
+            _ => 40,
+        }
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Refused { number } => put_header(out, kind::REFUSED, *number),
+            Self::Deliver { consumer, seq, redelivered, resent, message } => {
+                put_header(out, kind::DELIVER, consumer.0);
+                out.put_u64_le(seq.0);
+                out.put_u8(u8::from(*redelivered) | (u8::from(*resent) << 1));
+                message.encode_into(out);
+            }
+            Self::Attaching { number } => put_header(out, kind::ATTACHING, *number),
+            Self::Attached { number } => put_header(out, kind::ATTACHED, *number),
+            Self::Cancelled { consumer } => put_header(out, kind::CONSUMER_CANCELLED, consumer.0),
+            Self::TimedOut { consumer, code, text } => {
+                put_header(out, kind::TIMED_OUT, consumer.0);
+                out.put_u16_le(*code);
+                put_bytes(out, text.as_bytes());
+            }
+            Self::Demand { consumer } => put_header(out, kind::DEMAND, consumer.0),
+            Self::CreditRequest { consumer, last, bytes } => {
+                put_header(out, kind::CREDIT_REQUEST, consumer.0);
+                out.put_u64_le(last.0);
+                out.put_u64_le(*bytes);
+            }
+            Self::GrantUnused { consumer, count } => {
+                put_header(out, kind::GRANT_UNUSED, consumer.0);
+                out.put_u32_le(*count);
+            }
+            Self::Reply { number, reply } => match reply {
+                Reply::Consumed(consumed) => {
+                    put_header(out, kind::CONSUMED, *number);
+                    out.put_u8(match consumed {
+                        ConsumeResult::Subscribed => 0,
+                        ConsumeResult::ExclusiveUse => 1,
+                        ConsumeResult::NoQueue => 2,
+                    });
+                }
+                Reply::Cancelled(last) => {
+                    put_header(out, kind::CANCELLED, *number);
+                    out.put_u8(u8::from(*last));
+                }
+                Reply::Counted(counts) => {
+                    put_header(out, kind::COUNTED, *number);
+                    out.put_u64_le(counts.ready);
+                    out.put_u64_le(counts.consumers);
+                }
+                Reply::GetOk { seq, redelivered, message, remaining } => {
+                    put_header(out, kind::GET_OK, *number);
+                    out.put_u64_le(seq.0);
+                    out.put_u8(u8::from(*redelivered));
+                    out.put_u64_le(*remaining);
+                    message.encode_into(out);
+                }
+                Reply::Empty => put_header(out, kind::EMPTY, *number),
+                Reply::TooLarge(bytes) => {
+                    put_header(out, kind::TOO_LARGE, *number);
+                    out.put_u64_le(*bytes);
+                }
+                Reply::Lost => put_header(out, kind::LOST, *number),
+                Reply::SingleActive => put_header(out, kind::SINGLE_ACTIVE, *number),
+                Reply::Purged(count) => {
+                    put_header(out, kind::PURGED, *number);
+                    out.put_u64_le(*count);
+                }
+                Reply::Deleted(deleted) => {
+                    put_header(out, kind::DELETED, *number);
+                    let (status, count) = match deleted {
+                        DeleteResult::Deleted(count) => (0, *count),
+                        DeleteResult::InUse => (1, 0),
+                        DeleteResult::NotEmpty => (2, 0),
+                        DeleteResult::NoQueue => (3, 0),
+                    };
+                    out.put_u8(status);
+                    out.put_u64_le(count);
+                }
+            },
+        }
+    }
+
+    fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+        let kind = take_u8(&mut bytes)?;
+        let number = take_u64(&mut bytes)?;
+        let consumer = ConsumerId(number);
+        let reply = |reply| Self::Reply { number, reply };
+        Ok(match kind {
+            kind::REFUSED => Self::Refused { number },
+            kind::DELIVER => {
+                let seq = Seq(take_u64(&mut bytes)?);
+                let flags = take_u8(&mut bytes)?;
+                let (redelivered, resent) = (flags & 1 != 0, flags & 2 != 0);
+                Self::Deliver {
+                    consumer,
+                    seq,
+                    redelivered,
+                    resent,
+                    message: decode_message(bytes)?,
+                }
+            }
+            kind::ATTACHING => Self::Attaching { number },
+            kind::ATTACHED => Self::Attached { number },
+            kind::CONSUMER_CANCELLED => Self::Cancelled { consumer },
+            kind::TIMED_OUT => Self::TimedOut {
+                consumer,
+                code: take_u16(&mut bytes)?,
+                text: take_string(&mut bytes)?,
+            },
+            kind::DEMAND => Self::Demand { consumer },
+            kind::CREDIT_REQUEST => Self::CreditRequest {
+                consumer,
+                last: Seq(take_u64(&mut bytes)?),
+                bytes: take_u64(&mut bytes)?,
+            },
+            kind::GRANT_UNUSED => Self::GrantUnused { consumer, count: take_u32(&mut bytes)? },
+            kind::CONSUMED => reply(Reply::Consumed(match take_u8(&mut bytes)? {
+                0 => ConsumeResult::Subscribed,
+                1 => ConsumeResult::ExclusiveUse,
+                _ => ConsumeResult::NoQueue,
+            })),
+            kind::CANCELLED => reply(Reply::Cancelled(take_u8(&mut bytes)? != 0)),
+            kind::COUNTED => reply(Reply::Counted(QueueCounts {
+                ready: take_u64(&mut bytes)?,
+                consumers: take_u64(&mut bytes)?,
+            })),
+            kind::GET_OK => {
+                let seq = Seq(take_u64(&mut bytes)?);
+                let redelivered = take_u8(&mut bytes)? != 0;
+                let remaining = take_u64(&mut bytes)?;
+                reply(Reply::GetOk { seq, redelivered, message: decode_message(bytes)?, remaining })
+            }
+            kind::EMPTY => reply(Reply::Empty),
+            kind::TOO_LARGE => reply(Reply::TooLarge(take_u64(&mut bytes)?)),
+            kind::LOST => reply(Reply::Lost),
+            kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
+            kind::PURGED => reply(Reply::Purged(take_u64(&mut bytes)?)),
+            kind::DELETED => {
+                let (status, count) = (take_u8(&mut bytes)?, take_u64(&mut bytes)?);
+                reply(Reply::Deleted(match status {
+                    0 => DeleteResult::Deleted(count),
+                    1 => DeleteResult::InUse,
+                    2 => DeleteResult::NotEmpty,
+                    _ => DeleteResult::NoQueue,
+                }))
+            }
+            _ => return Err(Malformed("unknown event kind")),
+        })
+    }
+}
+
+fn put_header(out: &mut BytesMut, kind: u8, number: u64) {
+    out.put_u8(kind);
+    out.put_u64_le(number);
+}
+
+fn decode_message(bytes: Bytes) -> Result<Message, Malformed> {
+    Message::decode(bytes).map_err(|_| Malformed("invalid message"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn split_preserves_events_and_puts_refusals_first() {
+        let deliver = |seq: u64, bytes: usize| QueueEvent::Deliver {
+            consumer: ConsumerId(9),
+            seq: Seq(seq),
+            redelivered: false,
+            resent: false,
+            message: Message::from_parts("", "key", &[0, 0], &vec![0; bytes]),
+        };
+        let events = vec![
+            deliver(1, 400),
+            QueueEvent::Refused { number: 76 },
+            deliver(2, 400),
+            deliver(3, 5000),
+            QueueEvent::Attached { number: 8 },
+            QueueEvent::Refused { number: 77 },
+        ];
+        let queue = QueueId(16);
+        let response =
+            QueueResponse { queue, term: 2, boot: 5, first: 70, up_to: 77, expected: 78, events };
+        let parts = response.split(1000);
+        let headers: Vec<_> = parts.iter().map(|part| (part.up_to, part.expected)).collect();
+        assert_eq!(headers, [(77, 78), (0, 0), (0, 0), (0, 0)]);
+        let bytes = |response: &QueueResponse| response.encode();
+        assert!(parts.iter().all(|part| (part.queue, part.term, part.boot)
+            == (response.queue, response.term, response.boot)));
+        assert!(parts.iter().all(|part| part.size_hint() <= 1000 || part.events.len() == 1));
+        // All refusals first, the rest in order.
+        let ordered =
+            [1, 5, 0, 2, 3, 4].map(|index: usize| response.events[index].clone()).to_vec();
+        let ordered = bytes(&QueueResponse { events: ordered, ..response });
+        let events = parts.into_iter().flat_map(|part| part.events).collect();
+        assert_eq!(bytes(&QueueResponse { events, ..response }), ordered);
+    }
+
+    #[test]
+    fn applied_range_never_spans_a_gap() {
+        let (queue, events) = (QueueId(16), Vec::new());
+        let mut response =
+            QueueResponse { queue, term: 2, boot: 5, first: 0, up_to: 0, expected: 0, events };
+        let mut add = |first, last| {
+            response.add_applied(first, last);
+            (response.first, response.up_to)
+        };
+        assert_eq!(add(5, 7), (5, 7));
+        assert_eq!(add(8, 9), (5, 9));
+        assert_eq!(add(11, 12), (5, 9), "command 10 has not been reported");
+        assert_eq!(add(2, 10), (2, 10));
+        assert_eq!(add(3, 4), (2, 10));
+    }
+
+    #[test]
+    fn round_trips() {
+        let message = Message::from_parts("", "key", &[0, 0], b"body");
+        let consumer = ConsumerId(9);
+        let reply = |reply| QueueEvent::Reply { number: 3, reply };
+        let response = QueueResponse {
+            queue: QueueId(16),
+            term: 2,
+            boot: 5,
+            first: 70,
+            up_to: 77,
+            expected: 0,
+            events: vec![
+                QueueEvent::Refused { number: 76 },
+                QueueEvent::Deliver {
+                    consumer,
+                    seq: Seq(4),
+                    redelivered: true,
+                    resent: false,
+                    message: message.clone(),
+                },
+                QueueEvent::Attaching { number: 8 },
+                QueueEvent::Attached { number: 8 },
+                QueueEvent::Cancelled { consumer },
+                QueueEvent::TimedOut { consumer, code: 406, text: "late".into() },
+                QueueEvent::Demand { consumer },
+                QueueEvent::GrantUnused { consumer, count: 8 },
+                QueueEvent::CreditRequest { consumer, last: Seq(3), bytes: 9 },
+                reply(Reply::TooLarge(7)),
+                reply(Reply::Consumed(ConsumeResult::ExclusiveUse)),
+                reply(Reply::Cancelled(true)),
+                reply(Reply::Counted(QueueCounts { ready: 5, consumers: 6 })),
+                reply(Reply::GetOk { seq: Seq(1), redelivered: false, message, remaining: 12 }),
+                reply(Reply::Empty),
+                reply(Reply::Lost),
+                reply(Reply::SingleActive),
+                reply(Reply::Purged(7)),
+                reply(Reply::Deleted(DeleteResult::Deleted(7))),
+                reply(Reply::Deleted(DeleteResult::InUse)),
+            ],
+        };
+        let bytes = response.encode();
+        let decoded = QueueResponse::decode(bytes.clone()).expect("valid encoding");
+        assert_eq!(
+            (decoded.events.len(), decoded.encode()),
+            (response.events.len(), bytes.clone())
+        );
+        for length in 0..bytes.len() {
+            let truncated = QueueResponse::decode(bytes.slice(..length));
+            assert!(
+                truncated.map_or(true, |truncated| truncated.events.len() < response.events.len())
+            );
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! The commands that a shard accepts, and their results.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use model::message::Message;
+use model::sequencing::NodeBoot;
+use model::time::Millis;
+use queue_core::command::Detach;
+use tokio::sync::oneshot;
+
+use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
+use crate::credit::StandingCredit;
+use crate::forwarder::{ForwardReceipt, ForwardResult};
+use crate::spec::QueueSpec;
+use crate::view::{QueueView, ShardView};
+
+/// Commands posted together, which the shard applies in order.
+#[derive(Debug)]
+pub struct Batch {
+    /// The sending connection, if any. Receives the confirms for [`ConfirmTarget::Confirm`].
+    pub connection: Option<Arc<ConnectionHandle>>,
+    /// Size of the publishes, charged to the connection's in-flight bytes until they complete.
+    pub bytes: usize,
+    pub commands: Vec<Command>,
+}
+
+impl Batch {
+    /// Creates a batch of one command, without a connection or in-flight accounting.
+    pub fn single(command: Command) -> Self {
+        Self { connection: None, bytes: 0, commands: vec![command] }
+    }
+}
+
+/// A request or notification for a shard.
+#[derive(Debug)]
+pub enum Command {
+    /// Enqueues a message.
+    Publish(Enqueue),
+    /// Applies an operation to one queue.
+    Queue(QueueId, QueueOp),
+    /// Starts running a queue, unless it is running already.
+    Open(Box<QueueSpec>),
+    /// Notifies all queues.
+    Event(ShardEvent),
+    /// Requests the statistics of all queues, optionally including queues led by other nodes.
+    ViewAll { include_followers: bool, reply_tx: oneshot::Sender<ShardView> },
+    /// Stops the shard after the current batch; submitted journal writes are unaffected. Replies
+    /// with the highest sequence number that each durable classic queue may have delivered.
+    Stop { reply_tx: oneshot::Sender<Vec<(QueueId, Seq)>> },
+}
+
+impl Command {
+    /// Adds a consumer to its queue.
+    pub fn consume(consume: Consume) -> Self {
+        Self::Queue(consume.queue, QueueOp::Consume(Box::new(consume)))
+    }
+
+    /// Applies an updated spec to its queue.
+    pub fn configure(spec: Box<QueueSpec>) -> Self {
+        Self::Queue(spec.id, QueueOp::Configure(spec))
+    }
+
+    /// Sends a queue an event that its type defines.
+    pub fn internal(queue: QueueId, event: impl InternalEvent) -> Self {
+        Self::Queue(queue, QueueOp::Internal(Box::new(event)))
+    }
+}
+
+/// Marks the types that a queue type expects in [`QueueOp::Internal`].
+pub trait InternalEvent: Any + Send {}
+
+/// An operation on one queue.
+#[derive(Debug)]
+pub enum QueueOp {
+    /// Settles messages of one queue, listed in delivery order.
+    Settle { unsettled: Vec<Unsettled>, outcome: Settlement },
+    /// Deliveries to a consumer have been written to its socket.
+    Sent { consumer: ConsumerId, messages: u32, bytes: u64 },
+    /// Puts a consumer under a channel-wide prefetch limit, so that its deliveries require grants.
+    Limit { consumer: ConsumerId },
+    /// Grants a consumer `count` slots of the channel-wide prefetch limit.
+    Grant { consumer: ConsumerId, count: u32 },
+    /// A consumer's connection has reserved memory for its deliveries up to `last`.
+    Credit { consumer: ConsumerId, last: Seq },
+    /// Channels of a connection have closed: removes their consumers and requeues their messages.
+    Detach { connection: ConnectionId, detach: Box<Detach> },
+    /// `basic.consume`.
+    Consume(Box<Consume>),
+    /// `basic.cancel`. The reply is `true` if the caller must now auto-delete the queue.
+    Cancel { consumer: ConsumerId, reply_tx: oneshot::Sender<bool> },
+    /// `basic.get`.
+    Get {
+        connection: ConnectionId,
+        no_ack: bool,
+        max_bytes: u64,
+        reply_tx: oneshot::Sender<GetResult>,
+    },
+    /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
+    /// exist.
+    Purge { reply_tx: oneshot::Sender<Option<u64>> },
+    /// Applies an updated spec, for example after a policy change.
+    Configure(Box<QueueSpec>),
+    /// Stops the queue if the conditions hold. The caller then deletes the metadata record.
+    Delete { conditions: DeleteConditions, reply_tx: oneshot::Sender<DeleteResult> },
+    /// Drops a queue whose metadata record was deleted. Local classic queues use `Delete`.
+    Remove,
+    /// Resets the idle timer after a redeclaration.
+    Touch,
+    /// Requests the counts for `declare-ok`.
+    Count { reply_tx: oneshot::Sender<Option<QueueCounts>> },
+    /// Requests the statistics of one queue.
+    View { reply_tx: oneshot::Sender<Option<QueueView>> },
+    /// Encoded commands from another node for a queue that this node leads or hosts.
+    RemoteCommands { batch: Bytes },
+    /// The result of forwarding a dead letter to one target.
+    DeadLettered { result: ForwardResult },
+    /// The queue's deadline has passed. Sent by the shard.
+    Tick,
+    /// A memory pool that the queue waits for has capacity. Sent by the shard.
+    Resume,
+    /// The queue must copy its oldest pinned bodies out of their read buffer. Sent by the shard.
+    Unpin,
+    /// An [`InternalEvent`]. Dropped if the queue's type does not recognise it.
+    Internal(Box<dyn Any + Send>),
+}
+
+/// An event that is sent to every shard, because it may affect any queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShardEvent {
+    /// A connection ended without detaching: removes its consumers and requeues its messages.
+    ConnectionAborted(ConnectionId),
+    /// A node has connected.
+    NodeUp(NodeBoot),
+    /// A node has disconnected, so the queues that it led have no leader.
+    NodeLost(NodeId),
+    /// A node has been disconnected long enough for its consumers to be removed.
+    NodeExpired(NodeId),
+}
+
+/// Sends a reply, ignoring a dropped receiver.
+pub fn send_reply<T>(reply_tx: oneshot::Sender<T>, value: T) {
+    let _unsent = reply_tx.send(value);
+}
+
+/// A request to add a message to one queue.
+#[derive(Debug)]
+pub struct Enqueue {
+    pub queue: QueueId,
+    pub content: Content,
+    /// `delivery_mode` 2.
+    pub persistent: bool,
+    pub priority: Option<u8>,
+    /// From the `expiration` property.
+    pub ttl: Option<Millis>,
+    pub confirm_target: ConfirmTarget,
+}
+
+impl Enqueue {
+    pub fn is_dead_letter(&self) -> bool {
+        matches!(self.confirm_target, ConfirmTarget::DeadLetter(_))
+    }
+
+    /// Bytes charged to the connection's in-flight limit.
+    pub fn in_flight_bytes(&self) -> usize {
+        self.content.message().encoded_len() + Self::OVERHEAD
+    }
+
+    /// Bytes charged per in-flight message in addition to its encoded size.
+    pub const OVERHEAD: usize = 256;
+}
+
+/// A message for one queue, or shared between several queues.
+#[derive(Debug, Clone)]
+pub enum Content {
+    Owned(Message),
+    /// Stored once in the journal for all target queues.
+    Shared(Arc<journal::op::SharedMessage>),
+}
+
+impl Content {
+    /// Wraps a message that is routed to `count` queues.
+    pub fn for_targets(message: Message, count: usize) -> Self {
+        // Otherwise each queue would make its own copy to release the read buffer.
+        let message = if count > 4 { super::body_cache::to_detached(&message) } else { message };
+        if count > 1 {
+            Self::Shared(Arc::new(journal::op::SharedMessage::new(message)))
+        } else {
+            Self::Owned(message)
+        }
+    }
+
+    pub fn message(&self) -> &Message {
+        match self {
+            Content::Owned(message) => message,
+            Content::Shared(shared) => shared.message(),
+        }
+    }
+}
+
+/// The recipient of the result of an enqueue.
+#[derive(Debug)]
+pub enum ConfirmTarget {
+    /// No confirm was requested.
+    None,
+    /// The connection that posted the batch.
+    Confirm { channel: ChannelId, number: u64 },
+    /// A confirm that combines the results of all target queues.
+    Fanout(Arc<FanoutConfirm>),
+    /// The source queue of a dead letter.
+    DeadLetter(Box<ForwardReceipt>),
+}
+
+/// How a delivered message is settled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Settlement {
+    /// The client acknowledged, rejected or requeued the message.
+    Client(Outcome),
+    /// The node settles on behalf of a `no_ack` client, which does not count as an ack.
+    AutoAck,
+    /// The channel or connection has closed.
+    Lost,
+}
+
+/// A request to add a consumer to a queue.
+#[derive(Debug)]
+pub struct Consume {
+    pub queue: QueueId,
+    pub consumer: ConsumerId,
+    pub connection: Arc<ConnectionHandle>,
+    pub channel: ChannelId,
+    pub tag: String,
+    pub no_ack: bool,
+    pub exclusive: bool,
+    pub priority: i32,
+    pub timeout: Option<Millis>,
+    pub flow: Flow,
+    pub credit: StandingCredit,
+    pub arguments: amq_protocol_types::FieldTable,
+    pub user: Arc<str>,
+    pub reply_tx: oneshot::Sender<ConsumeResult>,
+}
+
+/// The result of `basic.consume`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConsumeResult {
+    Subscribed,
+    /// The queue has an exclusive consumer, or exclusive access was requested while it has
+    /// consumers.
+    ExclusiveUse,
+    NoQueue,
+}
+
+/// The result of `basic.get`.
+#[derive(Debug)]
+pub enum GetResult {
+    Message {
+        seq: Seq,
+        redelivered: bool,
+        message: Message,
+        remaining: u64,
+    },
+    Empty,
+    /// The next message has this size, which exceeds `max_bytes`. It stays in the queue.
+    TooLarge(u64),
+    /// Queues with a single active consumer do not serve `basic.get`.
+    SingleActive,
+    NoQueue,
+}
+
+/// Preconditions for deleting a queue. All conditions that are set must hold.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DeleteConditions {
+    /// The queue has no consumers.
+    pub unused: bool,
+    /// The queue is empty.
+    pub empty: bool,
+    /// The queue has been idle for longer than `x-expires`.
+    pub expired: bool,
+}
+
+impl DeleteConditions {
+    /// For auto-delete. Guards against a consumer that subscribed after the deletion was requested.
+    pub const UNUSED: Self = Self { unused: true, empty: false, expired: false };
+    /// For queue expiry. Guards against any use after the deletion was requested.
+    pub const EXPIRED: Self = Self { unused: true, empty: false, expired: true };
+}
+
+/// The result of [`QueueOp::Delete`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeleteResult {
+    /// The queue has stopped. Contains the number of ready messages dropped.
+    Deleted(u64),
+    InUse,
+    NotEmpty,
+    NoQueue,
+}
+
+/// The counts reported in `queue.declare-ok`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueCounts {
+    pub ready: u64,
+    pub consumers: u64,
+}

@@ -1,0 +1,94 @@
+//! Confirms that wait for a journal sync.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use client_api::request::{ChannelId, Event};
+use journal::op::Lsn;
+
+use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
+use crate::forwarder::ForwardReceipt;
+
+/// A cumulative response to the commands of another node.
+pub trait RemoteResponse: std::fmt::Debug + Send {
+    /// Called once the messages of these and all earlier commands are durable.
+    fn send(self: Box<Self>);
+}
+
+/// The confirms and responses due for one batch of commands from one sender.
+#[derive(Debug, Default)]
+pub struct PendingConfirms {
+    pub connection: Option<Arc<ConnectionHandle>>,
+    /// In-flight bytes to release.
+    pub bytes: usize,
+    pub confirms: Vec<(ChannelId, u64)>,
+    pub fanouts: Vec<Arc<FanoutConfirm>>,
+    pub dead_letters: Vec<ForwardReceipt>,
+    /// The response to send if the commands came from another node.
+    pub response: Option<Box<dyn RemoteResponse>>,
+}
+
+impl PendingConfirms {
+    /// Reports success to all recipients and releases the in-flight bytes.
+    pub fn send(self) {
+        for fanout in &self.fanouts {
+            fanout.complete_one(true);
+        }
+        for receipt in self.dead_letters {
+            receipt.complete(true);
+        }
+        if let Some(response) = self.response {
+            response.send();
+        }
+        if let Some(connection) = &self.connection {
+            if !self.confirms.is_empty() {
+                tracing::trace!(target: "walk", "confirm");
+                let mut events: Vec<Event> = self
+                    .confirms
+                    .into_iter()
+                    .map(|(channel, number)| Event::Confirmed { channel, number, accepted: true })
+                    .collect();
+                connection.sink.post(&mut events);
+            }
+            if self.bytes > 0 {
+                connection.in_flight.release(self.bytes);
+            }
+        }
+    }
+}
+
+/// Pending confirms in LSN order.
+#[derive(Debug, Default)]
+pub struct ConfirmQueue {
+    waiting: VecDeque<(Lsn, PendingConfirms)>,
+}
+
+impl ConfirmQueue {
+    /// Defers confirms until `lsn` is durable.
+    pub fn push(&mut self, lsn: Lsn, pending: PendingConfirms) {
+        self.waiting.push_back((lsn, pending));
+    }
+
+    /// Sends the confirms up to `durable_lsn`.
+    pub fn on_durable(&mut self, durable_lsn: Lsn) {
+        while self.waiting.front().is_some_and(|(lsn, _)| *lsn <= durable_lsn) {
+            if let Some((_, pending)) = self.waiting.pop_front() {
+                pending.send();
+            }
+        }
+    }
+
+    /// Handles confirms that need no sync.
+    ///
+    /// Local confirms are sent at once. A response to another node is cumulative, so it must wait
+    /// behind all earlier entries.
+    pub fn send_or_defer(&mut self, pending: PendingConfirms) {
+        match self.waiting.back() {
+            Some((lsn, _)) if pending.response.is_some() => {
+                let lsn = *lsn;
+                self.waiting.push_back((lsn, pending));
+            }
+            _ => pending.send(),
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! State shared by the queues of a shard: outgoing events, the next journal write, memory
+//! accounting and handles to other components.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use journal::op::{Lsn, Op};
+use memory_budget::MemoryBudget;
+use model::id::QueueId;
+use model::time::{Millis, Timestamp};
+use queue_core::effect::Effect;
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::body_cache::{self, MemoryUsage};
+use crate::cluster_status::ClusterStatus;
+use crate::command::DeleteConditions;
+use crate::confirms::PendingConfirms;
+use crate::discards::Discards;
+use crate::inbox::Inbox;
+use crate::memory::ShardMemory;
+use crate::outboxes::Outboxes;
+use crate::router::Router;
+use crate::shards::Shards;
+use crate::storage::ShardStorage;
+use crate::totals::{Counters, Totals};
+
+/// Number of read buffers that may stay pinned regardless of the cache budget, so that short-lived
+/// messages are not copied.
+const MIN_PINNED_BUFFERS: u64 = 16;
+
+/// A request from a shard to the queue reaper.
+#[derive(Debug)]
+pub enum DeleteRequest {
+    /// Deletes the queue if the conditions still hold.
+    Queue { queue: QueueId, conditions: DeleteConditions },
+}
+
+/// The shard state that is passed to every queue operation.
+#[derive(Debug)]
+pub struct ShardContext {
+    /// The time at the start of the current batch.
+    pub now: Timestamp,
+    pub discards: Arc<Discards>,
+    pub outboxes: Outboxes,
+    /// Operations for the next journal write.
+    pub ops: Vec<Op>,
+    /// Scratch buffer for state machine effects; empty between commands.
+    pub effects: Vec<Effect>,
+    /// Counts not yet added to the node's totals.
+    pub pending_counters: Counters,
+    /// Memory used by the bodies of all queues of the shard.
+    pub usage: MemoryUsage,
+    /// The limits for `usage`.
+    pub budget: MemoryUsage,
+    /// The queue that pins each read buffer, oldest first.
+    pub pinned_buffers: VecDeque<QueueId>,
+    /// How far deliveries to one consumer may be ahead of its socket, in bytes.
+    pub consumer_window: u32,
+    pub memory: ShardMemory,
+    pub journal: Arc<dyn ShardStorage>,
+    pub inbox: Arc<Inbox>,
+    pub shards: Arc<Shards>,
+    pub router: Arc<Router>,
+    pub cluster: Arc<dyn ClusterStatus>,
+    /// How long a publish may wait for the leader of a quorum queue.
+    pub publish_timeout: Millis,
+    pub delete_requests: UnboundedSender<DeleteRequest>,
+    pub totals: Arc<Totals>,
+    /// The confirms of the current batch, each with whether it must wait for a journal sync.
+    pub batch_confirms: Vec<(PendingConfirms, bool)>,
+    /// The durable watermark up to which confirms have been sent.
+    pub durable_lsn: Lsn,
+    /// Whether bodies were read from the journal, which may have overfilled the cache.
+    pub bodies_loaded: bool,
+    /// The queues to flush at the end of the batch.
+    pub(super) dirty: Vec<QueueId>,
+    pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
+}
+
+/// The limits and services of a shard. See [`ShardContext`] for the fields.
+#[derive(Debug)]
+pub struct ShardConfig {
+    pub totals: Arc<Totals>,
+    pub budget: MemoryUsage,
+    pub consumer_window: u32,
+    pub memory: MemoryBudget,
+    pub journal: Arc<dyn ShardStorage>,
+    pub inbox: Arc<Inbox>,
+    pub shards: Arc<Shards>,
+    pub router: Arc<Router>,
+    pub cluster: Arc<dyn ClusterStatus>,
+    pub publish_timeout: Millis,
+    pub delete_requests: UnboundedSender<DeleteRequest>,
+}
+
+impl ShardContext {
+    /// Creates the context of an empty shard.
+    pub fn new(config: ShardConfig) -> Self {
+        Self {
+            now: config.journal.now(),
+            discards: Arc::clone(&config.totals.discards),
+            outboxes: Outboxes::default(),
+            ops: Vec::new(),
+            effects: Vec::new(),
+            pending_counters: Counters::default(),
+            usage: MemoryUsage::default(),
+            pinned_buffers: VecDeque::new(),
+            memory: ShardMemory::new(config.memory),
+            budget: config.budget,
+            consumer_window: config.consumer_window,
+            journal: config.journal,
+            inbox: config.inbox,
+            shards: config.shards,
+            router: config.router,
+            cluster: config.cluster,
+            publish_timeout: config.publish_timeout,
+            delete_requests: config.delete_requests,
+            totals: config.totals,
+            batch_confirms: Vec::new(),
+            durable_lsn: Lsn::default(),
+            bodies_loaded: false,
+            dirty: Vec::new(),
+            deadlines: BTreeSet::new(),
+        }
+    }
+
+    /// Schedules a queue for flushing, unless `is_dirty` is set. The queue clears the flag when it
+    /// is flushed.
+    #[inline]
+    pub fn mark_dirty(&mut self, queue: QueueId, is_dirty: &mut bool) {
+        if !std::mem::replace(is_dirty, true) {
+            self.dirty.push(queue);
+        }
+    }
+
+    /// Replaces a queue's `current` deadline. The queue clears `current` when the deadline fires.
+    pub fn set_deadline(
+        &mut self,
+        queue: QueueId,
+        current: &mut Option<Timestamp>,
+        next: Option<Timestamp>,
+    ) {
+        if *current != next {
+            if let Some(old) = std::mem::replace(current, next) {
+                self.deadlines.remove(&(old, queue));
+            }
+            self.deadlines.extend(next.map(|next| (next, queue)));
+        }
+    }
+
+    /// Cancels the deadline and the pending flush of a removed queue.
+    pub fn unschedule(&mut self, queue: QueueId, mut deadline: Option<Timestamp>) {
+        self.set_deadline(queue, &mut deadline, None);
+        self.dirty.retain(|dirty| *dirty != queue);
+    }
+
+    /// Whether memory-only bodies exceed their budget, so that new transient messages must be
+    /// spilled to the journal.
+    pub fn should_spill(&self) -> bool {
+        self.usage.memory_only > self.budget.memory_only
+    }
+
+    /// Bytes that may be read ahead without overfilling the cache.
+    pub fn cache_free_bytes(&self) -> u64 {
+        self.budget.cached.saturating_sub(self.usage.cached)
+    }
+
+    /// Whether cached journalled bodies exceed their budget.
+    pub(crate) fn should_evict(&self) -> bool {
+        self.usage.cached > self.budget.cached
+    }
+
+    /// If too many read buffers are pinned, removes the oldest pin and returns the queue that must
+    /// detach its bodies. Pinned buffers may use as much memory as the cache budget.
+    pub(crate) fn pop_excess_pin(&mut self) -> Option<QueueId> {
+        let max_buffers =
+            (self.budget.cached / body_cache::READ_BUFFER_BYTES as u64).max(MIN_PINNED_BUFFERS);
+        if self.pinned_buffers.len() as u64 <= max_buffers {
+            return None;
+        }
+        self.pinned_buffers.pop_front()
+    }
+
+    pub fn request_delete(&self, request: DeleteRequest) {
+        // The send fails only during shutdown.
+        drop(self.delete_requests.send(request));
+    }
+}

@@ -1,0 +1,191 @@
+//! Builds dead letters: the `x-death` headers and cycle detection.
+//!
+//! `x-death` is an array of tables, newest first, with one entry per queue and reason. The rules
+//! follow RabbitMQ's dead-letter exchange guide. An `x-death` header supplied by a client is
+//! ignored; [`Message::is_dead_lettered`] identifies headers written by the broker.
+//!
+//! Headers are edited in encoded form, because a parsed table does not keep its field order.
+
+use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
+use amqp_codec::properties::Properties;
+use amqp_codec::table::{self, Value};
+use model::message::Message;
+use queue_core::effect::DeadLetterReason;
+
+use crate::cc_bcc::{self, ExtraRoutingKeys};
+
+/// Size of the length prefix of an encoded table, in bytes.
+const TABLE_PREFIX_LEN: usize = 4;
+
+/// Where, why and when a message was dead-lettered.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeathInfo<'a> {
+    /// Name of the source queue.
+    pub(crate) queue: &'a str,
+    pub(crate) reason: DeadLetterReason,
+    /// Seconds since the Unix epoch.
+    pub(crate) time: u64,
+    /// The queue's dead-letter routing key, if it has one.
+    pub(crate) routing_key: Option<&'a str>,
+}
+
+/// A message prepared for publishing to a dead-letter exchange.
+#[derive(Debug)]
+pub struct DeadLetter {
+    pub message: Message,
+    /// The queue's dead-letter routing key if set, otherwise all original keys.
+    pub routing_keys: Vec<String>,
+}
+
+/// Records `death` in the headers, removes the expiration and addresses the message to `exchange`.
+pub(crate) fn build_dead_letter(
+    message: &Message,
+    exchange: &str,
+    death: DeathInfo<'_>,
+) -> DeadLetter {
+    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let old_headers = properties.headers.unwrap_or_default();
+    let extra_keys = ExtraRoutingKeys::from_headers(old_headers);
+
+    let mut original_keys = vec![message.routing_key().to_owned()];
+    original_keys.extend(extra_keys.cc);
+    let routing_keys = match death.routing_key {
+        Some(key) => vec![key.to_owned()],
+        None => original_keys.iter().cloned().chain(extra_keys.bcc).collect(),
+    };
+
+    let earlier = || death_entries(old_headers).filter(|_| message.is_dead_lettered());
+    let newest = match earlier().find(|entry| matches_death(entry, death)) {
+        Some(entry) => increment_count(entry),
+        None => new_entry(message, &original_keys, &properties, death),
+    };
+    let mut entries = Vec::new();
+    for entry in
+        [&newest[..]].into_iter().chain(earlier().filter(|entry| !matches_death(entry, death)))
+    {
+        put_nested(&mut entries, b'F', entry);
+    }
+
+    let mut headers = table::without_key(old_headers, "x-death");
+    if death.routing_key.is_some() {
+        cc_bcc::mark_overridden(&mut headers);
+    }
+    headers.extend_from_slice(b"\x07x-death");
+    put_nested(&mut headers, b'A', &entries);
+    let summary =
+        [("exchange", message.exchange()), ("queue", death.queue), ("reason", death.reason.name())];
+    let is_first = !message.is_dead_lettered();
+    for prefix in is_first.then_some("first").into_iter().chain(["last"]) {
+        for (name, value) in summary {
+            set_field(&mut headers, &format!("x-{prefix}-death-{name}"), long_string(value));
+        }
+    }
+
+    let properties = Properties { expiration: None, headers: Some(&headers), ..properties };
+    let key = routing_keys.first().map_or("", String::as_str);
+    let (exchange, key) = (truncate_short_string(exchange), truncate_short_string(key));
+    let message = Message::from_parts(exchange, key, &properties.encode(), message.body());
+    DeadLetter { message: message.mark_dead_lettered(), routing_keys }
+}
+
+/// Truncates to the 255 bytes of an AMQP short string. Arguments and policies can contain longer
+/// exchange names and routing keys.
+fn truncate_short_string(text: &str) -> &str {
+    text.get(..text.floor_char_boundary(255)).unwrap_or_default()
+}
+
+/// Whether routing a dead letter to `queue` would form a cycle: that queue has dead-lettered the
+/// message before, with no rejection since. A loop that includes a rejection is driven by a client
+/// and is allowed.
+pub(crate) fn is_cycle(message: &Message, queue: &str) -> bool {
+    death_entries(Properties::find_headers(message.properties()).unwrap_or_default())
+        .take_while(|entry| string_field(entry, "reason") != b"rejected")
+        .any(|entry| string_field(entry, "queue") == queue.as_bytes())
+}
+
+/// A new `x-death` entry, with its fields in RabbitMQ's order.
+fn new_entry(
+    message: &Message,
+    keys: &[String],
+    properties: &Properties<'_>,
+    death: DeathInfo<'_>,
+) -> Vec<u8> {
+    let mut entry = Vec::new();
+    if let Some(expiration) = properties.expiration {
+        put_field(
+            &mut entry,
+            "original-expiration",
+            AMQPValue::LongString(expiration.to_vec().into()),
+        );
+    }
+    put_field(&mut entry, "count", AMQPValue::LongLongInt(1));
+    put_field(&mut entry, "reason", long_string(death.reason.name()));
+    put_field(&mut entry, "queue", long_string(death.queue));
+    put_field(&mut entry, "time", AMQPValue::Timestamp(death.time));
+    put_field(&mut entry, "exchange", long_string(message.exchange()));
+    let keys: Vec<AMQPValue> = keys.iter().map(|key| long_string(key)).collect();
+    put_field(&mut entry, "routing-keys", AMQPValue::FieldArray(FieldArray::from(keys)));
+    entry
+}
+
+/// Returns a copy of an `x-death` entry with its count incremented.
+fn increment_count(entry: &[u8]) -> Vec<u8> {
+    let count = table::get(entry, "count").and_then(|count| count.as_integer()).unwrap_or_default();
+    let from_count = table::without_key(entry, "original-expiration");
+    let mut repeated = entry[..entry.len() - from_count.len()].to_vec();
+    put_field(&mut repeated, "count", AMQPValue::LongLongInt(count.saturating_add(1)));
+    repeated.extend(table::without_key(&from_count, "count"));
+    repeated
+}
+
+fn matches_death(entry: &[u8], death: DeathInfo<'_>) -> bool {
+    string_field(entry, "queue") == death.queue.as_bytes()
+        && string_field(entry, "reason") == death.reason.name().as_bytes()
+}
+
+fn string_field<'a>(fields: &'a [u8], name: &str) -> &'a [u8] {
+    table::get(fields, name).and_then(|value| value.as_string()).unwrap_or_default()
+}
+
+fn long_string(value: &str) -> AMQPValue {
+    AMQPValue::LongString(value.as_bytes().to_vec().into())
+}
+
+/// The encoded entries of `x-death`, newest first.
+fn death_entries(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let items = table::get(headers, "x-death").and_then(|value| value.items());
+    items.into_iter().flatten().filter_map(|Value { tag, bytes }| (tag == b'F').then_some(bytes))
+}
+
+/// Appends a field to an encoded table.
+pub(crate) fn put_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
+    let mut field = FieldTable::default();
+    field.insert(name.into(), value);
+    fields.extend_from_slice(&table::encode(&field)[TABLE_PREFIX_LEN..]);
+}
+
+/// Like [`put`], but first removes any field of that name.
+fn set_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
+    *fields = table::without_key(fields, name);
+    put_field(fields, name, value);
+}
+
+/// Appends an encoded table (`F`) or array (`A`) as a value.
+fn put_nested(out: &mut Vec<u8>, tag: u8, content: &[u8]) {
+    out.push(tag);
+    out.extend(
+        u32::try_from(content.len()).expect("a message is smaller than 4 GiB").to_be_bytes(),
+    );
+    out.extend_from_slice(content);
+}
+
+/// Returns a copy of the message with a header added or replaced.
+pub fn with_header(message: &Message, name: &str, value: AMQPValue) -> Message {
+    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let mut headers = table::without_key(properties.headers.unwrap_or_default(), name);
+    put_field(&mut headers, name, value);
+    message.with_properties(&Properties { headers: Some(&headers), ..properties }.encode())
+}
+
+#[cfg(test)]
+mod tests;

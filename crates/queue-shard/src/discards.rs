@@ -1,0 +1,67 @@
+//! Node-wide counters of discarded and dead-lettered messages.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+pub use admin_api::view::discards::DiscardReason;
+use admin_api::view::discards::{DeadLetterSource, DiscardCounters};
+use queue_core::effect::{DeadLetterReason, Removals};
+use queue_core::settings::{QueueType, Settings};
+
+/// The atomic counters behind [`DiscardCounters`].
+#[derive(Debug, Default)]
+pub struct Discards {
+    discarded: [AtomicU64; DiscardReason::ALL.len()],
+    dead_lettered: [[AtomicU64; DeadLetterReason::ALL.len()]; DeadLetterSource::ALL.len()],
+    confirmed: AtomicU64,
+}
+
+impl Discards {
+    pub fn add(&self, reason: DiscardReason, count: u64) {
+        add(&self.discarded[reason as usize], count);
+    }
+
+    /// Counts refused client publishes, unless the queue dead-letters them.
+    pub fn add_refused(&self, settings: &Settings, count: u64) {
+        if !settings.dead_letters_refusals() {
+            self.add(DiscardReason::PublishRefused, count);
+        }
+    }
+
+    /// Counts an at-least-once dead letter that all its targets have confirmed.
+    pub(crate) fn add_confirmed(&self) {
+        add(&self.confirmed, 1);
+    }
+
+    /// Counts the messages removed by a queue's state machine.
+    pub fn add_removals(&self, settings: &Settings, removals: &Removals) {
+        use DeadLetterSource as Source;
+        let (disabled, enabled) = match (settings.queue_type, settings.at_least_once) {
+            (QueueType::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
+            (QueueType::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
+            (QueueType::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
+        };
+        for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
+            self.add(reason, removals.dropped[index]);
+            add(&self.dead_lettered[disabled as usize][index], removals.dropped[index]);
+            add(&self.dead_lettered[enabled as usize][index], removals.dead_lettered[index]);
+        }
+        self.add(DiscardReason::Purged, removals.purged);
+        self.add(DiscardReason::QueueDeleted, removals.deleted);
+    }
+
+    pub fn get(&self) -> DiscardCounters {
+        let load = |counter: &AtomicU64| counter.load(Relaxed);
+        DiscardCounters {
+            discarded: self.discarded.each_ref().map(load),
+            dead_lettered: self.dead_lettered.each_ref().map(|row| row.each_ref().map(load)),
+            confirmed: load(&self.confirmed),
+        }
+    }
+}
+
+fn add(counter: &AtomicU64, count: u64) {
+    if count > 0 {
+        counter.fetch_add(count, Relaxed);
+    }
+}

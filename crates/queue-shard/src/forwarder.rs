@@ -1,0 +1,514 @@
+//! Forwards the pending dead letters of a classic queue or of a quorum queue's leader.
+//!
+//! ```text
+//!  unrouted ─► route ─┬─► one lane per target ─► every target has answered ─► finished
+//!     ▲               │     ▲ retry │
+//!     │               │     └───────┘ unavailable, or refused under at-least-once
+//!     └─ unroutable ◄─┘ at-least-once only; routed again when the routes change
+//! ```
+//!
+//! The queue state machine owns the dead letters and the journal holds their bodies. The forwarder
+//! holds only sequence numbers and is rebuilt after a restart or an election. Its owner calls
+//! [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and removes
+//! [`Forwarder::take_finished`] from the state machine.
+
+mod lane;
+mod route;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use memory_budget::Reservation;
+use model::id::{QueueId, Seq};
+use model::settings::Overflow;
+use model::time::{Millis, Timestamp};
+use queue_core::effect::DeadLetterReason;
+use queue_core::queue::Queue;
+
+use self::lane::Lane;
+use self::route::{RoutedLetter, RoutingVersion};
+use crate::body_cache::BodyCache;
+use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp};
+use crate::context::ShardContext;
+use crate::discards::DiscardReason;
+use crate::inbox::Inbox;
+use crate::memory::PoolKind;
+use crate::spec::QueueSpec;
+
+/// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
+/// taken.
+const MAX_BATCH_MESSAGES: usize = 512;
+/// Routing steps that count as one more message of a pump, so that it cannot stall the shard.
+const ROUTING_STEPS_PER_MESSAGE: usize = 1000;
+/// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
+const LANE_SHARE: u64 = 16;
+/// Milliseconds between checks for stalled lanes and changed routes while dead letters are pending.
+const CHECK_INTERVAL_MS: u64 = 500;
+/// A target that settles nothing for this long is reported in the log.
+const WARN_AFTER: Millis = Millis(3_000);
+/// Minimum time between two warnings of the same kind for one queue.
+const WARN_INTERVAL: Millis = Millis(60_000);
+
+#[derive(Debug, Clone, Copy)]
+struct PendingLetter {
+    seq: Seq,
+    reason: DeadLetterReason,
+}
+
+/// The queue whose dead letters are forwarded.
+#[derive(Debug, Clone, Copy)]
+pub struct SourceQueue<'a> {
+    pub spec: &'a QueueSpec,
+    pub queue: &'a Queue,
+    pub bodies: &'a BodyCache,
+}
+
+/// The result of publishing one dead letter to one target.
+#[derive(Debug, Clone, Copy)]
+pub struct ForwardResult {
+    seq: Seq,
+    target: QueueId,
+    /// `None`: the target is unavailable, and may or may not have the message.
+    accepted: Option<bool>,
+}
+
+/// Accompanies a dead letter and reports the result to the source queue on drop, so that no failure
+/// path can lose the result or leak the memory reservation.
+#[derive(Debug)]
+pub struct ForwardReceipt {
+    inbox: Arc<Inbox>,
+    source: QueueId,
+    result: ForwardResult,
+    _memory: Reservation,
+}
+
+impl ForwardReceipt {
+    /// Reports the decision of the target. Without this call the target counts as unavailable.
+    pub fn complete(mut self, accepted: bool) {
+        self.result.accepted = Some(accepted);
+    }
+}
+
+impl Drop for ForwardReceipt {
+    fn drop(&mut self) {
+        let command = Command::Queue(self.source, QueueOp::DeadLettered { result: self.result });
+        self.inbox.post(Batch::single(command));
+    }
+}
+
+/// The progress of a dead letter with several targets.
+#[derive(Debug, Default)]
+struct Fanout {
+    /// Sorted; includes the targets that have already settled the message.
+    targets: Vec<QueueId>,
+    unsettled: usize,
+}
+
+/// The state of one call to [`Forwarder::send`].
+#[derive(Debug, Default)]
+struct SendPass {
+    steps: usize,
+    /// The last message built, which the next lane often needs too.
+    routed: Option<RoutedLetter>,
+}
+
+/// Why a dead letter cannot be sent now.
+enum SendBlocked {
+    /// The body must be read from the journal first.
+    MissingBody,
+    /// The pass is over; a deadline or the memory pool resumes the queue.
+    Throttled,
+}
+
+/// Routes the dead letters of one queue and tracks them until every target has responded.
+#[derive(Debug, Default)]
+pub struct Forwarder {
+    unrouted: VecDeque<PendingLetter>,
+    lanes: BTreeMap<QueueId, Lane>,
+    fanouts: BTreeMap<Seq, Fanout>,
+    unroutable: Vec<PendingLetter>,
+    /// No newer than the routes under which any of `unroutable` was tried.
+    routing: RoutingVersion,
+    reroute_at: Timestamp,
+    missing_bodies: Vec<Seq>,
+    finished: Vec<Seq>,
+    deadline: Option<Timestamp>,
+    warn_pending_at: Timestamp,
+    warn_dropped_at: Timestamp,
+}
+
+impl Forwarder {
+    pub fn push(&mut self, seq: Seq, reason: DeadLetterReason) {
+        self.unrouted.push_back(PendingLetter { seq, reason });
+    }
+
+    /// Whether no dead letter is waiting or in flight.
+    pub fn is_idle(&self) -> bool {
+        self.unrouted.is_empty() && self.lanes.is_empty() && self.unroutable.is_empty()
+    }
+
+    /// Whether every dead letter has been routed.
+    pub fn is_caught_up(&self) -> bool {
+        self.unrouted.is_empty()
+    }
+
+    /// When to call [`Forwarder::pump`] again at the latest.
+    pub fn deadline(&self) -> Option<Timestamp> {
+        self.deadline
+    }
+
+    /// The bodies that the last pump lacked, most urgent first.
+    pub fn missing_bodies(&self) -> impl Iterator<Item = Seq> + '_ {
+        self.missing_bodies.iter().copied()
+    }
+
+    /// Takes the dead letters that the queue can release.
+    pub fn take_finished(&mut self) -> Vec<Seq> {
+        std::mem::take(&mut self.finished)
+    }
+
+    /// Sends a bounded number of dead letters. Returns whether bodies must be read.
+    pub fn pump(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) -> bool {
+        self.deadline = None;
+        self.missing_bodies = Vec::new();
+        if self.is_idle() {
+            return false;
+        }
+        self.retry_unroutable(cx, source);
+        // A leader that cannot commit must not run ahead: its successor would repeat everything.
+        if self.finished.len() < MAX_BATCH_MESSAGES {
+            self.send(cx, source);
+        }
+        // A late result or a previous leader may have released a message that is still listed here.
+        let released = self
+            .missing_bodies
+            .extract_if(.., |seq| source.queue.dead_letter_reason(*seq).is_none())
+            .collect();
+        self.remove(&released);
+        self.lanes.retain(|_, lane| !lane.is_empty());
+        if self.unrouted.is_empty() {
+            self.unrouted.shrink_to(4);
+        }
+        if !self.is_idle() {
+            let check = Timestamp((cx.now.0 + 1).next_multiple_of(CHECK_INTERVAL_MS));
+            let retries = self.lanes.values().map(|lane| lane.retry_at).filter(|at| *at > cx.now);
+            self.deadline = retries.chain(self.deadline).chain([check]).min();
+            self.warn_if_stuck(cx, source);
+        }
+        !self.missing_bodies.is_empty()
+    }
+
+    /// Records the result from a target. Call [`Forwarder::pump`] afterwards.
+    pub fn on_result(&mut self, cx: &ShardContext, source: SourceQueue<'_>, result: ForwardResult) {
+        let ForwardResult { seq, target, accepted } = result;
+        let Some(lane) = self.lanes.get_mut(&target) else { return };
+        let at_least_once = source.queue.settings().at_least_once;
+        // A target that dead-letters what it refuses has taken over the message. Every retry would
+        // add another copy behind it.
+        let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target)).filter(
+            |target| {
+                target.overflow != Overflow::RejectPublishDlx
+                    || target.dead_letter_exchange.is_none()
+            },
+        );
+        let retry = accepted.is_none() || (refusal.is_some() && at_least_once);
+        if !lane.on_result(cx.now, seq, retry) {
+            return;
+        }
+        if retry {
+            // A message that can never fit must not block the smaller ones behind it.
+            if let Some(limit) = refusal.and_then(|target| target.max_bytes)
+                && let Some(header) =
+                    lane.backlog.front().and_then(|first| source.queue.message_meta(first.seq))
+                && u64::from(header.bytes) > limit
+            {
+                lane.backlog.rotate_left(1);
+            }
+            return;
+        }
+        if refusal.is_some() {
+            self.count_drop(cx, source, DiscardReason::DeadLetterRefused);
+        }
+        if let Some(fanout) = self.fanouts.get_mut(&seq)
+            && fanout.unsettled > 1
+        {
+            fanout.unsettled -= 1;
+            return;
+        }
+        self.finish(seq);
+        if at_least_once {
+            cx.discards.add_confirmed();
+        }
+    }
+
+    /// Drops the waiting dead letters in `seqs`, whose bodies are unreadable, and returns their
+    /// number.
+    pub fn drop_unreadable(&mut self, seqs: &BTreeSet<Seq>) -> usize {
+        let removed = self.remove(seqs);
+        self.finished.extend(&removed);
+        removed.len()
+    }
+
+    /// Forgets everything after a purge or deletion, and counts and returns the number of dead
+    /// letters lost. What can be sent at once is sent first, so that a rejection followed by a
+    /// purge has the same outcome whether or not the two are applied in one batch.
+    pub fn abandon(
+        &mut self,
+        cx: &mut ShardContext,
+        source: SourceQueue<'_>,
+        reason: DiscardReason,
+    ) -> u64 {
+        self.send(cx, source);
+        let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
+        let routed: BTreeSet<Seq> = routed.map(|letter| letter.seq).collect();
+        let count = (self.unrouted.len() + self.unroutable.len() + routed.len()) as u64;
+        cx.discards.add(reason, count);
+        let Self { warn_pending_at, warn_dropped_at, .. } = *self;
+        *self = Self { warn_pending_at, warn_dropped_at, ..Self::default() };
+        count
+    }
+
+    /// Works through the backlogs of the lanes, then through the unrouted dead letters.
+    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) {
+        let now = cx.now;
+        let mut pass = SendPass::default();
+        let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
+        for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
+            while let Some(letter) = self.lanes[&target].peek_sendable(now) {
+                let routed = match self.route(cx, source, letter, &mut pass) {
+                    Ok(routed) => routed,
+                    Err(SendBlocked::Throttled) => return,
+                    Err(SendBlocked::MissingBody) => {
+                        add_missing(&mut self.missing_bodies, self.lanes[&target].upcoming());
+                        break;
+                    }
+                };
+                let lane = self.lanes.get_mut(&target).expect("lanes outlive a pass");
+                lane.backlog.pop_front();
+                match routed {
+                    Some(routed) if routed.targets.contains(&target) => {
+                        publish(cx, source, lane, target, letter, routed);
+                    }
+                    // The target was deleted or unbound while the message waited for it.
+                    _ => self.assign(cx, source, letter, routed, Some(target)),
+                }
+            }
+        }
+        while let Some(&letter) = self.unrouted.front()
+            && !self.lanes.values().any(|lane| lane.is_congested(now))
+        {
+            match self.route(cx, source, letter, &mut pass) {
+                // Blocking publishers does not stop this kind of growth.
+                Ok(Some(routed)) if routed.amplifies && cx.cluster.has_alarm() => {
+                    return self.warn_pending(cx, source, "a resource alarm pauses their fan-out");
+                }
+                Ok(routed) => {
+                    self.unrouted.pop_front();
+                    self.assign(cx, source, letter, routed, None);
+                }
+                Err(SendBlocked::Throttled) => return,
+                Err(SendBlocked::MissingBody) => {
+                    return add_missing(&mut self.missing_bodies, self.unrouted.iter());
+                }
+            }
+        }
+    }
+
+    /// Builds and routes a dead letter. `None`: the queue no longer has a dead letter exchange.
+    fn route<'p>(
+        &mut self,
+        cx: &mut ShardContext,
+        source: SourceQueue<'_>,
+        letter: PendingLetter,
+        pass: &'p mut SendPass,
+    ) -> Result<Option<&'p RoutedLetter>, SendBlocked> {
+        if pass.steps >= MAX_BATCH_MESSAGES {
+            self.deadline = Some(cx.now + Millis(1));
+            return Err(SendBlocked::Throttled);
+        }
+        let Some(destination) = &source.spec.dead_letter else {
+            pass.steps += 1;
+            return Ok(None);
+        };
+        // Only waits for free capacity: each copy is charged when it is published.
+        drop(cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).ok_or(SendBlocked::Throttled)?);
+        if pass.routed.as_ref().is_none_or(|routed| routed.seq != letter.seq) {
+            let body = source.bodies.get(letter.seq).ok_or(SendBlocked::MissingBody)?;
+            let routed = RoutedLetter::new(cx, source.spec, destination, letter, &body.message);
+            pass.steps += routed.routing_steps / ROUTING_STEPS_PER_MESSAGE;
+            pass.routed = Some(routed);
+        }
+        pass.steps += 1;
+        Ok(pass.routed.as_ref())
+    }
+
+    /// Adds a dead letter to the lanes of those targets that have not been given it yet. `obsolete`
+    /// is a former target that it is no longer routed to.
+    fn assign(
+        &mut self,
+        cx: &mut ShardContext,
+        source: SourceQueue<'_>,
+        letter: PendingLetter,
+        routed: Option<&RoutedLetter>,
+        obsolete: Option<QueueId>,
+    ) {
+        let mut fanout = self.fanouts.remove(&letter.seq).unwrap_or_default();
+        if let Some(index) = fanout.targets.iter().position(|target| Some(*target) == obsolete) {
+            fanout.targets.remove(index);
+            fanout.unsettled -= 1;
+        }
+        if let Some(routed) = routed {
+            let window = cx.memory.budget.dead_letters.capacity().div_ceil(LANE_SHARE);
+            for &target in &routed.targets {
+                let Err(index) = fanout.targets.binary_search(&target) else { continue };
+                fanout.targets.insert(index, target);
+                fanout.unsettled += 1;
+                let lane = self.lanes.entry(target).or_insert_with(|| Lane::new(cx.now, window));
+                if lane.backlog.is_empty()
+                    && lane.can_send(cx.now)
+                    && cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).is_some()
+                {
+                    publish(cx, source, lane, target, letter, routed);
+                } else {
+                    lane.backlog.push_back(letter);
+                }
+            }
+        }
+        if fanout.unsettled > 0 {
+            if fanout.targets.len() > 1 {
+                self.fanouts.insert(letter.seq, fanout);
+            }
+        } else if !fanout.targets.is_empty() {
+            self.finish(letter.seq);
+        } else if routed.is_some() && source.queue.settings().at_least_once {
+            self.unroutable.push(letter);
+        } else {
+            let reason =
+                routed.map_or(DiscardReason::DeadLetterUnroutable, |routed| routed.discard_reason);
+            self.count_drop(cx, source, reason);
+            self.finish(letter.seq);
+        }
+    }
+
+    fn finish(&mut self, seq: Seq) {
+        self.fanouts.remove(&seq);
+        self.finished.push(seq);
+    }
+
+    /// Removes messages that wait to be sent, and returns those that were found.
+    fn remove(&mut self, seqs: &BTreeSet<Seq>) -> BTreeSet<Seq> {
+        let mut removed = BTreeSet::new();
+        if seqs.is_empty() {
+            return removed;
+        }
+        let backlogs = self.lanes.values_mut().map(|lane| &mut lane.backlog);
+        for letters in backlogs.chain([&mut self.unrouted]) {
+            removed
+                .extend(letters.iter().map(|letter| letter.seq).filter(|seq| seqs.contains(seq)));
+            letters.retain(|letter| !seqs.contains(&letter.seq));
+        }
+        self.fanouts.retain(|seq, _| !removed.contains(seq));
+        self.missing_bodies.retain(|seq| !removed.contains(seq));
+        removed
+    }
+
+    /// Routes the unroutable dead letters again if the outcome may have changed.
+    fn retry_unroutable(&mut self, cx: &ShardContext, source: SourceQueue<'_>) {
+        if self.unroutable.is_empty() {
+            if source.queue.settings().at_least_once {
+                self.routing = RoutingVersion::current(cx, source);
+            }
+            return;
+        }
+        let current = RoutingVersion::current(cx, source);
+        if cx.now < self.reroute_at || current == self.routing {
+            return;
+        }
+        self.routing = current;
+        // Every body is read again, so under constant topology churn the pause grows with the
+        // backlog: one second per 5,000 messages or 20 MB, up to a minute.
+        let delay_ms =
+            source.queue.dead_letter_count() / 5 + source.queue.dead_letter_bytes() / 20_000;
+        self.reroute_at = cx.now + Millis(delay_ms.min(60_000));
+        for letter in std::mem::take(&mut self.unroutable).into_iter().rev() {
+            self.unrouted.push_front(letter);
+        }
+    }
+
+    fn count_drop(&mut self, cx: &ShardContext, source: SourceQueue<'_>, reason: DiscardReason) {
+        cx.discards.add(reason, 1);
+        if self.warn_dropped_at <= cx.now {
+            self.warn_dropped_at = cx.now + WARN_INTERVAL;
+            tracing::warn!(
+                queue = %source.spec.name, vhost = %source.spec.vhost, reason = reason.label(),
+                "dropping dead letters; check the dead letter exchange, its bindings and its queues"
+            );
+        }
+    }
+
+    fn warn_if_stuck(&mut self, cx: &ShardContext, source: SourceQueue<'_>) {
+        if cx.now < self.warn_pending_at {
+            return;
+        }
+        let stuck = self.lanes.iter().find(|(_, lane)| lane.progress_at + WARN_AFTER <= cx.now);
+        if let Some((&target, _)) = stuck
+            && let Some(target) = cx.router.state().queue_by_id(target)
+        {
+            let cause = format!("target queue '{}' is unavailable or full", target.name);
+            self.warn_pending(cx, source, &cause);
+        } else if !self.unroutable.is_empty() {
+            self.warn_pending(cx, source, "they are unroutable or would form a cycle");
+        }
+    }
+
+    fn warn_pending(&mut self, cx: &ShardContext, source: SourceQueue<'_>, cause: &str) {
+        if self.warn_pending_at <= cx.now {
+            self.warn_pending_at = cx.now + WARN_INTERVAL;
+            tracing::warn!(
+                queue = %source.spec.name, vhost = %source.spec.vhost,
+                pending = source.queue.dead_letter_count(), cause,
+                "cannot forward dead letters; they are kept until this is resolved or the queue is purged"
+            );
+        }
+    }
+}
+
+fn add_missing<'a>(
+    missing_bodies: &mut Vec<Seq>,
+    letters: impl Iterator<Item = &'a PendingLetter>,
+) {
+    // Several lanes may wait for the same bodies.
+    let listed: BTreeSet<Seq> = missing_bodies.iter().copied().collect();
+    let seqs =
+        letters.take(MAX_BATCH_MESSAGES.saturating_sub(listed.len())).map(|letter| letter.seq);
+    missing_bodies.extend(seqs.filter(|seq| !listed.contains(seq)));
+}
+
+fn publish(
+    cx: &ShardContext,
+    source: SourceQueue<'_>,
+    lane: &mut Lane,
+    target: QueueId,
+    letter: PendingLetter,
+    routed: &RoutedLetter,
+) {
+    let bytes = (routed.content.message().encoded_len() + Enqueue::OVERHEAD) as u64;
+    lane.on_sent(letter, bytes);
+    let receipt = ForwardReceipt {
+        inbox: Arc::clone(&cx.inbox),
+        source: source.spec.id,
+        result: ForwardResult { seq: letter.seq, target, accepted: None },
+        _memory: cx.memory.budget.dead_letters.charge(bytes),
+    };
+    let enqueue = Enqueue {
+        queue: target,
+        content: routed.content.clone(),
+        persistent: routed.options.persistent,
+        priority: routed.options.priority,
+        ttl: None,
+        confirm_target: ConfirmTarget::DeadLetter(Box::new(receipt)),
+    };
+    cx.shards.post(target, Batch::single(Command::Publish(enqueue)));
+}

@@ -1,0 +1,122 @@
+//! Builds a dead letter and finds its target queues.
+
+use std::sync::{Arc, Weak};
+
+use metadata::effective::QueueSettings;
+use metadata::routes::VhostRoutes;
+use model::id::{QueueId, Seq};
+use model::message::Message;
+use queue_core::effect::DeadLetterReason;
+
+use super::{PendingLetter, SourceQueue};
+use crate::command::Content;
+use crate::context::ShardContext;
+use crate::dead_letter::{self, DeathInfo};
+use crate::discards::DiscardReason;
+use crate::router::{DeliveryOptions, Router};
+use crate::spec::{DeadLetterTarget, QueueSpec};
+
+/// Maximum copies of one message in one generation of a fan-out loop; see [`is_runaway`].
+const MAX_LOOP_COPIES: usize = 1_000;
+
+/// A dead letter that is ready to be published.
+#[derive(Debug)]
+pub(super) struct RoutedLetter {
+    pub(super) seq: Seq,
+    pub(super) routing_steps: usize,
+    pub(super) content: Content,
+    pub(super) options: DeliveryOptions,
+    pub(super) targets: Vec<QueueId>,
+    /// The reason to count if `targets` is empty.
+    pub(super) discard_reason: DiscardReason,
+    /// Whether this fans out a message that was already a dead letter, with no client involved.
+    pub(super) amplifies: bool,
+}
+
+impl RoutedLetter {
+    pub(super) fn new(
+        cx: &ShardContext,
+        spec: &QueueSpec,
+        destination: &DeadLetterTarget,
+        letter: PendingLetter,
+        message: &Message,
+    ) -> Self {
+        let PendingLetter { seq, reason } = letter;
+        let routing_key = destination.routing_key.as_deref();
+        let death = DeathInfo { queue: &spec.name, reason, time: cx.now.0 / 1000, routing_key };
+        let dead = dead_letter::build_dead_letter(message, &destination.exchange, death);
+        let (matched, routing_steps) =
+            cx.router.dead_letter_targets(&spec.vhost, &destination.exchange, &dead);
+        let acyclic =
+            matched.iter().filter(|(_, name)| !dead_letter::is_cycle(&dead.message, name));
+        let mut targets: Vec<QueueId> = acyclic.map(|(id, _)| *id).collect();
+        let visited = matched.len() - targets.len();
+        if is_runaway(visited, targets.len()) {
+            let mut terminal = targets.clone();
+            terminal.retain(|id| target_settings(cx, *id).dead_letter_exchange.is_none());
+            if is_runaway(visited, targets.len() - terminal.len()) {
+                targets = terminal;
+            }
+        }
+        Self {
+            seq,
+            routing_steps,
+            options: Router::delivery_options(&dead.message),
+            content: Content::for_targets(dead.message, targets.len()),
+            discard_reason: if visited > 0 {
+                DiscardReason::DeadLetterCycle
+            } else {
+                DiscardReason::DeadLetterUnroutable
+            },
+            amplifies: targets.len() > 1
+                && message.is_dead_lettered()
+                && reason != DeadLetterReason::Rejected,
+            targets,
+        }
+    }
+}
+
+/// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, the cycle rule
+/// alone lets a message take every path through them, which makes n! copies. `visited` targets have
+/// dead-lettered the message before and `unvisited` ones have not.
+pub(super) fn is_runaway(visited: usize, unvisited: usize) -> bool {
+    visited > 1
+        && (unvisited..=unvisited + visited).fold(1, usize::saturating_mul) > MAX_LOOP_COPIES
+}
+
+/// The effective settings of a target queue; the defaults if it was deleted.
+pub(super) fn target_settings(cx: &ShardContext, queue: QueueId) -> QueueSettings {
+    let state = cx.router.state();
+    state.queue_by_id(queue).map(|queue| state.effective_queue(queue)).unwrap_or_default()
+}
+
+/// The inputs to dead-letter routing. Unroutable dead letters are retried when these change.
+#[derive(Debug, Default)]
+pub(super) struct RoutingVersion {
+    routes: Weak<VhostRoutes>,
+    target: Option<DeadLetterTarget>,
+    at_least_once: bool,
+}
+
+impl RoutingVersion {
+    pub(super) fn current(cx: &ShardContext, source: SourceQueue<'_>) -> Self {
+        let state = cx.router.state();
+        Self {
+            routes: state
+                .routes()
+                .vhost(&source.spec.vhost)
+                .map(Arc::downgrade)
+                .unwrap_or_default(),
+            target: source.spec.dead_letter.clone(),
+            at_least_once: source.queue.settings().at_least_once,
+        }
+    }
+}
+
+impl PartialEq for RoutingVersion {
+    fn eq(&self, other: &Self) -> bool {
+        self.routes.ptr_eq(&other.routes)
+            && self.target == other.target
+            && self.at_least_once == other.at_least_once
+    }
+}

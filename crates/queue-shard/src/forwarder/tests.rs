@@ -1,0 +1,232 @@
+mod context;
+
+use amq_protocol_types::FieldTable;
+use amqp_codec::properties::Properties;
+use memory_budget::Pool;
+use metadata::command::{Command as MetadataCommand, DeclareQueue};
+use model::id::NodeId;
+use model::message::Message;
+use model::settings::Overflow;
+use queue_core::command::{Command as QueueCommand, NewMessage as CoreEnqueue};
+use queue_core::settings::{QueueType, Settings};
+
+use super::*;
+use crate::body_cache::CachedBody;
+use crate::command::QueueOp;
+use crate::spec::{DeadLetterTarget, Placement};
+
+/// A forwarder with simulated target queues.
+struct Fixture {
+    cx: ShardContext,
+    spec: QueueSpec,
+    queue: Queue,
+    bodies: BodyCache,
+    forwarder: Forwarder,
+    last_seq: Seq,
+    pending_receipts: Vec<ForwardReceipt>,
+}
+
+impl Fixture {
+    fn new(at_least_once: bool) -> Self {
+        let cx = context::test_context();
+        let settings = Settings {
+            dead_letter: true,
+            at_least_once,
+            overflow: Overflow::RejectPublish,
+            ..Settings::new(QueueType::Quorum)
+        };
+        let dead_letter = Some(DeadLetterTarget { exchange: "".into(), routing_key: None });
+        Self {
+            queue: Queue::new(settings, cx.now),
+            cx,
+            spec: QueueSpec {
+                id: QueueId(100),
+                vhost: "/".into(),
+                name: "q".into(),
+                durable: true,
+                settings: Settings { dead_letter: true, ..Settings::new(QueueType::Classic) },
+                dead_letter,
+                placement: Placement::Home(NodeId(1)),
+            },
+            bodies: BodyCache::default(),
+            forwarder: Forwarder::default(),
+            last_seq: Seq(0),
+            pending_receipts: Vec::new(),
+        }
+    }
+
+    fn declare(&self, name: &str) -> QueueId {
+        let mut state = (*self.cx.router.state()).clone();
+        let declare = DeclareQueue {
+            vhost: "/".into(),
+            name: name.into(),
+            generated: false,
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: FieldTable::default(),
+            user: "guest".into(),
+            home: NodeId(0),
+            members: Vec::new(),
+            offline_members: Vec::new(),
+        };
+        state.apply(MetadataCommand::DeclareQueue(declare)).unwrap();
+        let id = state.queue("/", name).unwrap().id;
+        self.cx.router.state.store(state.into());
+        id
+    }
+
+    /// Adds dead letters that are routed to the queues `a` and `b`, if declared.
+    fn expire(&mut self, count: u64, bytes: u32) {
+        let headers = b"\x02CCA\0\0\0\x06S\0\0\0\x01b";
+        let properties = Properties { headers: Some(headers), ..Properties::default() }.encode();
+        let message = Message::from_parts("", "a", &properties, &vec![0; bytes as usize]);
+        for _ in 0..count {
+            self.last_seq = self.last_seq.next();
+            let enqueue = CoreEnqueue {
+                seq: self.last_seq,
+                bytes,
+                properties_bytes: 0,
+                priority: None,
+                ttl: Some(Millis(0)),
+            };
+            self.queue.apply(self.cx.now, QueueCommand::Enqueue(enqueue), &mut Vec::new());
+            self.bodies
+                .insert(self.last_seq, CachedBody { message: message.clone(), journalled: true });
+            self.forwarder.push(self.last_seq, DeadLetterReason::Expired);
+        }
+    }
+
+    /// Advances the clock by `millis` and runs one batch.
+    fn run_batch(&mut self, millis: u64) {
+        self.cx.now = self.cx.now + Millis(millis);
+        let source = SourceQueue { spec: &self.spec, queue: &self.queue, bodies: &self.bodies };
+        self.forwarder.pump(&mut self.cx, source);
+        let mut batches = VecDeque::new();
+        self.cx.inbox.drain_into(&mut batches);
+        for command in batches.into_iter().flat_map(|batch| batch.commands) {
+            match command {
+                Command::Queue(_, QueueOp::DeadLettered { result }) => {
+                    self.forwarder.on_result(&self.cx, source, result);
+                }
+                Command::Publish(Enqueue {
+                    confirm_target: ConfirmTarget::DeadLetter(receipt),
+                    ..
+                }) => {
+                    self.pending_receipts.push(*receipt);
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        for seq in self.forwarder.take_finished() {
+            self.queue.apply(self.cx.now, QueueCommand::AckDeadLetter { seq }, &mut Vec::new());
+        }
+    }
+
+    /// Simulates ten seconds in which only `target` responds. Returns the sequence numbers it
+    /// received.
+    fn serve(&mut self, target: QueueId, accepted: Option<bool>) -> Vec<u64> {
+        let mut seen = Vec::new();
+        for _ in 0..100 {
+            self.run_batch(100);
+            for mut receipt in
+                self.pending_receipts.extract_if(.., |sent| sent.result.target == target)
+            {
+                seen.push(receipt.result.seq.0);
+                receipt.result.accepted = accepted;
+            }
+        }
+        seen
+    }
+
+    fn discarded(&self, reason: DiscardReason) -> u64 {
+        self.cx.discards.get().discarded[reason as usize]
+    }
+}
+
+#[test]
+fn an_unavailable_target_is_probed_with_one_message_and_then_gets_all_in_order() {
+    for at_least_once in [false, true] {
+        let mut fixture = Fixture::new(at_least_once);
+        let a = fixture.declare("a");
+        fixture.expire(600, 1);
+        let probes = fixture.serve(a, None).split_off(MAX_BATCH_MESSAGES);
+        assert!(probes.len() < 12 && probes.iter().all(|seq| *seq == 1), "{probes:?}");
+        assert_eq!(fixture.cx.memory.budget.dead_letters.used(), 0);
+        assert!(fixture.serve(a, Some(true)).into_iter().eq(1..=600));
+        assert_eq!((fixture.queue.dead_letter_count(), fixture.forwarder.deadline()), (0, None));
+    }
+}
+
+#[test]
+fn a_refusing_target_causes_no_duplicates_in_the_others() {
+    for (at_least_once, pending) in [(false, 0), (true, 3)] {
+        let mut fixture = Fixture::new(at_least_once);
+        let (a, b) = (fixture.declare("a"), fixture.declare("b"));
+        fixture.expire(3, 1);
+        assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
+        fixture.serve(b, Some(false));
+        assert_eq!(fixture.queue.dead_letter_count(), pending);
+        assert_eq!(fixture.discarded(DiscardReason::DeadLetterRefused), 3 - pending);
+        assert!(fixture.serve(b, Some(true)).into_iter().eq(1..=pending));
+        assert!(fixture.pending_receipts.is_empty());
+        assert_eq!(fixture.queue.dead_letter_count(), 0);
+    }
+}
+
+#[test]
+fn a_silent_target_holds_bounded_memory_and_does_not_block_the_others() {
+    let mut fixture = Fixture::new(false);
+    fixture.cx.memory.budget.dead_letters = Pool::new(1_000_000);
+    let (a, b) = (fixture.declare("a"), fixture.declare("b"));
+    fixture.expire(20, 100_000);
+    assert!(fixture.serve(a, Some(true)).into_iter().eq(1..=20));
+    assert_eq!(fixture.pending_receipts.len(), 1);
+    assert!(fixture.serve(b, Some(true)).into_iter().eq(1..=20));
+    assert_eq!(fixture.queue.dead_letter_count(), 0);
+}
+
+#[test]
+fn every_copy_waits_for_the_memory_budget() {
+    let mut fixture = Fixture::new(false);
+    fixture.cx.memory.budget.dead_letters = Pool::new(1_000);
+    fixture.declare("a");
+    fixture.declare("b");
+    fixture.expire(5, 1_000);
+    fixture.run_batch(0);
+    fixture.run_batch(5_000);
+    assert_eq!(fixture.pending_receipts.len(), 1);
+}
+
+#[test]
+fn unroutable_dead_letters_are_not_read_again_until_the_routes_change() {
+    let mut fixture = Fixture::new(true);
+    fixture.expire(3, 1);
+    fixture.run_batch(0);
+    let bodies = std::mem::take(&mut fixture.bodies);
+    fixture.run_batch(100_000);
+    assert_eq!(fixture.forwarder.missing_bodies().count(), 0);
+    let a = fixture.declare("a");
+    fixture.run_batch(0);
+    assert_eq!(fixture.forwarder.missing_bodies().count(), 3);
+    fixture.bodies = bodies;
+    assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
+}
+
+#[test]
+fn waiting_dead_letters_follow_a_changed_route() {
+    let mut fixture = Fixture::new(false);
+    let (a, c) = (fixture.declare("a"), fixture.declare("c"));
+    fixture.expire(3, 1);
+    fixture.serve(a, None);
+    fixture.spec.dead_letter.as_mut().unwrap().routing_key = Some("c".into());
+    assert_eq!(fixture.serve(c, Some(true)), [1, 2, 3]);
+    assert!(fixture.forwarder.is_idle());
+}
+
+#[test]
+fn only_large_fanout_loops_are_cut() {
+    assert!((0..=6).all(|visited| !route::is_runaway(visited, 6 - visited)));
+    assert!(!route::is_runaway(0, 5_000) && !route::is_runaway(1, 5_000));
+    assert!(route::is_runaway(2, 10));
+}

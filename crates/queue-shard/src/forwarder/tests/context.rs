@@ -1,0 +1,80 @@
+//! A shard context with a stub journal and cluster.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use journal::error::ReadError;
+use journal::handle::JournalHandle;
+use journal::op::{Lsn, Op};
+use metadata::boot::{self, DefaultUser};
+use metadata::state::State;
+use model::id::{Seq, StreamId};
+use model::time::{Millis, Timestamp};
+
+use crate::body_cache::MemoryUsage;
+use crate::cluster_status::ClusterStatus;
+use crate::context::{ShardConfig, ShardContext};
+use crate::router::Router;
+use crate::shards::Shards;
+use crate::spec::QueueSpec;
+use crate::storage::ShardStorage;
+
+#[derive(Debug)]
+struct NoopBackend;
+
+impl JournalHandle for NoopBackend {
+    fn submit(&self, _: Vec<Op>) -> Lsn {
+        Lsn(0)
+    }
+
+    fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        out.extend(seqs.iter().map(|_| Err(ReadError::Missing)));
+    }
+}
+
+impl ShardStorage for NoopBackend {
+    fn durable(&self) -> Lsn {
+        Lsn(0)
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp(1000)
+    }
+}
+
+impl ClusterStatus for NoopBackend {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+pub(super) fn test_context() -> ShardContext {
+    let mut state = State::new();
+    let user = DefaultUser {
+        name: "guest".into(),
+        password_hash: String::new(),
+        tags: vec!["administrator".into()],
+    };
+    for command in boot::commands("/", user) {
+        state.apply(command).expect("a valid command");
+    }
+    let shards = Arc::new(Shards::new(1));
+    let inbox = Arc::clone(shards.inbox(0));
+    ShardContext::new(ShardConfig {
+        totals: Arc::default(),
+        budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+        consumer_window: 0,
+        memory: memory_budget::MemoryBudget::default(),
+        journal: Arc::new(NoopBackend),
+        inbox,
+        shards,
+        router: Arc::new(Router::new(state)),
+        cluster: Arc::new(NoopBackend),
+        publish_timeout: Millis(1),
+        delete_requests: tokio::sync::mpsc::unbounded_channel().0,
+    })
+}

@@ -1,0 +1,84 @@
+//! The interface between a shard and the queues that it runs.
+
+use std::fmt;
+use std::sync::Arc;
+
+use journal::op::Lsn;
+use model::id::{QueueId, Seq};
+
+use crate::command::{ConfirmTarget, Enqueue, QueueOp, ShardEvent};
+use crate::connection_handle::ConnectionHandle;
+use crate::context::ShardContext;
+use crate::spec::QueueSpec;
+use crate::view::QueueView;
+
+/// All queues of one type on one shard. No method may block.
+///
+/// A queue that has work left for the end of the batch calls [`ShardContext::mark_dirty`]. The
+/// shard then calls [`Self::flush`], submits the journal write and calls [`Self::on_submitted`].
+pub trait QueueType: fmt::Debug + Send {
+    /// Whether this type runs the queue described by `spec`.
+    fn accepts(&self, spec: &QueueSpec) -> bool;
+
+    /// Starts running a queue, unless it is running already.
+    fn open(&mut self, cx: &mut ShardContext, spec: QueueSpec);
+
+    /// Adds a message to a queue.
+    fn publish(
+        &mut self,
+        cx: &mut ShardContext,
+        publisher: Publisher<'_>,
+        enqueue: Enqueue,
+    ) -> Enqueued;
+
+    /// Applies an operation to a queue.
+    fn handle(&mut self, cx: &mut ShardContext, id: QueueId, op: QueueOp);
+
+    /// Handles an event that may affect any queue.
+    fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent);
+
+    /// Sends the buffered output of a dirty queue and appends its journal operations to
+    /// [`ShardContext::ops`]. Returns whether they store messages that confirms must wait for.
+    fn flush(&mut self, cx: &mut ShardContext, id: QueueId) -> bool;
+
+    /// Called for each flushed queue after the journal write has been submitted at `lsn`.
+    fn on_submitted(&mut self, cx: &mut ShardContext, id: QueueId, lsn: Lsn);
+
+    /// Called once per batch, when no queue has unsubmitted journal operations.
+    fn on_batch_end(&mut self);
+
+    /// Evicts durable bodies from memory, down to `max_bytes` per queue.
+    fn evict(&mut self, cx: &mut ShardContext, max_bytes: u64);
+
+    /// The number of running queues.
+    fn queue_count(&self) -> usize;
+
+    /// The queues whose statistics this node reports, or with `include_followers` all queues.
+    fn queue_ids(&self, include_followers: bool) -> Vec<QueueId>;
+
+    /// The statistics of a queue, or `None` if it does not exist.
+    fn view(&self, cx: &ShardContext, id: QueueId) -> Option<QueueView>;
+
+    /// The highest sequence number that each queue may have delivered, for queues that need it to
+    /// set the `redelivered` flag after a clean restart.
+    fn highest_delivered(&self) -> Vec<(QueueId, Seq)>;
+}
+
+/// The sender of a message.
+#[derive(Debug, Clone, Copy)]
+pub struct Publisher<'a> {
+    /// The publishing connection, if any.
+    pub connection: Option<&'a Arc<ConnectionHandle>>,
+    /// Whether the message counts against the connection's in-flight bytes.
+    pub is_charged: bool,
+}
+
+/// The result of [`QueueType::publish`].
+#[derive(Debug)]
+pub enum Enqueued {
+    /// The shard reports the result to `target`. With `needs_sync`, the message is in the batch's
+    /// journal write and is not confirmed until that write is durable.
+    Decided { target: ConfirmTarget, accepted: bool, needs_sync: bool },
+    /// The queue type reports the result and releases `bytes` in-flight bytes.
+    Deferred { bytes: usize },
+}

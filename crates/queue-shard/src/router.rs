@@ -1,0 +1,175 @@
+//! The shared metadata snapshot, and the message properties used for routing.
+
+use std::cell::OnceCell;
+use std::sync::Arc;
+
+use amq_protocol_types::FieldTable;
+use amqp_codec::properties::Properties;
+use arc_swap::ArcSwap;
+use metadata::objects::Name;
+use metadata::routes::content::Content;
+use metadata::routes::targets::RouteSet;
+use metadata::state::State;
+use model::id::QueueId;
+use model::message::Message;
+use model::time::Millis;
+
+use crate::dead_letter::DeadLetter;
+
+/// Holds the current metadata snapshot, which is read without locks and replaced atomically.
+#[derive(Debug)]
+pub struct Router {
+    /// Shared with the metadata store, which publishes each new state here.
+    pub state: Arc<ArcSwap<State>>,
+}
+
+/// The message properties that affect how a queue stores and delivers a message.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DeliveryOptions {
+    pub persistent: bool,
+    pub priority: Option<u8>,
+    pub ttl: Option<Millis>,
+}
+
+impl Router {
+    pub fn new(state: State) -> Self {
+        Self { state: Arc::new(ArcSwap::from_pointee(state)) }
+    }
+
+    /// Returns the current snapshot.
+    pub fn state(&self) -> Arc<State> {
+        self.state.load_full()
+    }
+
+    pub fn is_current(&self, state: &Arc<State>) -> bool {
+        Arc::ptr_eq(&self.state.load(), state)
+    }
+
+    /// Reads the options of a message built by the broker, without validating its properties.
+    pub(crate) fn delivery_options(message: &Message) -> DeliveryOptions {
+        let properties = Properties::parse(message.properties()).unwrap_or_default();
+        DeliveryOptions {
+            persistent: properties.is_persistent(),
+            priority: properties.priority,
+            ttl: properties.expiration.and_then(|text| parse_expiration(text).ok()),
+        }
+    }
+
+    /// Returns the target queues of a dead letter and the routing steps used. There are no targets
+    /// if the exchange does not exist or routing is too expensive.
+    pub(crate) fn dead_letter_targets(
+        &self,
+        vhost: &str,
+        exchange: &str,
+        dead_letter: &DeadLetter,
+    ) -> (Vec<(QueueId, Name)>, usize) {
+        let state = self.state.load();
+        let Some(routes) = state.routes().vhost(vhost) else { return (Vec::new(), 0) };
+        let Some(exchange) = routes.exchange(exchange) else { return (Vec::new(), 0) };
+        let properties = Properties::parse(dead_letter.message.properties()).unwrap_or_default();
+        let keys: Vec<&str> = dead_letter.routing_keys.iter().map(String::as_str).collect();
+        let mut set = RouteSet::new();
+        let routed =
+            routes.route_keys(exchange, &keys, &MessageContent::new(&properties), &mut set);
+        let targets = set
+            .targets()
+            .iter()
+            .filter_map(|target| {
+                let queue = state.queue_by_id(target.id)?;
+                Some((target.id, Arc::clone(&queue.name)))
+            })
+            .collect();
+        (targets, routed.steps)
+    }
+}
+
+/// Exposes message properties to exchanges. Headers are parsed on first use.
+#[derive(Debug)]
+pub struct MessageContent<'a> {
+    properties: &'a Properties<'a>,
+    headers: OnceCell<Option<FieldTable>>,
+}
+
+impl<'a> MessageContent<'a> {
+    pub fn new(properties: &'a Properties<'a>) -> Self {
+        Self { properties, headers: OnceCell::new() }
+    }
+}
+
+impl Content for MessageContent<'_> {
+    fn headers(&self) -> Option<&FieldTable> {
+        self.headers
+            .get_or_init(|| {
+                self.properties.headers.and_then(|headers| amqp_codec::table::parse(headers).ok())
+            })
+            .as_ref()
+    }
+
+    fn message_id(&self) -> Option<&str> {
+        as_utf8(self.properties.message_id)
+    }
+
+    fn correlation_id(&self) -> Option<&str> {
+        as_utf8(self.properties.correlation_id)
+    }
+
+    fn timestamp(&self) -> Option<u64> {
+        self.properties.timestamp
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+}
+
+fn as_utf8(bytes: Option<&[u8]>) -> Option<&str> {
+    bytes.and_then(|bytes| std::str::from_utf8(bytes).ok())
+}
+
+/// Parses an `expiration` property as decimal milliseconds.
+///
+/// # Errors
+/// Returns RabbitMQ's error term if the value is not an integer or is out of range.
+pub fn parse_expiration(text: &[u8]) -> Result<Millis, String> {
+    /// Ten years, as in RabbitMQ.
+    const MAX_EXPIRATION_MS: i128 = 315_360_000_000;
+    let text = String::from_utf8_lossy(text);
+    let sign = usize::from(text.starts_with(['-', '+']));
+    let digits = text.chars().skip(sign).take_while(char::is_ascii_digit).count();
+    let (number, rest) = text.split_at_checked(sign + digits).unwrap_or((&text, ""));
+    if digits == 0 {
+        return Err("no_integer".to_owned());
+    }
+    if !rest.is_empty() {
+        return Err(format!("{{leftover_string,{rest:?}}}"));
+    }
+    match number.parse::<i128>() {
+        Ok(value) if value < 0 => Err(format!("{{value_negative,{value}}}")),
+        Ok(value) if value <= MAX_EXPIRATION_MS => {
+            Ok(Millis(u64::try_from(value).unwrap_or_default()))
+        }
+        _ => Err(format!("{{value_too_big,{number}}}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expirations_are_decimal_milliseconds() {
+        assert_eq!(parse_expiration(b"0"), Ok(Millis(0)));
+        assert_eq!(parse_expiration(b"60000"), Ok(Millis(60_000)));
+        assert_eq!(parse_expiration(b"99999999999"), Ok(Millis(99_999_999_999)));
+        for (bad, reason) in [
+            (&b""[..], "no_integer"),
+            (b"ten", "no_integer"),
+            (b" 1", "no_integer"),
+            (b"1.5", "{leftover_string,\".5\"}"),
+            (b"-1", "{value_negative,-1}"),
+            (b"999999999999", "{value_too_big,999999999999}"),
+        ] {
+            assert_eq!(parse_expiration(bad).unwrap_err(), reason, "{bad:?}");
+        }
+    }
+}

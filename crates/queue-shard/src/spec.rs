@@ -1,0 +1,156 @@
+//! The configuration and placement of a queue.
+
+use std::sync::Arc;
+
+use journal_activation::file::JournalUid;
+use metadata::objects::Name;
+use metadata::objects::member::Member;
+use metadata::objects::queue::{Queue, QueueKind};
+use metadata::state::State;
+use model::id::{NodeId, QueueId};
+use model::sequencing::NodeBoot;
+use model::time::Millis;
+use queue_core::settings::{QueueType, Settings};
+
+/// The parts of a queue's declaration and effective policies that its shard needs.
+#[derive(Debug, Clone)]
+pub struct QueueSpec {
+    pub id: QueueId,
+    pub vhost: Name,
+    pub name: Name,
+    /// Whether persistent messages survive a restart.
+    pub durable: bool,
+    pub settings: Settings,
+    pub dead_letter: Option<DeadLetterTarget>,
+    pub placement: Placement,
+}
+
+impl QueueSpec {
+    /// Builds the shard's description of `queue`, with policies and defaults resolved.
+    pub fn new(state: &State, queue: &Queue, default_consumer_timeout: Option<Millis>) -> Self {
+        let effective = state.effective_queue(queue);
+        let dead_letter = effective.dead_letter_exchange.map(|exchange| DeadLetterTarget {
+            exchange,
+            routing_key: effective.dead_letter_routing_key,
+        });
+        Self {
+            id: queue.id,
+            vhost: Arc::clone(&queue.vhost),
+            name: Arc::clone(&queue.name),
+            durable: queue.durable,
+            placement: match queue.kind {
+                QueueKind::Classic => journal_owner(state, queue)
+                    .map_or(Placement::Home(queue.home), Placement::Paired),
+                QueueKind::Quorum => {
+                    Placement::Quorum { members: queue.members.clone(), initial_leader: None }
+                }
+            },
+            settings: Settings {
+                max_length: effective.max_length,
+                max_length_bytes: effective.max_bytes,
+                overflow: effective.overflow,
+                message_ttl: effective.ttl,
+                expires: effective.expires,
+                dead_letter: dead_letter.is_some(),
+                at_least_once: effective.dead_letters_at_least_once,
+                delivery_limit: effective
+                    .delivery_limit
+                    .map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
+                delayed_retry: effective.delayed_retry,
+                max_priority: effective.max_priority,
+                single_active_consumer: effective.single_active_consumer,
+                consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
+                auto_delete: queue.auto_delete,
+                ..Settings::new(match queue.kind {
+                    QueueKind::Classic => QueueType::Classic,
+                    QueueKind::Quorum => QueueType::Quorum,
+                })
+            },
+            dead_letter,
+        }
+    }
+}
+
+/// Where a queue's messages are stored.
+#[derive(Debug, Clone)]
+pub enum Placement {
+    /// In the journal of the home node, which is 0 on a standalone node.
+    Home(NodeId),
+    /// In a journal pair.
+    Paired(JournalOwner),
+    /// In the log of a Raft group.
+    Quorum {
+        members: Vec<Member>,
+        /// For a newly declared queue, the node boot that leads it from the start, if that boot is
+        /// still running.
+        initial_leader: Option<NodeBoot>,
+    },
+}
+
+impl Placement {
+    /// Whether the queue is stored only in the journal of node `local_id`.
+    pub fn is_local(&self, local_id: NodeId) -> bool {
+        matches!(*self, Self::Home(home) if home == NodeId(0) || home == local_id)
+    }
+
+    /// The journal pair that stores the queue, if any.
+    pub fn journal(&self) -> Option<JournalOwner> {
+        if let Self::Paired(owner) = self { Some(*owner) } else { None }
+    }
+
+    /// The members of a quorum queue; empty for other queues.
+    pub fn members(&self) -> &[Member] {
+        if let Self::Quorum { members, .. } = self { members } else { &[] }
+    }
+}
+
+/// A paired journal and the node that serves it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JournalOwner {
+    pub journal: JournalUid,
+    /// The node boot that most recently registered as active.
+    pub active_node: Option<NodeBoot>,
+    /// The term assigned to that registration.
+    pub term: u64,
+}
+
+/// A queue's dead-letter exchange and optional routing key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeadLetterTarget {
+    pub exchange: Name,
+    pub routing_key: Option<Name>,
+}
+
+/// Returns whether `queue` is replicated or has its home on another node.
+pub fn uses_queue_rpc(queue: &Queue, local_id: NodeId) -> bool {
+    queue.kind.capabilities().raft_group
+        || queue.journal.is_some()
+        || (queue.home != NodeId(0) && queue.home != local_id)
+}
+
+/// Returns the named journal that stores `queue` and the boot on which it is active.
+pub fn journal_owner(state: &State, queue: &Queue) -> Option<JournalOwner> {
+    let journal = state.journal(queue.journal.as_deref()?)?;
+    let active_node =
+        journal.active.map(|served| NodeBoot { node: NodeId(served.node), boot: served.boot });
+    Some(JournalOwner { journal: parse_uid(&journal.uid)?, active_node, term: journal.term })
+}
+
+/// Parses the hexadecimal journal UID used in the metadata.
+pub fn parse_uid(text: &str) -> Option<JournalUid> {
+    u128::from_str_radix(text, 16).ok().map(JournalUid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_hex_uid() {
+        assert_eq!(
+            parse_uid("0123456789abcdef0011223344556677").unwrap().to_string(),
+            "0123456789abcdef0011223344556677"
+        );
+        assert_eq!(parse_uid("no uid"), None);
+    }
+}

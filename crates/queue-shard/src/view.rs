@@ -1,0 +1,151 @@
+//! Queue and consumer statistics reported by a shard.
+
+use amq_protocol_types::FieldTable;
+use client_api::request::ChannelId;
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
+use queue_core::queue::Queue;
+
+use crate::capacity::ConsumerCapacity;
+use crate::head_timestamp::HeadTimestamp;
+use crate::totals::Counters;
+
+/// A snapshot of one queue's statistics.
+#[derive(Debug, Clone)]
+pub struct QueueView {
+    pub id: QueueId,
+    pub ready: u64,
+    pub unsettled: u64,
+    pub ready_bytes: u64,
+    pub unsettled_bytes: u64,
+    /// Requeued messages of a quorum queue that are waiting for delayed redelivery.
+    pub delayed: u64,
+    pub delayed_bytes: u64,
+    /// Dead letters that their targets have not confirmed yet.
+    pub dead_letters: u64,
+    pub dead_letter_bytes: u64,
+    /// Messages whose bodies are in memory.
+    pub in_memory: u64,
+    pub in_memory_bytes: u64,
+    /// Messages that a restart would drop.
+    pub transient: MessageTotals,
+    /// Arrival time of the oldest ready message, in milliseconds since the Unix epoch.
+    pub oldest_ready_at: Option<u64>,
+    /// Time of the earliest unsettled delivery, in the same unit.
+    pub oldest_unsettled_at: Option<u64>,
+    pub head_timestamp: HeadTimestamp,
+    pub capacity: ConsumerCapacity,
+    /// Consumers that are suspended because they did not settle in time.
+    pub timed_out: Vec<ConsumerId>,
+    /// This is the last known state of a quorum queue that has no leader.
+    pub is_leaderless: bool,
+    /// The state machine version of a quorum queue.
+    pub machine_version: Option<u8>,
+    /// Time from proposal to commit of the last entry of a quorum queue led by this node.
+    pub commit_latency: Option<std::time::Duration>,
+    pub consumers: Vec<ConsumerView>,
+    pub active_consumer: Option<ConsumerId>,
+    /// The Raft term, if this is a quorum queue led by this node.
+    pub term: Option<u64>,
+    /// Voting members; empty for a classic queue.
+    pub voters: Vec<NodeId>,
+    pub learners: Vec<NodeId>,
+    pub counters: Counters,
+    /// Time of the last activity, in milliseconds since the Unix epoch.
+    pub last_used_at: u64,
+}
+
+impl QueueView {
+    /// Fills in the statistics that are common to all queue types.
+    pub fn from_state_machine(id: QueueId, queue: &Queue, consumers: Vec<ConsumerView>) -> Self {
+        let arrived_at = queue.oldest_ready().and_then(|seq| queue.arrived_at(seq));
+        let ids = consumers.iter().map(|consumer| consumer.id);
+        Self {
+            ready: queue.ready_count(),
+            unsettled: queue.unsettled_count(),
+            ready_bytes: queue.ready_bytes(),
+            unsettled_bytes: queue.unsettled_bytes(),
+            delayed: queue.delayed_count(),
+            delayed_bytes: queue.delayed_bytes(),
+            dead_letters: queue.dead_letter_count(),
+            dead_letter_bytes: queue.dead_letter_bytes(),
+            oldest_ready_at: arrived_at.map(|at| at.0),
+            oldest_unsettled_at: queue.unsettled_since().map(|at| at.0),
+            timed_out: ids.filter(|id| queue.overdue_count(*id) > 0).collect(),
+            consumers,
+            ..Self::empty(id)
+        }
+    }
+
+    pub fn empty(id: QueueId) -> Self {
+        Self {
+            id,
+            ready: 0,
+            unsettled: 0,
+            ready_bytes: 0,
+            unsettled_bytes: 0,
+            delayed: 0,
+            delayed_bytes: 0,
+            dead_letters: 0,
+            dead_letter_bytes: 0,
+            in_memory: 0,
+            in_memory_bytes: 0,
+            transient: MessageTotals::default(),
+            oldest_ready_at: None,
+            oldest_unsettled_at: None,
+            head_timestamp: HeadTimestamp::Known(None),
+            capacity: ConsumerCapacity::default(),
+            timed_out: Vec::new(),
+            is_leaderless: false,
+            machine_version: None,
+            commit_latency: None,
+            consumers: Vec::new(),
+            active_consumer: None,
+            term: None,
+            voters: Vec::new(),
+            learners: Vec::new(),
+            counters: Counters::default(),
+            last_used_at: 0,
+        }
+    }
+}
+
+/// A number of messages and the size of their bodies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MessageTotals {
+    pub messages: u64,
+    pub bytes: u64,
+}
+
+impl MessageTotals {
+    pub fn add(&mut self, messages: u64, bytes: u64) {
+        self.messages += messages;
+        self.bytes += bytes;
+    }
+
+    pub fn remove(&mut self, messages: u64, bytes: u64) {
+        self.messages -= messages;
+        self.bytes -= bytes;
+    }
+}
+
+/// A consumer's identity and subscription settings.
+#[derive(Debug, Clone)]
+pub struct ConsumerView {
+    pub id: ConsumerId,
+    pub connection: ConnectionId,
+    pub channel: ChannelId,
+    pub tag: String,
+    pub no_ack: bool,
+    pub exclusive: bool,
+    pub prefetch: u16,
+    pub arguments: FieldTable,
+    pub user: std::sync::Arc<str>,
+    /// Acknowledgement timeout in milliseconds.
+    pub timeout: Option<u64>,
+}
+
+/// The statistics of a shard's queues, sorted by ID.
+#[derive(Debug, Clone)]
+pub struct ShardView {
+    pub queues: Vec<QueueView>,
+}

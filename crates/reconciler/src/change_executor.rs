@@ -1,0 +1,584 @@
+//! Executes quorum queue membership changes on the queue's leader.
+//!
+//! ```text
+//!  add      record as unstarted ─► add learner ─► catch up ─► record as started ─► promote
+//!  replace  node was wiped:     record new member ─► remove old member and its record
+//!                                 ─► add learner ─► …
+//!           replica lost data:  record as lost ─► remove from group
+//!                                 ─► record as unstarted (new stream) ─► add learner ─► …
+//!  delete   remove from group ─► remove record
+//! ```
+//!
+//! If a change is interrupted, the member records in the metadata and the Raft membership determine
+//! the remaining steps, and [`change_recovery`] on the next leader runs them. A lost member is
+//! therefore never removed before the need for a replacement is recorded. A new member does not
+//! start while the group still contains an earlier member on the same node.
+//!
+//! [`change_recovery`]: crate::change_recovery
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::admin_request::MemberChangeResult;
+use admin_api::members::{MemberChangeOutcome, MemberError};
+use metadata::command::{Command, MemberRef, SerdeQueueId};
+use metadata::objects::member::{Member, MemberStage};
+use metadata::objects::node::NodeRole;
+use metadata::objects::queue::Queue;
+use metadata::refusal::Refusal;
+use model::id::{NodeId, QueueId};
+use parking_lot::Mutex;
+use raft::api::Role;
+use raft::change;
+use raft::host::GroupError;
+use raft::status::GroupStatus;
+use tokio::time::Instant;
+
+use crate::membership_backend::MembershipBackend;
+
+/// Timeout for committing a Raft membership change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a new learner to replicate the log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for asking a node whether its replica is lost or failed. A running node responds
+/// quickly; without a response the replica is assumed to be healthy.
+const HEALTH_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Runs membership changes for locally led queues, one at a time per queue.
+#[derive(Debug)]
+pub struct ChangeExecutor<S> {
+    pub backend: S,
+    /// Queues with a change in progress.
+    busy: Mutex<BTreeSet<QueueId>>,
+}
+
+/// The operation to perform on a queue member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberChange {
+    Add,
+    Delete { force: bool },
+}
+
+/// Exclusive right to change the membership of a queue. Released on drop.
+pub(crate) struct ChangeGuard<'a>(&'a Mutex<BTreeSet<QueueId>>, QueueId);
+
+impl Drop for ChangeGuard<'_> {
+    fn drop(&mut self) {
+        self.0.lock().remove(&self.1);
+    }
+}
+
+impl<S: MembershipBackend> ChangeExecutor<S> {
+    pub fn new(backend: S) -> Self {
+        Self { backend, busy: Mutex::default() }
+    }
+
+    /// Checks the preconditions that depend only on the local metadata.
+    pub(crate) fn validate(
+        &self,
+        id: QueueId,
+        node: NodeId,
+        change: MemberChange,
+    ) -> Result<(), MemberError> {
+        let state = self.backend.state();
+        let queue = state.queue_by_id(id).ok_or(MemberError::NotFound)?;
+        if !queue.kind.capabilities().raft_group {
+            return Err(MemberError::NotQuorumQueue);
+        }
+        match (state.node(node), change) {
+            (Some(record), MemberChange::Add) if record.role != NodeRole::Full => {
+                Err(MemberError::Witness)
+            }
+            (None, MemberChange::Add) => Err(MemberError::UnknownNode),
+            (Some(record), MemberChange::Add) if record.lost => Err(MemberError::UnknownNode),
+            (Some(record), MemberChange::Add) if record.maintenance => {
+                Err(MemberError::Maintenance)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies `change` to a queue that this node leads.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn execute(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        change: MemberChange,
+    ) -> MemberChangeResult {
+        let _guard = self.try_lock(queue).ok_or(MemberError::ChangeInProgress)?;
+        let record = self.queue(queue)?;
+        if record.members.iter().any(|member| member.stage == MemberStage::SoleSurvivor) {
+            return Err(MemberError::ChangeInProgress);
+        }
+        match change {
+            MemberChange::Add => self.add_member(queue, node).await,
+            MemberChange::Delete { force } => self.delete_member(queue, node, force).await,
+        }
+    }
+
+    pub(crate) fn try_lock(&self, queue: QueueId) -> Option<ChangeGuard<'_>> {
+        let is_free = self.busy.lock().insert(queue);
+        // Construct the guard lazily: dropping an unused guard would release the current owner's
+        // lock.
+        is_free.then(|| ChangeGuard(&self.busy, queue))
+    }
+
+    /// Returns whether this node is changing the membership of `queue`.
+    pub fn is_busy(&self, queue: QueueId) -> bool {
+        self.busy.lock().contains(&queue)
+    }
+
+    /// Makes the local replica the only member of a queue that has permanently lost its majority.
+    ///
+    /// The metadata is updated first and assigns a new group address, which fences off the former
+    /// members if they return.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn force_shrink(&self, id: QueueId) -> MemberChangeResult {
+        let local_id = self.backend.local_id();
+        self.validate(id, local_id, MemberChange::Delete { force: true })?;
+        let _guard = self.try_lock(id).ok_or(MemberError::ChangeInProgress)?;
+        let queue = self.queue(id)?;
+        // Initial members qualify: an unused queue has only its bootstrap state, which they all
+        // share.
+        let is_eligible = |member: &&Member| {
+            matches!(
+                member.stage,
+                MemberStage::Initial | MemberStage::Started | MemberStage::SoleSurvivor
+            )
+        };
+        let member = queue.member(local_id).filter(is_eligible).copied();
+        let status = self.backend.status(id);
+        let (Some(member), Some(status)) = (member, status) else {
+            return Err(MemberError::NoLocalMember);
+        };
+        let view = GroupView { queue, status };
+        let voters: BTreeSet<NodeId> = view.voters().collect();
+        if !voters.contains(&local_id) {
+            return Err(MemberError::NoLocalMember);
+        }
+        if voters.len() == 1 && view.queue.members.len() == 1 {
+            return Ok(MemberChangeOutcome { changed: false, size: 1 });
+        }
+        let running = self.count_healthy(&view, &voters).await;
+        if running * 2 > voters.len() {
+            return Err(MemberError::HasQuorum { running, voters: voters.len() });
+        }
+        let GroupView { queue, status } = &view;
+        tracing::warn!(
+            queue = %queue.name, vhost = %queue.vhost, last = status.last, committed = status.committed,
+            voters = voters.len(), running,
+            "force-shrinking quorum queue to the local member"
+        );
+        self.backend
+            .submit(Command::ForceShrink(MemberRef::new(id, &member)))
+            .await
+            .map_err(unavailable_error)?;
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        loop {
+            let is_done = self.leader_status(id).is_ok_and(|status| status.members.len() == 1);
+            if is_done {
+                return Ok(MemberChangeOutcome { changed: true, size: 1 });
+            }
+            if Instant::now() > deadline {
+                return Err(MemberError::TimedOut);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn add_member(&self, id: QueueId, node: NodeId) -> MemberChangeResult {
+        self.validate(id, node, MemberChange::Add)?;
+        let view = self.leader_view(id)?;
+        let lost = self.find_lost_member(&view, node).await;
+        let is_recorded = view.queue.member(node).is_some();
+        if view.is_voter(node) && is_recorded && lost.is_none() {
+            return Ok(MemberChangeOutcome { changed: false, size: view.queue.members.len() });
+        }
+        if !self.backend.is_up(node) {
+            return Err(MemberError::NodeNotRunning);
+        }
+        self.check_majority(&view)?;
+        if view.status.is_changing {
+            return Err(MemberError::ChangeInProgress);
+        }
+        let previous = self.previous_incarnations(&view, node);
+        for replaced in previous.iter().copied().chain(lost.map(|_| node)) {
+            self.check_removal(&view, replaced, false).await?;
+        }
+        let replaces = !previous.is_empty() || lost.is_some();
+        if let Some(lost) = lost {
+            // Record the loss first so that the next leader knows a replacement is needed.
+            let command = Command::MemberLost(MemberRef::new(id, &lost));
+            self.backend.submit(command).await.map_err(unavailable_error)?;
+        }
+        let (member, is_new) = self.ensure_record(&view, node).await?;
+        let result = match self.delete_members(id, &previous).await {
+            Ok(()) => self.promote(id, &member).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(()) => {
+                let queue = self.queue(id)?;
+                tracing::info!(
+                    queue = %queue.name, vhost = %queue.vhost, %node,
+                    members = queue.members.len(), "added quorum queue member"
+                );
+                Ok(MemberChangeOutcome { changed: true, size: queue.members.len() })
+            }
+            // The change may still commit, so leave it to change recovery.
+            Err(MemberError::TimedOut) => Err(MemberError::TimedOut),
+            Err(error) => {
+                // The replacement of a lost member is never rolled back.
+                if is_new && !replaces {
+                    self.roll_back_add(id, &member).await;
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns the member on `node` if it was started and has lost its data.
+    async fn find_lost_member(&self, view: &GroupView, node: NodeId) -> Option<Member> {
+        let member = view.queue.member(node).copied()?;
+        match member.stage {
+            MemberStage::Lost => Some(member),
+            MemberStage::Started if view.contains(node) => {
+                self.backend.is_replica_lost(view.queue.id, node).await.then_some(member)
+            }
+            MemberStage::Started
+            | MemberStage::Initial
+            | MemberStage::Unstarted
+            | MemberStage::SoleSurvivor => None,
+        }
+    }
+
+    /// Returns the members that belong to previous incarnations of `node`.
+    fn previous_incarnations(&self, view: &GroupView, node: NodeId) -> Vec<NodeId> {
+        let state = self.backend.state();
+        let name = state.node(node).map(|node| &node.name);
+        let is_previous = |member: &NodeId| {
+            state.node(*member).is_some_and(|record| record.lost && Some(&record.name) == name)
+        };
+        view.queue.nodes().filter(is_previous).collect()
+    }
+
+    async fn delete_members(&self, id: QueueId, previous: &[NodeId]) -> Result<(), MemberError> {
+        for member in previous {
+            self.delete_member(id, *member, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Records an unstarted member on `node` unless a usable record exists. Returns the record and
+    /// whether it was created.
+    async fn ensure_record(
+        &self,
+        view: &GroupView,
+        node: NodeId,
+    ) -> Result<(Member, bool), MemberError> {
+        let id = view.queue.id;
+        // Reload the queue: the caller may just have recorded the member as lost.
+        let queue = self.queue(id)?;
+        match queue.member(node) {
+            // The new member must not start while the group contains the old member on this node.
+            Some(member) if member.stage == MemberStage::Lost && view.contains(node) => {
+                self.remove_from_group(id, node, false).await?;
+            }
+            Some(member) if member.stage == MemberStage::Lost => {}
+            Some(member) if member.stage != MemberStage::Started || view.contains(node) => {
+                return Ok((*member, false));
+            }
+            // Stale record of a member that was already removed from the group.
+            Some(member) => self.remove_record(id, member).await?,
+            // The record was removed, but the member is still in the group.
+            None if view.contains(node) => self.remove_from_group(id, node, false).await?,
+            None => {}
+        }
+        let add = Command::AddMember { queue: SerdeQueueId(id), node: node.0 };
+        let outcome = self.backend.submit(add).await.map_err(unavailable_error)?;
+        let member = outcome.queue.as_ref().and_then(|queue| queue.member(node)).copied();
+        member.map(|member| (member, true)).ok_or(MemberError::NotFound)
+    }
+
+    /// Adds a recorded member as a learner, waits for it to catch up, records it as started and
+    /// promotes it.
+    async fn promote(&self, id: QueueId, member: &Member) -> Result<(), MemberError> {
+        let node = member.node;
+        let target_index = self.leader_status(id)?.last;
+        if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
+            self.commit_change(id, change::MembershipChange::AddLearner(node)).await?;
+        }
+        self.wait_for_catch_up(id, node, target_index).await?;
+        // The member may vote from here on, so it must never again start without its data.
+        let started = Command::MembersStarted(vec![MemberRef::new(id, member)]);
+        self.backend.submit(started).await.map_err(unavailable_error)?;
+        let is_same_member = |current: &Member| {
+            current.stream == member.stream && current.stage == MemberStage::Started
+        };
+        if !self.queue(id)?.member(node).is_some_and(is_same_member) {
+            // The member was removed concurrently, and its node is deleting the log.
+            return Err(MemberError::ChangeInProgress);
+        }
+        // Check again after the wait: an unavailable voter would only increase the quorum size.
+        if !self.backend.is_up(node) {
+            return Err(MemberError::NodeNotRunning);
+        }
+        let view = self.leader_view(id)?;
+        let voters: BTreeSet<NodeId> = view.voters().chain([node]).collect();
+        let running = self.count_healthy(&view, &voters).await;
+        if running * 2 <= voters.len() {
+            return Err(MemberError::NoQuorum { running, voters: voters.len() });
+        }
+        self.commit_change(id, change::MembershipChange::Promote(node)).await
+    }
+
+    async fn wait_for_catch_up(
+        &self,
+        id: QueueId,
+        node: NodeId,
+        target_index: Option<u64>,
+    ) -> Result<(), MemberError> {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        loop {
+            let status = self.leader_status(id)?;
+            let member = status.members.iter().find(|peer| peer.node == node);
+            // The learner may have been removed concurrently.
+            let member = member.ok_or(MemberError::ChangeInProgress)?;
+            if member.matched.is_some() && member.matched >= target_index {
+                return Ok(());
+            }
+            if !self.backend.is_up(node) {
+                return Err(MemberError::NodeNotRunning);
+            }
+            if Instant::now() > deadline {
+                return Err(MemberError::TimedOut);
+            }
+            if status.is_hibernating {
+                // A hibernating leader does not replicate, and learners do not probe for a leader.
+                self.backend.wake(id).await;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Removes a member after a failed add. Does nothing if leadership was lost: the new leader
+    /// finds the unstarted record and may already be completing the add.
+    async fn roll_back_add(&self, id: QueueId, member: &Member) {
+        let node = member.node;
+        let Ok(status) = self.leader_status(id) else { return };
+        let (vhost, name) = self.backend.state().queue_label(id);
+        let is_member = status.members.iter().any(|peer| peer.node == node);
+        if is_member && let Err(error) = self.remove_from_group(id, node, false).await {
+            tracing::warn!(%vhost, queue = %name, %node, %error, "failed to remove member from the Raft group during rollback");
+            return;
+        }
+        if let Err(error) = self.remove_record(id, member).await {
+            tracing::warn!(%vhost, queue = %name, %node, %error, "failed to remove member record during rollback");
+        }
+    }
+
+    async fn delete_member(&self, id: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
+        self.validate(id, node, MemberChange::Delete { force })?;
+        let view = self.leader_view(id)?;
+        let recorded = view.queue.member(node).copied();
+        let is_member = view.contains(node);
+        if is_member {
+            self.check_removal(&view, node, force).await?;
+            if view.status.is_changing {
+                return Err(MemberError::ChangeInProgress);
+            }
+            if node == self.backend.local_id() && view.is_voter(node) {
+                self.transfer_leadership(&view).await?;
+                return Err(MemberError::NotLeader);
+            }
+            self.commit_change(id, change::MembershipChange::Remove(node)).await?;
+        }
+        if let Some(member) = &recorded {
+            // The removal is committed. If this fails, change recovery removes the record later.
+            self.remove_record(id, member).await.map_err(|_| MemberError::TimedOut)?;
+        }
+        let changed = is_member || recorded.is_some();
+        let queue = self.queue(id)?;
+        let is_same_member =
+            |current: &Member| recorded.is_some_and(|member| member.stream == current.stream);
+        if queue.member(node).is_some_and(is_same_member) {
+            return Err(MemberError::TimedOut);
+        }
+        if changed {
+            tracing::info!(
+                queue = %queue.name, vhost = %queue.vhost, %node,
+                members = queue.members.len(), "removed quorum queue member"
+            );
+        }
+        Ok(MemberChangeOutcome { changed, size: queue.members.len() })
+    }
+
+    /// Checks that a majority of the voters is reachable.
+    fn check_majority(&self, view: &GroupView) -> Result<(), MemberError> {
+        let voters = view.voters().count();
+        let running = view.voters().filter(|voter| self.backend.is_up(*voter)).count();
+        if running * 2 > voters { Ok(()) } else { Err(MemberError::NoQuorum { running, voters }) }
+    }
+
+    /// Checks that the group stays available without the member on `node`.
+    async fn check_removal(
+        &self,
+        view: &GroupView,
+        node: NodeId,
+        force: bool,
+    ) -> Result<(), MemberError> {
+        let remaining: BTreeSet<NodeId> = view.voters().filter(|voter| *voter != node).collect();
+        if remaining.is_empty() {
+            return Err(MemberError::LastMember);
+        }
+        self.check_majority(view)?;
+        if !view.is_voter(node) || force {
+            return Ok(());
+        }
+        let running = self.count_healthy(view, &remaining).await;
+        if running * 2 <= remaining.len() {
+            return Err(MemberError::WouldLoseQuorum { running, voters: remaining.len() });
+        }
+        Ok(())
+    }
+
+    /// Counts the `voters` that can vote: the node is reachable and its replica is neither lost nor
+    /// failed.
+    async fn count_healthy(&self, view: &GroupView, voters: &BTreeSet<NodeId>) -> usize {
+        let id = view.queue.id;
+        let is_recorded_lost = |node: NodeId| {
+            let member = view.queue.member(node);
+            member.is_some_and(|member| member.stage == MemberStage::Lost)
+        };
+        let up = voters.iter().copied().filter(|node| self.backend.is_up(*node));
+        let probes = up.filter(|node| !is_recorded_lost(*node)).map(|node| {
+            tokio::time::timeout(HEALTH_PROBE_TIMEOUT, self.backend.is_replica_unhealthy(id, node))
+        });
+        let results = futures_util::future::join_all(probes).await;
+        results.into_iter().filter(|unhealthy| !matches!(unhealthy, Ok(true))).count()
+    }
+
+    /// Removes a member from the Raft group if that is safe. The member record is not changed.
+    pub(crate) async fn remove_from_group(
+        &self,
+        id: QueueId,
+        node: NodeId,
+        force: bool,
+    ) -> Result<(), MemberError> {
+        let view = self.leader_view(id)?;
+        self.check_removal(&view, node, force).await?;
+        self.commit_change(id, change::MembershipChange::Remove(node)).await
+    }
+
+    /// Transfers leadership to the reachable voter with the longest log, preferring nodes that are
+    /// not in maintenance mode.
+    pub async fn transfer_leadership(&self, view: &GroupView) -> Result<(), MemberError> {
+        let state = self.backend.state();
+        let (local_id, members) = (self.backend.local_id(), &view.status.members);
+        let candidates = members.iter().filter(|member| member.is_voter && member.node != local_id);
+        let in_maintenance = |node: NodeId| state.node(node).is_some_and(|node| node.maintenance);
+        let successor = candidates
+            .filter(|member| self.backend.is_up(member.node))
+            .max_by_key(|member| (!in_maintenance(member.node), member.matched));
+        let successor = successor.ok_or(MemberError::NotStable)?;
+        let transfer = self.backend.transfer_leadership(view.queue.id, successor.node);
+        transfer.await.map_err(|error| MemberError::Failed(error.to_string()))
+    }
+
+    pub(crate) async fn commit_change(
+        &self,
+        id: QueueId,
+        change: change::MembershipChange,
+    ) -> Result<(), MemberError> {
+        let commit = self.backend.change_membership(id, change);
+        match tokio::time::timeout(CHANGE_TIMEOUT, commit).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(GroupError::NotStarted(_))) => Err(MemberError::NotLeader),
+            Ok(Err(GroupError::Interrupted)) => Err(MemberError::TimedOut),
+            Ok(Err(GroupError::Refused(_))) if self.leader_status(id).is_err() => {
+                Err(MemberError::NotLeader)
+            }
+            Ok(Err(GroupError::Refused(reason))) => Err(MemberError::Failed(reason)),
+            Err(_) => Err(MemberError::TimedOut),
+        }
+    }
+
+    /// Removes the record of a member that is not in the Raft group, which makes its node delete
+    /// the replica.
+    ///
+    /// This node may have been deposed without knowing it. A newer leader may have promoted an
+    /// unstarted member, so that record is removed only if it is still unstarted. A started member
+    /// may be in a newer leader's group, so leadership is confirmed first.
+    pub(crate) async fn remove_record(
+        &self,
+        id: QueueId,
+        member: &Member,
+    ) -> Result<(), MemberError> {
+        let key = MemberRef::new(id, member);
+        let remove = match member.stage {
+            MemberStage::Initial | MemberStage::Unstarted => Command::WithdrawMember(key),
+            MemberStage::Lost | MemberStage::SoleSurvivor => Command::RemoveMember(key),
+            MemberStage::Started => {
+                if !self.backend.confirm_leadership(id).await {
+                    return Err(MemberError::NotLeader);
+                }
+                if self.leader_status(id)?.members.iter().any(|peer| peer.node == member.node) {
+                    return Err(MemberError::ChangeInProgress);
+                }
+                Command::RemoveMember(key)
+            }
+        };
+        self.backend.submit(remove).await.map(drop).map_err(unavailable_error)
+    }
+
+    /// Returns the metadata and Raft status of a queue, or an error if this node does not lead it.
+    pub fn leader_view(&self, id: QueueId) -> Result<GroupView, MemberError> {
+        Ok(GroupView { queue: self.queue(id)?, status: self.leader_status(id)? })
+    }
+
+    fn queue(&self, id: QueueId) -> Result<Arc<Queue>, MemberError> {
+        self.backend.state().queue_by_id(id).map(Arc::clone).ok_or(MemberError::NotFound)
+    }
+
+    /// Returns the Raft status of a queue, or an error if this node does not lead it.
+    pub(crate) fn leader_status(&self, id: QueueId) -> Result<GroupStatus, MemberError> {
+        let status = self.backend.status(id);
+        let is_leader = |status: &GroupStatus| matches!(status.role, Role::Leader { .. });
+        status.filter(is_leader).ok_or(MemberError::NotLeader)
+    }
+}
+
+/// A queue's metadata record together with the status of its local Raft replica.
+pub struct GroupView {
+    queue: Arc<Queue>,
+    status: GroupStatus,
+}
+
+impl GroupView {
+    fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.status.members.iter().filter(|member| member.is_voter).map(|member| member.node)
+    }
+
+    /// Returns whether `node` is a voter or a learner.
+    fn contains(&self, node: NodeId) -> bool {
+        self.status.members.iter().any(|member| member.node == node)
+    }
+
+    fn is_voter(&self, node: NodeId) -> bool {
+        self.voters().any(|voter| voter == node)
+    }
+}
+
+fn unavailable_error(refusal: Refusal) -> MemberError {
+    MemberError::Unavailable(refusal.text)
+}
+
+#[cfg(test)]
+mod tests;

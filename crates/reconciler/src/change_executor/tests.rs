@@ -1,0 +1,652 @@
+//! Tests that the next leader completes a membership change interrupted at any step.
+//!
+//! The Raft group is modelled as a member list, and a new member catches up as soon as its node
+//! starts it. For every n, the leader crashes just before or after its n-th step; another voter
+//! then takes over and runs change recovery.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metadata::boot::{self, DefaultUser};
+use metadata::command::{DeclareQueue, PutNode};
+use metadata::outcome::Outcome;
+use metadata::state::State;
+use raft::status::MemberStatus;
+use tokio::sync::watch;
+
+use super::*;
+use crate::change_recovery;
+
+/// The state of the whole cluster, and the faults to inject.
+struct Fixture {
+    state: State,
+    queue: QueueId,
+    leader: NodeId,
+    /// Raft members; `true` for voters.
+    group: BTreeMap<NodeId, bool>,
+    down: BTreeSet<NodeId>,
+    lost_streams: BTreeSet<u64>,
+    /// Nodes whose replica has failed until the next boot.
+    failed: BTreeSet<NodeId>,
+    /// Number of steps until the leader crashes, and whether the last step takes effect.
+    crash_point: Option<(usize, bool)>,
+    /// A node that goes down as soon as a member is recorded as started.
+    fails_before_promotion: Option<NodeId>,
+    /// The leader loses leadership during every Raft membership change.
+    interrupt_changes: bool,
+    /// A hibernating leader does not replicate to learners.
+    hibernating: bool,
+    /// The membership as seen by a deposed leader, and whether it knows that it was deposed.
+    stale_view: Option<(BTreeMap<NodeId, bool>, bool)>,
+    /// A node that does not catch up.
+    lagging: Option<NodeId>,
+    /// When a learner is added, a new leader takes over unnoticed and promotes it.
+    depose_on_add_learner: bool,
+}
+
+struct FakeBackend {
+    fixture: Mutex<Fixture>,
+    crashed: watch::Sender<bool>,
+}
+
+impl FakeBackend {
+    /// Counts a step. Returns `None` if the leader crashes before it, and `Some(true)` if it
+    /// crashes after it.
+    fn count_step(&self) -> Option<bool> {
+        let mut fixture = self.fixture.lock();
+        let Some((remaining, takes_effect)) = &mut fixture.crash_point else { return Some(false) };
+        if *remaining > 1 {
+            *remaining -= 1;
+            return Some(false);
+        }
+        takes_effect.then_some(true)
+    }
+
+    /// Runs `action` as one step. Never returns if the leader crashes at this step.
+    async fn run_step<T>(&self, action: impl FnOnce(&mut Fixture) -> T) -> T {
+        let step = self.count_step();
+        let result = step.map(|_| action(&mut self.fixture.lock()));
+        if let (Some(false), Some(result)) = (step, result) {
+            return result;
+        }
+        self.crashed.send_replace(true);
+        std::future::pending().await
+    }
+}
+
+impl Fixture {
+    fn queue(&self) -> &Queue {
+        self.state.queue_by_id(self.queue).expect("queue exists")
+    }
+
+    /// Returns whether `node` is reachable and has a recorded member with intact data.
+    fn has_data(&self, node: NodeId) -> bool {
+        let is_reachable =
+            !self.down.contains(&node) && self.state.node(node).is_some_and(|record| !record.lost);
+        let member = self.queue().member(node);
+        is_reachable && member.is_some_and(|member| !self.lost_streams.contains(&member.stream.0))
+    }
+
+    /// Simulates a new leader that finds the pending member on `node` and promotes it.
+    fn promote_by_new_leader(&mut self, node: NodeId, knows_deposed: bool) {
+        let member = *self.queue().member(node).expect("member is recorded");
+        let stale_view = self.stale_view.replace((self.group.clone(), knows_deposed));
+        assert_eq!(stale_view, None, "the leader is deposed only once");
+        self.group.insert(node, true);
+        let started = Command::MembersStarted(vec![MemberRef::new(self.queue, &member)]);
+        self.state.apply(started).expect("record member as started");
+    }
+
+    fn stage(&self, node: u64) -> Option<MemberStage> {
+        self.queue().member(NodeId(node)).map(|member| member.stage)
+    }
+
+    fn voters_by_health(&self) -> (Vec<u64>, Vec<u64>) {
+        let voters = self.group.iter().filter(|(_, is_voter)| **is_voter).map(|(node, _)| *node);
+        let (healthy, unhealthy): (Vec<NodeId>, Vec<NodeId>) =
+            voters.partition(|node| self.has_data(*node));
+        let to_ids = |nodes: Vec<NodeId>| nodes.iter().map(|node| node.0).collect();
+        (to_ids(healthy), to_ids(unhealthy))
+    }
+}
+
+impl MembershipBackend for FakeBackend {
+    fn local_id(&self) -> NodeId {
+        self.fixture.lock().leader
+    }
+
+    fn state(&self) -> Arc<State> {
+        Arc::new(self.fixture.lock().state.clone())
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        let fixture = self.fixture.lock();
+        !fixture.down.contains(&node) && fixture.state.node(node).is_some_and(|node| !node.lost)
+    }
+
+    fn status(&self, _: QueueId) -> Option<GroupStatus> {
+        let fixture = self.fixture.lock();
+        let member = |(node, is_voter): (&NodeId, &bool)| MemberStatus {
+            node: *node,
+            is_voter: *is_voter,
+            matched: {
+                let is_replicating =
+                    (*is_voter || !fixture.hibernating) && fixture.lagging != Some(*node);
+                (fixture.has_data(*node) && is_replicating).then_some(7)
+            },
+        };
+        let role = match fixture.stale_view {
+            Some((_, true)) => Role::Follower { term: 4, leader: None },
+            _ => Role::Leader { term: 3 },
+        };
+        let group = fixture.stale_view.as_ref().map_or(&fixture.group, |(group, _)| group);
+        Some(GroupStatus {
+            role,
+            leader: Some(fixture.leader),
+            term: 3,
+            last: Some(7),
+            committed: Some(7),
+            applied: Some(7),
+            snapshot: None,
+            purged: None,
+            log_bytes: 0,
+            catch_up_bytes: 0,
+            members: group.iter().map(member).collect(),
+            is_changing: false,
+            has_failed: false,
+            is_hibernating: fixture.hibernating,
+        })
+    }
+
+    async fn wake(&self, _: QueueId) {
+        self.fixture.lock().hibernating = false;
+    }
+
+    async fn confirm_leadership(&self, _: QueueId) -> bool {
+        self.run_step(|fixture| fixture.stale_view.is_none()).await
+    }
+
+    async fn change_membership(
+        &self,
+        _: QueueId,
+        change: change::MembershipChange,
+    ) -> Result<(), GroupError> {
+        self.run_step(|fixture| {
+            fixture.hibernating = false;
+            if fixture.interrupt_changes {
+                return Err(GroupError::Interrupted);
+            }
+            if let (true, change::MembershipChange::AddLearner(node)) =
+                (fixture.depose_on_add_learner, change)
+            {
+                fixture.promote_by_new_leader(node, false);
+            }
+            if fixture.stale_view.is_some() {
+                return Err(GroupError::Refused("stale leader".into()));
+            }
+            match change {
+                change::MembershipChange::AddLearner(node) => {
+                    // A new replica must not reuse the record of its predecessor.
+                    let stage = fixture.queue().member(node).map(|member| member.stage);
+                    assert!(stage.is_some_and(is_unstarted), "{node} starts as {stage:?}");
+                    fixture.group.insert(node, false);
+                }
+                change::MembershipChange::Promote(node) => {
+                    assert!(fixture.has_data(node), "{node} votes without data");
+                    fixture.group.insert(node, true);
+                }
+                change::MembershipChange::Remove(node) => {
+                    fixture.group.remove(&node);
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn transfer_leadership(&self, _: QueueId, to: NodeId) -> Result<(), GroupError> {
+        self.run_step(|fixture| {
+            fixture.leader = to;
+            Ok(())
+        })
+        .await
+    }
+
+    async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
+        self.run_step(|fixture| {
+            if matches!(command, Command::MembersStarted(_)) {
+                fixture.down.extend(fixture.fails_before_promotion);
+            }
+            let shrunk_to = match &command {
+                Command::ForceShrink(member) => Some(NodeId(member.node)),
+                _ => None,
+            };
+            let outcome = fixture.state.apply(command)?;
+            if let Some(survivor) = shrunk_to {
+                fixture.group.retain(|node, _| *node == survivor);
+            }
+            // An unstarted member starts empty, so it must not inherit its predecessor's vote.
+            let is_voter = |member: &&Member| fixture.group.get(&member.node) == Some(&true);
+            let voters = fixture.queue().members.iter().filter(is_voter);
+            assert!(voters.copied().all(|member| !is_unstarted(member.stage)));
+            Ok(outcome)
+        })
+        .await
+    }
+
+    async fn is_replica_lost(&self, _: QueueId, node: NodeId) -> bool {
+        let fixture = self.fixture.lock();
+        let member = fixture.queue().member(node);
+        member.is_some_and(|member| fixture.lost_streams.contains(&member.stream.0))
+    }
+
+    async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
+        self.fixture.lock().failed.contains(&node) || self.is_replica_lost(queue, node).await
+    }
+}
+
+fn is_unstarted(stage: MemberStage) -> bool {
+    stage == MemberStage::Unstarted
+}
+
+fn put_node(state: &mut State, id: u64, name: &str) {
+    let (name, address) = (name.into(), String::new());
+    let (role, boot_nonces) = (NodeRole::Full, Vec::new());
+    let put = PutNode { id, name, address, role, boot: 1, zone: None, boot_nonces };
+    state.apply(Command::PutNode(put)).expect("register node");
+}
+
+/// Nodes 1 to 4, and a queue with members 1, 2 and 3 led by node 1.
+fn fixture() -> Fixture {
+    let mut state = State::new();
+    let user = DefaultUser { name: "guest".into(), password_hash: String::new(), tags: Vec::new() };
+    for command in boot::commands("/", user) {
+        state.apply(command).expect("create default definitions");
+    }
+    for id in 1..=4 {
+        put_node(&mut state, id, &format!("n{id}"));
+    }
+    let mut arguments = amq_protocol_types::FieldTable::default();
+    let kind = amq_protocol_types::AMQPValue::LongString("quorum".into());
+    arguments.insert("x-queue-type".into(), kind);
+    let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
+    let declare = DeclareQueue {
+        vhost: "/".into(),
+        name: "q".into(),
+        generated: false,
+        durable: true,
+        auto_delete: false,
+        exclusive_owner: None,
+        arguments,
+        user: "guest".into(),
+        home: NodeId(1),
+        members: members.clone(),
+        offline_members: Vec::new(),
+    };
+    let queue = state
+        .apply(Command::DeclareQueue(declare))
+        .expect("declare queue")
+        .queue
+        .expect("outcome has a queue");
+    let id = SerdeQueueId(queue.id);
+    let names =
+        members.iter().map(|node| MemberRef { queue: id, node: node.0, stream: queue.id.0 });
+    state.apply(Command::MembersStarted(names.collect())).expect("record members as started");
+    Fixture {
+        state,
+        queue: queue.id,
+        leader: NodeId(1),
+        group: members.into_iter().map(|node| (node, true)).collect(),
+        down: BTreeSet::new(),
+        lost_streams: BTreeSet::new(),
+        failed: BTreeSet::new(),
+        crash_point: None,
+        fails_before_promotion: None,
+        interrupt_changes: false,
+        hibernating: true,
+        stale_view: None,
+        lagging: None,
+        depose_on_add_learner: false,
+    }
+}
+
+/// A membership change and its acceptable results.
+struct Case {
+    change: MemberChange,
+    node: u64,
+    fixture: fn() -> Fixture,
+    /// The voter sets that are valid after recovery.
+    allowed_voters: &'static [&'static [u64]],
+}
+
+fn with_wiped_node() -> Fixture {
+    let mut fixture = fixture();
+    put_node(&mut fixture.state, 33, "n3");
+    fixture
+}
+
+/// Node 3 keeps its identity, but its replica has lost its data.
+fn with_lost_replica() -> Fixture {
+    let mut fixture = fixture();
+    // Re-add node 3 so that its stream ID differs from that of the other members.
+    let id = SerdeQueueId(fixture.queue);
+    let old = MemberRef { queue: id, node: 3, stream: fixture.queue.0 };
+    fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
+    fixture.state.apply(Command::AddMember { queue: id, node: 3 }).expect("add member");
+    let stream = fixture.queue().member(NodeId(3)).expect("member is recorded").stream.0;
+    let name = MemberRef { queue: id, node: 3, stream };
+    fixture.state.apply(Command::MembersStarted(vec![name])).expect("record member as started");
+    fixture.lost_streams.insert(stream);
+    fixture
+}
+
+fn with_stopped_node() -> Fixture {
+    let mut fixture = fixture();
+    fixture.down.insert(NodeId(3));
+    fixture
+}
+
+const CASES: &[Case] = &[
+    Case {
+        change: MemberChange::Add,
+        node: 4,
+        fixture,
+        allowed_voters: &[&[1, 2, 3], &[1, 2, 3, 4]],
+    },
+    // An interrupted replacement must not leave the queue permanently one member short.
+    Case {
+        change: MemberChange::Add,
+        node: 33,
+        fixture: with_wiped_node,
+        allowed_voters: &[&[1, 2, 33]],
+    },
+    Case {
+        change: MemberChange::Add,
+        node: 3,
+        fixture: with_lost_replica,
+        allowed_voters: &[&[1, 2, 3]],
+    },
+    Case {
+        change: MemberChange::Delete { force: false },
+        node: 3,
+        fixture: with_stopped_node,
+        allowed_voters: &[&[1, 2], &[1, 2, 3]],
+    },
+    Case {
+        change: MemberChange::Delete { force: false },
+        node: 2,
+        fixture,
+        allowed_voters: &[&[1, 3], &[1, 2, 3]],
+    },
+];
+
+/// Runs a change. Returns `None` if the leader crashed.
+async fn run_change(
+    executor: &ChangeExecutor<FakeBackend>,
+    case: &Case,
+) -> Option<MemberChangeResult> {
+    let queue = executor.backend.fixture.lock().queue;
+    let mut crashed = executor.backend.crashed.subscribe();
+    tokio::select! {
+        biased;
+        result = executor.execute(queue, NodeId(case.node), case.change) => Some(result),
+        _ = crashed.wait_for(|crashed| *crashed) => None,
+    }
+}
+
+/// Makes another healthy voter the leader and runs change recovery until it converges.
+async fn fail_over(executor: ChangeExecutor<FakeBackend>) -> ChangeExecutor<FakeBackend> {
+    let mut fixture = executor.backend.fixture.into_inner();
+    (fixture.crash_point, fixture.hibernating) = (None, true);
+    let healthy = fixture.voters_by_health().0;
+    fixture.leader = NodeId(
+        *healthy
+            .iter()
+            .find(|node| **node != fixture.leader.0)
+            .expect("another healthy voter exists"),
+    );
+    let queue = fixture.queue;
+    let backend = FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
+    let executor = ChangeExecutor::new(backend);
+    for _ in 0..4 {
+        for id in change_recovery::scan(&executor, &[queue], true).await {
+            change_recovery::recover_queue(&executor, id).await;
+        }
+    }
+    executor
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_change_completes_or_has_no_effect() {
+    let mut crashes = 0;
+    for (number, case) in CASES.iter().enumerate() {
+        for (step, takes_effect) in (1..30).flat_map(|step| [(step, false), (step, true)]) {
+            let fixture = Fixture { crash_point: Some((step, takes_effect)), ..(case.fixture)() };
+            let backend =
+                FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
+            let executor = ChangeExecutor::new(backend);
+            let result = run_change(&executor, case).await;
+            let completed = result.is_some();
+            if let Some(result) = result {
+                assert!(result.expect("change succeeds").changed, "case {number}");
+            } else {
+                crashes += 1;
+            }
+            let executor = fail_over(executor).await;
+            let before = executor.backend.fixture.lock().voters_by_health();
+            let is_untouched = {
+                let fixture = executor.backend.fixture.lock();
+                fixture.group == (case.fixture)().group
+            };
+            if is_untouched && case.change == MemberChange::Add && !before.1.is_empty() {
+                // The replacement never started, so the caller retries it.
+                assert!(!completed);
+                run_change(&executor, case).await.expect("no crash").expect("retry succeeds");
+            }
+            let fixture = executor.backend.fixture.lock();
+            let voters: Vec<u64> = fixture.group.keys().map(|node| node.0).collect();
+            let context =
+                format!("case {number}, crash at step {step}, {takes_effect}: {voters:?}");
+            assert!(case.allowed_voters.contains(&&*voters), "{context}");
+            assert!(fixture.group.values().all(|is_voter| *is_voter), "{context}");
+            let recorded: BTreeSet<u64> = fixture.queue().nodes().map(|node| node.0).collect();
+            assert_eq!(recorded, voters.iter().copied().collect(), "{context}");
+            assert!(
+                fixture.queue().members.iter().all(|member| member.stage == MemberStage::Started),
+                "{context}"
+            );
+            if completed {
+                break;
+            }
+        }
+    }
+    assert!(crashes > 20, "only {crashes} changes were interrupted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_change_has_no_effect() {
+    let assert_refused =
+        |fixture: Fixture, node: u64, change: MemberChange, expected: MemberError| async move {
+            let before = (fixture.state.queue_by_id(fixture.queue).cloned(), fixture.group.clone());
+            let backend =
+                FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
+            let (executor, queue) =
+                (ChangeExecutor::new(backend), before.0.as_ref().expect("queue exists").id);
+            assert_eq!(executor.execute(queue, NodeId(node), change).await, Err(expected));
+            let fixture = executor.backend.fixture.lock();
+            assert_eq!((fixture.state.queue_by_id(queue).cloned(), fixture.group.clone()), before);
+        };
+    let delete = MemberChange::Delete { force: false };
+    assert_refused(fixture(), 9, MemberChange::Add, MemberError::UnknownNode).await;
+    assert_refused(with_wiped_node(), 3, MemberChange::Add, MemberError::UnknownNode).await;
+    let offline = Fixture { down: [NodeId(4)].into(), ..fixture() };
+    assert_refused(offline, 4, MemberChange::Add, MemberError::NodeNotRunning).await;
+    // The previous incarnation stays while its successor is offline.
+    let offline = Fixture { down: [NodeId(33)].into(), ..with_wiped_node() };
+    assert_refused(offline, 33, MemberChange::Add, MemberError::NodeNotRunning).await;
+    let critical = Fixture { down: [NodeId(2)].into(), ..with_wiped_node() };
+    assert_refused(
+        critical,
+        33,
+        MemberChange::Add,
+        MemberError::NoQuorum { running: 1, voters: 3 },
+    )
+    .await;
+    let would_lose_quorum = MemberError::WouldLoseQuorum { running: 1, voters: 2 };
+    // Node 2 is running, but its replica has failed.
+    let failed = Fixture { failed: [NodeId(2)].into(), ..with_stopped_node() };
+    assert_refused(failed, 3, delete, would_lose_quorum.clone()).await;
+    assert_refused(with_stopped_node(), 2, delete, would_lose_quorum.clone()).await;
+    // Node 3 is running, but its replica is lost.
+    assert_refused(with_lost_replica(), 2, delete, would_lose_quorum).await;
+    let mut last = fixture();
+    last.group = [(NodeId(1), true)].into();
+    assert_refused(last, 1, delete, MemberError::LastMember).await;
+}
+
+/// Running nodes whose replicas are lost do not count towards a majority.
+#[tokio::test(start_paused = true)]
+async fn force_shrink_does_not_count_lost_replicas() {
+    let force_shrink = |fixture: Fixture| async move {
+        let queue = fixture.queue;
+        let backend =
+            FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
+        let executor = ChangeExecutor::new(backend);
+        let result = executor.force_shrink(queue).await;
+        let stage = executor.backend.fixture.lock().stage(1);
+        (result, stage)
+    };
+    let has_quorum = |running| Err(MemberError::HasQuorum { running, voters: 3 });
+    assert_eq!(force_shrink(fixture()).await, (has_quorum(3), Some(MemberStage::Started)));
+    assert_eq!(
+        force_shrink(with_lost_replica()).await,
+        (has_quorum(2), Some(MemberStage::Started))
+    );
+    let (result, stage) =
+        force_shrink(Fixture { down: [NodeId(2)].into(), ..with_lost_replica() }).await;
+    assert_eq!(
+        (result, stage),
+        (Ok(MemberChangeOutcome { changed: true, size: 1 }), Some(MemberStage::SoleSurvivor))
+    );
+    let mut fixture = with_lost_replica();
+    let name = MemberRef { queue: SerdeQueueId(fixture.queue), node: 2, stream: fixture.queue.0 };
+    fixture.state.apply(Command::MemberLost(name)).expect("record member as lost");
+    let (result, stage) = force_shrink(fixture).await;
+    assert_eq!(
+        (result, stage),
+        (Ok(MemberChangeOutcome { changed: true, size: 1 }), Some(MemberStage::SoleSurvivor))
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn promotion_requires_reachable_learner_and_majority() {
+    // Just before promotion, either the learner or a voter needed for the majority goes down.
+    for (fixture, fails_before_promotion, expected) in [
+        (fixture(), 4, MemberError::NodeNotRunning),
+        (with_stopped_node(), 2, MemberError::NoQuorum { running: 2, voters: 4 }),
+        (with_lost_replica(), 2, MemberError::NoQuorum { running: 2, voters: 4 }),
+    ] {
+        let fixture =
+            Fixture { fails_before_promotion: Some(NodeId(fails_before_promotion)), ..fixture };
+        let (before, queue) = (fixture.group.clone(), fixture.queue);
+        let executor = ChangeExecutor::new(FakeBackend {
+            fixture: Mutex::new(fixture),
+            crashed: watch::Sender::new(false),
+        });
+        assert_eq!(executor.execute(queue, NodeId(4), MemberChange::Add).await, Err(expected));
+        let voters = |group: &BTreeMap<NodeId, bool>| {
+            group
+                .iter()
+                .filter(|(_, is_voter)| **is_voter)
+                .map(|(node, _)| *node)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(voters(&executor.backend.fixture.lock().group), voters(&before));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_loss_times_out_without_rollback() {
+    for (node, change) in [(4, MemberChange::Add), (3, MemberChange::Delete { force: false })] {
+        let fixture = Fixture { interrupt_changes: true, ..fixture() };
+        let queue = fixture.queue;
+        let executor = ChangeExecutor::new(FakeBackend {
+            fixture: Mutex::new(fixture),
+            crashed: watch::Sender::new(false),
+        });
+        assert_eq!(executor.execute(queue, NodeId(node), change).await, Err(MemberError::TimedOut));
+        // The change may still commit, so it is not rolled back.
+        let fixture = executor.backend.fixture.lock();
+        assert!(fixture.queue().member(NodeId(node)).is_some(), "{change:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deposed_leader_keeps_member_promoted_by_successor() {
+    let four = NodeId(4);
+    // The leader learns that it was deposed while waiting for the learner to catch up.
+    let before = Fixture { lagging: Some(four), ..fixture() };
+    let (queue, crashed) = (before.queue, watch::Sender::new(false));
+    let executor =
+        Arc::new(ChangeExecutor::new(FakeBackend { fixture: Mutex::new(before), crashed }));
+    let add_task = tokio::spawn({
+        let executor = Arc::clone(&executor);
+        async move { executor.execute(queue, four, MemberChange::Add).await }
+    });
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while executor.backend.fixture.lock().group.get(&four) != Some(&false) {
+        assert!(Instant::now() < deadline, "no learner");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    executor.backend.fixture.lock().promote_by_new_leader(four, true);
+    assert_eq!(add_task.await.expect("task does not panic"), Err(MemberError::NotLeader));
+    assert_eq!(executor.backend.fixture.lock().stage(4), Some(MemberStage::Started));
+    // The leader is deposed without noticing, and its change is rejected.
+    let before = Fixture { depose_on_add_learner: true, ..fixture() };
+    let crashed = watch::Sender::new(false);
+    let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(before), crashed });
+    let refused = Err(MemberError::Failed("stale leader".into()));
+    assert_eq!(executor.execute(queue, four, MemberChange::Add).await, refused);
+    assert_eq!(executor.backend.fixture.lock().stage(4), Some(MemberStage::Started));
+    // Change recovery on the deposed leader must not treat the new record as stale.
+    for id in change_recovery::scan(&executor, &[queue], true).await {
+        change_recovery::recover_queue(&executor, id).await;
+    }
+    let delete = MemberChange::Delete { force: false };
+    assert_eq!(executor.execute(queue, four, delete).await, Err(MemberError::TimedOut));
+    assert_eq!(executor.backend.fixture.lock().stage(4), Some(MemberStage::Started));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_add_leaves_no_record() {
+    let before = Fixture { lagging: Some(NodeId(4)), ..fixture() };
+    let (queue, crashed) = (before.queue, watch::Sender::new(false));
+    let executor =
+        Arc::new(ChangeExecutor::new(FakeBackend { fixture: Mutex::new(before), crashed }));
+    let add_task = tokio::spawn({
+        let executor = Arc::clone(&executor);
+        async move { executor.execute(queue, NodeId(4), MemberChange::Add).await }
+    });
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while executor.backend.fixture.lock().group.len() < 4 {
+        assert!(Instant::now() < deadline, "no learner");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    executor.backend.fixture.lock().down.insert(NodeId(4));
+    assert_eq!(add_task.await.expect("task does not panic"), Err(MemberError::NodeNotRunning));
+    let fixture = executor.backend.fixture.lock();
+    assert_eq!((fixture.stage(4), fixture.group.len()), (None, 3));
+}
+
+#[test]
+fn change_guard_is_exclusive_until_dropped() {
+    let (fixture, crashed) = (fixture(), watch::Sender::new(false));
+    let queue = fixture.queue;
+    let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(fixture), crashed });
+    let guard = executor.try_lock(queue).expect("queue is not locked");
+    for _ in 0..2 {
+        assert!(executor.try_lock(queue).is_none());
+        assert!(executor.is_busy(queue));
+    }
+    drop(guard);
+    assert!(!executor.is_busy(queue) && executor.try_lock(queue).is_some());
+}

@@ -1,0 +1,425 @@
+//! Adds and removes quorum queue members.
+//!
+//! Both operations can be called on any node. They are forwarded to the queue's leader, where
+//! [`change_executor`] runs one change at a time per queue.
+//!
+//! [`MembershipService::add`] records the member as unstarted, which makes its node start a
+//! replica. The leader replicates the log, records the member as started and promotes it, so `Ok`
+//! means that the member is a voter. A failed add is rolled back, with three exceptions. After
+//! `TimedOut` the change may still complete. After `NotLeader`, `NoLeader` or `Unavailable` the
+//! record may remain. The replacement of a lost member always remains recorded. [`change_recovery`]
+//! completes the add for every recorded member that is not yet a voter.
+//!
+//! [`MembershipService::delete`] removes the member from the Raft group and then removes its
+//! record. The member's node deletes the replica immediately or when it returns. A leader transfers
+//! leadership before its own member is removed. Removing the last voter is refused; so is leaving
+//! the queue without a running majority, unless forced.
+//!
+//! Both operations are idempotent and return `changed: false` if there is nothing to do. A member
+//! that is added again gets a new stream, which isolates it from the data of its predecessor.
+//!
+//! [`change_executor`]: crate::change_executor
+//! [`change_recovery`]: crate::change_recovery
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::admin_request::{self, AdminRequest, MemberChangeResult};
+use admin_api::members::MemberError;
+use admin_api::view::raft::{RaftMember, RaftRole};
+use bytes::Bytes;
+use cluster::metadata_store::MetadataStore;
+use cluster::proposer::no_majority;
+use cluster::{Cluster, channel};
+use metadata::command::Command;
+use metadata::objects::member::MemberStage;
+use metadata::objects::queue::Queue;
+use metadata::refusal::Refusal;
+use model::id::{NodeId, QueueId};
+use queue_quorum::handle::NodeClusterHandle;
+use raft::api::Role;
+use raft::change::MembershipChange;
+use raft::group::GroupId;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::change_executor::{ChangeExecutor, MemberChange};
+use crate::membership_backend::{MembershipBackend as _, NodeBackend};
+use crate::triggers::Triggers;
+
+/// Timeout for a forwarded change. Exceeds the leader's catch-up timeout.
+const REMOTE_CHANGE_TIMEOUT: Duration = Duration::from_mins(11);
+/// Timeout for fetching the status of a peer's replica.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_TRANSFERS: usize = 64;
+/// How long a change is retried while the queue has no leader.
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a change is retried while another change is in progress.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long to wait for a leader with a higher term after the first leader has responded. Keeps a
+/// stalled node from delaying the lookup.
+const NEWER_TERM_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Entry point for quorum queue membership changes, leadership transfers and node removal.
+#[derive(Debug)]
+pub struct MembershipService {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) metadata: Arc<MetadataStore>,
+    pub(super) queues: Arc<NodeClusterHandle>,
+    pub(super) triggers: Arc<Triggers>,
+    pub(super) executor: ChangeExecutor<NodeBackend>,
+}
+
+impl MembershipService {
+    pub fn new(
+        cluster: Arc<Cluster>,
+        metadata: Arc<MetadataStore>,
+        queues: Arc<NodeClusterHandle>,
+        triggers: Arc<Triggers>,
+    ) -> Self {
+        let backend =
+            NodeBackend { cluster: Arc::clone(&cluster), metadata: Arc::clone(&metadata) };
+        Self { cluster, metadata, queues, triggers, executor: ChangeExecutor::new(backend) }
+    }
+
+    /// Adds a voter on `node` to `queue`.
+    ///
+    /// # Errors
+    /// See [`MemberError`]. The module docs list the errors after which the add may still complete.
+    pub async fn add(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        self.execute_on_leader(queue, node, MemberChange::Add).await
+    }
+
+    /// Removes the member on `node` from `queue`. With `force`, does so even if no running majority
+    /// remains.
+    ///
+    /// # Errors
+    /// See [`MemberError`]. Except after `TimedOut`, the membership is unchanged, although
+    /// leadership may have moved.
+    pub async fn delete(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
+        self.execute_on_leader(queue, node, MemberChange::Delete { force }).await
+    }
+
+    /// Makes the replica on `node` the only member of a queue that has permanently lost its
+    /// majority.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        if node == self.cluster.local.node {
+            return self.force_shrink_local(queue).await;
+        }
+        self.executor.validate(queue, node, MemberChange::Delete { force: true })?;
+        if !self.is_up(node) {
+            return Err(MemberError::NodeNotRunning);
+        }
+        let request = Bytes::from(AdminRequest::ForceShrink(queue).encode());
+        match self
+            .cluster
+            .transport
+            .request(node, channel::ADMIN_REQUESTS, request, REMOTE_CHANGE_TIMEOUT)
+            .await
+        {
+            Some(response) => admin_request::decode::<MemberChangeResult>(&response)
+                .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string()))),
+            None => Err(MemberError::TimedOut),
+        }
+    }
+
+    /// Force-shrinks `queue` to the local replica.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn force_shrink_local(&self, queue: QueueId) -> MemberChangeResult {
+        self.executor.force_shrink(queue).await
+    }
+
+    async fn execute_on_leader(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        change: MemberChange,
+    ) -> MemberChangeResult {
+        let deadline = Instant::now() + LEADER_LOOKUP_TIMEOUT;
+        let busy_deadline = Instant::now() + BUSY_TIMEOUT;
+        loop {
+            self.executor.validate(queue, node, change)?;
+            let result = match self.find_leader(queue).await {
+                Some(leader) if leader == self.cluster.local.node => {
+                    self.executor.execute(queue, node, change).await
+                }
+                Some(leader) => self.forward(leader, queue, node, change).await,
+                None => Err(MemberError::NoLeader),
+            };
+            match result {
+                Err(MemberError::NotLeader | MemberError::NoLeader)
+                    if Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                // Usually brief: a new leader is committing its first entry, or change recovery
+                // holds the queue.
+                Err(MemberError::ChangeInProgress) if Instant::now() < busy_deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(MemberError::NotLeader) => return Err(MemberError::NoLeader),
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the leader of `queue`, asking all peers if the local replica knows no reachable
+    /// leader.
+    pub async fn find_leader(&self, queue: QueueId) -> Option<NodeId> {
+        let local_id = self.cluster.local.node;
+        match self.cluster.host.role(GroupId::from(queue)) {
+            Some(Role::Leader { .. }) => return Some(local_id),
+            Some(Role::Follower { leader: Some(leader), .. })
+                if leader != local_id && self.is_up(leader) =>
+            {
+                return Some(leader);
+            }
+            Some(Role::Follower { .. }) | None => {}
+        }
+        let mut requests = JoinSet::new();
+        for peer in self.cluster.connected_peers() {
+            let request = Bytes::from(AdminRequest::MemberStatus(queue).encode());
+            let transport = self.cluster.transport.clone();
+            requests.spawn(async move {
+                let response = transport
+                    .request(peer.id, channel::ADMIN_REQUESTS, request, STATUS_TIMEOUT)
+                    .await?;
+                let member: Option<RaftMember> = admin_request::decode(&response).ok()?;
+                let claim = member.filter(|member| member.role == RaftRole::Leader)?;
+                Some((claim.term, peer.id))
+            });
+        }
+        newest_leader(requests).await
+    }
+
+    async fn forward(
+        &self,
+        leader: NodeId,
+        queue: QueueId,
+        node: NodeId,
+        change: MemberChange,
+    ) -> MemberChangeResult {
+        let request = match change {
+            MemberChange::Add => AdminRequest::AddMember { queue, node },
+            MemberChange::Delete { force } => AdminRequest::DeleteMember { queue, node, force },
+        };
+        let request = Bytes::from(request.encode());
+        let transport = &self.cluster.transport;
+        match transport
+            .request(leader, channel::ADMIN_REQUESTS, request, REMOTE_CHANGE_TIMEOUT)
+            .await
+        {
+            Some(response) => admin_request::decode::<MemberChangeResult>(&response)
+                .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string()))),
+            // The outcome is unknown: the leader may have applied the change before failing.
+            None => Err(MemberError::TimedOut),
+        }
+    }
+
+    /// Adds a member to a queue that this node leads.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn add_as_leader(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        self.executor.execute(queue, node, MemberChange::Add).await
+    }
+
+    /// Removes a member from a queue that this node leads.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn delete_as_leader(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        force: bool,
+    ) -> MemberChangeResult {
+        self.executor.execute(queue, node, MemberChange::Delete { force }).await
+    }
+
+    /// Transfers leadership of all locally led queues. Returns the number of successful transfers
+    /// and the failures.
+    pub async fn transfer_all_leadership(self: &Arc<Self>) -> (usize, Vec<(QueueId, MemberError)>) {
+        let (mut moved, mut failed) = (0, Vec::new());
+        for chunk in self.queues.led_queues().chunks(MAX_CONCURRENT_TRANSFERS) {
+            let mut transfers = JoinSet::new();
+            for id in chunk.iter().copied() {
+                let Ok(view) = self.executor.leader_view(id) else { continue };
+                let this = Arc::clone(self);
+                transfers
+                    .spawn(async move { (id, this.executor.transfer_leadership(&view).await) });
+            }
+            for (id, result) in transfers.join_all().await {
+                match result {
+                    Ok(()) => moved += 1,
+                    Err(error) => failed.push((id, error)),
+                }
+            }
+        }
+        (moved, failed)
+    }
+
+    /// Checks that `node` can be forgotten, without changing anything. Must run on the metadata
+    /// leader.
+    ///
+    /// # Errors
+    /// Fails if the node is running or unknown, or if no majority is reachable.
+    pub async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
+        let state = self.metadata.state();
+        let record = state.node(node);
+        let Some(record) = record else {
+            return Err(Refusal::not_found(format!("no node '{node}'")));
+        };
+        if self.is_up(node) {
+            return Err(Refusal::precondition(format!(
+                "node '{}' is running; it must be stopped before it can be forgotten",
+                record.name
+            )));
+        }
+        let Some(group) = &self.cluster.metadata_group else {
+            return Err(Refusal::not_allowed("this node is not clustered"));
+        };
+        if group.proposer.leader() != Some(self.cluster.local.node) {
+            return Err(no_majority());
+        }
+        // Commit a no-op to confirm that a majority is reachable.
+        self.metadata.submit(Command::MembersStarted(Vec::new())).await.map(drop)
+    }
+
+    /// Removes `node` from the metadata group and deletes its record. Must run on the metadata
+    /// leader, after the node's queue members have been removed.
+    ///
+    /// Queues hosted only on that node are deleted, and remaining members are reported as dangling.
+    /// An interrupted removal can be retried.
+    ///
+    /// # Errors
+    /// See [`check_forget`](Self::check_forget).
+    pub async fn forget_node(&self, node: NodeId) -> Result<(), Refusal> {
+        self.check_forget(node).await?;
+        let Some(group) = &self.cluster.metadata_group else { return Err(no_majority()) };
+        let (voters, learners) = group.proposer.members();
+        if voters.contains(&node) || learners.contains(&node) {
+            self.cluster
+                .change_metadata_members(MembershipChange::Remove(node))
+                .await
+                .map_err(|error| Refusal::unavailable(error.to_string()))?;
+        }
+        let state = self.metadata.state();
+        let name = state.node(node).map(|record| &*record.name).unwrap_or_default();
+        tracing::warn!(node = name, id = %node, "forgetting node");
+        self.metadata.submit(Command::ForgetNode { id: node.0 }).await.map(drop)
+    }
+
+    /// Returns the reachable nodes that accept new queues, which may include the local node.
+    pub fn eligible_nodes(&self) -> Vec<NodeId> {
+        let state = self.metadata.state();
+        let eligible = state.nodes().filter(|node| node.accepts_new_queues());
+        let mut running: Vec<NodeId> =
+            eligible.map(|node| node.id).filter(|node| self.is_up(*node)).collect();
+        if state.nodes().next().is_none() {
+            running.push(self.cluster.local.node);
+        }
+        running
+    }
+
+    /// Returns whether `node` is the local node or a connected peer.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        self.executor.backend.is_up(node)
+    }
+
+    /// Whether `queue` is a quorum queue whose members are all known to have lost their data. Only
+    /// a last remaining member is asked, so that a replicated queue costs no request.
+    pub async fn are_all_lost(&self, queue: &Queue) -> bool {
+        let state = self.metadata.state();
+        let remaining: Vec<NodeId> = queue
+            .members
+            .iter()
+            .filter(|member| member.stage != MemberStage::Lost)
+            .map(|member| member.node)
+            .filter(|id| !state.was_forgotten(*id) && state.node(*id).is_none_or(|node| !node.lost))
+            .collect();
+        match remaining[..] {
+            [] => queue.kind.capabilities().raft_group,
+            [last] if last == self.cluster.local.node => {
+                self.queues.replicas.lost_reason(queue.id).is_some()
+            }
+            [last] => self.executor.backend.is_replica_lost(queue.id, last).await,
+            _ => false,
+        }
+    }
+
+    /// Returns whether this node is changing the membership of `queue`.
+    pub fn is_busy(&self, queue: QueueId) -> bool {
+        self.executor.is_busy(queue)
+    }
+}
+
+/// Returns the node with the highest term among the `(term, node)` leadership claims that arrive in
+/// time.
+async fn newest_leader(mut requests: JoinSet<Option<(u64, NodeId)>>) -> Option<NodeId> {
+    let mut newest: Option<(u64, NodeId)> = None;
+    let mut deadline = None;
+    loop {
+        let response = match deadline {
+            None => requests.join_next().await,
+            Some(deadline) => {
+                tokio::time::timeout_at(deadline, requests.join_next()).await.ok().flatten()
+            }
+        };
+        let Some(response) = response else { return newest.map(|(_, node)| node) };
+        let Ok(Some(claim)) = response else { continue };
+        deadline.get_or_insert_with(|| Instant::now() + NEWER_TERM_TIMEOUT);
+        newest = newest.max(Some(claim));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a leader lookup against `(node, delay in ms, term if leader)` responses. Returns the
+    /// leader and the elapsed time.
+    async fn run_lookup(responses: &[(u64, u64, Option<u64>)]) -> (Option<u64>, Duration) {
+        let mut requests = JoinSet::new();
+        for (node, delay_ms, term) in responses.iter().copied() {
+            requests.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+                Some((term?, NodeId(node)))
+            });
+        }
+        let started_at = Instant::now();
+        let leader = newest_leader(requests).await;
+        (leader.map(|node| node.0), started_at.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_lookup_does_not_wait_for_stalled_node() {
+        let (leader, elapsed) = run_lookup(&[(1, 3000, None), (2, 5, Some(4)), (3, 1, None)]).await;
+        assert_eq!(leader, Some(2));
+        assert!(elapsed <= Duration::from_millis(110), "{elapsed:?}");
+        // The lookup ends early once all peers have responded.
+        let (leader, elapsed) = run_lookup(&[(2, 5, Some(4)), (3, 1, None)]).await;
+        assert_eq!(leader, Some(2));
+        assert!(elapsed < NEWER_TERM_TIMEOUT, "{elapsed:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_lookup_prefers_higher_term() {
+        for (first, second) in [(4, 9), (9, 4)] {
+            let (leader, _) = run_lookup(&[(1, 5, Some(first)), (2, 60, Some(second))]).await;
+            assert_eq!(leader, Some(if first > second { 1 } else { 2 }));
+        }
+        // Until a leader responds, the lookup waits for every outstanding request.
+        let (leader, elapsed) = run_lookup(&[(1, 5, None), (2, 2500, Some(3))]).await;
+        assert_eq!(leader, Some(2));
+        assert!(elapsed >= Duration::from_millis(2500));
+        assert_eq!(run_lookup(&[(1, 5, None), (2, 3000, None)]).await.0, None);
+        assert_eq!(run_lookup(&[]).await.0, None);
+    }
+}

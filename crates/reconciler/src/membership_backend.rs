@@ -1,0 +1,156 @@
+//! The node services that membership changes depend on.
+//!
+//! [`NodeBackend`] is the production implementation; tests and simulations provide their own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::view::raft::{RaftMember, RaftRole};
+use bytes::Bytes;
+use cluster::metadata_store::MetadataStore;
+use cluster::{Cluster, channel};
+use metadata::command::Command;
+use metadata::outcome::Outcome;
+use metadata::refusal::Refusal;
+use metadata::state::State;
+use model::id::{NodeId, QueueId};
+use raft::change::MembershipChange;
+use raft::group::GroupId;
+use raft::host::GroupError;
+use raft::status::GroupStatus;
+
+/// Timeout for fetching the status of a peer's replica.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Access to the metadata, the local Raft replicas and the peers.
+pub trait MembershipBackend: Send + Sync + 'static {
+    fn local_id(&self) -> NodeId;
+
+    /// Returns the node's name if it is standalone, in which case the metadata has no node records.
+    fn standalone_name(&self) -> Option<Arc<str>> {
+        None
+    }
+
+    /// Returns the locally applied metadata.
+    fn state(&self) -> Arc<State>;
+
+    /// Returns whether `node` is the local node or a connected peer.
+    fn is_up(&self, node: NodeId) -> bool;
+
+    /// Returns the Raft status of the local replica of `queue`.
+    fn status(&self, queue: QueueId) -> Option<GroupStatus>;
+
+    /// Wakes a hibernating group. A failure shows up in the group's status.
+    fn wake(&self, queue: QueueId) -> impl Future<Output = ()> + Send;
+
+    /// Returns whether a majority confirms that this node leads `queue`.
+    fn confirm_leadership(&self, queue: QueueId) -> impl Future<Output = bool> + Send;
+
+    /// Proposes a membership change on a locally led group and waits for it to commit.
+    fn change_membership(
+        &self,
+        queue: QueueId,
+        change: MembershipChange,
+    ) -> impl Future<Output = Result<(), GroupError>> + Send;
+
+    fn transfer_leadership(
+        &self,
+        queue: QueueId,
+        to: NodeId,
+    ) -> impl Future<Output = Result<(), GroupError>> + Send;
+
+    /// Submits a metadata command and waits until it is applied locally.
+    fn submit(&self, command: Command) -> impl Future<Output = Result<Outcome, Refusal>> + Send;
+
+    /// Asks `node` whether its replica of `queue` has lost its data.
+    fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
+
+    /// Asks `node` whether its replica of `queue` cannot vote, because it is lost or has failed
+    /// until the next boot.
+    fn is_replica_unhealthy(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+    ) -> impl Future<Output = bool> + Send;
+}
+
+/// The [`MembershipBackend`] of a running node.
+#[derive(Debug)]
+pub(crate) struct NodeBackend {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) metadata: Arc<MetadataStore>,
+}
+
+impl MembershipBackend for NodeBackend {
+    fn local_id(&self) -> NodeId {
+        self.cluster.local.node
+    }
+
+    fn standalone_name(&self) -> Option<Arc<str>> {
+        self.cluster.metadata_group.is_none().then(|| Arc::from(&*self.cluster.name))
+    }
+
+    fn state(&self) -> Arc<State> {
+        self.metadata.state()
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        node == self.cluster.local.node || self.cluster.peers.lock().contains_key(&node)
+    }
+
+    fn status(&self, queue: QueueId) -> Option<GroupStatus> {
+        self.cluster.host.status(GroupId::from(queue))
+    }
+
+    async fn wake(&self, queue: QueueId) {
+        drop(self.cluster.host.wake(GroupId::from(queue)).await);
+    }
+
+    async fn confirm_leadership(&self, queue: QueueId) -> bool {
+        self.cluster.host.read_index(GroupId::from(queue)).await.is_ok()
+    }
+
+    async fn change_membership(
+        &self,
+        queue: QueueId,
+        change: MembershipChange,
+    ) -> Result<(), GroupError> {
+        self.cluster.host.change(GroupId::from(queue), change).await
+    }
+
+    async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), GroupError> {
+        self.cluster.host.transfer_leadership(GroupId::from(queue), to).await
+    }
+
+    async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
+        self.metadata.submit(command).await
+    }
+
+    async fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> bool {
+        self.fetch_role(queue, node).await == Some(RaftRole::Lost)
+    }
+
+    async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
+        matches!(self.fetch_role(queue, node).await, Some(RaftRole::Lost | RaftRole::Failed))
+    }
+}
+
+impl NodeBackend {
+    /// Fetches the role of a peer's replica. Returns `None` if the request fails, there is no
+    /// replica, or `node` is the local node.
+    async fn fetch_role(&self, queue: QueueId, node: NodeId) -> Option<RaftRole> {
+        if node == self.cluster.local.node {
+            return None;
+        }
+        let request = Bytes::from(AdminRequest::MemberStatus(queue).encode());
+        let response = self
+            .cluster
+            .transport
+            .request(node, channel::ADMIN_REQUESTS, request, STATUS_TIMEOUT)
+            .await;
+        let member: Option<RaftMember> =
+            response.and_then(|bytes| admin_request::decode(&bytes).ok()?);
+        member.map(|member| member.role)
+    }
+}

@@ -1,0 +1,266 @@
+//! Builds the planner's input from the metadata and the local Raft status.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use metadata::objects::member::MemberStage;
+use metadata::objects::node::NodeRole;
+use metadata::placement;
+use metadata::state::State;
+use model::id::{NodeId, QueueId};
+use model::time::{Millis, Timestamp};
+use raft::api::Role;
+use raft::status::{GroupStatus, MemberStatus};
+use reconciler_planner::desired::{DesiredState, TargetSize};
+use reconciler_planner::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
+
+use crate::config::ReconciliationConfig;
+use crate::membership_backend::MembershipBackend;
+
+/// How long the per-node member counts are cached.
+const LOAD_CACHE_TTL: Millis = Millis(1000);
+
+/// Reconciler state that is included in an observation.
+#[derive(Debug)]
+pub struct ObserveContext {
+    pub now: Timestamp,
+    pub settings: ReconciliationConfig,
+    /// A membership change or change recovery is in progress for the queue.
+    pub is_busy: bool,
+    /// Nodes that the planner should skip.
+    pub avoided: Vec<NodeId>,
+}
+
+/// Caches the observations that are shared between queues.
+#[derive(Debug, Default)]
+pub struct Observer {
+    /// Number of quorum queue members on each node.
+    load: BTreeMap<NodeId, u64>,
+    load_updated_at: Option<Timestamp>,
+    /// The queues whose replicas each node has reported as lost.
+    lost: BTreeMap<NodeId, BTreeSet<QueueId>>,
+}
+
+impl Observer {
+    /// Counts a member that is about to be added to `node`, until the next refresh.
+    pub(crate) fn add_expected_member(&mut self, node: NodeId) {
+        *self.load.entry(node).or_insert(0) += 1;
+    }
+
+    /// Replaces the set of lost replicas of `node` and returns the newly reported queues.
+    pub fn set_lost(&mut self, node: NodeId, queues: BTreeSet<QueueId>) -> BTreeSet<QueueId> {
+        let before = self.lost.remove(&node).unwrap_or_default();
+        let newly_lost = queues.difference(&before).copied().collect();
+        if !queues.is_empty() {
+            self.lost.insert(node, queues);
+        }
+        newly_lost
+    }
+
+    /// Records that `node` has a working replica of `queue` again.
+    pub fn clear_lost(&mut self, node: NodeId, queue: QueueId) {
+        if let Some(lost) = self.lost.get_mut(&node) {
+            lost.remove(&queue);
+        }
+    }
+
+    fn refresh_load(&mut self, now: Timestamp, state: &State) {
+        if self.load_updated_at.is_some_and(|at| at <= now && at + LOAD_CACHE_TTL > now) {
+            return;
+        }
+        self.load_updated_at = Some(now);
+        self.load.clear();
+        for member in state.all_queues().flat_map(|queue| &queue.members) {
+            *self.load.entry(member.node).or_insert(0) += 1;
+        }
+    }
+
+    /// Returns the cluster's nodes, excluding previous incarnations.
+    fn nodes(&self, state: &State, is_up: impl Fn(NodeId) -> bool) -> Vec<Node> {
+        let nodes = state.nodes().filter(|node| !node.lost);
+        let node = |node: &Arc<metadata::objects::node::Node>| Node {
+            id: node.id,
+            name: Arc::from(&*node.name),
+            is_up: is_up(node.id),
+            is_drained: node.maintenance,
+            hosts_queues: node.role == NodeRole::Full,
+            zone: node.zone.as_deref().map(Arc::from),
+            load: self.load.get(&node.id).copied().unwrap_or(0),
+        };
+        nodes.map(node).collect()
+    }
+
+    fn member(&self, state: &State, queue: QueueId, member: &MemberStatus) -> Member {
+        let node = state.node(member.node);
+        // A previous incarnation has lost all its data; the current node of that name inherits its
+        // members.
+        let replaced_by = node.filter(|node| node.lost).and_then(|node| {
+            state.nodes().find(|other| !other.lost && other.name == node.name).map(|other| other.id)
+        });
+        let recorded = state.queue_by_id(queue).and_then(|queue| queue.member(member.node));
+        // An unstarted member has no data to lose, so a loss report refers to its predecessor.
+        let is_unstarted = recorded.is_some_and(|record| {
+            matches!(record.stage, MemberStage::Initial | MemberStage::Unstarted)
+        });
+        let is_lost = !is_unstarted
+            && self.lost.get(&member.node).is_some_and(|lost| lost.contains(&queue))
+            || recorded.is_some_and(|recorded| recorded.stage == MemberStage::Lost);
+        let replacement = replaced_by.or(is_lost.then_some(member.node));
+        Member {
+            node: member.node,
+            name: node.map(|node| Arc::from(&*node.name)),
+            is_voter: member.is_voter,
+            match_index: member.matched,
+            data: replacement
+                .map_or(ReplicaData::Intact, |replacement| ReplicaData::Lost { replacement }),
+        }
+    }
+
+    /// Returns the desired and observed state of a queue, or `None` if it does not exist or has no
+    /// local replica.
+    pub fn observe(
+        &mut self,
+        backend: &impl MembershipBackend,
+        id: QueueId,
+        cx: ObserveContext,
+    ) -> Option<(DesiredState, ObservedState)> {
+        let state = backend.state();
+        let queue = state.queue_by_id(id)?;
+        let status = backend.status(id)?;
+        let sizes = state.target_size(queue);
+        let desired = cx.settings.desired(TargetSize {
+            configured: 0,
+            policy: sizes.policy,
+            operator_policy: sizes.operator_policy,
+            argument: sizes.argument,
+            declared: placement::declared_size(&queue.arguments, cx.settings.initial_group_size),
+        });
+        self.refresh_load(cx.now, &state);
+        let nodes = match backend.standalone_name() {
+            Some(name) => vec![standalone_node(backend.local_id(), name)],
+            None => self.nodes(&state, |node| backend.is_up(node)),
+        };
+        let members = status.members.iter().map(|member| self.member(&state, id, member));
+        let members: Vec<Member> = members.collect();
+        let unstarted = queue.members.iter().filter(|member| {
+            let is_member = members.iter().any(|peer| peer.node == member.node);
+            matches!(member.stage, MemberStage::Unstarted | MemberStage::Lost) && !is_member
+        });
+        let observed = ObservedState {
+            queue: id,
+            local_id: backend.local_id(),
+            leadership: leadership(&status),
+            nodes: nodes.into(),
+            unstarted: unstarted.map(|member| member.node).collect(),
+            members,
+            is_changing: status.is_changing || cx.is_busy,
+            last_index: status.last.unwrap_or(0),
+            transfer_bytes: status.catch_up_bytes,
+            avoided: cx.avoided,
+        };
+        Some((desired, observed))
+    }
+}
+
+fn standalone_node(id: NodeId, name: Arc<str>) -> Node {
+    let (is_up, is_drained, hosts_queues) = (true, false, true);
+    Node { id, name, is_up, is_drained, hosts_queues, zone: None, load: 0 }
+}
+
+fn leadership(status: &GroupStatus) -> Leadership {
+    match status.role {
+        Role::Leader { .. } => Leadership::Local,
+        Role::Follower { leader, .. } => Leadership::Elsewhere(leader),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::command::{Command, PutNode};
+
+    use super::*;
+
+    const QUEUE: QueueId = QueueId(7);
+
+    /// Nodes a and b, a witness, and a node c that was wiped: 3 became 4.
+    fn state() -> State {
+        let mut state = State::new();
+        for (id, name, role, zone) in [
+            (1, "a", NodeRole::Full, Some("east")),
+            (2, "b", NodeRole::Full, None),
+            (3, "c", NodeRole::Full, None),
+            (5, "w", NodeRole::Witness, None),
+            (4, "c", NodeRole::Full, None),
+        ] {
+            let (address, zone) = (String::new(), zone.map(Into::into));
+            let put = PutNode {
+                id,
+                name: name.into(),
+                address,
+                role,
+                boot: 1,
+                boot_nonces: Vec::new(),
+                zone,
+            };
+            state.apply(Command::PutNode(put)).unwrap();
+        }
+        state
+    }
+
+    fn data(observer: &Observer, state: &State, node: u64) -> (Option<String>, ReplicaData) {
+        let status = MemberStatus { node: NodeId(node), is_voter: true, matched: Some(3) };
+        let member = observer.member(state, QUEUE, &status);
+        assert_eq!(
+            (member.node, member.is_voter, member.match_index),
+            (NodeId(node), true, Some(3))
+        );
+        (member.name.map(|name| name.to_string()), member.data)
+    }
+
+    #[test]
+    fn previous_incarnations_are_excluded() {
+        let (state, mut observer) = (state(), Observer::default());
+        observer.refresh_load(Timestamp(1), &state);
+        observer.add_expected_member(NodeId(2));
+        let summary = |observer: &Observer| -> Vec<(u64, bool, bool, u64)> {
+            let nodes = observer.nodes(&state, |node| node != NodeId(4));
+            nodes.iter().map(|node| (node.id.0, node.is_up, node.hosts_queues, node.load)).collect()
+        };
+        let expected = [(1, true, true, 0), (2, true, true, 1), (4, false, true, 0)];
+        let witness = (5, true, false, 0);
+        assert_eq!(summary(&observer), [&expected[..], &[witness]].concat());
+        assert_eq!(observer.nodes(&state, |_| true)[0].zone.as_deref(), Some("east"));
+        // The expected member is counted until the cache expires.
+        observer.refresh_load(Timestamp(LOAD_CACHE_TTL.0), &state);
+        assert_eq!(summary(&observer)[1].3, 1);
+        observer.refresh_load(Timestamp(LOAD_CACHE_TTL.0 + 1), &state);
+        assert_eq!(summary(&observer)[1].3, 0);
+    }
+
+    #[test]
+    fn lost_member_points_to_current_incarnation() {
+        let (mut state, mut observer) = (state(), Observer::default());
+        let c = || Some("c".to_owned());
+        assert_eq!(data(&observer, &state, 3), (c(), ReplicaData::Lost { replacement: NodeId(4) }));
+        assert_eq!(data(&observer, &state, 4), (c(), ReplicaData::Intact));
+        assert_eq!(data(&observer, &state, 9), (None, ReplicaData::Intact), "unknown node");
+        // A node that kept its identity reports a lost replica.
+        observer.set_lost(NodeId(1), [QUEUE].into());
+        assert_eq!(data(&observer, &state, 1).1, ReplicaData::Lost { replacement: NodeId(1) });
+        observer.set_lost(NodeId(1), BTreeSet::new());
+        assert_eq!(data(&observer, &state, 1).1, ReplicaData::Intact);
+        // The replica is replaced before the next poll.
+        let other = QueueId(8);
+        assert_eq!(observer.set_lost(NodeId(1), [QUEUE, other].into()), [QUEUE, other].into());
+        observer.clear_lost(NodeId(1), QUEUE);
+        assert_eq!(data(&observer, &state, 1).1, ReplicaData::Intact);
+        assert_eq!(
+            observer.set_lost(NodeId(1), [other].into()),
+            BTreeSet::new(),
+            "already reported"
+        );
+        // Forgetting the successor leaves the member dangling.
+        state.apply(Command::ForgetNode { id: 4 }).unwrap();
+        assert_eq!(data(&observer, &state, 3), (c(), ReplicaData::Intact));
+    }
+}

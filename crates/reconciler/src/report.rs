@@ -1,0 +1,99 @@
+//! Reconciliation reports for the management API.
+
+use admin_api::view::reconciliation::{
+    PlanBlocker, PlanReport, PlannedMember, PlannedStep, ReconciliationReport,
+};
+use model::address::qualified_node_name;
+use model::id::QueueId;
+use reconciler_planner::dry_run::dry_run;
+use reconciler_planner::observed::{Member, ObservedState, ReplicaData};
+use reconciler_planner::skip_reason::SkipReason;
+use reconciler_planner::step::Step;
+use runtime::clock;
+
+use crate::Reconciler;
+
+/// Higher than any queue needs to converge.
+const MAX_DRY_RUN_STEPS: usize = 64;
+
+impl Reconciler {
+    /// Returns the settings and counters of this node's reconciler.
+    pub fn report(&self) -> ReconciliationReport {
+        let (settings, counts) = (self.settings(), self.counts());
+        ReconciliationReport {
+            node: qualified_node_name(&self.cluster.name),
+            now: clock::now().0,
+            enabled: settings.enabled,
+            auto_remove: settings.auto_remove,
+            target_group_size: settings.target_group_size,
+            queues: counts.queues,
+            below_target: counts.below_target,
+            blocked: counts.blocked.iter().map(|(kind, n)| (kind.as_str().into(), *n)).collect(),
+            done: counts.done.iter().map(|(kind, n)| (kind.as_str().into(), *n)).collect(),
+            failed: counts.failed.iter().map(|(kind, n)| (kind.as_str().into(), *n)).collect(),
+            running: counts.running,
+            waiting: counts.waiting,
+            examined: counts.examined,
+            passes: counts.passes,
+            last_pass: counts.last_pass.map(|at| at.0),
+            last_duration: counts.last_duration.map(|span| span.0),
+            next_pass: counts.next_pass.map(|at| at.0),
+        }
+    }
+
+    /// Returns a dry run of the steps for `queue`, or `None` if this node does not lead it.
+    pub fn plan_report(&self, queue: QueueId) -> Option<PlanReport> {
+        let (desired, observed) = self.observe(queue)?;
+        if observed.leadership != reconciler_planner::observed::Leadership::Local {
+            return None;
+        }
+        let members = observed.members.iter().map(|member| member_report(&observed, member));
+        let unstarted = observed.unstarted.iter().map(|node| PlannedMember {
+            node: observed.label(*node).to_string(),
+            state: "unstarted".to_owned(),
+            running: observed.node(*node).is_some_and(|node| node.is_up),
+            behind: None,
+        });
+        let members: Vec<PlannedMember> = members.chain(unstarted).collect();
+        let plans = dry_run(&desired, observed, MAX_DRY_RUN_STEPS);
+        let (first, last) = (plans.first()?, plans.last()?);
+        Some(PlanReport {
+            leader: qualified_node_name(&self.cluster.name),
+            target: first.target,
+            members,
+            steps: plans.iter().filter_map(|plan| plan.step.as_ref()).map(step_report).collect(),
+            refusals: first.skip_reasons.iter().map(skip_report).collect(),
+            afterwards: last.skip_reasons.iter().map(skip_report).collect(),
+            size_afterwards: last.size,
+            last_failure: self.failures.lock().get(&queue).cloned(),
+        })
+    }
+}
+
+fn member_report(observed: &ObservedState, member: &Member) -> PlannedMember {
+    let state = match member.data {
+        _ if observed.is_dangling(member) => "dangling",
+        ReplicaData::Lost { .. } => "lost",
+        ReplicaData::Intact if member.is_voter => "voter",
+        ReplicaData::Intact => "learner",
+    };
+    let behind = member.match_index.map(|matched| observed.last_index.saturating_sub(matched));
+    PlannedMember {
+        node: observed.label(member.node).to_string(),
+        state: state.to_owned(),
+        running: observed.is_running(member),
+        behind: if member.node == observed.local_id { Some(0) } else { behind },
+    }
+}
+
+fn step_report(step: &Step) -> PlannedStep {
+    PlannedStep {
+        kind: step.action.kind().as_str().to_owned(),
+        step: step.action.to_string(),
+        reason: step.reason.to_string(),
+    }
+}
+
+fn skip_report(reason: &SkipReason) -> PlanBlocker {
+    PlanBlocker { kind: reason.kind().as_str().to_owned(), reason: reason.to_string() }
+}
