@@ -30,6 +30,7 @@ build: build-deps ## build leveret, leveretctl and leveret-perf in target/releas
 
 check: build-deps ## check formatting, lints and API documentation
 	cargo fmt --all --check
+	$(scripts)/mutations.sh --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked --quiet
 

@@ -1,115 +1,97 @@
-//! Which crate may use which. Arrows point down; cores never see each other.
+//! Checks the dependencies between the crates of the workspace.
 
 use std::fs;
 
 use super::repository::{report, root};
 
-/// Each crate of the workspace and the crates of the workspace that it may use.
-const ARROWS: &[(&str, &[&str])] = &[
-    ("model", &[]),
-    ("memory-budget", &[]),
-    ("journal", &["model"]),
-    ("queue-core", &["model"]),
-    ("raft", &["model", "journal"]),
-    ("reconciler-planner", &["model"]),
-    ("metadata", &["model"]),
-    ("journal-activation", &["model"]),
-    ("journal-replication", &["model", "journal-activation"]),
-    ("amqp-codec", &["model"]),
-    ("sockets", &["memory-budget"]),
-    ("peer", &["model", "sockets"]),
-    ("amqp", &["model", "memory-budget", "sockets", "amqp-codec"]),
-    (
-        "management",
-        &["model", "memory-budget", "sockets", "metadata", "journal-activation", "amqp-codec"],
-    ),
-    (
-        "broker",
-        &[
-            "model",
-            "memory-budget",
-            "journal",
-            "queue-core",
-            "raft",
-            "reconciler-planner",
-            "metadata",
-            "journal-activation",
-            "journal-replication",
-            "sockets",
-            "amqp-codec",
-            "peer",
-            "amqp",
-            "management",
-        ],
-    ),
-    ("ctl", &["model", "journal", "journal-activation"]),
-    ("perf", &["model", "amqp-codec"]),
+/// Layers from the bottom up. A crate may depend only on crates of lower layers.
+const LAYERS: &[&[&str]] = &[
+    &["model", "memory-budget", "xtask"],
+    &["amqp-codec", "journal-activation", "metadata", "runtime", "sockets"],
+    &["admin-api", "client-api"],
+    &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],
+    &["raft"],
+    &["cluster", "queue-shard"],
+    &["gateway", "queue-rpc"],
+    &["queue-classic", "queue-quorum"],
+    &["journal-pair", "reconciler"],
+    FRONT_ENDS,
+    &["broker", "ctl", "perf"],
 ];
 
-/// Crates whose every file is pure: no driver's crate, however small.
-const PURE: &[&str] =
-    &["model", "queue-core", "journal-activation", "reconciler-planner", "journal-replication"];
+/// These reach the node through the API crates, and may use nothing above those.
+const FRONT_ENDS: &[&str] = &["amqp", "management"];
 
-/// Crates that lend clock, entropy, files, sockets, locks or threads.
-const DRIVERS: &[&str] =
-    &["tokio", "rustix", "libc", "rand", "parking_lot", "tracing", "rocksdb", "axum", "arc-swap"];
+/// Libraries that only one crate may use.
+const CONFINED: &[(&str, &str)] = &[("rocksdb", "broker"), ("openraft", "raft")];
 
-/// Crates that obey `clippy-pure.toml`.
-const CHECKED_PURE: &[&str] = &[
+/// Crates that contain only state machines and data types, and use `clippy-pure.toml`.
+const PURE: &[&str] = &[
+    "journal-activation",
+    "journal-replication",
+    "metadata",
     "model",
     "queue-core",
-    "metadata",
-    "journal-activation",
     "reconciler-planner",
-    "journal-replication",
 ];
 
-fn manifest(name: &str) -> toml::Table {
+/// Dependencies that provide clocks, randomness, I/O, locks or threads.
+const IMPURE: &[&str] = &[
+    "arc-swap",
+    "axum",
+    "libc",
+    "memory-budget",
+    "parking_lot",
+    "rand",
+    "runtime",
+    "rustix",
+    "sockets",
+    "tokio",
+    "tracing",
+];
+
+fn dependencies(name: &str) -> Vec<String> {
     let path = root().join("crates").join(name).join("Cargo.toml");
     let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"));
-    text.parse().unwrap_or_else(|error| panic!("{name}: {error}"))
-}
-
-fn dependencies(manifest: &toml::Table) -> Vec<String> {
+    let manifest: toml::Table = text.parse().unwrap_or_else(|error| panic!("{name}: {error}"));
     let table = manifest.get("dependencies").and_then(toml::Value::as_table);
     table.map(|table| table.keys().cloned().collect()).unwrap_or_default()
 }
 
-#[test]
-fn arrows_point_down() {
-    let names: Vec<&str> = ARROWS.iter().map(|(name, _)| *name).collect();
-    let mut findings = Vec::new();
-    for entry in fs::read_dir(root().join("crates")).expect("crates/ can be read") {
-        let entry = entry.expect("its entries can be read");
-        let name = entry.file_name().into_string().expect("names are UTF-8");
-        match ARROWS.iter().find(|(known, _)| *known == name) {
-            None => findings.push(format!("{name} has no line in ARROWS")),
-            Some((_, allowed)) => {
-                for used in dependencies(&manifest(&name)) {
-                    if names.contains(&used.as_str()) && !allowed.contains(&used.as_str()) {
-                        findings.push(format!("{name} must not use {used}"));
-                    }
-                }
-            }
-        }
-    }
-    report("arrows between crates", &findings);
+fn layer(name: &str) -> Option<usize> {
+    LAYERS.iter().position(|layer| layer.contains(&name))
 }
 
 #[test]
-fn pure_crates_have_no_drivers() {
+fn crates_depend_only_on_lower_layers() {
     let mut findings = Vec::new();
-    for name in PURE {
-        for used in dependencies(&manifest(name)) {
-            if DRIVERS.contains(&used.as_str()) {
-                findings.push(format!("{name} uses {used}"));
+    for entry in fs::read_dir(root().join("crates")).unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        assert!(layer(&name).is_some(), "add {name} to LAYERS");
+        for used in dependencies(&name) {
+            if layer(&used) >= layer(&name)
+                || (FRONT_ENDS.contains(&name.as_str()) && layer(&used) > layer("client-api"))
+                || CONFINED.iter().any(|(library, owner)| used == *library && name != *owner)
+            {
+                findings.push(format!("{name} must not depend on {used}"));
             }
         }
     }
-    let rules = fs::read_to_string(root().join("clippy-pure.toml")).expect("the rules are there");
-    for name in CHECKED_PURE {
+    report("forbidden dependencies", &findings);
+}
+
+#[test]
+fn pure_crates_have_no_impure_dependencies() {
+    let rules = fs::read_to_string(root().join("clippy-pure.toml")).unwrap();
+    let mut findings = Vec::new();
+    for name in PURE {
+        for used in dependencies(name) {
+            if IMPURE.contains(&used.as_str()) {
+                findings.push(format!("{name} depends on {used}"));
+            }
+        }
         let path = root().join("crates").join(name).join("clippy.toml");
-        if fs::read_to_string(path).ok().as_deref() != Some(rules.as_str()) {
+        if fs::read_to_string(path).ok().as_ref() != Some(&rules) {
             findings.push(format!("crates/{name}/clippy.toml is not a link to clippy-pure.toml"));
         }
     }
