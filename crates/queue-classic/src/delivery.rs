@@ -285,7 +285,7 @@ fn start_read(cx: &ShardContext, queue: QueueId, seqs: Vec<Seq>, memory: Reserva
 mod tests {
     use model::id::{ConsumerId, NodeId, QueueId};
     use model::time::Timestamp;
-    use queue_core::settings::{QueueType, Settings};
+    use queue_core::settings::{Semantics, Settings};
     use queue_shard::spec::{Placement, QueueSpec};
 
     use super::*;
@@ -297,7 +297,7 @@ mod tests {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            settings: Settings::new(QueueType::Classic),
+            settings: Settings::new(Semantics::Classic),
             dead_letter: None,
             placement: Placement::Home(NodeId(0)),
         };

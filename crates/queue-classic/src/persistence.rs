@@ -159,7 +159,7 @@ pub(super) fn decode_record_meta(stored: &[u8]) -> Option<(&[u8], bool, Timestam
 #[cfg(test)]
 mod tests {
     use model::id::{ConsumerId, NodeId, QueueId};
-    use queue_core::settings::{QueueType, Settings};
+    use queue_core::settings::{Semantics, Settings};
     use queue_shard::spec::{Placement, QueueSpec};
 
     use super::*;
@@ -175,7 +175,7 @@ mod tests {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            settings: Settings::new(QueueType::Classic),
+            settings: Settings::new(Semantics::Classic),
             dead_letter: None,
             placement: Placement::Home(NodeId(0)),
         };

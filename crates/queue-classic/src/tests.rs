@@ -17,7 +17,7 @@ use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 use queue_rpc::response::QueueResponse;
 use queue_rpc::transport::QueueTransport;
 use queue_shard::Shard;
@@ -150,7 +150,7 @@ pub(super) fn test_spec(exchange: &str) -> QueueSpec {
         settings: Settings {
             max_length: Some(MAX_LENGTH),
             dead_letter: true,
-            ..Settings::new(QueueType::Classic)
+            ..Settings::new(Semantics::Classic)
         },
         dead_letter: Some(DeadLetterTarget {
             exchange: exchange.into(),

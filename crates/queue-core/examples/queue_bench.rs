@@ -17,7 +17,7 @@ use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, NewMessage, Outcome, Subscription};
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
@@ -75,7 +75,7 @@ fn bench_flow(
     ack_batch: usize,
     configure: impl Fn(&mut Subscription),
 ) {
-    let mut queue = Queue::new(Settings::new(QueueType::Classic), NOW);
+    let mut queue = Queue::new(Settings::new(Semantics::Classic), NOW);
     let mut effects = Vec::new();
     let mut subscription = Subscription::new(ConsumerId(0));
     for consumer in 0..consumers {
@@ -133,7 +133,7 @@ fn bench_flow(
 
 /// Repeatedly requeues and redelivers 1,000 messages.
 fn bench_requeue(messages: u64) {
-    let mut queue = Queue::new(Settings::new(QueueType::Classic), NOW);
+    let mut queue = Queue::new(Settings::new(Semantics::Classic), NOW);
     let mut effects = Vec::new();
     for seq in 0..1_000 {
         queue.apply(NOW, enqueue_command(seq), &mut effects);
@@ -158,7 +158,7 @@ fn bench_requeue(messages: u64) {
 
 /// Builds a backlog, then measures snapshots, draining, restoring and purging.
 fn bench_backlog(name: &str, messages: u64) {
-    let plain = Settings::new(QueueType::Classic);
+    let plain = Settings::new(Semantics::Classic);
     let settings = match name {
         "ordinary" => plain,
         "deadline" => Settings { message_ttl: Some(Millis(60_000)), ..plain },

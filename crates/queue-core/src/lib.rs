@@ -1,6 +1,6 @@
 //! The queue state machine: message order, dispatch to consumers, expiry and limits, without I/O.
 //!
-//! Classic and quorum queues run the same state machine. They differ in [`settings::QueueType`] and
+//! Classic and quorum queues run the same state machine. They differ in [`settings::Semantics`] and
 //! in how their drivers make commands durable. The state holds sequence numbers
 //! ([`model::id::Seq`]) and a little metadata per message, never bodies. Each transition depends
 //! only on the state, the command and its timestamp: there are no clocks, random numbers or

@@ -49,7 +49,7 @@ use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
 use crate::meta::{MessageMeta, SizeClass};
 use crate::ready::ReadyMessages;
-use crate::settings::{QueueType, Settings};
+use crate::settings::{Semantics, Settings};
 use crate::unsettled::Unsettled;
 
 /// A message that was delivered to a consumer and is not settled yet.
@@ -99,7 +99,7 @@ impl Queue {
         let mut consumers = Consumers::default();
         consumers.set_single_active(Self::single_active_policy(&settings));
         Self {
-            ready: ReadyMessages::new(settings.queue_type),
+            ready: ReadyMessages::new(settings.semantics),
             arrivals: ArrivalIndex::default(),
             delayed: DelayedMessages::default(),
             dead_letters: PendingDeadLetters::default(),
@@ -414,7 +414,7 @@ impl Queue {
 
     fn get(&mut self, now: Timestamp, no_ack: bool, effects: &mut Vec<Effect>) -> Reply {
         // RabbitMQ's classic queues allow `basic.get` despite a single active consumer.
-        if self.settings.single_active_consumer && self.settings.queue_type == QueueType::Quorum {
+        if self.settings.single_active_consumer && self.settings.semantics == Semantics::Quorum {
             return Reply::SingleActiveConsumer;
         }
         self.mark_used(now);
@@ -613,11 +613,11 @@ impl Queue {
         self.expire(now, effects);
         // If requeues exceed the length limit, a classic queue drops before it redelivers; a quorum
         // queue redelivers first.
-        if self.settings.queue_type == QueueType::Classic {
+        if self.settings.semantics == Semantics::Classic {
             self.drop_excess(effects);
         }
         self.dispatch(now, effects);
-        if self.settings.queue_type == QueueType::Quorum {
+        if self.settings.semantics == Semantics::Quorum {
             self.drop_excess(effects);
         }
         self.expire(now, effects);
@@ -694,7 +694,7 @@ impl Queue {
 
     /// Removes the consumer if it is cancelled and has no unsettled messages.
     fn remove_if_drained(&mut self, now: Timestamp, slot: ConsumerSlot) {
-        if self.consumers.remove_if_drained(slot) && self.settings.queue_type == QueueType::Quorum {
+        if self.consumers.remove_if_drained(slot) && self.settings.semantics == Semantics::Quorum {
             self.mark_used(now);
         }
     }
@@ -731,7 +731,7 @@ impl Queue {
     fn single_active_policy(settings: &Settings) -> Option<SingleActivePolicy> {
         settings
             .single_active_consumer
-            .then_some(SingleActivePolicy { preempts: settings.queue_type == QueueType::Quorum })
+            .then_some(SingleActivePolicy { preempts: settings.semantics == Semantics::Quorum })
     }
 }
 

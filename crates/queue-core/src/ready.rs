@@ -27,7 +27,7 @@ use model::time::Timestamp;
 use crate::message::{Message, NEVER};
 use crate::meta::SizeClass;
 use crate::ready::indexed_fifo::IndexedFifo;
-use crate::settings::QueueType;
+use crate::settings::Semantics;
 
 /// Messages per chunk. At 2 KiB of slots, small queues stay small and the chunk overhead is below
 /// half a byte per message.
@@ -36,7 +36,7 @@ const CHUNK_LEN: usize = 256;
 /// All ready messages of a queue.
 #[derive(Debug, Clone)]
 pub(crate) struct ReadyMessages {
-    style: QueueType,
+    semantics: Semantics,
     /// Requeued messages of a quorum queue, in requeue order.
     requeued: IndexedFifo,
     /// Highest priority first; levels appear when they are first used.
@@ -48,9 +48,9 @@ pub(crate) struct ReadyMessages {
 }
 
 impl ReadyMessages {
-    pub(crate) fn new(queue_type: QueueType) -> Self {
+    pub(crate) fn new(semantics: Semantics) -> Self {
         Self {
-            style: queue_type,
+            semantics,
             requeued: IndexedFifo::default(),
             levels: Vec::new(),
             len: 0,
@@ -84,9 +84,9 @@ impl ReadyMessages {
 
     /// Requeues a popped message as the queue type prescribes.
     pub(crate) fn requeue(&mut self, message: Message) {
-        match self.style {
-            QueueType::Classic => self.requeue_in_place(message),
-            QueueType::Quorum => {
+        match self.semantics {
+            Semantics::Classic => self.requeue_in_place(message),
+            Semantics::Quorum => {
                 self.track(&message);
                 self.requeued.push(message);
             }
@@ -201,7 +201,7 @@ impl ReadyMessages {
             seqs.sort_unstable();
             seqs.into_iter().for_each(&mut on_removed);
         }
-        *self = Self::new(self.style);
+        *self = Self::new(self.semantics);
     }
 
     pub(crate) fn shrink(&mut self) {
@@ -517,8 +517,8 @@ mod tests {
 
     #[test]
     fn nth_matches_pop_order() {
-        for queue_type in [QueueType::Classic, QueueType::Quorum] {
-            let mut ready = ReadyMessages::new(queue_type);
+        for semantics in [Semantics::Classic, Semantics::Quorum] {
+            let mut ready = ReadyMessages::new(semantics);
             for seq in 0..2000 {
                 ready.push(Message { priority: (seq % 3) as u8, ..message(seq) });
             }
@@ -539,8 +539,8 @@ mod tests {
 
     #[test]
     fn clear_reports_seqs_in_ascending_order() {
-        for queue_type in [QueueType::Classic, QueueType::Quorum] {
-            let mut ready = ReadyMessages::new(queue_type);
+        for semantics in [Semantics::Classic, Semantics::Quorum] {
+            let mut ready = ReadyMessages::new(semantics);
             for seq in 0..10 {
                 ready.push(Message { priority: (seq % 3) as u8, ..message(seq) });
             }

@@ -51,7 +51,7 @@ pub struct Settings {
     /// Delete the queue when its last consumer is cancelled. A queue that never had a consumer is
     /// kept.
     pub auto_delete: bool,
-    pub queue_type: QueueType,
+    pub semantics: Semantics,
 }
 
 /// Selects classic or quorum queue semantics.
@@ -68,7 +68,7 @@ pub struct Settings {
 /// | delivery count is persisted by | `Effect::MetaChanged` | the log and snapshots |
 /// | at-least-once dead-lettering | no | optional |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueueType {
+pub enum Semantics {
     /// Follows RabbitMQ's classic queues.
     Classic,
     /// Follows the quorum queues of RabbitMQ 4.3.
@@ -78,7 +78,7 @@ pub enum QueueType {
 impl Settings {
     /// Creates settings without limits or options.
     #[must_use]
-    pub fn new(queue_type: QueueType) -> Self {
+    pub fn new(semantics: Semantics) -> Self {
         Self {
             max_length: None,
             max_length_bytes: None,
@@ -93,21 +93,21 @@ impl Settings {
             single_active_consumer: false,
             consumer_timeout: None,
             auto_delete: false,
-            queue_type,
+            semantics,
         }
     }
 
     /// Resets options that the queue type or the other settings do not support.
     #[must_use]
     pub(crate) fn normalize(mut self) -> Self {
-        if self.queue_type == QueueType::Quorum && self.overflow == Overflow::RejectPublishDlx {
+        if self.semantics == Semantics::Quorum && self.overflow == Overflow::RejectPublishDlx {
             self.overflow = Overflow::DropHead;
         }
-        if self.queue_type == QueueType::Classic {
+        if self.semantics == Semantics::Classic {
             self.delayed_retry = None;
         }
         let supported =
-            self.queue_type == QueueType::Quorum && self.overflow == Overflow::RejectPublish;
+            self.semantics == Semantics::Quorum && self.overflow == Overflow::RejectPublish;
         self.at_least_once &= self.dead_letter && supported;
         self
     }
@@ -121,10 +121,10 @@ impl Settings {
     /// Maps a message's `priority` property to a level of this queue.
     #[must_use]
     pub fn priority_level(&self, priority: Option<u8>) -> u8 {
-        match (self.queue_type, self.max_priority) {
-            (QueueType::Classic, None) => 0,
-            (QueueType::Classic, Some(max)) => priority.unwrap_or(0).min(max),
-            (QueueType::Quorum, _) => priority.unwrap_or(4).min(31),
+        match (self.semantics, self.max_priority) {
+            (Semantics::Classic, None) => 0,
+            (Semantics::Classic, Some(max)) => priority.unwrap_or(0).min(max),
+            (Semantics::Quorum, _) => priority.unwrap_or(4).min(31),
         }
     }
 
@@ -144,7 +144,7 @@ impl Settings {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![Self::VERSION, 0, 0];
         let flags = [
-            self.queue_type == QueueType::Quorum,
+            self.semantics == Semantics::Quorum,
             self.overflow == Overflow::RejectPublish,
             self.overflow == Overflow::RejectPublishDlx,
             self.dead_letter,
@@ -198,7 +198,7 @@ impl Settings {
         let flag = |bit: u8| flags >> bit & 1 != 0;
         let has = |bit: u8| presence_mask >> bit & 1 != 0;
         let settings = Self {
-            queue_type: if flag(0) { QueueType::Quorum } else { QueueType::Classic },
+            semantics: if flag(0) { Semantics::Quorum } else { Semantics::Classic },
             overflow: match (flag(1), flag(2)) {
                 (false, false) => Overflow::DropHead,
                 (true, false) => Overflow::RejectPublish,
@@ -271,7 +271,7 @@ mod tests {
                     min: Millis(1),
                     max: Millis(large),
                 }),
-                queue_type: if bit(11) { QueueType::Quorum } else { QueueType::Classic },
+                semantics: if bit(11) { Semantics::Quorum } else { Semantics::Classic },
             };
             let encoded = settings.encode();
             assert_eq!(Settings::decode(&encoded), Ok(settings));
@@ -301,7 +301,7 @@ mod tests {
             overflow: Overflow::RejectPublish,
             dead_letter: true,
             delivery_limit: Some(20),
-            ..Settings::new(QueueType::Quorum)
+            ..Settings::new(Semantics::Quorum)
         };
         assert_eq!(settings.encode(), [1, 0b1011, 0b1_0001, 0xac, 2, 20]);
     }

@@ -26,7 +26,7 @@ use queue_core::command::{
 };
 use queue_core::effect::{Effect, Removals};
 use queue_core::queue::Queue;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 use queue_rpc::command::{
     self, AckMode, ConsumerSpec, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
 };
@@ -120,7 +120,7 @@ impl QueueStateMachine {
         Self {
             version: version::INITIAL,
             max_version,
-            queue: Queue::new(Settings::new(QueueType::Quorum), Timestamp(0)),
+            queue: Queue::new(Settings::new(Semantics::Quorum), Timestamp(0)),
             dedup: DedupTable::default(),
             refusals: RefusedCommands::default(),
             stats: Stats::default(),

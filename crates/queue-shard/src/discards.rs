@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 pub use admin_api::view::discards::DiscardReason;
 use admin_api::view::discards::{DeadLetterSource, DiscardCounters};
 use queue_core::effect::{DeadLetterReason, Removals};
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 
 /// The atomic counters behind [`DiscardCounters`].
 #[derive(Debug, Default)]
@@ -36,10 +36,10 @@ impl Discards {
     /// Counts the messages removed by a queue's state machine.
     pub fn add_removals(&self, settings: &Settings, removals: &Removals) {
         use DeadLetterSource as Source;
-        let (disabled, enabled) = match (settings.queue_type, settings.at_least_once) {
-            (QueueType::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
-            (QueueType::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
-            (QueueType::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
+        let (disabled, enabled) = match (settings.semantics, settings.at_least_once) {
+            (Semantics::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
+            (Semantics::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
+            (Semantics::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
         };
         for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
             self.add(reason, removals.dropped[index]);

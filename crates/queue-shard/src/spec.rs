@@ -10,7 +10,7 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 
 /// The parts of a queue's declaration and effective policies that its shard needs.
 #[derive(Debug, Clone)]
@@ -62,8 +62,8 @@ impl QueueSpec {
                 consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
                 auto_delete: queue.auto_delete,
                 ..Settings::new(match queue.kind {
-                    QueueKind::Classic => QueueType::Classic,
-                    QueueKind::Quorum => QueueType::Quorum,
+                    QueueKind::Classic => Semantics::Classic,
+                    QueueKind::Quorum => Semantics::Quorum,
                 })
             },
             dead_letter,

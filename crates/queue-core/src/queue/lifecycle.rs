@@ -9,7 +9,7 @@ use crate::consumers::Consumers;
 use crate::delayed::DelayedMessages;
 use crate::effect::Effect;
 use crate::message::NEVER;
-use crate::settings::{QueueType, Settings};
+use crate::settings::{Semantics, Settings};
 use crate::unsettled::Unsettled;
 
 impl Queue {
@@ -83,8 +83,8 @@ impl Queue {
         settings: &Settings,
         effects: &mut Vec<Effect>,
     ) {
-        let queue_type = self.settings.queue_type;
-        let settings = Settings { queue_type, ..settings.clone() }.normalize();
+        let semantics = self.settings.semantics;
+        let settings = Settings { semantics, ..settings.clone() }.normalize();
         let previous = std::mem::replace(&mut self.settings, settings);
         // Idle time before the change must not count towards the new `x-expires`.
         if previous.expires != self.settings.expires {
@@ -133,9 +133,9 @@ impl Queue {
     /// unsettled messages.
     fn is_unused(&self) -> bool {
         self.dead_letters.is_empty()
-            && match self.settings.queue_type {
-                QueueType::Classic => self.consumers.live_count() == 0,
-                QueueType::Quorum => self.consumers.is_empty() && self.unsettled_gets.is_empty(),
+            && match self.settings.semantics {
+                Semantics::Classic => self.consumers.live_count() == 0,
+                Semantics::Quorum => self.consumers.is_empty() && self.unsettled_gets.is_empty(),
             }
     }
 }

@@ -8,7 +8,7 @@ use crate::command::{Detach, Outcome};
 use crate::consumers::ConsumerSlot;
 use crate::effect::{DeadLetterReason, Effect};
 use crate::message::{Message, NEVER};
-use crate::settings::QueueType;
+use crate::settings::Semantics;
 
 impl Queue {
     #[expect(clippy::too_many_arguments, reason = "mirrors the fields of Command::Settle")]
@@ -59,7 +59,7 @@ impl Queue {
         }
         match slot {
             Some(slot) => self.on_consumer_settled(now, slot, first, last, effects),
-            None if self.settings.queue_type == QueueType::Quorum
+            None if self.settings.semantics == Semantics::Quorum
                 && self.unsettled_count < unsettled_before =>
             {
                 self.mark_used(now);
@@ -102,7 +102,7 @@ impl Queue {
             self.untrack_unsettled(&message);
             self.requeue(now, message, detach.failed, effects);
         }
-        if self.settings.queue_type == QueueType::Quorum {
+        if self.settings.semantics == Semantics::Quorum {
             self.mark_used(now);
             if !detach.failed {
                 self.ready.sort_requeued();
@@ -145,9 +145,9 @@ impl Queue {
                 continue;
             }
             timed_out = true;
-            let cutoff = match self.settings.queue_type {
-                QueueType::Classic => NEVER,
-                QueueType::Quorum => Timestamp(now.0.saturating_sub(timeout.0)),
+            let cutoff = match self.settings.semantics {
+                Semantics::Classic => NEVER,
+                Semantics::Quorum => Timestamp(now.0.saturating_sub(timeout.0)),
             };
             let overdue = consumer.unsettled.delivered_up_to(cutoff);
             if !consumer.cancelled {
@@ -176,7 +176,7 @@ impl Queue {
         overdue: &[Seq],
         effects: &mut Vec<Effect>,
     ) {
-        let failed = self.settings.queue_type == QueueType::Classic;
+        let failed = self.settings.semantics == Semantics::Classic;
         let mut requeued = std::mem::take(&mut self.requeue_buffer);
         let consumer = self.consumers.at_mut(slot);
         for seq in overdue {
@@ -248,7 +248,7 @@ impl Queue {
                 if message.delivery_count > limit {
                     return self.discard(message, DeadLetterReason::DeliveryLimit, effects);
                 }
-                if self.settings.queue_type == QueueType::Classic {
+                if self.settings.semantics == Semantics::Classic {
                     effects.push(Effect::MetaChanged { seq: message.seq });
                 }
             }

@@ -21,7 +21,7 @@ use crate::delayed::DelayedMessages;
 use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
 use crate::ready::ReadyMessages;
-use crate::settings::{QueueType, Settings};
+use crate::settings::{Semantics, Settings};
 use crate::unsettled::Unsettled;
 use crate::varint::{self, Reader};
 
@@ -99,7 +99,7 @@ impl Queue {
         let next_timeout = if has(TIMEOUT) { reader.timestamp()? } else { NEVER };
         let unsettled_count = reader.take()?;
         let arrivals = ArrivalIndex::decode(reader)?;
-        let ready = ReadyMessages::decode(settings.queue_type, reader)?;
+        let ready = ReadyMessages::decode(settings.semantics, reader)?;
         let delayed = DelayedMessages::decode(reader)?;
         let consumers =
             Consumers::decode(Self::single_active_policy(&settings), unsettled_count, reader)?;
@@ -134,7 +134,7 @@ impl Queue {
         }
         queue.unsettled_bytes =
             unsettled_messages.iter().map(|message| u64::from(message.bytes)).sum();
-        if queue.settings.queue_type == QueueType::Classic && !queue.delayed.is_empty() {
+        if queue.settings.semantics == Semantics::Classic && !queue.delayed.is_empty() {
             return Err(DecodeError::Value("classic queue has delayed messages"));
         }
         let mut not_ready = unsettled_messages;

@@ -14,7 +14,7 @@ use super::{Backlog, PriorityLevel, ReadyMessages};
 use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
 use crate::run_length;
-use crate::settings::QueueType;
+use crate::settings::Semantics;
 use crate::varint::{self, Reader};
 
 const DUPLICATE_MESSAGE: DecodeError = DecodeError::Value("duplicate or misplaced message");
@@ -39,17 +39,17 @@ impl ReadyMessages {
     }
 
     pub(crate) fn decode(
-        queue_type: QueueType,
+        semantics: Semantics,
         reader: &mut Reader<'_>,
     ) -> Result<Self, DecodeError> {
-        let mut ready = Self::new(queue_type);
+        let mut ready = Self::new(semantics);
         let total = reader.take()?;
         let read_count = |ready: &Self, reader: &mut Reader<'_>| match reader.take()? {
             count if count <= total - ready.len => Ok(count),
             _ => Err(DecodeError::Value("more ready messages than the declared total")),
         };
         let requeued = read_count(&ready, reader)?;
-        if requeued > 0 && queue_type != QueueType::Quorum {
+        if requeued > 0 && semantics != Semantics::Quorum {
             return Err(DecodeError::Value("classic queue has a quorum requeue list"));
         }
         run_length::decode(reader, 0, requeued, |(message, _)| {
@@ -111,7 +111,7 @@ impl ReadyMessages {
         for message in not_ready {
             let level = self.levels.iter().find(|level| level.priority == message.priority);
             let front = level.and_then(|level| level.backlog.front_seq());
-            let is_newer = self.style == QueueType::Classic && front < Some(message.seq);
+            let is_newer = self.semantics == Semantics::Classic && front < Some(message.seq);
             if (front.is_some() && is_newer) || self.find(message.seq).is_some() {
                 return Err(DUPLICATE_MESSAGE);
             }

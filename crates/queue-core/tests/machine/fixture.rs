@@ -5,7 +5,7 @@ use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Detach, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::{DeadLetterReason, Effect};
 use queue_core::queue::Queue;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 
 /// Drives one queue. Command methods return the effects and store the reply in `reply`.
 pub(crate) struct Fixture {
@@ -16,11 +16,11 @@ pub(crate) struct Fixture {
 }
 
 pub(crate) fn classic() -> Settings {
-    Settings::new(QueueType::Classic)
+    Settings::new(Semantics::Classic)
 }
 
 pub(crate) fn quorum() -> Settings {
-    Settings::new(QueueType::Quorum)
+    Settings::new(Semantics::Quorum)
 }
 
 pub(crate) fn subscription(consumer: u64) -> Subscription {

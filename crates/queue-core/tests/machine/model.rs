@@ -10,7 +10,7 @@ use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Detach, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::{DeadLetterReason, Effect};
 use queue_core::meta::MessageMeta;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageState {
@@ -84,16 +84,16 @@ impl Model {
     /// retry. At-least-once dead-lettering needs a quorum queue with an exchange and
     /// `reject-publish`.
     fn normalize(mut settings: Settings) -> Settings {
-        if settings.queue_type == QueueType::Classic {
+        if settings.semantics == Semantics::Classic {
             settings.delayed_retry = None;
         }
-        if settings.queue_type == QueueType::Quorum
+        if settings.semantics == Semantics::Quorum
             && settings.overflow == Overflow::RejectPublishDlx
         {
             settings.overflow = Overflow::DropHead;
         }
         let refuses = settings.overflow == Overflow::RejectPublish;
-        if settings.queue_type == QueueType::Classic || !refuses || !settings.dead_letter {
+        if settings.semantics == Semantics::Classic || !refuses || !settings.dead_letter {
             settings.at_least_once = false;
         }
         settings
@@ -320,11 +320,11 @@ impl Model {
             self.message(seq).state = MessageState::Requeued(self.counter);
         }
         self.expire();
-        if self.settings.queue_type == QueueType::Classic {
+        if self.settings.semantics == Semantics::Classic {
             self.drop_excess();
         }
         self.dispatch();
-        if self.settings.queue_type == QueueType::Quorum {
+        if self.settings.semantics == Semantics::Quorum {
             self.drop_excess();
         }
         self.expire();
@@ -337,7 +337,7 @@ impl Model {
             self.draining = false;
             return self.update_rotation();
         }
-        let quorum = self.settings.queue_type == QueueType::Quorum;
+        let quorum = self.settings.semantics == Semantics::Quorum;
         let eligible: Vec<&Consumer> = self
             .consumers
             .iter()
@@ -380,13 +380,13 @@ impl Model {
             if limit.is_some_and(|limit| message.meta.delivery_count > limit) {
                 return self.discard(seq, DeadLetterReason::DeliveryLimit);
             }
-            if limit.is_some() && self.settings.queue_type == QueueType::Classic {
+            if limit.is_some() && self.settings.semantics == Semantics::Classic {
                 self.effects.push(Effect::MetaChanged { seq });
             }
         }
         self.counter += 1;
         let order = self.counter;
-        let quorum = self.settings.queue_type == QueueType::Quorum;
+        let quorum = self.settings.semantics == Semantics::Quorum;
         if let Some(retry) = self.settings.delayed_retry {
             let is_delayed = match retry.retry_type {
                 RetryType::Failed => failed,
@@ -411,14 +411,14 @@ impl Model {
             let holds = |state: &MessageState| matches!(state, MessageState::Unsettled(owner, _) if *owner == Some(consumer.subscription.consumer));
             !consumer.cancelled || holders.iter().any(holds)
         });
-        if self.consumers.len() < before && self.settings.queue_type == QueueType::Quorum {
+        if self.consumers.len() < before && self.settings.semantics == Semantics::Quorum {
             self.mark_used();
         }
     }
 
     /// No consumers, no pending dead letters and, for a quorum queue, no unsettled messages.
     fn is_unused(&self) -> bool {
-        let quorum = self.settings.queue_type == QueueType::Quorum;
+        let quorum = self.settings.semantics == Semantics::Quorum;
         self.dead_letters.is_empty()
             && self.live_count() == 0
             && !(quorum && self.unsettled().next().is_some())
@@ -540,8 +540,8 @@ impl Model {
                 if settings.expires != self.settings.expires {
                     self.mark_used();
                 }
-                let queue_type = self.settings.queue_type;
-                self.settings = Self::normalize(Settings { queue_type, ..settings });
+                let semantics = self.settings.semantics;
+                self.settings = Self::normalize(Settings { semantics, ..settings });
                 self.elect_active();
                 self.catch_up();
                 Reply::Done
@@ -635,7 +635,7 @@ impl Model {
             self.requeue(seq, detach.failed);
             requeued = true;
         }
-        if requeued && self.settings.queue_type == QueueType::Quorum {
+        if requeued && self.settings.semantics == Semantics::Quorum {
             self.mark_used();
         }
         if requeued && !detach.failed {
@@ -693,7 +693,7 @@ impl Model {
     }
 
     fn get(&mut self, no_ack: bool) -> Reply {
-        if self.settings.single_active_consumer && self.settings.queue_type == QueueType::Quorum {
+        if self.settings.single_active_consumer && self.settings.semantics == Semantics::Quorum {
             return Reply::SingleActiveConsumer;
         }
         self.mark_used();
@@ -727,7 +727,7 @@ impl Model {
         let unsettled = self.held_by(id).map(|message| message.seq);
         let mut seqs: Vec<Seq> = unsettled.filter(|seq| *seq >= first && *seq <= last).collect();
         seqs.sort_unstable();
-        if id.is_none() && !seqs.is_empty() && self.settings.queue_type == QueueType::Quorum {
+        if id.is_none() && !seqs.is_empty() && self.settings.semantics == Semantics::Quorum {
             self.mark_used();
         }
         for seq in seqs {
@@ -788,7 +788,7 @@ impl Model {
                 continue;
             }
             timed_out = true;
-            let classic = self.settings.queue_type == QueueType::Classic;
+            let classic = self.settings.semantics == Semantics::Classic;
             let taken = self.held_by(Some(id)).filter(|message| classic || is_overdue(message));
             let mut seqs: Vec<Seq> = taken.map(|message| message.seq).collect();
             seqs.sort_unstable();

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use queue_core::command::{Command, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::Effect;
 use queue_core::queue::{Queue, UnsettledDelivery};
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 
 use crate::fixture::detach;
 use crate::model::{MessageState, Model};
@@ -42,7 +42,7 @@ enum Step {
     Snapshot,
 }
 
-fn settings(queue_type: QueueType) -> impl Strategy<Value = Settings> {
+fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
     let limits = (
         option::weighted(0.3, 0..8_u64),
         option::weighted(0.2, 0..200_u64),
@@ -84,7 +84,7 @@ fn settings(queue_type: QueueType) -> impl Strategy<Value = Settings> {
         dead_letter: rest.0 != rest.3,
         at_least_once: rest.2.is_some(),
         single_active_consumer: rest.4,
-        queue_type,
+        semantics,
     })
 }
 
@@ -126,7 +126,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
     ]
 }
 
-fn step(queue_type: QueueType) -> impl Strategy<Value = Step> {
+fn step(semantics: Semantics) -> impl Strategy<Value = Step> {
     let ttl = option::weighted(0.3, 0..40_u64);
     let enqueue = (0..60_u32, option::of(0..12_u8), ttl);
     let settle = (any::<usize>(), 0..8_usize, 0..4_usize, outcome());
@@ -151,7 +151,7 @@ fn step(queue_type: QueueType) -> impl Strategy<Value = Step> {
         1 => Just(Step::Purge),
         1 => any::<(bool, bool)>()
             .prop_map(|(if_unused, if_empty)| Step::Delete { if_unused, if_empty }),
-        2 => settings(queue_type).prop_map(Step::Configure),
+        2 => settings(semantics).prop_map(Step::Configure),
         1 => Just(Step::Touch),
         4 => Just(Step::Tick),
         10 => (0..25_u64).prop_map(Step::Advance),
@@ -490,8 +490,8 @@ fn check(settings: Settings, steps: Vec<Step>) {
     assert_eq!(harness.queue.next_deadline(), None);
 }
 
-fn scenario(queue_type: QueueType) -> impl Strategy<Value = (Settings, Vec<Step>)> {
-    (settings(queue_type), vec(step(queue_type), 1..150))
+fn scenario(semantics: Semantics) -> impl Strategy<Value = (Settings, Vec<Step>)> {
+    (settings(semantics), vec(step(semantics), 1..150))
 }
 
 proptest! {
@@ -502,17 +502,17 @@ proptest! {
     })]
 
     #[test]
-    fn classic_queue_matches_model((settings, steps) in scenario(QueueType::Classic)) {
+    fn classic_queue_matches_model((settings, steps) in scenario(Semantics::Classic)) {
         check(settings, steps);
     }
 
     #[test]
-    fn quorum_queue_matches_model((settings, steps) in scenario(QueueType::Quorum)) {
+    fn quorum_queue_matches_model((settings, steps) in scenario(Semantics::Quorum)) {
         check(settings, steps);
     }
     #[test]
     fn corrupt_snapshot_is_rejected_or_usable(
-        (settings, steps) in scenario(QueueType::Classic).prop_union(scenario(QueueType::Quorum)),
+        (settings, steps) in scenario(Semantics::Classic).prop_union(scenario(Semantics::Quorum)),
         corruptions in vec((any::<usize>(), any::<u8>(), 0..4_u8), 1..4),
     ) {
         let mut harness = Harness::new(settings);

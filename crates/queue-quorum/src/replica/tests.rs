@@ -1,7 +1,7 @@
 use client_api::request::Flow;
 use model::id::ConnectionId;
 use model::time::Millis;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 use queue_rpc::command::{AckMode, ConsumerSpec};
 use queue_rpc::version::LATEST;
 use queue_shard::spec::Placement;
@@ -107,7 +107,7 @@ fn new_leader_restarts_queue_expiry() {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
-        settings: Settings { expires, ..Settings::new(QueueType::Quorum) },
+        settings: Settings { expires, ..Settings::new(Semantics::Quorum) },
         dead_letter: None,
         placement: Placement::Quorum {
             members: vec![metadata::objects::member::Member::initial(QueueId(1), NodeId(1))],
@@ -141,7 +141,7 @@ fn at_least_once_spec() -> QueueSpec {
             dead_letter: true,
             at_least_once: true,
             overflow: model::settings::Overflow::RejectPublish,
-            ..Settings::new(QueueType::Quorum)
+            ..Settings::new(Semantics::Quorum)
         },
         dead_letter: None,
         placement: Placement::Quorum {
@@ -208,7 +208,7 @@ fn time_advances_after_leader_with_fast_clock() {
         ..LeaderState::default()
     });
     let expires = Some(Millis(500));
-    let settings = Settings { expires, ..Settings::new(QueueType::Quorum) };
+    let settings = Settings { expires, ..Settings::new(Semantics::Quorum) };
     replica.submit_internal(QueueCommand::Configure(settings.encode().into()));
     let entry = replica.next_proposal(Timestamp(1200)).expect("a command is pending");
     replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
@@ -254,7 +254,7 @@ fn stopped_replica_produces_no_snapshot() {
 #[test]
 fn leader_of_unused_queue_proposes_nothing() {
     let plain = QueueSpec {
-        settings: Settings { max_length: Some(7), ..Settings::new(QueueType::Quorum) },
+        settings: Settings { max_length: Some(7), ..Settings::new(Semantics::Quorum) },
         ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());
@@ -279,7 +279,7 @@ fn leader_of_unused_queue_proposes_nothing() {
 #[test]
 fn new_leader_proposes_missed_settings() {
     let with_max_length = |max_length| QueueSpec {
-        settings: Settings { max_length: Some(max_length), ..Settings::new(QueueType::Quorum) },
+        settings: Settings { max_length: Some(max_length), ..Settings::new(Semantics::Quorum) },
         ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());

@@ -17,7 +17,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Self::with_settings(&Settings::new(QueueType::Quorum))
+        Self::with_settings(&Settings::new(Semantics::Quorum))
     }
 
     fn with_settings(settings: &Settings) -> Self {
@@ -130,7 +130,7 @@ fn late_detach_ignores_message_fetched_by_another_node() {
 fn restarts_of_consumer_nodes_do_not_use_up_the_delivery_limit() {
     let mut fixture = Fixture::with_settings(&Settings {
         delivery_limit: Some(0),
-        ..Settings::new(QueueType::Quorum)
+        ..Settings::new(Semantics::Quorum)
     });
     fixture.apply_next(A, &[consume(A, 1, 0), consume(A, 2, 0)]);
     fixture.apply_next(B, &[consume(B, 3, 0), consume(B, 4, 0)]);
@@ -213,7 +213,7 @@ fn attach_repeats_demand() {
 fn attach_repeats_consumer_timeout() {
     let consumer_timeout = Some(Millis(100));
     let mut fixture =
-        Fixture::with_settings(&Settings { consumer_timeout, ..Settings::new(QueueType::Quorum) });
+        Fixture::with_settings(&Settings { consumer_timeout, ..Settings::new(Semantics::Quorum) });
     fixture.apply_next(A, &[consume(A, 1, 0), publish()]);
     let timed_out = |outputs: &[Output]| {
         let is_timeout = |output: &&Output| {
@@ -265,7 +265,7 @@ fn deletion_survives_snapshot() {
 fn redeclared_queue_does_not_expire() {
     let expires = Some(Millis(100));
     let mut fixture =
-        Fixture::with_settings(&Settings { expires, ..Settings::new(QueueType::Quorum) });
+        Fixture::with_settings(&Settings { expires, ..Settings::new(Semantics::Quorum) });
     let apply_at = |fixture: &mut Fixture, now: u64, command: QueueCommand| {
         let mut entry = BytesMut::new();
         command::begin_entry(&mut entry, LATEST, Timestamp(now));
@@ -302,14 +302,14 @@ fn refused_publish_is_refused_again_on_resend() {
     let settings = Settings {
         max_length: Some(1),
         overflow: model::settings::Overflow::RejectPublish,
-        ..Settings::new(QueueType::Quorum)
+        ..Settings::new(Semantics::Quorum)
     };
     let mut fixture = Fixture::with_settings(&settings);
     let publishes = [publish(), publish(), publish(), publish()];
     assert_eq!(applied_and_refused(&fixture.apply_next(A, &publishes)), ((1, 4), vec![2, 3, 4]));
     // Remove the length limit.
     fixture
-        .apply_internal(QueueCommand::Configure(Settings::new(QueueType::Quorum).encode().into()));
+        .apply_internal(QueueCommand::Configure(Settings::new(Semantics::Quorum).encode().into()));
     let state = Bytes::from(fixture.machine.encode());
     fixture.machine = QueueStateMachine::decode(state, LATEST).expect("valid snapshot");
     assert_eq!(applied_and_refused(&fixture.apply(A, 1, &publishes)), ((1, 4), vec![2, 3, 4]));

@@ -8,7 +8,7 @@ use model::id::NodeId;
 use model::message::Message;
 use model::settings::Overflow;
 use queue_core::command::{Command as QueueCommand, NewMessage as CoreEnqueue};
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 
 use super::*;
 use crate::body_cache::CachedBody;
@@ -33,7 +33,7 @@ impl Fixture {
             dead_letter: true,
             at_least_once,
             overflow: Overflow::RejectPublish,
-            ..Settings::new(QueueType::Quorum)
+            ..Settings::new(Semantics::Quorum)
         };
         let dead_letter = Some(DeadLetterTarget { exchange: "".into(), routing_key: None });
         Self {
@@ -44,7 +44,7 @@ impl Fixture {
                 vhost: "/".into(),
                 name: "q".into(),
                 durable: true,
-                settings: Settings { dead_letter: true, ..Settings::new(QueueType::Classic) },
+                settings: Settings { dead_letter: true, ..Settings::new(Semantics::Classic) },
                 dead_letter,
                 placement: Placement::Home(NodeId(1)),
             },

@@ -15,7 +15,7 @@ use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_classic::local_queues::ClassicQueues;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 use queue_quorum::body_fetch::FetchedBody;
 use queue_quorum::queue::QuorumQueue;
 use queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
@@ -200,7 +200,7 @@ impl Node {
                 min,
                 max,
             }),
-            ..Settings::new(QueueType::Quorum)
+            ..Settings::new(Semantics::Quorum)
         };
         Box::new(QueueSpec {
             id: queue,

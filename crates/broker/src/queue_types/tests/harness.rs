@@ -20,7 +20,7 @@ use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
-use queue_core::settings::{QueueType, Settings};
+use queue_core::settings::{Semantics, Settings};
 use queue_quorum::body_fetch::{BodyFetch, FetchedBody};
 use queue_quorum::local_replicas::LocalReplicas;
 use queue_quorum::queue::QuorumEvent;
@@ -424,7 +424,7 @@ impl TestCluster {
     pub(super) async fn declare_classic(&self, queue: QueueId) {
         for node in &self.nodes {
             node.post(Command::Open(Box::new(QueueSpec {
-                settings: Settings::new(QueueType::Classic),
+                settings: Settings::new(Semantics::Classic),
                 placement: Placement::Home(NodeId(1)),
                 ..*TestNode::spec(queue, Vec::new())
             })));
@@ -580,7 +580,7 @@ impl TestNode {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            settings: Settings::new(QueueType::Quorum),
+            settings: Settings::new(Semantics::Quorum),
             dead_letter: None,
             placement: Placement::Quorum { members, initial_leader: None },
         })
