@@ -124,10 +124,13 @@ impl Consumers {
 
     fn restore(&mut self, consumer: Consumer) {
         let (cancelled, demand_sent) = (consumer.cancelled, consumer.demand_sent);
+        let exclusive = self.exclusive;
         let slot = self.insert(consumer.subscription);
         *self.at_mut(slot) = Consumer { cancelled: false, demand_sent: false, ..consumer };
         if cancelled {
             self.cancel(slot);
+            // A cancelled exclusive consumer must not displace a live one restored earlier.
+            self.exclusive = exclusive;
         } else if demand_sent {
             self.awaiting_demand -= 1;
         }

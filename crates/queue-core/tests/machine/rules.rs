@@ -630,6 +630,30 @@ fn exclusive_consumer_excludes_others() {
 }
 
 #[test]
+fn snapshot_preserves_exclusivity_despite_cancelled_exclusive_consumer() {
+    let exclusive = |consumer| Subscription { exclusive: true, ..subscription(consumer) };
+    for (cancelled, live) in [(1, 2), (2, 1)] {
+        let mut fixture = Fixture::new(quorum());
+        fixture.consume(exclusive(cancelled));
+        // The unsettled message keeps the cancelled consumer in the snapshot.
+        assert_eq!(fixture.publish(), [deliver(cancelled, 1)]);
+        fixture.cancel(cancelled);
+        fixture.consume(exclusive(live));
+        assert_eq!(fixture.reply, Reply::Done);
+
+        let mut snapshot = Vec::new();
+        fixture.queue.encode(&mut snapshot);
+        fixture.queue = Queue::decode(&snapshot).unwrap();
+
+        fixture.consume(subscription(3));
+        assert_eq!(fixture.reply, Reply::ExclusiveUse);
+        fixture.cancel(live);
+        fixture.consume(subscription(3));
+        assert_eq!(fixture.reply, Reply::Done);
+    }
+}
+
+#[test]
 fn exclusive_and_single_active_exclude_each_other() {
     let mut fixture = Fixture::new(Settings { single_active_consumer: true, ..classic() });
     fixture.consume(Subscription { exclusive: true, ..subscription(1) });
