@@ -25,10 +25,8 @@ impl Address {
             None => host,
         };
         let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:%".contains(&byte);
-        if host.is_empty()
-            || !host.bytes().all(is_host_byte)
-            || !port.bytes().all(|b| b.is_ascii_digit())
-        {
+        let is_valid_host = !host.is_empty() && host.bytes().all(is_host_byte);
+        if !is_valid_host || !port.bytes().all(|b| b.is_ascii_digit()) {
             return None;
         }
         Some(Self { host: host.to_owned(), port: port.parse().ok()? })

@@ -10,7 +10,9 @@
 //! one reference count and no copy. `route` and `properties` keep their AMQP 0.9.1 encoding because
 //! deliveries repeat them unchanged. Layers below `amqp-codec` treat them as opaque.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::DecodeError;
 
@@ -56,11 +58,11 @@ impl Message {
     /// Returns an error if a range is out of bounds or `route` is not two UTF-8 short strings.
     pub fn from_spans(
         buffer: Bytes,
-        route: std::ops::Range<usize>,
-        properties: std::ops::Range<usize>,
-        body: std::ops::Range<usize>,
+        route: Range<usize>,
+        properties: Range<usize>,
+        body: Range<usize>,
     ) -> Result<Self, DecodeError> {
-        let span = |range: std::ops::Range<usize>| {
+        let span = |range: Range<usize>| {
             if range.start > range.end || range.end > buffer.len() {
                 return Err(MALFORMED);
             }
@@ -91,14 +93,9 @@ impl Message {
         buffer.put_slice(properties);
         let properties_end = buffer.len();
         buffer.put_slice(body);
-        let end = buffer.len();
-        Self::from_spans(
-            buffer.freeze(),
-            0..route_end,
-            route_end..properties_end,
-            properties_end..end,
-        )
-        .expect("the spans were just laid out")
+        let body = properties_end..buffer.len();
+        Self::from_spans(buffer.freeze(), 0..route_end, route_end..properties_end, body)
+            .expect("the spans were just laid out")
     }
 
     /// The exchange that the message was published to; empty for the default exchange.
@@ -158,8 +155,8 @@ impl Message {
         Self::OVERHEAD + self.route.len() + self.properties.len() + self.body.len()
     }
 
-    /// Writes the storage encoding: `[route len: u16][properties len:
-    /// u32][route][properties][body]`, with little-endian integers.
+    /// Writes the storage encoding, with little-endian integers:
+    /// `[route len: u16][properties len: u32][route][properties][body]`.
     ///
     /// The body length is implicit, so the caller must frame the bytes. The top bit of the route
     /// length is the dead-lettered flag.
@@ -173,26 +170,16 @@ impl Message {
     }
 
     /// Decodes the storage encoding without copying.
-    ///
-    /// # Errors
-    /// Returns an error if `bytes` is not a valid output of [`Message::encode_into`].
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let (Some(route), Some(properties)) = (bytes.get(0..2), bytes.get(2..6)) else {
-            return Err(MALFORMED);
-        };
-        let route = u16::from_le_bytes(route.try_into().map_err(|_| MALFORMED)?);
+        let mut header = bytes.get(..Self::OVERHEAD).ok_or(MALFORMED)?;
+        let (route, properties) = (header.get_u16_le(), header.get_u32_le() as usize);
         let dead_lettered = route & DEAD_LETTERED_FLAG != 0;
         let route = usize::from(route & !DEAD_LETTERED_FLAG);
-        let properties = u32::from_le_bytes(properties.try_into().map_err(|_| MALFORMED)?) as usize;
         let route_end = Self::OVERHEAD + route;
         let properties_end = route_end.checked_add(properties).ok_or(MALFORMED)?;
-        let end = bytes.len();
-        let message = Self::from_spans(
-            bytes,
-            Self::OVERHEAD..route_end,
-            route_end..properties_end,
-            properties_end..end.max(properties_end),
-        )?;
+        let body = properties_end..bytes.len().max(properties_end);
+        let message =
+            Self::from_spans(bytes, Self::OVERHEAD..route_end, route_end..properties_end, body)?;
         Ok(Self { dead_lettered, ..message })
     }
 
