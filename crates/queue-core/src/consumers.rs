@@ -24,6 +24,7 @@ use model::time::{Millis, Timestamp};
 use crate::command::Subscription;
 use crate::credit::Credit;
 use crate::message::{Message, NEVER};
+use crate::settings::Settings;
 use crate::unsettled::Unsettled;
 
 /// A burst assigned to one consumer is limited to [`BURST_BYTES`], clamped to this range of message
@@ -46,7 +47,7 @@ pub(crate) struct Consumer {
     /// Remaining granted slots. Always 0 between commands.
     pub(crate) grant: u32,
     /// `Effect::Demand` was emitted and no grant has arrived since.
-    demand_sent: bool,
+    pub(crate) demand_sent: bool,
     /// Body size and overhead of deliveries not yet reported as sent.
     pub(crate) unsent_bytes: u64,
     pub(crate) credit: Credit,
@@ -119,11 +120,12 @@ impl Consumer {
         }
     }
 
-    pub(crate) fn has_pending_demand(&self) -> bool {
-        self.demand_sent
+    /// The consumer timeout: that of the subscription, or else that of the queue.
+    pub(crate) fn timeout(&self, settings: &Settings) -> Option<Millis> {
+        self.subscription.timeout.or(settings.consumer_timeout)
     }
 
-    fn needs_grants(&self) -> bool {
+    pub(crate) fn needs_grants(&self) -> bool {
         self.subscription.requires_grants && !self.subscription.no_ack
     }
 }
@@ -244,14 +246,11 @@ impl Consumers {
         if subscription.exclusive {
             self.exclusive = Some(slot);
         }
-        match self.groups.binary_search_by(|group| subscription.priority.cmp(&group.priority)) {
+        let priority = subscription.priority;
+        match self.groups.binary_search_by(|group| priority.cmp(&group.priority)) {
             Ok(index) => self.groups[index].members += 1,
             Err(index) => {
-                let group = PriorityGroup {
-                    priority: subscription.priority,
-                    members: 1,
-                    ring: VecDeque::new(),
-                };
+                let group = PriorityGroup { priority, members: 1, ring: VecDeque::new() };
                 self.groups.insert(index, group);
             }
         }
@@ -408,10 +407,7 @@ impl Consumers {
     /// Switches a consumer to grant-based flow control. Returns whether anything changed.
     pub(crate) fn require_grants(&mut self, slot: ConsumerSlot) -> bool {
         let consumer = self.at_mut(slot);
-        if consumer.cancelled
-            || consumer.subscription.no_ack
-            || consumer.subscription.requires_grants
-        {
+        if consumer.cancelled || consumer.subscription.no_ack || consumer.needs_grants() {
             return false;
         }
         consumer.subscription.requires_grants = true;
@@ -448,11 +444,8 @@ impl Consumers {
         for slot in self.by_id.values() {
             let is_active = self.single_active.is_none() || active == Some(*slot);
             let consumer = self.slots[*slot as usize].as_mut().expect("consumer slot is occupied");
-            if is_active
-                && consumer.needs_grants()
-                && !consumer.demand_sent
-                && consumer.is_unblocked()
-            {
+            let awaiting_demand = consumer.needs_grants() && !consumer.demand_sent;
+            if is_active && awaiting_demand && consumer.is_unblocked() {
                 consumer.demand_sent = true;
                 self.awaiting_demand -= 1;
                 notify(consumer.subscription.consumer);

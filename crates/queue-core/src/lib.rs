@@ -12,34 +12,20 @@
 //!                     └──────────────► Vec<Effect>       performed by the driver, in order
 //! ```
 
+pub mod command;
+pub mod effect;
+pub mod error;
+pub mod meta;
+pub mod queue;
 pub mod settings;
 
-pub mod command;
-
-pub mod effect;
-
-pub mod meta;
-
-pub mod error;
-
-pub mod queue;
-
 mod arrivals;
-
-mod message;
-
-mod dead_letters;
-
-mod delayed;
-
-mod varint;
-
-mod run_length;
-
-mod ready;
-
-mod unsettled;
-
-mod credit;
-
 mod consumers;
+mod credit;
+mod dead_letters;
+mod delayed;
+mod message;
+mod ready;
+mod run_length;
+mod unsettled;
+mod varint;

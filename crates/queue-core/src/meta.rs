@@ -60,9 +60,7 @@ impl MessageMeta {
     const REASON_SHIFT: u8 = 2;
 
     /// Creates the metadata of a pending dead letter with a body of `bytes`.
-    #[must_use]
     pub fn dead_letter(bytes: u32, properties: SizeClass, reason: DeadLetterReason) -> Self {
-        let dead_letter_reason = Some(reason);
         Self {
             bytes,
             properties,
@@ -70,7 +68,7 @@ impl MessageMeta {
             expires_at: None,
             delivery_count: 0,
             delivered: false,
-            dead_letter_reason,
+            dead_letter_reason: Some(reason),
         }
     }
 
@@ -79,7 +77,6 @@ impl MessageMeta {
         u64::from(self.bytes) + self.properties.bytes() + u64::from(Subscription::DELIVERY_OVERHEAD)
     }
 
-    #[must_use]
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut flags =
             self.dead_letter_reason.map_or(0, |reason| reason as u8 + 1) << Self::REASON_SHIFT;
@@ -101,9 +98,6 @@ impl MessageMeta {
     }
 
     /// Decodes the output of [`MessageMeta::encode`].
-    ///
-    /// # Errors
-    /// Returns an error if the length, version, flags or size class are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let bytes: &[u8; Self::LEN] =
             bytes.try_into().map_err(|_| DecodeError::Length(bytes.len()))?;

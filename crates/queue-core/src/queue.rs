@@ -25,14 +25,9 @@
 //! - With `DropHead`, the queue is within its length limits or no message is ready.
 //! - Every unsettled message is held by a known consumer or was fetched by `basic.get`.
 
-mod ages;
-
 mod flow;
-
-mod settle;
-
 mod lifecycle;
-
+mod settle;
 mod snapshot;
 
 use model::id::{ConsumerId, Seq};
@@ -41,7 +36,7 @@ use model::time::Timestamp;
 
 use crate::arrivals::ArrivalIndex;
 use crate::command::{Command, Detach, NewMessage, Reply, Subscription};
-use crate::consumers::{Consumer, ConsumerSlot, Consumers, SingleActivePolicy};
+use crate::consumers::{ConsumerSlot, Consumers, SingleActivePolicy};
 use crate::dead_letters::PendingDeadLetters;
 use crate::delayed::DelayedMessages;
 use crate::effect::{DeadLetterReason, Effect, Removals};
@@ -158,58 +153,38 @@ impl Queue {
             self.catch_up(now, effects);
         }
         match command {
-            Command::Enqueue(incoming) => self.enqueue(now, &incoming, effects),
+            Command::Enqueue(incoming) => return self.enqueue(now, &incoming, effects),
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(now, consumer, first, last, outcome, more, effects);
-                Reply::Done
             }
             Command::Sent { consumer, messages, bytes } => {
                 self.on_sent(now, consumer, messages, bytes, effects);
-                Reply::Done
             }
             Command::Credit { consumer, last } => {
-                self.grant_credit(now, consumer, last, effects);
-                Reply::Done
+                if let Some(slot) = self.consumers.find(consumer) {
+                    self.deliver_waiting(now, slot, Some(last), effects);
+                }
             }
-            Command::RequireGrants { consumer } => {
-                self.require_grants(now, consumer, effects);
-                Reply::Done
-            }
-            Command::Grant { consumer, count } => {
-                self.grant(now, consumer, count, effects);
-                Reply::Done
-            }
-            Command::Get { no_ack } => self.get(now, no_ack, effects),
-            Command::Consume(subscription) => self.consume(now, subscription, effects),
-            Command::Cancel { consumer } => {
-                self.cancel(now, consumer, effects);
-                Reply::Done
-            }
-            Command::Detach(detach) => {
-                self.detach(now, &detach, effects);
-                Reply::Done
-            }
+            Command::RequireGrants { consumer } => self.require_grants(now, consumer, effects),
+            Command::Grant { consumer, count } => self.grant(now, consumer, count, effects),
+            Command::Get { no_ack } => return self.get(now, no_ack, effects),
+            Command::Consume(subscription) => return self.consume(now, subscription, effects),
+            Command::Cancel { consumer } => self.cancel(now, consumer, effects),
+            Command::Detach(detach) => self.detach(now, &detach, effects),
             Command::AckDeadLetter { seq } => {
                 if self.dead_letters.remove(seq) {
                     release(effects, seq);
                 }
-                Reply::Done
             }
-            Command::Purge => self.purge(effects),
-            Command::Delete { if_unused, if_empty } => self.delete(if_unused, if_empty, effects),
-            Command::Configure(settings) => {
-                self.configure(now, &settings, effects);
-                Reply::Done
+            Command::Purge => return self.purge(effects),
+            Command::Delete { if_unused, if_empty } => {
+                return self.delete(if_unused, if_empty, effects);
             }
-            Command::Touch => {
-                self.mark_used(now);
-                Reply::Done
-            }
-            Command::Tick => {
-                self.tick(now, effects);
-                Reply::Done
-            }
+            Command::Configure(settings) => self.configure(now, &settings, effects),
+            Command::Touch => self.mark_used(now),
+            Command::Tick => self.tick(now, effects),
         }
+        Reply::Done
     }
 
     /// Computes the metadata to store with a message enqueued at `now`, without a lookup.
@@ -285,10 +260,7 @@ impl Queue {
 
     /// Total body size of the messages in all states.
     pub fn body_bytes(&self) -> u64 {
-        self.ready_bytes()
-            + self.delayed_bytes()
-            + self.dead_letter_bytes()
-            + self.unsettled_bytes()
+        self.ready.bytes() + self.delayed.bytes() + self.dead_letters.bytes() + self.unsettled_bytes
     }
 
     /// Number of consumers, excluding cancelled ones.
@@ -327,7 +299,7 @@ impl Queue {
 
     /// Whether `Effect::Demand` was emitted for this consumer and no grant has arrived since.
     pub fn has_pending_demand(&self, consumer: ConsumerId) -> bool {
-        self.consumers.get(consumer).is_some_and(Consumer::has_pending_demand)
+        self.consumers.get(consumer).is_some_and(|consumer| consumer.demand_sent)
     }
 
     /// Number of messages requeued by `Effect::TimedOut` that the consumer has not settled yet.
@@ -338,6 +310,38 @@ impl Queue {
     /// The single active consumer, if that mode is enabled and a consumer is active.
     pub fn active_consumer(&self) -> Option<ConsumerId> {
         self.consumers.active()
+    }
+
+    /// Records when the newest message arrived. Drivers call this after [`Queue::restore_message`];
+    /// [`Queue::apply`] does it for new messages.
+    #[inline]
+    pub fn record_arrival(&mut self, seq: Seq, at: Timestamp) {
+        if self.arrivals.needs_mark(at) {
+            let oldest_dead_letter = self.dead_letters().next().map(|(seq, _)| seq);
+            let oldest = self.oldest().into_iter().chain(oldest_dead_letter).min().unwrap_or(seq);
+            self.arrivals.mark(seq, at, oldest);
+        }
+    }
+
+    /// When a message that is in the queue arrived. The result is too early by at most one
+    /// second or one sixteenth of the message's age, whichever is more.
+    pub fn arrived_at(&self, seq: Seq) -> Option<Timestamp> {
+        self.arrivals.get(seq)
+    }
+
+    /// The oldest message that is ready, delayed or unsettled.
+    pub fn oldest(&self) -> Option<Seq> {
+        let unsettled = self.holders().filter_map(Unsettled::oldest);
+        unsettled.chain(self.ready.oldest()).chain(self.delayed.seqs().next()).min()
+    }
+
+    /// The time of the earliest delivery that is still unsettled.
+    pub fn unsettled_since(&self) -> Option<Timestamp> {
+        self.holders().filter_map(Unsettled::first_delivery).min()
+    }
+
+    fn holders(&self) -> impl Iterator<Item = &Unsettled> {
+        self.consumers.iter().map(|consumer| &consumer.unsettled).chain([&self.unsettled_gets])
     }
 
     /// The lowest sequence number among the ready messages.
@@ -373,27 +377,22 @@ impl Queue {
         self.requeue_buffer = Vec::new();
     }
 
-    fn enqueue(
-        &mut self,
-        now: Timestamp,
-        incoming: &NewMessage,
-        effects: &mut Vec<Effect>,
-    ) -> Reply {
-        if !self.is_new_seq(incoming.seq) {
+    fn enqueue(&mut self, now: Timestamp, new: &NewMessage, effects: &mut Vec<Effect>) -> Reply {
+        if !self.is_new_seq(new.seq) {
             return Reply::Duplicate;
         }
-        let message = self.build_message(now, incoming);
+        let message = self.build_message(now, new);
         self.expire(now, effects);
         let burst_consumer = self.absorb_burst(now, &message, effects);
         if self.settings.overflow != Overflow::DropHead && self.exceeds_limits(Some(&message)) {
             if self.settings.dead_letters_refusals() {
-                self.last_seq = Some(incoming.seq);
+                self.last_seq = Some(new.seq);
                 self.discard(message, DeadLetterReason::MaxLen, effects);
             }
             return Reply::Rejected;
         }
-        self.last_seq = Some(incoming.seq);
-        self.record_arrival(incoming.seq, now);
+        self.last_seq = Some(new.seq);
+        self.record_arrival(new.seq, now);
         if let Some(slot) = burst_consumer {
             self.assign(now, slot, message, effects);
             return Reply::Enqueued;
@@ -503,17 +502,11 @@ impl Queue {
         }
     }
 
-    fn grant(
-        &mut self,
-        now: Timestamp,
-        consumer: ConsumerId,
-        count: u32,
-        effects: &mut Vec<Effect>,
-    ) {
-        let slot = self.consumers.find(consumer);
+    fn grant(&mut self, now: Timestamp, id: ConsumerId, count: u32, effects: &mut Vec<Effect>) {
+        let slot = self.consumers.find(id);
         let Some(slot) = slot.filter(|slot| !self.consumers.at(*slot).cancelled) else {
             if count > 0 {
-                effects.push(Effect::GrantUnused { consumer, count });
+                effects.push(Effect::GrantUnused { consumer: id, count });
             }
             return;
         };
@@ -521,7 +514,7 @@ impl Queue {
         self.dispatch(now, effects);
         let unused = self.consumers.take_grant(slot);
         if unused > 0 {
-            effects.push(Effect::GrantUnused { consumer, count: unused });
+            effects.push(Effect::GrantUnused { consumer: id, count: unused });
         }
         self.catch_up(now, effects);
     }
@@ -593,9 +586,7 @@ impl Queue {
             self.unsettled_bytes += u64::from(message.bytes);
             if consumer.unsettled.is_empty() {
                 consumer.unsettled_since = now;
-                if let Some(timeout) =
-                    consumer.subscription.timeout.or(self.settings.consumer_timeout)
-                {
+                if let Some(timeout) = consumer.timeout(&self.settings) {
                     self.next_timeout = self.next_timeout.min(now + timeout);
                 }
             }

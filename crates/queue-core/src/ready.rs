@@ -16,7 +16,6 @@
 //! message in that chunk takes 16 more.
 
 pub(crate) mod indexed_fifo;
-
 mod snapshot;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -255,10 +254,8 @@ impl PriorityLevel {
     }
 
     fn pop(&mut self) -> Option<Message> {
-        if let Some((_, message)) = self.requeued.pop_first() {
-            return Some(message);
-        }
-        self.backlog.pop(self.priority)
+        let requeued = self.requeued.pop_first().map(|(_, message)| message);
+        requeued.or_else(|| self.backlog.pop(self.priority))
     }
 
     /// The expiry time of the first message, or [`NEVER`].
@@ -327,13 +324,8 @@ impl Backlog {
     fn push(&mut self, message: &Message) {
         match self.chunks.back_mut() {
             Some(chunk) if chunk.can_append(message.seq) => chunk.push(message),
-            Some(_) => {
-                let mut chunk = Chunk::with_capacity(CHUNK_LEN);
-                chunk.push(message);
-                self.chunks.push_back(chunk);
-            }
-            None => {
-                let mut chunk = Chunk::with_capacity(4);
+            last => {
+                let mut chunk = Chunk::with_capacity(if last.is_some() { CHUNK_LEN } else { 4 });
                 chunk.push(message);
                 self.chunks.push_back(chunk);
             }

@@ -77,7 +77,6 @@ pub enum Semantics {
 
 impl Settings {
     /// Creates settings without limits or options.
-    #[must_use]
     pub fn new(semantics: Semantics) -> Self {
         Self {
             max_length: None,
@@ -113,13 +112,11 @@ impl Settings {
     }
 
     /// Whether a publish that exceeds the length limits is dead-lettered as well as refused.
-    #[must_use]
     pub fn dead_letters_refusals(&self) -> bool {
         self.dead_letter && self.overflow == Overflow::RejectPublishDlx
     }
 
     /// Maps a message's `priority` property to a level of this queue.
-    #[must_use]
     pub fn priority_level(&self, priority: Option<u8>) -> u8 {
         match (self.semantics, self.max_priority) {
             (Semantics::Classic, None) => 0,
@@ -129,18 +126,13 @@ impl Settings {
     }
 
     /// The lower of the queue's message TTL and the per-message TTL.
-    #[must_use]
     pub fn effective_ttl(&self, per_message: Option<Millis>) -> Option<Millis> {
-        match (self.message_ttl, per_message) {
-            (Some(queue), Some(per_message)) => Some(queue.min(per_message)),
-            (queue, per_message) => queue.or(per_message),
-        }
+        self.message_ttl.into_iter().chain(per_message).min()
     }
 
     const VERSION: u8 = 1;
 
     /// Encodes the version, two flag bytes and a varint for each numeric setting that is present.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![Self::VERSION, 0, 0];
         let flags = [
@@ -184,9 +176,6 @@ impl Settings {
     }
 
     /// Decodes the output of [`Settings::encode`].
-    ///
-    /// # Errors
-    /// Returns an error if the input is corrupt or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.byte()?;

@@ -14,7 +14,10 @@ use std::collections::{BTreeMap, VecDeque};
 use model::id::Seq;
 use model::time::Timestamp;
 
+use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
+use crate::run_length;
+use crate::varint::{self, Reader};
 
 /// An unsettled message and its delivery time.
 #[derive(Debug, Clone, Copy)]
@@ -72,10 +75,8 @@ impl Unsettled {
             Some(newest) if newest.message.seq >= message.seq => {
                 let after = (self.generation, newest.message.seq);
                 self.last_ordinal += 1;
-                self.out_of_order.insert(
-                    message.seq,
-                    OutOfOrderDelivery { delivery, after, ordinal: self.last_ordinal },
-                );
+                let entry = OutOfOrderDelivery { delivery, after, ordinal: self.last_ordinal };
+                self.out_of_order.insert(message.seq, entry);
             }
             Some(_) => self.in_order.push_back(delivery),
             None => {
@@ -95,11 +96,8 @@ impl Unsettled {
                 None => self.take_in_order(first, last, on_removed),
             }
         } else if first < last {
-            let mut messages: Vec<Message> = self
-                .out_of_order
-                .range(first..=last)
-                .map(|(_, entry)| entry.delivery.message)
-                .collect();
+            let in_range = self.out_of_order.range(first..=last);
+            let mut messages: Vec<_> = in_range.map(|(_, entry)| entry.delivery.message).collect();
             for message in &messages {
                 self.out_of_order.remove(&message.seq);
             }
@@ -124,21 +122,14 @@ impl Unsettled {
     /// The earliest delivery time, or [`NEVER`]. Scans all messages.
     pub(crate) fn min_delivered_at(&self) -> Timestamp {
         let out_of_order = self.out_of_order.values().map(|entry| &entry.delivery);
-        self.in_order
-            .iter()
-            .chain(out_of_order)
-            .map(|delivery| delivery.delivered_at)
-            .min()
-            .unwrap_or(NEVER)
+        let deliveries = self.in_order.iter().chain(out_of_order);
+        deliveries.map(|delivery| delivery.delivered_at).min().unwrap_or(NEVER)
     }
 
     /// The sorted sequence numbers of messages delivered at or before `cutoff`. Scans all messages.
     pub(crate) fn delivered_up_to(&self, cutoff: Timestamp) -> Vec<Seq> {
-        let mut seqs: Vec<Seq> = self
-            .deliveries()
-            .filter(|(_, delivered_at)| *delivered_at <= cutoff)
-            .map(|(message, _)| message.seq)
-            .collect();
+        let due = self.deliveries().filter(|(_, delivered_at)| *delivered_at <= cutoff);
+        let mut seqs: Vec<Seq> = due.map(|(message, _)| message.seq).collect();
         seqs.sort_unstable();
         seqs
     }
@@ -172,6 +163,29 @@ impl Unsettled {
 
     pub(crate) fn shrink(&mut self) {
         self.in_order.shrink_to_fit();
+    }
+
+    /// Encodes the messages in delivery order.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        varint::put_len(out, self.len());
+        run_length::encode(out, 0, self.deliveries());
+    }
+
+    /// Decodes at most `max_count` messages, failing if there are more.
+    pub(crate) fn decode(max_count: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let count = reader.take()?;
+        if count > max_count {
+            return Err(DecodeError::Value("holder exceeds the total unsettled count"));
+        }
+        let mut unsettled = Self::default();
+        run_length::decode(reader, 0, count, |(message, delivered_at)| {
+            if delivered_at == NEVER || unsettled.find(message.seq).is_some() {
+                return Err(DecodeError::Value("duplicate or invalid unsettled message"));
+            }
+            unsettled.insert(message, delivered_at);
+            Ok(())
+        })?;
+        Ok(unsettled)
     }
 
     fn take_in_order(&mut self, first: Seq, last: Seq, mut on_removed: impl FnMut(&Message)) {

@@ -97,10 +97,9 @@ impl<'a> Reader<'a> {
 
     /// Fails if there are trailing bytes.
     pub(crate) fn finish(&self) -> Result<(), DecodeError> {
-        if self.remaining.is_empty() {
-            Ok(())
-        } else {
-            Err(DecodeError::Length(self.remaining.len()))
+        match self.remaining.len() {
+            0 => Ok(()),
+            trailing => Err(DecodeError::Length(trailing)),
         }
     }
 }

@@ -20,7 +20,6 @@ use crate::command::Subscription;
 use crate::credit::Credit;
 use crate::error::DecodeError;
 use crate::message::NEVER;
-use crate::run_length;
 use crate::unsettled::Unsettled;
 use crate::varint::{self, Reader};
 
@@ -77,12 +76,11 @@ impl Consumers {
         for _ in 0..reader.take()? {
             let consumer = Consumer::decode(max_unsettled, reader)?;
             max_unsettled -= consumer.assigned_count() as u64;
-            if last >= Some(consumer.subscription.consumer)
-                || consumer.join_order >= next_join_order
-            {
+            let id = consumer.subscription.consumer;
+            if last >= Some(id) || consumer.join_order >= next_join_order {
                 return Err(DecodeError::Value("consumers are not in order"));
             }
-            last = Some(consumer.subscription.consumer);
+            last = Some(id);
             consumers.restore(consumer);
         }
         consumers.next_join_order = next_join_order;
@@ -233,30 +231,5 @@ impl Consumer {
             unsettled_since,
             in_rotation: false,
         })
-    }
-}
-
-impl Unsettled {
-    /// Encodes the messages in delivery order.
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        varint::put_len(out, self.len());
-        run_length::encode(out, 0, self.deliveries());
-    }
-
-    /// Decodes at most `max_count` messages, failing if there are more.
-    pub(crate) fn decode(max_count: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let count = reader.take()?;
-        if count > max_count {
-            return Err(DecodeError::Value("holder exceeds the total unsettled count"));
-        }
-        let mut unsettled = Self::default();
-        run_length::decode(reader, 0, count, |(message, delivered_at)| {
-            if delivered_at == NEVER || unsettled.find(message.seq).is_some() {
-                return Err(DecodeError::Value("duplicate or invalid unsettled message"));
-            }
-            unsettled.insert(message, delivered_at);
-            Ok(())
-        })?;
-        Ok(unsettled)
     }
 }

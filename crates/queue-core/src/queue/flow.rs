@@ -1,4 +1,4 @@
-//! Assignment of messages to consumers, and their release under byte credit (`crate::credit`).
+//! Assignment of messages to consumers, and their delivery under byte credit (`crate::credit`).
 
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
@@ -35,7 +35,7 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) {
         let consumer = self.consumers.at_mut(slot);
-        if consumer.subscription.requires_grants && !consumer.subscription.no_ack {
+        if consumer.needs_grants() {
             consumer.grant -= 1;
         }
         if consumer.credit.waiting().is_empty() {
@@ -46,24 +46,13 @@ impl Queue {
                 return self.deliver(now, slot, message, effects);
             }
         }
-        if let Some(timeout) = consumer.subscription.timeout.or(self.settings.consumer_timeout) {
+        if let Some(timeout) = consumer.timeout(&self.settings) {
             self.next_timeout = self.next_timeout.min(now + timeout);
         }
         self.unsettled_count += 1;
         self.unsettled_bytes += u64::from(message.bytes);
         consumer.credit.push(message);
         self.deliver_waiting(now, slot, None, effects);
-    }
-
-    pub(super) fn grant_credit(
-        &mut self,
-        now: Timestamp,
-        consumer: ConsumerId,
-        last: Seq,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(slot) = self.consumers.find(consumer) else { return };
-        self.deliver_waiting(now, slot, Some(last), effects);
     }
 
     /// Delivers waiting messages that the request `granted` or standing credit covers, and

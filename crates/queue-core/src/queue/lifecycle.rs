@@ -16,12 +16,8 @@ impl Queue {
     /// The time at which [`crate::command::Command::Tick`] is due, if any. Cheap enough to call
     /// after every command. The deadline may be early, in which case the tick does nothing.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let next = self
-            .ready
-            .deadline()
-            .min(self.delayed.deadline())
-            .min(self.next_timeout)
-            .min(self.idle_deadline());
+        let next_message = self.ready.deadline().min(self.delayed.deadline());
+        let next = next_message.min(self.next_timeout).min(self.idle_deadline());
         (next != NEVER).then_some(next)
     }
 
@@ -95,20 +91,12 @@ impl Queue {
             self.elect_active(effects);
         }
         if previous.consumer_timeout != self.settings.consumer_timeout {
-            self.next_timeout = self
-                .consumers
-                .iter()
-                .filter_map(|consumer| {
-                    let timeout =
-                        consumer.subscription.timeout.or(self.settings.consumer_timeout)?;
-                    let awaits_credit = !consumer.credit.waiting().is_empty();
-                    Some(
-                        consumer.unsettled_since.min(if awaits_credit { now } else { NEVER })
-                            + timeout,
-                    )
-                })
-                .min()
-                .unwrap_or(NEVER);
+            let deadlines = self.consumers.iter().filter_map(|consumer| {
+                let waiting_since = if consumer.credit.waiting().is_empty() { NEVER } else { now };
+                let since = consumer.unsettled_since.min(waiting_since);
+                Some(since + consumer.timeout(&self.settings)?)
+            });
+            self.next_timeout = deadlines.min().unwrap_or(NEVER);
         }
         self.catch_up(now, effects);
     }

@@ -85,10 +85,8 @@ impl Queue {
             consumer.unsettled_since = NEVER;
         }
         if !detach.gets.is_empty() {
-            let gets = self
-                .unsettled_gets
-                .deliveries()
-                .filter(|(message, _)| detach.gets.contains(&message.seq));
+            let all_gets = self.unsettled_gets.deliveries();
+            let gets = all_gets.filter(|(message, _)| detach.gets.contains(&message.seq));
             requeued.extend(with_merge_keys(gets));
             for &seq in &detach.gets {
                 self.unsettled_gets.take(seq, seq, |_| {});
@@ -119,9 +117,8 @@ impl Queue {
         self.next_timeout = NEVER;
         let mut timed_out = false;
         for slot in self.consumers.slots().collect::<Vec<_>>() {
-            let default_timeout = self.settings.consumer_timeout;
             let consumer = self.consumers.at_mut(slot);
-            let Some(timeout) = consumer.subscription.timeout.or(default_timeout) else { continue };
+            let Some(timeout) = consumer.timeout(&self.settings) else { continue };
             if !consumer.subscription.no_ack && !consumer.credit.waiting().is_empty() {
                 // A stalled connection never grants credit: the first message times out as if
                 // it had been delivered.

@@ -74,9 +74,6 @@ impl Queue {
     }
 
     /// Decodes a snapshot written by [`Queue::encode`].
-    ///
-    /// # Errors
-    /// Returns an error if the snapshot is truncated, inconsistent or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let reader = &mut Reader::new(bytes);
         let version = reader.byte()?;
@@ -153,13 +150,8 @@ impl Queue {
 
     /// All unsettled messages, including those that wait for credit.
     fn unsettled_messages(&self) -> Vec<Message> {
-        let holders =
-            self.consumers.iter().map(|consumer| &consumer.unsettled).chain([&self.unsettled_gets]);
+        let delivered = self.holders().flat_map(Unsettled::deliveries).map(|(message, _)| message);
         let waiting = self.consumers.iter().flat_map(|consumer| consumer.credit.waiting().iter());
-        holders
-            .flat_map(Unsettled::deliveries)
-            .map(|(message, _)| message)
-            .chain(waiting.copied())
-            .collect()
+        delivered.chain(waiting.copied()).collect()
     }
 }

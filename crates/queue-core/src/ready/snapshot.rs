@@ -127,11 +127,8 @@ impl ReadyMessages {
 
     /// Checks that no ready message occurs twice.
     fn check_duplicates(&self) -> Result<(), DecodeError> {
-        if self
-            .requeued
-            .iter()
-            .any(|message| self.levels.iter().any(|level| level.find(message.seq).is_some()))
-        {
+        let is_in_level = |seq| self.levels.iter().any(|level| level.find(seq).is_some());
+        if self.requeued.seqs().any(is_in_level) {
             return Err(DUPLICATE_MESSAGE);
         }
         if self.levels.len() < 2 {
